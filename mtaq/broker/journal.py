@@ -14,6 +14,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import groupby, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,22 +30,31 @@ KEEP_S = 7 * 86400
 KEEP_UNSETTLED_S = 60 * 86400
 _TIMEOUT_S = 30.0
 
+#: Keys are random, so only their index is written all over; the rows are appended. A file whose table is WITHOUT ROWID
+#: has the same format: every statement means the same there.
 _SCHEMA = """
 CREATE TABLE entries (
     key BLOB PRIMARY KEY,
     data BLOB NOT NULL,            -- JSON
     settled INTEGER NOT NULL,      -- what follows from it is confirmed
     recorded_at INTEGER NOT NULL   -- seconds since 1970
-) WITHOUT ROWID;
+);
 CREATE INDEX by_age ON entries (recorded_at);
 CREATE TABLE probe (content BLOB);
 INSERT INTO probe VALUES (zeroblob(65536));
 """
+_INSERT = "INSERT OR REPLACE INTO entries VALUES {}"
+_SETTLE = "UPDATE entries SET settled = 1 WHERE key IN ({})"
+#: In one statement; Python keeps 128 statements prepared, and each number of rows is one.
+_MOST_ROWS = 50
 _PRUNE = """
     DELETE FROM entries WHERE key IN (
         SELECT key FROM entries WHERE recorded_at < ? AND (settled OR recorded_at < ?)
-        ORDER BY recorded_at LIMIT 1000)"""
+        ORDER BY recorded_at LIMIT ?)"""
+_PRUNE_ROWS = 1000
 _PRUNE_EVERY_S = 10.0
+#: While there are more: entries must be forgotten at least as fast as they were made.
+_PRUNE_MORE_S = 0.1
 _PRUNE_FIRST_S = 3600.0
 
 
@@ -146,22 +156,29 @@ class _JournalStore:
     def carry_out(self, operations: Sequence[_Operation]) -> Sequence[JournalEntry | None]:
         assert self._file is not None, "not open"
         if all(isinstance(one, _LookUp) for one in operations):
-            return [self._do(self._file.connection, one) for one in operations]
+            return self._do(self._file.connection, operations)
         with self._file.transaction() as connection:
             self._prune(connection)
-            return [self._do(connection, one) for one in operations]
+            return self._do(connection, operations)
 
-    def _do(self, connection: sqlite3.Connection, operation: _Operation) -> JournalEntry | None:
-        match operation:
-            case _Record(key, data, settled):
-                row = (key, data, settled, int(self._clock()))
-                connection.execute("INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?)", row)
-            case _Settle(key):
-                connection.execute("UPDATE entries SET settled = 1 WHERE key = ?", (key,))
-            case _LookUp(key):
-                found = connection.execute("SELECT data, settled FROM entries WHERE key = ?", (key,)).fetchone()
-                return None if found is None else JournalEntry(orjson.loads(found[0]), bool(found[1]))
-        return None
+    def _do(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[JournalEntry | None]:
+        """Carry out *operations* in their order, neighbours of a kind by one statement.
+
+        Behind each statement this thread has to wait until the event loop lets go of the interpreter.
+        """
+        results: list[JournalEntry | None] = []
+        for kind, neighbours in groupby(operations, type):
+            while some := list(islice(neighbours, _MOST_ROWS)):
+                if kind is _LookUp:
+                    results += [_entry(connection, one.key) for one in some]
+                    continue
+                if kind is _Record:
+                    now, rows = int(self._clock()), ",".join(["(?, ?, ?, ?)"] * len(some))
+                    connection.execute(_INSERT.format(rows), [value for one in some for value in (*one, now)])
+                else:
+                    connection.execute(_SETTLE.format(",".join("?" * len(some))), [one.key for one in some])
+                results += [None] * len(some)
+        return results
 
     def idle(self) -> None:
         assert self._file is not None, "not open"
@@ -172,9 +189,9 @@ class _JournalStore:
         """Forget old entries: a thousand at most, so that nobody waits long."""
         if (now := time.monotonic()) >= self._prune_at:
             today = int(self._clock())
-            connection.execute(_PRUNE, (today - KEEP_S, today - KEEP_UNSETTLED_S))
+            pruned = connection.execute(_PRUNE, (today - KEEP_S, today - KEEP_UNSETTLED_S, _PRUNE_ROWS)).rowcount
             connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self._prune_at = now + _PRUNE_EVERY_S
+            self._prune_at = now + (_PRUNE_MORE_S if pruned == _PRUNE_ROWS else _PRUNE_EVERY_S)
 
     def close(self) -> None:
         if self._file is not None:
@@ -184,3 +201,8 @@ class _JournalStore:
         self.close()
         if self._locks is not None:
             self._locks.close()
+
+
+def _entry(connection: sqlite3.Connection, key: bytes) -> JournalEntry | None:
+    found = connection.execute("SELECT data, settled FROM entries WHERE key = ?", (key,)).fetchone()
+    return None if found is None else JournalEntry(orjson.loads(found[0]), bool(found[1]))
