@@ -14,9 +14,10 @@ import fcntl
 import os
 import struct
 from pathlib import Path
+from typing import Final
 
 #: ``struct flock`` as the 64-bit calls take it: type, whence, start, length, pid.
-_FLOCK = struct.Struct("@hhqqi")
+_FLOCK: Final = struct.Struct("@hhqqi")
 
 
 def open_private(path: Path) -> int:

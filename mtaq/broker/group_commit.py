@@ -21,6 +21,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.parcel import BrokerState
+from mtaq.net.alarm import Alarm
 
 Op = TypeVar("Op")
 Result = TypeVar("Result")
@@ -95,6 +96,8 @@ class GroupCommit(Generic[Op, Result]):
         self._max_bytes = max_bytes
         self._inbox: queue.SimpleQueue[_Item[Op, Result] | None] = queue.SimpleQueue()
         self._owed: list[Op] = []
+        self._asked: dict[asyncio.Future[Result], tuple[float, float]] = {}  # deadline and time-out of each
+        self._alarm = Alarm(self._end_overdue)
         self.state = BrokerState.DOWN
         self._retry_at = 0.0
         self._accepting = False
@@ -135,12 +138,20 @@ class GroupCommit(Generic[Op, Result]):
             BrokerUnavailable: As for ``submit``, or too slow: then it may be carried out nevertheless.
         """
         future = self.submit(op, size_bytes=size_bytes)
-        slow = BrokerUnavailable(f"{self._name}: nothing was written within {timeout_s:g} s")
-        timer = self._loop.call_later(timeout_s, _settle, [(future, slow)])
+        deadline = self._loop.time() + timeout_s
+        self._asked[future] = deadline, timeout_s
+        self._alarm.set(deadline)
         try:
             return await future
         finally:
-            timer.cancel()
+            del self._asked[future]
+
+    def _end_overdue(self, now: float) -> None:
+        for future, (deadline, timeout_s) in self._asked.items():
+            if deadline > now:
+                self._alarm.set(deadline)
+            elif not future.done():
+                future.set_exception(BrokerUnavailable(f"{self._name}: nothing was written within {timeout_s:g} s"))
 
     def post(self, op: Op) -> None:
         """Have *op* carried out some time, in order, without waiting; it survives everything but the process's end."""
@@ -155,6 +166,7 @@ class GroupCommit(Generic[Op, Result]):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_S):
                 await self._ended
+            self._alarm.cancel()
 
     # The thread.
 

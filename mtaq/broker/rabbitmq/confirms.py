@@ -6,7 +6,8 @@ Opened and closed by ``aiormq``. RabbitMQ numbers the publishes of a channel as 
 from __future__ import annotations
 
 import asyncio
-from typing import Literal, NamedTuple
+import math
+from typing import Literal
 
 from aiormq.channel import Channel
 
@@ -21,14 +22,17 @@ from mtaq.broker.rabbitmq.frames import (
     read_properties,
 )
 from mtaq.broker.rabbitmq.wire import Wire
+from mtaq.net.alarm import Alarm
 
 #: What became of a publish: it is stored, the queue would not have it, or there is no queue.
 Confirm = Literal["stored", "refused", "returned"]
 
 
-class _Publish(NamedTuple):
-    message_id: str
-    confirm: asyncio.Future[Confirm]
+class _Publish:
+    def __init__(self, message_id: str, confirm: asyncio.Future[Confirm], deadline: float) -> None:
+        self.message_id = message_id
+        self.confirm = confirm
+        self.deadline = deadline
 
 
 class ConfirmChannel:
@@ -42,6 +46,7 @@ class ConfirmChannel:
         self._published = 0
         self._unconfirmed: dict[int, _Publish] = {}
         self._tags: dict[str, int] = {}
+        self._alarm = Alarm(self._end_overdue)
         self._returning = False
         self._returning_bytes = 0
         wire.tap(channel.number, self._hear)
@@ -52,7 +57,9 @@ class ConfirmChannel:
         """Can nothing be published here any more?"""
         return self._wire.is_closed
 
-    def publish(self, method: bytes, header: bytes, body: bytes, message_id: str) -> asyncio.Future[Confirm]:
+    def publish(
+        self, method: bytes, header: bytes, body: bytes, message_id: str, deadline: float = math.inf
+    ) -> asyncio.Future[Confirm]:
         """
         Write one message.
 
@@ -60,13 +67,15 @@ class ConfirmChannel:
             method: ``frames.publish_method``.
             header: ``frames.content_header``.
             message_id: The one in *header*; no other message under way here has it.
+            deadline: The loop's time at which waiting ends with ``TimeoutError``.
 
         Returns:
             What will become of it. It raises what ended the channel, if that comes first.
         """
         self._published += 1
         tag = self._published
-        publish = self._unconfirmed[tag] = _Publish(message_id, self._loop.create_future())
+        publish = self._unconfirmed[tag] = _Publish(message_id, self._loop.create_future(), deadline)
+        self._alarm.set(deadline)
         self._tags[message_id] = tag
         channel = self._channel
         self._wire.write(*publish_frames(channel.number, method, header, body, piece_bytes=channel.max_content_size))
@@ -110,7 +119,15 @@ class ConfirmChannel:
                     del self._tags[publish.message_id]
                 _tell(publish, confirm)
 
+    def _end_overdue(self, now: float) -> None:
+        for publish in self._unconfirmed.values():
+            if publish.deadline > now:
+                self._alarm.set(publish.deadline)
+            elif not publish.confirm.done():
+                publish.confirm.set_exception(TimeoutError())
+
     def _ended(self, closing: asyncio.Future[object]) -> None:
+        self._alarm.cancel()
         error = None if closing.cancelled() else closing.exception()
         if not isinstance(error, Exception):
             error = ConnectionError("connection lost")

@@ -11,16 +11,17 @@ import itertools
 import uuid
 import zlib
 from collections.abc import Iterator, Mapping
+from typing import Final
 
 from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER
 
-GZIP = "gzip"
+GZIP: Final = "gzip"
 
 #: A body may inflate to this multiple of the largest body published.
-INFLATION = 4
+INFLATION: Final = 4
 
 #: Headers that the broker adds on the way (dead-lettering, redelivery); they are not the publisher's.
-BROKERS_OWN = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
+BROKERS_OWN: Final = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
 
 _HeaderValue = str | int | bool
 
@@ -29,8 +30,8 @@ def fresh_ids() -> Iterator[str]:
     """Yield UUIDs (version 4 in form): one random start, then counted, since each publish needs one that is cheap."""
     start = uuid.uuid4().int
     prefix = str(uuid.UUID(int=start, version=4))[:-12]
-    for count in itertools.count(start):
-        yield f"{prefix}{count & 0xFFFFFFFFFFFF:012x}"
+    for count in itertools.count(start & 0xFFFFFFFFFFFF | 1 << 48):
+        yield prefix + hex(count)[-12:]
 
 
 def headers_of(table: Mapping[str, object]) -> Mapping[str, _HeaderValue]:

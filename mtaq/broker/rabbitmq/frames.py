@@ -10,48 +10,62 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
 from pamqp.encode import field_table as write_table
 
 from mtaq.model.parcel import Parcel
 
-METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
-FRAME_TYPES = frozenset((METHOD, HEADER, BODY, HEARTBEAT))
+METHOD: Final = 1
+HEADER: Final = 2
+BODY: Final = 3
+HEARTBEAT: Final = 8
+FRAME_TYPES: Final = frozenset((METHOD, HEADER, BODY, HEARTBEAT))
 
 #: Type, channel and size of a frame; behind its payload stands ``END``.
-FRAME = struct.Struct(">BHI")
-END = b"\xce"
-HEARTBEAT_FRAME = FRAME.pack(HEARTBEAT, 0, 0) + END
+FRAME: Final = struct.Struct(">BHI")
+END: Final = b"\xce"
+HEARTBEAT_FRAME: Final = FRAME.pack(HEARTBEAT, 0, 0) + END
 
 #: Class and method, with which the payload of a method frame begins.
-BLOCKED = struct.pack(">HH", 10, 60)
-UNBLOCKED = struct.pack(">HH", 10, 61)
-CHANNEL_OPEN_OK = struct.pack(">HH", 20, 11)
-CHANNEL_CLOSE = struct.pack(">HH", 20, 40)
-CHANNEL_CLOSE_OK = struct.pack(">HH", 20, 41)
-RETURN = struct.pack(">HH", 60, 50)
-DELIVER = struct.pack(">HH", 60, 60)
-ACK = struct.pack(">HH", 60, 80)
-NACK = struct.pack(">HH", 60, 120)
+BLOCKED: Final = struct.pack(">HH", 10, 60)
+UNBLOCKED: Final = struct.pack(">HH", 10, 61)
+CHANNEL_OPEN_OK: Final = struct.pack(">HH", 20, 11)
+CHANNEL_CLOSE: Final = struct.pack(">HH", 20, 40)
+CHANNEL_CLOSE_OK: Final = struct.pack(">HH", 20, 41)
+RETURN: Final = struct.pack(">HH", 60, 50)
+DELIVER: Final = struct.pack(">HH", 60, 60)
+ACK: Final = struct.pack(">HH", 60, 80)
+NACK: Final = struct.pack(">HH", 60, 120)
 
-_PUBLISH = struct.pack(">HHH", 60, 40, 0)  # the last field is reserved
-_MANDATORY = b"\x01"
-_SETTLEMENT = struct.Struct(">BHI4sQBB")  # a whole frame: its 13 bytes are method, delivery tag and flags
-_MULTIPLE, _REQUEUE = 0b01, 0b10
-_LONGLONG, _LONG = struct.Struct(">Q"), struct.Struct(">I")
-_CONTENT = struct.Struct(">HHQH")  # class, weight, size of the body, flags
+_PUBLISH: Final = struct.pack(">HHH", 60, 40, 0)  # the last field is reserved
+_MANDATORY: Final = b"\x01"
+_SETTLEMENT: Final = struct.Struct(">BHI4sQBB")  # a whole frame: its 13 bytes are method, delivery tag and flags
+_MULTIPLE: Final = 0b01
+_REQUEUE: Final = 0b10
+_LONGLONG: Final = struct.Struct(">Q")
+_LONG: Final = struct.Struct(">I")
+_CONTENT: Final = struct.Struct(">HHQH")  # class, weight, size of the body, flags
 
 # Flags of a content header, in the order in which the properties follow it.
-_CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE = 1 << 15, 1 << 14, 1 << 13, 1 << 12
-_PRIORITY, _CORRELATION_ID, _REPLY_TO, _EXPIRATION = 1 << 11, 1 << 10, 1 << 9, 1 << 8
-_MESSAGE_ID, _TIMESTAMP, _TYPE, _APP_ID = 1 << 7, 1 << 6, 1 << 5, 1 << 3
-_ALWAYS = _CONTENT_TYPE | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP | _TYPE | _APP_ID
+_CONTENT_TYPE: Final = 1 << 15
+_CONTENT_ENCODING: Final = 1 << 14
+_HEADERS: Final = 1 << 13
+_DELIVERY_MODE: Final = 1 << 12
+_PRIORITY: Final = 1 << 11
+_CORRELATION_ID: Final = 1 << 10
+_REPLY_TO: Final = 1 << 9
+_EXPIRATION: Final = 1 << 8
+_MESSAGE_ID: Final = 1 << 7
+_TIMESTAMP: Final = 1 << 6
+_TYPE: Final = 1 << 5
+_APP_ID: Final = 1 << 3
+_ALWAYS: Final = _CONTENT_TYPE | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP | _TYPE | _APP_ID
 
 
 #: Where the priority of a message stands while the broker must not order by it.
-PRIORITY_HEADER = "priority"
-_PRIORITY_FIELD = bytes((len(PRIORITY_HEADER),)) + PRIORITY_HEADER.encode()
+PRIORITY_HEADER: Final = "priority"
+_PRIORITY_FIELD: Final = bytes((len(PRIORITY_HEADER),)) + PRIORITY_HEADER.encode()
 
 
 class Properties(NamedTuple):
@@ -89,7 +103,7 @@ class Properties(NamedTuple):
     @property
     def priority(self) -> int:
         """With which it was published, whatever the broker ordered it by."""
-        if _PRIORITY_FIELD in self.table:
+        if self.table.find(_PRIORITY_FIELD) >= 0:
             own = self.headers.get(PRIORITY_HEADER)
             if isinstance(own, int) and 0 <= own <= 255:
                 return own
@@ -123,10 +137,10 @@ def content_header(
             RabbitMQ 4.3 takes it for less than none.
     """
     flags = _ALWAYS
-    parts = [_known("application/json")]
+    parts = [_JSON]
     if encoding is not None:
         flags |= _CONTENT_ENCODING
-        parts.append(_known(encoding))
+        parts.append(_short(encoding))
     headers, priority = parcel.headers, parcel.priority if ordered_by is None else ordered_by
     if priority != parcel.priority:
         headers = {**headers, PRIORITY_HEADER: parcel.priority}
@@ -140,22 +154,22 @@ def content_header(
     if parcel.correlation_id:
         flags |= _CORRELATION_ID
         parts.append(_short(parcel.correlation_id))
-    parts += (_short(message_id), _LONGLONG.pack(time_s), _known(parcel.type), _known("mtaq"))
-    return b"".join((_CONTENT.pack(60, 0, size_bytes, flags), *parts))
+    parts += (_short(message_id), _LONGLONG.pack(time_s), _short(parcel.type), _APP)
+    return _CONTENT.pack(60, 0, size_bytes, flags) + b"".join(parts)
 
 
 def publish_frames(
     channel: int, method: bytes, header: bytes, body: bytes, *, piece_bytes: int
-) -> Iterator[bytes | memoryview]:
-    """Yield the frames of one publish, in parts; no body frame carries more than *piece_bytes*."""
-    before = FRAME.pack(METHOD, channel, len(method)), method, END, FRAME.pack(HEADER, channel, len(header)), header
-    begin = b"".join(before)
+) -> list[bytes | memoryview]:
+    """Return the frames of one publish, in parts; no body frame carries more than *piece_bytes*."""
+    begin = FRAME.pack(METHOD, channel, len(method)) + method + END + FRAME.pack(HEADER, channel, len(header)) + header
+    if 0 < len(body) <= piece_bytes:
+        return [begin + END + FRAME.pack(BODY, channel, len(body)), body, END]
+    parts: list[bytes | memoryview] = [begin]
     for at in range(0, len(body), piece_bytes):
-        piece = body if len(body) <= piece_bytes else memoryview(body)[at : at + piece_bytes]
-        yield begin + END + FRAME.pack(BODY, channel, len(piece))
-        yield piece
-        begin = b""
-    yield begin + END
+        piece = memoryview(body)[at : at + piece_bytes]
+        parts += (END + FRAME.pack(BODY, channel, len(piece)), piece)
+    return [*parts, END]
 
 
 def ack_frame(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
@@ -225,7 +239,7 @@ def read_properties(payload: bytes) -> Properties:
 
 
 #: The properties that are asked for, and those before them that must be passed over.
-_READ = (
+_READ: Final = (
     _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY, _CORRELATION_ID, _REPLY_TO, _EXPIRATION,
     _MESSAGE_ID, _TIMESTAMP, _TYPE,
 )  # fmt: skip
@@ -266,10 +280,10 @@ def plain_value(value: bytes) -> str | int | bool | None:
     return found
 
 
-def write_headers(headers: Mapping[str, str | int | bool]) -> bytes:
-    """Return *headers* as a table."""
+def write_headers(headers: Mapping[str, Any]) -> bytes:
+    """Return *headers* as a table; ``Any``, because compiled code makes 1 of ``True`` where the type is ``int``."""
     fields = b"".join(
-        _known(name) + b"S" + _long(value) if isinstance(value, str) else write_table({name: value})[_LONG.size :]
+        _short(name) + b"S" + _long(value) if isinstance(value, str) else write_table({name: value})[_LONG.size :]
         for name, value in sorted(headers.items())
     )
     return _LONG.pack(len(fields)) + fields
@@ -282,17 +296,21 @@ def _long(text: str) -> bytes:
 
 def _short(text: str) -> bytes:
     encoded = text.encode()
-    return bytes((len(encoded),)) + encoded
+    if len(encoded) > 255:
+        raise ValueError(f"a name or id of {len(encoded)} bytes, where AMQP has room for 255")
+    return _OCTETS[len(encoded)] + encoded
 
 
 #: Numbers and booleans in tables by their types, as RabbitMQ has them; then how long other values are.
-_NUMBERS = {
+_NUMBERS: Final = {
     kind.encode(): struct.Struct(f">{form}")
     for kind, form in zip("tbBsuIilL", "?bBhHiIqq", strict=True)
 }  # fmt: skip
-_VALUE_SIZES = {kind: number.size for kind, number in _NUMBERS.items()} | {
+_VALUE_SIZES: Final = {kind: number.size for kind, number in _NUMBERS.items()} | {
     b"V": 0, b"f": 4, b"D": 5, b"d": 8, b"T": 8,
 }  # fmt: skip
-_WITH_LENGTH = frozenset((b"S", b"x", b"A", b"F"))
+_WITH_LENGTH: Final = frozenset((b"S", b"x", b"A", b"F"))
 
-_known = lru_cache(maxsize=64)(_short)
+_OCTETS: Final = [bytes((number,)) for number in range(256)]
+_JSON: Final = _short("application/json")
+_APP: Final = _short("mtaq")

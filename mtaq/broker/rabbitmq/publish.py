@@ -8,12 +8,13 @@ their own, because a body occupies its channel until it is written. The frames g
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import re
 import struct
 import time
-from collections.abc import AsyncIterator
+from collections import deque
+from collections.abc import Awaitable
+from typing import Final, TypeVar
 
 from aiormq.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
 
@@ -29,14 +30,16 @@ from mtaq.broker.rabbitmq.urgent import UrgentQueues
 from mtaq.model.errors import BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.parcel import URGENT, Parcel, urgent_queue
 
-_LANES = 3
-_LARGE_BYTES = 1024 * 1024
+T = TypeVar("T")
+
+_LANES: Final = 3
+_LARGE_BYTES: Final = 1024 * 1024
 
 #: Each large body under way is held by its publisher until it is confirmed.
-_LARGE_WINDOW = 4
+_LARGE_WINDOW: Final = 4
 
 #: Compressing more than this would stop the event loop for milliseconds.
-_COMPRESS_ASIDE_BYTES = 256 * 1024
+_COMPRESS_ASIDE_BYTES: Final = 256 * 1024
 
 #: From this version on quorum queues hand out strictly by priority, and take none for this one.
 _NONE_IS_SINCE, _NONE_IS = (4, 3), 4
@@ -64,24 +67,25 @@ class Publisher:
         self._fresh_ids = fresh_ids()
         self._seen_exchanges = {""}
         self._looking: dict[str, asyncio.Task[bool]] = {}
-        self._under_way: dict[str, asyncio.Future[None]] = {}
+        self._under_way: dict[str, asyncio.Event] = {}
         self.answered_at = -math.inf
 
     async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """As ``Broker.publish``. While the broker is away or blocked it fails at once."""
-        doing = f"publishing to {queue}"
-        with translated(doing):
-            try:
-                async with asyncio.timeout(timeout_s):
-                    if parcel.priority >= URGENT and not self._link.is_blocked and await self._urgent.has(queue):
-                        try:
-                            await self._put(queue, parcel, delay_s, urgent=True)
-                            return
-                        except _Unroutable:  # it was deleted behind our back
-                            self._urgent.forget(queue)
-                    await self._put(queue, parcel, delay_s, urgent=False)
-            except TimeoutError as error:
-                raise BrokerUnavailable(f"{doing}: not confirmed within {timeout_s:g} s") from error
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        try:
+            if parcel.priority >= URGENT and await _by(deadline, self._has_urgent_queue(queue)):
+                try:
+                    await self._put(queue, parcel, delay_s, deadline, urgent=True)
+                    return
+                except _Unroutable:  # it was deleted behind our back
+                    self._urgent.forget(queue)
+            await self._put(queue, parcel, delay_s, deadline, urgent=False)
+        except TimeoutError as error:
+            raise BrokerUnavailable(f"publishing to {queue}: not confirmed within {timeout_s:g} s") from error
+        except (Exception, asyncio.CancelledError):
+            with translated(f"publishing to {queue}"):
+                raise
 
     async def close(self) -> None:
         """End what still runs for publishes that were given up."""
@@ -90,7 +94,10 @@ class Publisher:
             task.cancel()
         await asyncio.gather(*looking, return_exceptions=True)
 
-    async def _put(self, queue: str, parcel: Parcel, delay_s: float, *, urgent: bool) -> None:
+    async def _has_urgent_queue(self, queue: str) -> bool:
+        return not self._link.is_blocked and bool(await self._urgent.has(queue))
+
+    async def _put(self, queue: str, parcel: Parcel, delay_s: float, deadline: float, *, urgent: bool) -> None:
         if delay_s > 0:
             exchange, key = trip(queue, delay_s, self._unit_s, urgent=urgent)
             ordered_by = 0  # a rung looks at the time of that message alone which would be handed out next
@@ -98,13 +105,24 @@ class Publisher:
             exchange, key = self._options.exchange, urgent_queue(queue) if urgent else queue
             ordered_by = self._ordered_by(parcel.priority)
         if exchange not in self._seen_exchanges:
-            await self._look_for(exchange)
-        body = await self._encode(parcel.body)
-        if parcel.publish_id is None:
-            await self._send(exchange, key, body, parcel, next(self._fresh_ids), ordered_by)
-        else:
-            async with self._alone(parcel.publish_id):
-                await self._send(exchange, key, body, parcel, parcel.publish_id, ordered_by)
+            await _by(deadline, self._look_for(exchange))
+        body, most = parcel.body, self._options.max_size_bytes
+        if self._options.encoding == GZIP:
+            body = await _compressed(body, INFLATION * most, deadline)
+        if len(body) > most:
+            raise TooLarge(f"{len(body)} bytes are more than the broker takes ({most})")
+        message_id = parcel.publish_id
+        if message_id is None:
+            await self._send(exchange, key, body, parcel, next(self._fresh_ids), ordered_by, deadline)
+            return
+        # Returned messages are told apart by message_id: two under way with one id could swap their results.
+        while (other := self._under_way.get(message_id)) is not None:
+            await _by(deadline, other.wait())
+        self._under_way[message_id] = asyncio.Event()
+        try:
+            await self._send(exchange, key, body, parcel, message_id, ordered_by, deadline)
+        finally:
+            self._under_way.pop(message_id).set()
 
     def _ordered_by(self, priority: int) -> int:
         """Return the AMQP priority for one of ours, of which any is more than none."""
@@ -113,10 +131,12 @@ class Publisher:
         return priority
 
     async def _send(
-        self, exchange: str, key: str, body: bytes, parcel: Parcel, message_id: str, ordered_by: int
+        self, exchange: str, key: str, body: bytes, parcel: Parcel, message_id: str, ordered_by: int, deadline: float
     ) -> None:
         self._raise_if_blocked()
-        lane = self._large if len(body) > _LARGE_BYTES else min(self._lanes, key=_Lane.full_windows)
+        lane = self._large if len(body) > _LARGE_BYTES else self._lanes[0]
+        if lane.full_windows() and lane is not self._large:
+            lane = min(self._lanes, key=_Lane.full_windows)
         options = self._options
         try:
             method = publish_method(exchange, key)
@@ -129,12 +149,12 @@ class Publisher:
         except (ValueError, TypeError, struct.error) as error:  # AMQP cannot say it: names and ids have 255 bytes
             raise UnconfirmedPublish(f"a message for {key} that cannot be written: {error}") from error
         try:
-            confirm = await lane.send(method, header, body, message_id)
+            confirm = await lane.send(method, header, body, message_id, deadline)
         except ChannelNotFoundEntity:
             self._seen_exchanges = {""}  # one of them was deleted behind our back
             raise
-        except ChannelPreconditionFailed as error:
-            _raise_if_too_large(len(body), error)
+        except ChannelPreconditionFailed as refusal:
+            _raise_if_too_large(len(body), refusal)
             raise
         self.answered_at = asyncio.get_running_loop().time()
         if confirm == "refused":
@@ -145,16 +165,6 @@ class Publisher:
     def _raise_if_blocked(self) -> None:
         if self._link.is_blocked:
             raise BrokerUnavailable("the broker is blocked: it is short of memory or disk space")
-
-    async def _encode(self, body: bytes) -> bytes:
-        most = self._options.max_size_bytes
-        if self._options.encoding == GZIP:
-            if len(body) > INFLATION * most:
-                raise TooLarge(f"{len(body)} bytes are more than may be compressed ({INFLATION * most})")
-            body = await asyncio.to_thread(deflate, body) if len(body) > _COMPRESS_ASIDE_BYTES else deflate(body)
-        if len(body) > most:
-            raise TooLarge(f"{len(body)} bytes are more than the broker takes ({most})")
-        return body
 
     async def _look_for(self, exchange: str) -> None:
         # Publishing to an exchange that is not there would close the channel under everybody else's publishes.
@@ -180,17 +190,19 @@ class Publisher:
             if declared == self._topology.times_declared:  # else it may have come while we asked
                 return False
 
-    @contextlib.asynccontextmanager
-    async def _alone(self, message_id: str) -> AsyncIterator[None]:
-        # Returned messages are told apart by message_id: two under way with one id could swap their results.
-        while (other := self._under_way.get(message_id)) is not None:
-            await asyncio.wait([other])
-        mine = self._under_way[message_id] = asyncio.get_running_loop().create_future()
-        try:
-            yield
-        finally:
-            del self._under_way[message_id]
-            mine.set_result(None)
+
+async def _by(deadline: float, work: Awaitable[T]) -> T:
+    """Bound a wait that few publishes have; the wait for a confirm needs no timer of its own."""
+    async with asyncio.timeout_at(deadline):
+        return await work
+
+
+async def _compressed(body: bytes, most_bytes: int, deadline: float) -> bytes:
+    if len(body) > most_bytes:
+        raise TooLarge(f"{len(body)} bytes are more than may be compressed ({most_bytes})")
+    if len(body) > _COMPRESS_ASIDE_BYTES:
+        return await _by(deadline, asyncio.to_thread(deflate, body))
+    return deflate(body)
 
 
 class _Lane:
@@ -198,11 +210,11 @@ class _Lane:
 
     def __init__(self, link: Link, window: int) -> None:
         self._link = link
-        self._window = asyncio.Semaphore(window)
-        self._window_size = window
+        self._window = window
         self._opening = asyncio.Lock()
         self._channel: ConfirmChannel | None = None
-        self._load = 0
+        self._sending = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
         """How many windows do the publishes fill that are under way or wait here?
@@ -210,19 +222,39 @@ class _Lane:
         Every lane with room left counts the same, so that one is used before the next is begun: the busier a channel,
         the more of its confirms come in one frame.
         """
-        return self._load // self._window_size
+        return 0 if self._sending < self._window else 1 + len(self._waiting) // self._window
 
-    async def send(self, method: bytes, header: bytes, body: bytes, message_id: str) -> Confirm:
-        """Publish and return the broker's answer. Raises the library's errors."""
-        self._load += 1
+    async def send(self, method: bytes, header: bytes, body: bytes, message_id: str, deadline: float) -> Confirm:
+        """Publish and return the broker's answer. Raises the library's errors, and ``TimeoutError`` at *deadline*."""
+        if self._sending < self._window:
+            self._sending += 1
+        else:
+            await self._wait_for_place(deadline)
         try:
-            async with self._window:
-                channel = self._channel
-                if channel is None or channel.is_closed:
-                    channel = await self._open()
-                return await channel.publish(method, header, body, message_id)
+            channel = self._channel
+            if channel is None or channel.is_closed:
+                channel = await _by(deadline, self._open())
+            return await channel.publish(method, header, body, message_id, deadline)
         finally:
-            self._load -= 1
+            self._pass_place_on()
+
+    async def _wait_for_place(self, deadline: float) -> None:
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(turn)
+        try:
+            await _by(deadline, turn)
+        except BaseException:
+            if not turn.cancelled():  # the place came in the same moment
+                self._pass_place_on()
+            raise
+
+    def _pass_place_on(self) -> None:
+        while self._waiting:
+            turn = self._waiting.popleft()
+            if not turn.cancelled():
+                turn.set_result(None)
+                return
+        self._sending -= 1
 
     async def _open(self) -> ConfirmChannel:
         async with self._opening:
@@ -231,7 +263,7 @@ class _Lane:
             return self._channel
 
 
-_TOO_LARGE = re.compile(r"message size \d+ is larger than configured max size (\d+)")
+_TOO_LARGE: Final = re.compile(r"message size \d+ is larger than configured max size (\d+)")
 
 
 def _raise_if_too_large(size_bytes: int, error: ChannelPreconditionFailed) -> None:

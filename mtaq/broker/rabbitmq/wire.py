@@ -9,9 +9,10 @@ does not look like AMQP, goes on to the library, bytes unchanged.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable
-from typing import cast
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Final, cast
 
 from aiormq.channel import Channel
 
@@ -29,7 +30,7 @@ from mtaq.broker.rabbitmq.frames import (
 )
 
 #: The library ends a connection on which it hears nothing: so often it hears that the rest is alive.
-_TELL_ALIVE_S = 1.0
+_TELL_ALIVE_S: Final = 1.0
 
 #: Takes type and payload of a frame, or says ``False``: then the library gets it.
 Tap = Callable[[int, bytes], bool]
@@ -194,18 +195,30 @@ class ChannelWire:
         """Note that the broker has closed the channel; answering is the library's work."""
         self._is_over = self._by_broker = True
 
-    @contextlib.asynccontextmanager
-    async def asking(self, timeout_s: float) -> AsyncIterator[None]:
+    def asking(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
         """Bound what the library asks on the channel inside; it gives up a channel that has not answered."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                yield
-        except BaseException:
-            self._is_over = True
-            raise
+        return _Asking(self, timeout_s)
 
     async def close(self) -> None:
         """Close the channel. Raises the library's errors."""
         self._is_over = True
         if not self._by_broker:  # the library would send its own close behind its answer to the broker's
             await self._channel.close()
+
+
+class _Asking:
+    """``ChannelWire.asking``; a class, because asynchronous generators cannot be compiled."""
+
+    def __init__(self, wire: ChannelWire, timeout_s: float) -> None:
+        self._wire = wire
+        self._timeout = asyncio.timeout(timeout_s)
+
+    async def __aenter__(self) -> None:
+        await self._timeout.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self._wire._is_over = True
+        await self._timeout.__aexit__(kind, error, traceback)
