@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import operator
 import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
@@ -307,8 +308,7 @@ async def _without_content(parcel: Parcel, store: MessageStore) -> bytes:
 
 
 def _parcel(queue: str, message: Message | Mapping[str, Any], priority: int | None) -> Parcel:
-    if priority is None:
-        priority = _priority(message)
+    priority = _priority(message) if priority is None else operator.index(priority)  # NumPy's integers are no int
     message_id = message.get("message-id")
     correlation_id = message_id if isinstance(message_id, str) else ""
     if not isinstance(message, Message):

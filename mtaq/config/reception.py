@@ -202,7 +202,7 @@ class ReceiveOptions:
     smtp_session_timeout: int = option(
         seconds, "3600", unit="seconds", per_port=True, reload=True,
         doc="Longest duration of a session, so that one that trickles ends as well.")
-    smtp_greeting_delay: int = option(
+    smtp_greeting_delay: float = option(
         seconds_or_zero, "0", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="2",
         doc="How long clients wait for their greeting, so that those that speak before it show themselves; they get "
             "`554 5.5.1`. Never under `smtp-secure-port` nor behind a proxy. With 0 only those are refused that have "

@@ -177,16 +177,16 @@ class DeliveryTimeouts(NamedTuple):
         dot: For the reply to the final dot (§4.5.3.2.6).
     """
 
-    connect: int = 30
-    banner: int = 300
-    ehlo: int = 300
-    tls: int = 60
-    auth: int = 60
-    mail: int = 300
-    rcpt: int = 300
-    data: int = 120
-    block: int = 180
-    dot: int = 600
+    connect: float = 30
+    banner: float = 300
+    ehlo: float = 300
+    tls: float = 60
+    auth: float = 60
+    mail: float = 300
+    rcpt: float = 300
+    data: float = 120
+    block: float = 180
+    dot: float = 600
 
 
 def delivery_timeouts(text: str) -> DeliveryTimeouts:

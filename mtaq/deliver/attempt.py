@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, time, timedelta
 from functools import partial
-from typing import get_args
+from typing import Final, get_args
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.category import greylisted_from, is_unwelcome
@@ -42,13 +42,13 @@ from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import DELIVERY_FALLBACK, DELIVERY_FOLDED, DELIVERY_UNWELCOME, DELIVERY_WAITING
 
 #: What does not fit into a day comes back during this part of the next one.
-WARM_UP_SPREAD_S = 8 * 3600.0
+WARM_UP_SPREAD_S: Final = 8 * 3600.0
 #: Without a descriptor for a look-up or a connection: when a message comes again at the latest, and how often that is
 #: logged.
-SHORTAGE_S = 20.0
-TELL_SHORTAGE = timedelta(minutes=1)
+SHORTAGE_S: Final = 20.0
+TELL_SHORTAGE: Final = timedelta(minutes=1)
 
-_BUG = Ending(
+_BUG: Final = Ending(
     state="process", result="error", code=451, status="4.3.0", description="internal error; it is logged as a bug"
 )
 
@@ -70,6 +70,16 @@ def demanded_security(
 
 def _stronger(one: DemandedSecurity, other: DemandedSecurity) -> DemandedSecurity:
     return max(one, other, key=get_args(DemandedSecurity).index)
+
+
+@dataclass(slots=True)
+class _Terms:
+    """What holds for an attempt from whichever source address; see ``Attempts.make``."""
+
+    deadline: float
+    expires_at: datetime
+    parked: Parked | None
+    urgent: bool
 
 
 class Attempts:
@@ -161,14 +171,14 @@ class Attempts:
                 demand = await self._look_ups.wait(domain, find_demand, parked)
 
                 sources = self._sources(sent, parked)
-                send = partial(
-                    self._send, sent, transaction, route, demand,
-                    deadline=deadline, expires_at=expires_at, parked=parked, urgent=urgent,
-                )  # fmt: skip
-                ending = await send(sources.wanted)
+                terms = _Terms(deadline, expires_at, parked, urgent)
+                ending = await self._send(sent, transaction, route, demand, sources.wanted, terms)
+                if ending.result == "accepted":
+                    ending.site = site
+                    return ending, sent
                 if ending.state == "bind" and sources.fallback:
                     self._tell_fallback(sent, sources, ending)
-                    ending = await send(sources.fallback)
+                    ending = await self._send(sent, transaction, route, demand, sources.fallback, terms)
                 if ending.state == "bind" and not sources.must:
                     # The configuration is wrong, or an address is gone for a while: no reason to bounce everything.
                     ending = replace(ending, final=False, status="4.3.5")
@@ -183,8 +193,8 @@ class Attempts:
                 continue
             except (BadMessage, NotYet, Stopped):
                 raise
-            except Exception as error:  # unclassified means transient
-                self._events.bug(error, message_id=message.message_id)
+            except Exception as bug:  # unclassified means transient
+                self._events.bug(bug, message_id=message.message_id)
                 return _BUG, sent
 
     async def _send(
@@ -194,11 +204,7 @@ class Attempts:
         route: Route,
         demand: Demand,
         sources: Sequence[str | None],
-        *,
-        deadline: float,
-        expires_at: datetime,
-        parked: Parked | None,
-        urgent: bool,
+        terms: _Terms,
     ) -> Ending:
         """Send from the first of *sources* from which it may go, and is wanted."""
         orders, control, domain = self._orders, self._orders.control, transaction.forward_paths[0].domain
@@ -221,13 +227,13 @@ class Attempts:
                         route,
                         source=source,
                         tls=demand,
-                        deadline=deadline,
+                        deadline=terms.deadline,
                         limits=limits,
                         daily=daily,
-                        parked=parked,
-                        early_s=0.0 if parked is None else (parked.until - now).total_seconds(),
-                        patience_s=(expires_at - now).total_seconds(),
-                        urgent=urgent,
+                        parked=terms.parked,
+                        early_s=0.0 if terms.parked is None else (terms.parked.until - now).total_seconds(),
+                        patience_s=(terms.expires_at - now).total_seconds(),
+                        urgent=terms.urgent,
                     )
                 except NotYet as why:
                     if why.reason != "warm-up":

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from datetime import datetime, timedelta
+from typing import Final
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.category import category
@@ -19,15 +20,15 @@ from mtaq.model.outcome import Outcome
 from mtaq.model.times import format_time
 
 #: Longest wait that a message can ask for; no message lives so long, and ``datetime`` holds it (31 years).
-MAX_RETRY_S = 10**9
+MAX_RETRY_S: Final = 10**9
 #: Peers write long explanations; a result keeps this much.
-MAX_DESCRIPTION = 1000
+MAX_DESCRIPTION: Final = 1000
 
 #: Between why a message was given up and what was said last.
-GIVEN_UP = "; last: "
+GIVEN_UP: Final = "; last: "
 
 
-_NOBODY = PeerFacts("")
+_NOBODY: Final = PeerFacts("")
 
 
 def conclude(

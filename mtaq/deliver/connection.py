@@ -14,7 +14,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from mtaq.config import DeliveryTimeouts
 from mtaq.deliver.certificate import read_names
@@ -31,14 +31,10 @@ from mtaq.smtp.client_session import ClientSession
 from mtaq.telemetry.dialogue import MOST_PIECE_BYTES, MOST_PIECES, NOTE, OURS, THEIRS, Piece, Reused
 
 #: Taking leave is a courtesy (RFC 5321 §4.1.1.10); nobody waits long for the answer.
-QUIT_TIMEOUT_S = 1.0
+QUIT_TIMEOUT_S: Final = 1.0
 
-_REPEATED = "not logged in; the host's answer repeats the password, and is left out here"
-_STATUS: dict[ResultWord, str] = {"timeout": "4.4.2", "lost": "4.4.2", "invalid": "4.5.0", "error": "4.7.0"}
-
-
-class PeerClosed(ConnectionError):
-    """The peer ended the connection."""
+_REPEATED: Final = "not logged in; the host's answer repeats the password, and is left out here"
+_STATUS: Final[dict[ResultWord, str]] = {"timeout": "4.4.2", "lost": "4.4.2", "invalid": "4.5.0", "error": "4.7.0"}
 
 
 class Distrusted(HostFailure):
@@ -158,7 +154,7 @@ class Connection:
                 await self._stream.start_tls(context, check.server_name)
         except OSError as error:
             self._broken = True
-            raise HostFailure(self._network_ending(error, "starttls")) from error
+            raise HostFailure(self._network_ending(error, "starttls"), error) from error
         self._note_tls(verified=False)
         tls = self._stream.tls
         objection = check.objection(tls, today) if tls is not None else None
@@ -213,7 +209,7 @@ class Connection:
             await self._exchange(deadline)
         except (OSError, RemoteProtocolError) as error:
             self._broken = True
-            raise HostFailure(self._network_ending(error, self._session.step.state)) from error
+            raise HostFailure(self._network_ending(error, self._session.step.state), error) from error
 
     async def deliver(self, transaction: Transaction, deadline: float) -> Ending:
         """Make one transaction, with one forward-path; return how it ended.
@@ -228,8 +224,8 @@ class Connection:
                 transaction = await transaction.variant_for(transaction, session.extensions)
             except HostFailure as failure:
                 return failure.ending
-            except StoreError as error:
-                return stored_ending(error)
+            except StoreError as not_given:
+                return stored_ending(not_given)
         refusal = objection(transaction, session.extensions)
         if refusal is not None:
             return replace(answered("mailfrom", refusal, self._peer()), ours=True)
@@ -245,9 +241,9 @@ class Connection:
         except (OSError, RemoteProtocolError) as error:
             self._broken = True
             failed = self._network_ending(error, session.step.state)
-        except StoreError as error:
+        except StoreError as not_given:
             self.abort()  # without its end no host takes a message (RFC 5321 §4.1.1.4)
-            failed = stored_ending(error)
+            failed = stored_ending(not_given)
         (heard,) = session.replies
         if heard is None:
             assert failed is not None, "without an error the forward-path has been answered"
@@ -318,7 +314,7 @@ class Connection:
     async def _read(self, until: float) -> bytes:
         data = await self._stream.read(until)
         if not data:
-            raise PeerClosed("the mail host closed the connection")
+            raise ConnectionError("the mail host closed the connection")
         if len(self._said) < MOST_PIECES and self._session.step.phase != "auth":
             self._said.append((self._now(), THEIRS, data[:MOST_PIECE_BYTES]))
         return data

@@ -19,7 +19,9 @@ import asyncio
 import math
 import random
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.connection import Connection
@@ -39,20 +41,20 @@ from mtaq.state.kinds.throttle import NO_LIMITS, LimitsInForce
 from mtaq.state.kinds.warm_up import DailyCap
 from mtaq.telemetry.metrics import gauge
 
-SWEEP_S = 1.0
+SWEEP_S: Final = 1.0
 #: Above this share of its time a process is what mail waits for.
-NO_TIME_LEFT = 0.7
+NO_TIME_LEFT: Final = 0.7
 #: After a site refused one connection more than are open, that many will do for a while.
-CEILING_S = 60.0
+CEILING_S: Final = 60.0
 #: Reused connections that may turn out to be dead under one job before that is taken for an answer.
-MAX_STALE = 5
+MAX_STALE: Final = 5
 #: Where a connection was closed for another process, that one has so much time to open its own.
-YIELD_S = 0.75
+YIELD_S: Final = 0.75
 #: A turn that is nearer than this is not asked for again and again.
-SHORTEST_HOLD_S = 0.001
+SHORTEST_HOLD_S: Final = 0.001
 
-CONNECTIONS = gauge("mtaq_delivery_connections", "Connections to mail hosts, being opened ones included.")
-READY = gauge("mtaq_delivery_ready", "Messages that are routed and wait for a connection or for their turn.")
+CONNECTIONS: Final = gauge("mtaq_delivery_connections", "Connections to mail hosts, being opened ones included.")
+READY: Final = gauge("mtaq_delivery_ready", "Messages that are routed and wait for a connection or for their turn.")
 
 
 class Stopped(Exception):
@@ -61,6 +63,14 @@ class Stopped(Exception):
 
 class Reconsider(Exception):
     """The job was not begun, and limits or pauses have changed: look again."""
+
+
+@dataclass(slots=True)
+class _Place:
+    """What one connection's life has got so far, and gives back at its end."""
+
+    slot: int | None = None
+    connection: Connection | None = None
 
 
 class Dispatcher:
@@ -182,12 +192,11 @@ class Dispatcher:
     async def _work(self, queue: ReadyQueue) -> None:
         """Wait for a slot of the instance, open a connection, carry jobs in turn with rests between them, close."""
         group, now = queue.group, self._loop.time
-        slot: int | None = None
-        connection: Connection | None = None
+        place = _Place()
         try:
             queue.without_slot += 1
             try:
-                slot = await self._slots.take()
+                slot = place.slot = await self._slots.take()
             finally:
                 queue.without_slot -= 1
             if slot is None:
@@ -201,6 +210,7 @@ class Dispatcher:
             except Exception as error:  # also a surprise: those who wait learn of it and log it
                 self._not_opened(queue, error.ending if isinstance(error, HostFailure) else error)
                 return
+            place.connection = connection
             since = queue.connections[connection] = now()
             queue.opening -= 1
             most = queue.messages_per_connection(self.options)
@@ -219,16 +229,7 @@ class Dispatcher:
                     break
             await connection.close()
         finally:
-            if connection is None:
-                queue.opening -= 1
-            else:
-                connection.abort()
-                del queue.connections[connection]
-                group.leaving.discard(connection)
-            if slot is not None:
-                CONNECTIONS.dec()
-                self._slots.release(slot)
-            self._left(queue)
+            self._left(queue, place)
 
     async def _carry(self, queue: ReadyQueue, connection: Connection, job: Job) -> None:
         if not queue.busy:
@@ -323,9 +324,18 @@ class Dispatcher:
         else:
             self._end_waiting(queue, how)
 
-    def _left(self, queue: ReadyQueue) -> None:
+    def _left(self, queue: ReadyQueue, place: _Place) -> None:
         """A connection of *queue* is gone; its place goes to a queue that has none, else to one that has work."""
-        group = queue.group
+        group, connection = queue.group, place.connection
+        if connection is None:
+            queue.opening -= 1
+        else:
+            connection.abort()
+            del queue.connections[connection]
+            group.leaving.discard(connection)
+        if place.slot is not None:
+            CONNECTIONS.dec()
+            self._slots.release(place.slot)
         group.connections -= 1
         for other in sorted(group.queues.values(), key=lambda other: not other.starves):
             self._grow(other)

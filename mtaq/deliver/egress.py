@@ -33,7 +33,7 @@ class Sources:
 
     def beginning_with(self, source: str | None) -> Sources:
         """Return the same with *source* first, if it is one of them: where it waited, its turn comes."""
-        if source is None or source not in (*self.wanted, *self.fallback):
+        if source is None or source not in self.wanted + self.fallback:
             return self
         return Sources(_beginning_with(source, self.wanted), _beginning_with(source, self.fallback), self.must)
 

@@ -53,9 +53,9 @@ class PeerFacts(NamedTuple):
     dialogue: Sequence[Piece] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class Ending:
-    """How an attempt ended.
+    """How an attempt ended. Messages may share a failure, so it is copied to be changed.
 
     Attributes:
         state: Where.
@@ -126,6 +126,7 @@ def stored_ending(error: StoreError) -> Ending:
 class HostFailure(MtaqError):
     """No connection can be had; ``ending`` holds for every message that waits for one."""
 
-    def __init__(self, ending: Ending) -> None:
+    def __init__(self, ending: Ending, cause: Exception | None = None) -> None:
         super().__init__(ending.description)
+        self.__cause__ = cause  # compiled code ignores ``from``; this also hides a context, which may have a password
         self.ending = ending

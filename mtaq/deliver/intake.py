@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
-from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import orjson
 
@@ -21,7 +20,7 @@ from mtaq.mime.edit import edit_headers
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outbox import decode_outbox, encode_result
+from mtaq.model.outbox import decode_outbox
 from mtaq.model.parcel import Consumed, is_part_of
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.data import normalise_line_ends
@@ -30,11 +29,7 @@ from mtaq.smtp.grammar import parse_mailbox
 
 #: AMQP header that says: this may be a copy of a message that was dealt with already. Set by what publishes again
 #: what it may have published before it crashed, delivery's own parked copies included.
-REDELIVERED_HEADER = "redelivered"
-
-#: What does not open more arrays and objects than this does not nest too deep to be written again, the only thing that
-#: JSON can be read and not be written for (254 levels).
-ALWAYS_WRITABLE = 200
+REDELIVERED_HEADER: Final = "redelivered"
 
 
 def key_of(consumed: Consumed) -> bytes:
@@ -104,26 +99,11 @@ def understand(consumed: Consumed, outbox: str) -> OutboxMessage:
     message = decode_outbox(consumed.body)
     if message.queues:
         check_queues(message, outbox)
-    if _may_be_deep(message.properties):
-        _check_writable(message)
-    return message
-
-
-def _may_be_deep(properties: Mapping[str, Any]) -> bool:
-    nested = [value for value in properties.values() if isinstance(value, (dict, list))]
-    try:
-        text = orjson.dumps(nested) if nested else b""
-    except TypeError:
-        return True
-    return text.count(b"[") + text.count(b"{") > ALWAYS_WRITABLE
-
-
-def _check_writable(message: OutboxMessage) -> None:
-    """Find out now what would be too late behind the 250: the result could never be published."""
-    try:
-        encode_result(replace(message, keep_content=False), message.properties.get("results") or (), None)
+    try:  # behind the 250 it would be too late: JSON of more than 254 levels can be read, and not be written
+        orjson.dumps(message.properties)
     except TypeError as error:
         raise BadMessage(f"cannot be written again: {error}") from error
+    return message
 
 
 def check_queues(message: OutboxMessage, outbox: str) -> None:

@@ -25,8 +25,8 @@ from mtaq.deliver.offline import OfflineAddresses
 from mtaq.deliver.route import Login, Route, Router, Surroundings, Target, is_ip
 from mtaq.deliver.tls_policy import Check, Demand, Refused, Terms, TlsPolicies
 from mtaq.deliver.tls_session import Objection, TlsSession, counted, kind_of
-from mtaq.model.errors import OutOfFiles, is_out_of_files
-from mtaq.net.connect import SourceUnusable, connect
+from mtaq.model.errors import OutOfFiles, SourceUnusable, is_out_of_files
+from mtaq.net.connect import connect
 from mtaq.smtp.client_commands import NO_REQUIRETLS
 from mtaq.smtp.client_session import ClientSession
 from mtaq.telemetry.dialogue import NOTE, Piece

@@ -10,7 +10,10 @@ import asyncio
 import math
 import random
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.connection import Connection
@@ -26,32 +29,32 @@ from mtaq.state.kinds.throttle import LimitsInForce
 from mtaq.state.kinds.warm_up import DailyCap
 
 #: Under a rate, so much time's worth of messages is held ready: the delay queues are precise to two seconds.
-READY_S = 2.0
+READY_S: Final = 2.0
 #: And no more than this.
-MOST_READY = 50
+MOST_READY: Final = 50
 #: A message whose turn is further away than this is not held for it.
-HOLD_S = 5.0
+HOLD_S: Final = 5.0
 #: Nobody is sent away for less: the delay queues could not keep it.
-SHORTEST_S = 2.0
+SHORTEST_S: Final = 2.0
 #: No line is longer, though some message's patience may be.
-LONGEST_S = 366 * 86_400.0
+LONGEST_S: Final = 366 * 86_400.0
 #: When memory is short, a site without rates holds what it can send in this time, but always a few messages. The slow
 #: ones together hold a quarter of the prefetch, however many they are.
-SLOW_S = 20.0
-FEW = 20
-SLOW_SHARE = 0.25
+SLOW_S: Final = 20.0
+FEW: Final = 20
+SLOW_SHARE: Final = 0.25
 #: Connections of a site that never answered a message, which may be a tarpit; with memory short, one.
-UNPROVEN = 2
+UNPROVEN: Final = 2
 #: Slow is a site whose first message has waited so long while it said nothing; and so long although it answers others.
-JUDGED_AFTER_S = 3.0
-LATE_S = 10.0
+JUDGED_AFTER_S: Final = 3.0
+LATE_S: Final = 10.0
 #: A site is not slow when we are: when this process has no time left, and so much of what it does for the site is
 #: sending. Sending mail away then costs the time in which it could go.
-OUR_FAULT = 0.1
+OUR_FAULT: Final = 0.1
 #: A connection works at least so long before it is closed for the sake of another process.
-SLICE_S = 1.0
+SLICE_S: Final = 1.0
 #: How often it is looked whether other processes want a connection, or have one to spare.
-CLAIM_RETRY_S = 0.25
+CLAIM_RETRY_S: Final = 0.25
 #: Waits of what a slow site has no room for; doubled each time, up to the last.
 FULL_S, FULL_LONGEST_S = 15.0, 300.0
 
@@ -103,51 +106,58 @@ class Job:
         return bool(line) and self.parked is not None and self.parked.line == line
 
 
-class Jobs(deque[Job]):
-    """Jobs in the order in which they begin: urgent ones first, but now and then one of the others.
-
-    Attributes:
-        urgent: How many are urgent; they stand in front.
-    """
+class Jobs:
+    """Jobs in the order in which they begin: urgent ones first, but now and then one of the others."""
 
     def __init__(self) -> None:
-        super().__init__()
-        self.urgent = 0
+        self._urgent: deque[Job] = deque()
+        self._others: deque[Job] = deque()
         self._passed = 0  # urgent ones since one of the others had its turn
+
+    def __len__(self) -> int:
+        return len(self._urgent) + len(self._others)
+
+    def __bool__(self) -> bool:
+        return bool(self._others or self._urgent)
+
+    def __iter__(self) -> Iterator[Job]:
+        return chain(self._urgent, self._others)
+
+    @property
+    def urgent(self) -> int:
+        """How many are urgent."""
+        return len(self._urgent)
 
     @property
     def oldest(self) -> Job:
         """The one that has waited longest of those that are not urgent, if there are any."""
-        return self[min(self.urgent, len(self) - 1)]
+        return self._others[0] if self._others else self._urgent[-1]
 
     @property
     def first(self) -> Job:
         """The one that begins next."""
-        return self[self.urgent if self._passed >= URGENT_TURNS and self.urgent < len(self) else 0]
+        return self._next_line()[0]
 
     def add(self, job: Job) -> None:
         """Put *job* behind its like."""
-        self.insert(self.urgent if job.urgent else len(self), job)
-        self.urgent += job.urgent
+        (self._urgent if job.urgent else self._others).append(job)
 
     def put_back(self, job: Job) -> None:
         """Put *job* before its like."""
-        self.insert(0 if job.urgent else self.urgent, job)
-        self.urgent += job.urgent
+        (self._urgent if job.urgent else self._others).appendleft(job)
 
     def take_first(self) -> Job:
         """Take out the one that begins next."""
-        job = self.first
-        self.remove(job)
-        self.urgent -= job.urgent
-        self._passed = self._passed + 1 if job.urgent and len(self) > self.urgent else 0
+        job = self._next_line().popleft()
+        self._passed = self._passed + 1 if job.urgent and self._others else 0
         return job
 
     def take_last(self) -> Job:
         """Take out the one that would begin last."""
-        job = self.pop()
-        self.urgent -= job.urgent
-        return job
+        return (self._others or self._urgent).pop()
+
+    def _next_line(self) -> deque[Job]:
+        return self._others if self._others and (self._passed >= URGENT_TURNS or not self._urgent) else self._urgent
 
 
 @dataclass(eq=False, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Literal
+from typing import Final, Literal
 
 from mtaq.deliver.category import concern
 from mtaq.deliver.ending import Ending
@@ -20,7 +20,8 @@ from mtaq.telemetry.dialogue import Piece
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.history import Detail
 from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.shape import TOP_BYTES
+from mtaq.telemetry.shape import top_of
+from mtaq.telemetry.turn_counter import TurnCounter
 from mtaq.telemetry.vocabulary import (
     DELIVERY_DEFERRED,
     DELIVERY_DELIVERED,
@@ -34,30 +35,26 @@ from mtaq.telemetry.vocabulary import (
     Fields,
 )
 
-ATTEMPTS = counter("mtaq_deliveries", "Attempts to deliver a message.", ("outcome",))
-_OUTCOMES = {
-    "delivered": (DELIVERY_DELIVERED, ATTEMPTS.labels("delivered")),
-    "deferred": (DELIVERY_DEFERRED, ATTEMPTS.labels("deferred")),
-    "failed": (DELIVERY_FAILED, ATTEMPTS.labels("failed")),
-}
+ATTEMPTS: Final = counter("mtaq_deliveries", "Attempts to deliver a message.", ("outcome",))
+_OUTCOMES: Final = {"delivered": DELIVERY_DELIVERED, "deferred": DELIVERY_DEFERRED, "failed": DELIVERY_FAILED}
 
-REDELIVERED = counter(
+REDELIVERED: Final = counter(
     "mtaq_delivery_redelivered", "Messages that the broker handed out again, by what is known of the first time.",
     ("outcome",),
 )  # fmt: skip
-_REDELIVERED = {outcome: REDELIVERED.labels(outcome) for outcome in ("known", "not-sent", "unknown")}
+_REDELIVERED: Final = {outcome: REDELIVERED.labels(outcome) for outcome in ("known", "not-sent", "unknown")}
 
-NOTICES = counter("mtaq_notices", "Notices to senders (RFC 3464).", ("kind",))
-_NOTICES = {kind: NOTICES.labels(kind) for kind in ("failure", "delay", "success")}
+NOTICES: Final = counter("mtaq_notices", "Notices to senders (RFC 3464).", ("kind",))
+_NOTICES: Final = {kind: NOTICES.labels(kind) for kind in ("failure", "delay", "success")}
 
-PARKED = counter("mtaq_delivery_parked", "Messages sent back to wait, which is no attempt.", ("reason",))
-_PARKED = {reason: PARKED.labels(reason) for reason in REASONS}
+PARKED: Final = counter("mtaq_delivery_parked", "Messages sent back to wait, which is no attempt.", ("reason",))
+_PARKED: Final = {reason: PARKED.labels(reason) for reason in REASONS}
 
-_SUBJECT = re.compile(rb"^subject[ \t]*:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.IGNORECASE | re.MULTILINE)
+_SUBJECT: Final = re.compile(rb"\n(?i:subject)[ \t]*:([^\n]*+(?:\n[ \t][^\n]*+)*+)")
 
 #: How often it is logged that messages of a site wait for their turn, and how many sites are remembered for that.
-TELL_S = 60.0
-MOST_TOLD = 1000
+TELL_S: Final = 60.0
+MOST_TOLD: Final = 1000
 
 
 #: Why a message may have been sent before: its content was going out when a process died, or another instance had it.
@@ -71,6 +68,7 @@ class Reporter:
         """*now* is a clock in seconds that nobody sets back."""
         self._events = events
         self._now = now
+        self._counts = {word: TurnCounter(ATTEMPTS.labels(word)) for word in _OUTCOMES}
         self._told: dict[tuple[str, str | None], float] = {}
 
     def parked(self, work: Work, why: NotYet, until: datetime) -> None:
@@ -153,8 +151,8 @@ class Reporter:
             fields["remote_ip"] = peer.destination
             fields["egress_source"] = peer.source
             fields["tls_version"] = peer.cipher["version"] if peer.cipher is not None else None
-        event, count = _OUTCOMES[word]
-        count.inc()
+        event = _OUTCOMES[word]
+        self._counts[word].inc()
         self._events.write(event, _detail(work, () if peer is None else peer.dialogue), **fields)
         if "notice" in outcome:
             self._returned(message, outcome["notice"])
@@ -172,29 +170,26 @@ class Reporter:
         )
 
 
-def _subject(message: OutboxMessage) -> str | None:
+def _subject(message: OutboxMessage, top: bytes) -> object:
     """Return the subject as it is sent: a script may have changed it since it was described."""
-    content = message.content
-    if not content:  # only the message store has it
+    if not top:  # only the message store has it
         described = message.properties.get("extracted")
         return described.get("subject") if isinstance(described, dict) else None
-    end = content.find(b"\r\n\r\n", 0, TOP_BYTES)
-    if end < 0:
-        end = content.find(b"\n\n", 0, TOP_BYTES)
-    found = _SUBJECT.search(content, 0, TOP_BYTES if end < 0 else end + 1)
+    found = _SUBJECT.search(b"\n" + top)
     if found is None:
         return None
-    text = found[1]
-    if b"\n" in text or b"=?" in text or not text.isascii():
-        return decode_words(text_of(unfold(text)))
-    return text.decode("ascii").strip()
+    text = found[1].decode("latin-1")
+    if "\n" in text or "=?" in text or not text.isascii():
+        return decode_words(text_of(unfold(found[1])))
+    return text.strip()
 
 
 def _detail(work: Work, dialogue: Sequence[Piece]) -> Detail:
     """Return what the history has beyond the log: how a script returned the message, and what was said."""
-    message, headers, subject = work.message, work.consumed.headers, _subject(work.message)
+    message, headers, top = work.message, work.consumed.headers, top_of(work.message.content)
+    subject = _subject(message, top)
     if message.attempts or UNTIL_HEADER in headers:  # known since it came the first time
         return Detail(headers, dialogue=dialogue, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0
-    return Detail(headers, message.properties, size_bytes, content[:TOP_BYTES], dialogue=dialogue, subject=subject)
+    return Detail(headers, message.properties, size_bytes, top, dialogue=dialogue, subject=subject)

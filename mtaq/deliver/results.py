@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from mtaq.broker.journal import Journal, JournalEntry
 from mtaq.broker.port import Broker
@@ -50,15 +50,15 @@ from mtaq.telemetry.vocabulary import DELIVERY_HELD, OUTBOX_DEAD
 
 T = TypeVar("T")
 
-PUBLISH_TIMEOUT_S = 30.0
+PUBLISH_TIMEOUT_S: Final = 30.0
 #: Waits between tries; the last repeats.
-BACKOFF_S = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
+BACKOFF_S: Final[tuple[float, ...]] = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 #: Offers of a retry copy until its refusal is believed: two minutes, which a queue that is full for now gets over.
-MAX_REFUSALS = 10
+MAX_REFUSALS: Final = 10
 #: Reasons go into an AMQP header.
-MAX_REASON = 500
+MAX_REASON: Final = 500
 #: AMQP's own limit, in octets.
-MAX_CORRELATION_ID = 255
+MAX_CORRELATION_ID: Final = 255
 
 
 @dataclass(slots=True)
@@ -152,7 +152,7 @@ class Results:
             wanted = [chosen.get("success", names.success), chosen.get("results", names.results)]
         else:
             wanted = [chosen.get("failure", names.failure), chosen.get("results", names.results)]
-        return list(filter(None, wanted))
+        return [name for name in wanted if name]
 
     async def park(self, work: Work, until: datetime, headers: Headers | None = None) -> None:
         """Send *work* back to the outbox until *until*, with *headers* to remember, and ack: this is no attempt."""
@@ -323,8 +323,8 @@ class Results:
             try:
                 return await action(*args, **named)
             except BrokerUnavailable:
-                await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S) - 1)])
                 tries += 1
+            await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S)) - 1])
 
 
 def _changed(work: Work, outcome: Outcome) -> OutboxMessage:

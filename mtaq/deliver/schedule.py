@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Literal
+from typing import Final, Literal
 
 from mtaq.model.message import OutboxMessage
 
 #: Times in the JSON are to the second, and a trip through the ladder may end a little early: another trip for less
 #: than this would only cost.
-TOLERANCE = timedelta(seconds=1)
+TOLERANCE: Final = timedelta(seconds=1)
 #: The ladder is precise to two seconds: a retry set for the last moment is still made when it comes out that late.
-LADDER_PRECISION = timedelta(seconds=2)
+LADDER_PRECISION: Final = timedelta(seconds=2)
 #: Any later first pick-up is somebody's mistake; a life can still be added to this one.
-_LATEST = datetime(9000, 1, 1, tzinfo=UTC)
+_LATEST: Final = datetime(9000, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def schedule_of(
     due_at = None if flushed else message.due_at
     from_ladder = due_at is not None and due_at <= expires_at
     # Subtracted, because "never" is written as the end of the year 9999, and nothing can be added to that.
-    if now - expires_at >= (LADDER_PRECISION if from_ladder else timedelta()):
+    if now >= expires_at and (not from_ladder or now - expires_at >= LADDER_PRECISION):
         return Schedule("expire", seen_at, expires_at)
     if due_at is not None and due_at - now >= TOLERANCE:
         lives_until_due = message.expires_at is None and first_seen_at is None

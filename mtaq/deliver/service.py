@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from typing import Final
 
 from mtaq.broker.claims import Claims
 from mtaq.broker.idempotency import IdempotencyKeys
@@ -65,19 +66,19 @@ from mtaq.telemetry.vocabulary import DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED,
 
 #: How often, and how many times, a message is looked at again that another process works on. Then it is sent away for a
 #: while: a process that stands still shall not fill the prefetch of the others with what it holds.
-CLAIM_POLL_S = 0.5
-CLAIM_POLLS = 120
-SET_ASIDE_S = 60.0
-JOURNAL_POLL_S = 0.5
+CLAIM_POLL_S: Final = 0.5
+CLAIM_POLLS: Final = 120
+SET_ASIDE_S: Final = 60.0
+JOURNAL_POLL_S: Final = 0.5
 #: How long a message is kept after a bug met its results, before it is given back: a fault that comes back every time
 #: shall not spin.
-BUG_PAUSE_S = 30.0
+BUG_PAUSE_S: Final = 30.0
 #: Part of the grace period kept for what follows from the last outcomes.
-RESULTS_GRACE_S = 5.0
+RESULTS_GRACE_S: Final = 5.0
 #: Changes of the runtime state that come together are looked at together.
-RECONSIDER_S = 0.1
+RECONSIDER_S: Final = 0.1
 
-_EXPIRED = Ending(
+_EXPIRED: Final = Ending(
     state="process", result="timeout", code=554, status="5.4.7", description="not delivered in time", final=True
 )
 
@@ -203,12 +204,14 @@ class DeliveryService:
         """Give a message back whose life did not come to its end; what nobody foresaw is logged."""
         is_done = False
         try:
-            await self.deliver(consumed)
-            is_done = True
-        except Stopped:
-            pass
-        except Exception as error:  # the top of a message's life: it stays queued
-            self._events.bug(error, message_id=consumed.correlation_id)
+            try:
+                await self.deliver(consumed)
+                is_done = True
+                return
+            except Stopped:
+                return
+            except Exception as error:  # the top of a message's life: it stays queued
+                self._events.bug(error, message_id=consumed.correlation_id)
             await self._tools.sleep(BUG_PAUSE_S)
         finally:
             if not is_done:
@@ -238,7 +241,7 @@ class DeliveryService:
             schedule = schedule_of(
                 message,
                 now=self._clock(),
-                max_delivertime=timedelta(seconds=self._options.max_delivertime),
+                max_delivertime=timedelta(0, self._options.max_delivertime),
                 seen_at=None if parked is None else parked.seen_at,
                 flushed=bool(headers.get(REQUEUE_HEADER)),
             )
@@ -254,21 +257,10 @@ class DeliveryService:
                 ending = await self._idempotency.objection(consumed, key, message, ttl_s=self._options.idempotency_ttl)
             sent = message
             if ending is None:
-                try:
-                    if message.key is not None or message.template is not None:
-                        work.message = message = await self._found(work)
-                    ending, sent = await self._attempts.make(
-                        message,
-                        deadline=started + self._options.delivery_attempt_timeout,
-                        expires_at=schedule.expires_at,
-                        parked=parked,
-                        on_content=partial(claims.note_sending, key),
-                        urgent=work.priority >= URGENT,
-                    )
-                except HostFailure as failure:
-                    ending = failure.ending
-                except NotYet as why:
-                    return await self._park(work, why, schedule, parked)
+                made = await self._attempt(work, started, schedule, parked)
+                if isinstance(made, NotYet):
+                    return await self._park(work, made, schedule, parked)
+                (ending, sent), message = made, work.message
                 if ending.state == "storage":
                     ending = self._contents.judged(ending, message)
 
@@ -283,11 +275,32 @@ class DeliveryService:
             await results.finish(work, outcome)
             if message.key is not None:
                 await self._contents.end(message, outcome, schedule.expires_at)
-            consumed.ack()
+            return consumed.ack()
         except BadMessage as error:
-            await results.bury(consumed, str(error))
+            reason = str(error)
         finally:
             claims.release(key)
+        return await results.bury(consumed, reason)
+
+    async def _attempt(
+        self, work: Work, started: float, schedule: Schedule, parked: Parked | None
+    ) -> tuple[Ending, OutboxMessage] | NotYet:
+        """Fetch what the message store has of a message, and return what ``Attempts.make`` does, or why it waits."""
+        try:
+            if work.message.key is not None or work.message.template is not None:
+                work.message = await self._found(work)
+            return await self._attempts.make(
+                work.message,
+                deadline=started + self._options.delivery_attempt_timeout,
+                expires_at=schedule.expires_at,
+                parked=parked,
+                on_content=partial(self._claims.note_sending, work.key),
+                urgent=work.priority >= URGENT,
+            )
+        except HostFailure as failure:
+            return failure.ending, work.message
+        except NotYet as why:
+            return why
 
     async def _claim(self, consumed: Consumed, key: bytes) -> bool | None:
         """

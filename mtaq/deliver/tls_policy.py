@@ -16,7 +16,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Literal
+from typing import Final, Literal
 
 from mtaq.config import Security, TlsPolicyName
 from mtaq.deliver import dane
@@ -39,11 +39,11 @@ TlsWord = Literal["none", "opportunistic", "required", "verified", "dane", "mta-
 """``tls-policy`` in results."""
 
 #: How long a message waits for the records of all hosts, before the first is tried.
-LOOK_AHEAD_S = 10.0
+LOOK_AHEAD_S: Final = 10.0
 #: Domains that one session is counted for.
-MAX_DOMAINS = 1_000
+MAX_DOMAINS: Final = 1_000
 
-_TLS_REQUIRED = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.MULTILINE)
+_TLS_REQUIRED: Final = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,19 +6,20 @@ Broken fields give odd values, not errors. For sending there is ``mime.recipient
 from __future__ import annotations
 
 import re
+from typing import Final
 
 #: Addresses taken from one field.
-ADDRESS_LIMIT = 1_000
+ADDRESS_LIMIT: Final = 1_000
 
 #: An address field in pieces; every character belongs to one.
-ADDRESS_TOKEN = re.compile(
+ADDRESS_TOKEN: Final = re.compile(
     r'(?P<quoted>"(?:[^"\\]++|\\.?)*+"?)|(?P<angle><[^<>]*>)|(?P<literal>\[[^\[\]]*\]?)'
     r'|(?P<open>\()|(?P<close>\))|(?P<end>[,;])|(?P<group>:)|(?P<text>[^"<\[(),;:\\]++|[<\\])',
     re.DOTALL,
 )
-_CHARACTERS = r"""[^"<>\[\](),;:\\@\s]+"""
+_CHARACTERS: Final = r"""[^"<>\[\](),;:\\@\s]+"""
 #: What most fields are: one address, with or without a display name.
-_match_one = re.compile(
+_match_one: Final = re.compile(
     rf"""(?:[^"<>\[\](),;:\\@]*|"[^"\\]*"[ ]*)<({_CHARACTERS}@{_CHARACTERS})>|({_CHARACTERS}@{_CHARACTERS})"""
 ).fullmatch
 

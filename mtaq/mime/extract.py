@@ -6,7 +6,7 @@ people and scripts; nothing that decides about trust may rest on it.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from mtaq.mime.addresses import ADDRESS_LIMIT, addresses_in
 from mtaq.mime.describe import DESCRIBED_NAMES, parse_full
@@ -14,12 +14,12 @@ from mtaq.mime.headers import texts_by_name
 from mtaq.mime.words import decode_words
 from mtaq.model.address import address_parts
 
-EXTRACTED_NAMES = frozenset(
+EXTRACTED_NAMES: Final = frozenset(
     ("from", "to", "cc", "subject", "date", "message-id", "headers", "envelope", "recipient", *DESCRIBED_NAMES)
 )
 """What ``extracted`` is made of; whatever else stands in it was put there by an operator's code."""
 
-_SHOWN = frozenset(("from", "to", "cc", "subject", "date", "message-id"))
+_SHOWN: Final = frozenset(("from", "to", "cc", "subject", "date", "message-id"))
 
 
 def extracted(content: bytes, envelope: str, recipient: str, *, full: bool = False) -> dict[str, Any]:

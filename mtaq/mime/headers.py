@@ -9,29 +9,29 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from mtaq.mime.words import text_of
 
 #: More of a header section is not looked at when it is only described; what is sent or edited is read whole.
-HEADER_LIMIT_BYTES = 262_144
-FIELD_LIMIT = 1_000
+HEADER_LIMIT_BYTES: Final = 262_144
+FIELD_LIMIT: Final = 1_000
 #: The same for trace fields, of which loops make many: they must be found before anything else is done.
-TRACE_LIMIT_BYTES = 2**20
+TRACE_LIMIT_BYTES: Final = 2**20
 
-_EMPTY_LINE = re.compile(rb"\n\r?\n")
+_EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 #: A name is printable ASCII without colon (RFC 5322 §2.2); blanks before the colon are obsolete and common (§4.5).
-_FIELD = re.compile(rb"^([!-9;-~]++)[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)", re.MULTILINE)
-_FOLD = re.compile(rb"\r?\n(?=[ \t])")
+_FIELD: Final = re.compile(rb"^([!-9;-~]++)[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)", re.MULTILINE)
+_FOLD: Final = re.compile(rb"\r?\n(?=[ \t])")
 # The same for text, which saves decoding each field on its own.
-_TEXT_FIELD = re.compile(_FIELD.pattern.decode("ascii"), re.MULTILINE)
-_TEXT_FOLD = re.compile(_FOLD.pattern.decode("ascii"))
+_TEXT_FIELD: Final = re.compile(_FIELD.pattern.decode("ascii"), re.MULTILINE)
+_TEXT_FOLD: Final = re.compile(_FOLD.pattern.decode("ascii"))
 #: Of a section in lower case; beginning with a literal it is found five times as fast as at the beginning of a line.
-_NOTED = re.compile(
+_NOTED: Final = re.compile(
     rb"\n(x-mq-|(?:received|date|message-id|dkim-signature|bcc|resent-bcc|content-length|return-path)(?=[ \t]*+:))"
 )
 #: Lenient readers pass over these within a name.
-_CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
+_CONTROLS: Final = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 
 
 class Field(NamedTuple):
@@ -89,7 +89,7 @@ def noted_names(content: bytes) -> list[bytes]:
     section = b"\n" + content[: header_end(content, TRACE_LIMIT_BYTES)].lower()
     names: list[bytes] = _NOTED.findall(section)
     is_cut = len(section) > TRACE_LIMIT_BYTES
-    if is_cut or b"authentication-results" in section.translate(None, _CONTROLS):
+    if is_cut or section.translate(None, _CONTROLS).find(b"authentication-results") >= 0:
         names.append(b"authentication-results")
     if is_cut:
         names.append(b"x-mq-")

@@ -12,16 +12,17 @@ from datetime import datetime, tzinfo
 from email.utils import format_datetime
 from functools import lru_cache
 from math import floor
+from typing import Final
 
 from mtaq.mime.headers import header_end
 from mtaq.model.message import TlsFacts
 
-_NAME_MAX = 255  #: RFC 1035 §2.3.4
-_PATH_MAX = 900  #: in a line of at most 998 octets (RFC 5322 §2.1.1)
-_UNSAFE = re.compile(r"[^A-Za-z0-9._:\[\]-]")
-_UNSAFE_PATH = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
-_SIGNATURES = re.compile(rb"^dkim-signature[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE)
-_find_signed_names = re.compile(rb"(?:^|;)h=([^;]*)").search
+_NAME_MAX: Final = 255  #: RFC 1035 §2.3.4
+_PATH_MAX: Final = 900  #: in a line of at most 998 octets (RFC 5322 §2.1.1)
+_UNSAFE: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
+_UNSAFE_PATH: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
+_SIGNATURES: Final = re.compile(rb"^dkim-signature[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE)
+_find_signed_names: Final = re.compile(rb"(?:^|;)h=([^;]*)").search
 
 
 def received_field(

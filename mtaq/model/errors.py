@@ -124,6 +124,10 @@ class ResolverTimeout(ResolverError):
     """DNS was silent or failed (SERVFAIL): the same question may be answered later."""
 
 
+class SourceUnusable(OSError):
+    """A source address is not one of this host's."""
+
+
 class OutOfFiles(ResolverTimeout):
     """No socket could be made: this says nothing of who was to be asked or reached, and passes soon."""
 

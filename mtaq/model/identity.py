@@ -6,19 +6,20 @@ Pure: time and chance are arguments.
 from __future__ import annotations
 
 from datetime import datetime
+from typing import Final
 
 #: Longest ``server-id``: id, two dots, 26 characters of base32 and up to five digits stay within 64 characters.
-MAX_SERVER_ID = 31
+MAX_SERVER_ID: Final = 31
 
 
 #: What ``transaction_id`` wants of chance.
-RANDOM_BYTES = 16
+RANDOM_BYTES: Final = 16
 
-_DIGITS = "0123456789abcdefghijklmnopqrstuv"
+_DIGITS: Final = "0123456789abcdefghijklmnopqrstuv"
 #: Two base32 digits at a time: the library's encoder takes three times as long as all else here.
-_PAIRS = [high + low for high in _DIGITS for low in _DIGITS]
+_PAIRS: Final = [high + low for high in _DIGITS for low in _DIGITS]
 #: A random octet as one digit.
-_TO_DIGIT = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
+_TO_DIGIT: Final = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
 
 
 def transaction_id(server_id: str, *, now: datetime, random: bytes) -> str:
@@ -43,7 +44,7 @@ def recipient_id(transaction: str, number: int) -> str:
 
 
 #: What ``trace_parent`` wants of chance: 16 bytes for the trace, 8 for its first span.
-TRACE_RANDOM_BYTES = 24
+TRACE_RANDOM_BYTES: Final = 24
 
 
 def trace_parent(random: bytes, *, share: int = 0) -> str:

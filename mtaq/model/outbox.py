@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, get_args
+from typing import Any, Final, get_args
 
 import orjson
 
@@ -34,11 +34,11 @@ from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import parse_time
 
 #: Longest ``idempotency-key``, in characters.
-MAX_IDEMPOTENCY_KEY = 1000
+MAX_IDEMPOTENCY_KEY: Final = 1000
 #: Longest user name and password for a smarthost, in characters.
-MAX_CREDENTIAL = 512
+MAX_CREDENTIAL: Final = 512
 #: What a result shows in the place of a password.
-_MASK = "***"
+_MASK: Final = "***"
 
 
 def decode_outbox(body: bytes) -> OutboxMessage:
@@ -90,7 +90,7 @@ def _marked_json(body: bytes, error: orjson.JSONDecodeError) -> Any:
 
 
 #: What no rule changes: what a message is, what became of it, and private keys, which the journal would keep.
-_FIXED = frozenset(
+_FIXED: Final = frozenset(
     {
         *CONTENT_PROPERTIES,
         *STORED_PROPERTIES,
@@ -220,7 +220,7 @@ def _one_of(words: tuple[str, ...]) -> Callable[[str, object], object]:
     return read
 
 
-_security = _one_of(get_args(Security))
+_security: Final = _one_of(get_args(Security))
 
 
 def _time(name: str, value: Any) -> datetime:
@@ -304,7 +304,7 @@ def _credential(named: Mapping[str, Any], name: str) -> str | None:
     return value
 
 
-_is_host = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
+_is_host: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
 
 
 def _dsn(_: str, asked: Mapping[str, Any]) -> DsnRequest:
@@ -332,9 +332,9 @@ def _queues(_: str, overrides: Mapping[str, Any]) -> dict[str, str | None]:
     return chosen
 
 
-_FORMS: Mapping[type, str] = {str: "a string", dict: "an object", list: "an array", bool: "true or false"}
+_FORMS: Final[Mapping[type, str]] = {str: "a string", dict: "an object", list: "an array", bool: "true or false"}
 
-_FIELDS: Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]] = {
+_FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
     "message-id": ("message_id", str, None),
     "envelope": ("envelope", str, None),
     "recipient": ("recipient", str, None),

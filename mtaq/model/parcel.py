@@ -8,29 +8,29 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 #: Values of the AMQP ``type`` property.
-INBOX_TYPE = "mtaq.inbox.v1"
-OUTBOX_TYPE = "mtaq.outbox.v1"
-RESULT_TYPE = "mtaq.result.v1"
-REPORT_TYPE = "mtaq.report.v1"
-DSN_TYPE = "mtaq.dsn.v1"
+INBOX_TYPE: Final = "mtaq.inbox.v1"
+OUTBOX_TYPE: Final = "mtaq.outbox.v1"
+RESULT_TYPE: Final = "mtaq.result.v1"
+REPORT_TYPE: Final = "mtaq.report.v1"
+DSN_TYPE: Final = "mtaq.dsn.v1"
 
 #: AMQP header of what belongs to one trace (W3C Trace Context).
-TRACE_HEADER = "traceparent"
+TRACE_HEADER: Final = "traceparent"
 
 #: AMQP header of what a script has returned: when it took the message and when it returned it, in milliseconds since
 #: 1970 with a dash between them.
-SCRIPT_HEADER = "script"
+SCRIPT_HEADER: Final = "script"
 
 #: AMQP header of a result: ``delivered``, ``deferred`` or ``failed``.
-OUTCOME_HEADER = "outcome"
+OUTCOME_HEADER: Final = "outcome"
 
 #: From this AMQP priority on a message is urgent: it passes what waits in the outbox.
-URGENT = 5
+URGENT: Final = 5
 #: While others wait, so many urgent messages go before one of them.
-URGENT_TURNS = 4
+URGENT_TURNS: Final = 4
 
 
 def urgent_queue(outbox: str) -> str:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, field
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True, unsafe_hash=True)
 class Reply:
-    """A reply, ours or a peer's.
+    """A reply, ours or a peer's. Sessions share it, so nobody changes one.
 
     Attributes:
         code: Reply code, 200-599.
@@ -20,6 +19,7 @@ class Reply:
     code: int
     status: str | None
     lines: tuple[str, ...]
+    _wire: bytes = field(default=b"", repr=False, compare=False)
 
     @property
     def text(self) -> str:
@@ -41,14 +41,16 @@ class Reply:
         """5yz: a permanent failure."""
         return self.code >= 500
 
-    @cached_property
+    @property
     def wire(self) -> bytes:
         """The bytes for the wire, the enhanced status code repeated on every line (RFC 2034 §3)."""
-        status = "" if self.status is None else f"{self.status} "
-        text = ""
-        for line in self.lines[:-1]:
-            text += f"{self.code}-{status}{line}\r\n"
-        return f"{text}{self.code} {status}{self.lines[-1]}\r\n".encode("utf-8", "replace")
+        if not self._wire:
+            status = "" if self.status is None else f"{self.status} "
+            text = ""
+            for line in self.lines[:-1]:
+                text += f"{self.code}-{status}{line}\r\n"
+            self._wire = f"{text}{self.code} {status}{self.lines[-1]}\r\n".encode("utf-8", "replace")
+        return self._wire
 
     def __str__(self) -> str:
         return " ".join(part for part in (str(self.code), self.status, self.text) if part)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
+from math import floor
+from typing import Final
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def format_time(moment: datetime) -> str:
     """Return *moment* (timezone-aware) in UTC, to the second."""
-    return _second_text(int(moment.replace(microsecond=0).timestamp()))
+    # Far from 1970 a float has no room for microseconds, and may have been rounded up to the next second.
+    return _second_text(floor(moment.timestamp() - moment.microsecond / 1e6 + 0.5))
 
 
 @lru_cache(maxsize=4)
@@ -51,4 +54,4 @@ def duration_text(seconds: float) -> str:
 
 
 #: The clock of the services: the time of day in UTC.
-utc_now = partial(datetime.now, UTC)
+utc_now: Final = partial(datetime.now, UTC)

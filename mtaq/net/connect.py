@@ -12,24 +12,22 @@ import contextlib
 import errno
 import socket
 import ssl
-from typing import Any, cast
+from typing import Any, Final, cast
 
+from mtaq.model.errors import SourceUnusable
 from mtaq.model.ip import plain_address
+from mtaq.net.alarm import Alarm
 
 #: Bytes handed out by one read, and bytes held unread before the peer is made to wait.
-READ_LIMIT = 65_536
+READ_LIMIT: Final = 65_536
 #: Bytes held unsent before ``drain`` waits.
-WRITE_LIMIT = 65_536
+WRITE_LIMIT: Final = 65_536
 #: Behind a time-out: enough for the event loop to fetch what has arrived.
-LAST_LOOK_S = 0.05
+LAST_LOOK_S: Final = 0.05
 #: A handshake is bounded by the caller; this only keeps the loop's own, shorter limit out of the way.
-_HANDSHAKE_TIMEOUT_S = 3_600.0
+_HANDSHAKE_TIMEOUT_S: Final = 3_600.0
 #: ``linux/in.h``; Python 3.11 has no name for it.
-_IP_BIND_ADDRESS_NO_PORT = 24
-
-
-class SourceUnusable(OSError):
-    """A source address is not one of this host's."""
+_IP_BIND_ADDRESS_NO_PORT: Final = 24
 
 
 class TcpStream(asyncio.Protocol):
@@ -46,12 +44,15 @@ class TcpStream(asyncio.Protocol):
     def __init__(self) -> None:
         self.local_ip = self.remote_ip = ""
         self.bytes_written = 0
-        self._buffer = bytearray()
+        self._loop = asyncio.get_running_loop()
+        self._buffer = b""
         self._reading_paused = False
         self._writing_paused = False
         self._ended = False
         self._lost: OSError | None = None
         self._arrival: asyncio.Future[None] | None = None
+        self._until: float | None = None  # of the read that waits
+        self._alarm = Alarm(self._time_out)
         self._writers: list[asyncio.Future[None]] = []
 
     @property
@@ -76,24 +77,31 @@ class TcpStream(asyncio.Protocol):
                 raise self._lost
             if self._ended:
                 return b""
-            arrival = self.arrival()
-            timer = None if until is None else arrival.get_loop().call_at(until, _look_once_more, arrival)
+            self._until = until
+            if until is not None:
+                self._alarm.set(until)
             try:
-                await arrival
+                await self.arrival()
             finally:
-                if timer is not None:
-                    timer.cancel()
-        data = bytes(self._buffer[:READ_LIMIT])
-        del self._buffer[:READ_LIMIT]
+                self._until = None
+        data, self._buffer = self._buffer[:READ_LIMIT], self._buffer[READ_LIMIT:]
         if self._reading_paused and len(self._buffer) < READ_LIMIT:
             self._reading_paused = False
             self._transport.resume_reading()
         return data
 
+    def _time_out(self, now: float) -> None:
+        if self._until is None or self._arrival is None:
+            return
+        if now < self._until:
+            self._alarm.set(self._until)
+        else:  # if this process stood still, what is waited for may be here: an overlooked 250 is a mail sent twice
+            self._loop.call_later(LAST_LOOK_S, _give_up, self._arrival)
+
     def arrival(self) -> asyncio.Future[None]:
         """Return what is done as soon as ``read`` would not wait; or never, when a reader has given up."""
         if self._arrival is None or self._arrival.done():
-            self._arrival = asyncio.get_running_loop().create_future()
+            self._arrival = self._loop.create_future()
             if self._buffer or self._ended or self._lost is not None:
                 self._arrival.set_result(None)
         return self._arrival
@@ -209,6 +217,7 @@ class TcpStream(asyncio.Protocol):
         self._wake_writers()
 
     def _wake_all(self) -> None:
+        self._alarm.cancel()
         self._wake_reader()
         self._wake_writers()
 
@@ -260,8 +269,8 @@ async def connect_by_name(host: str, port: int) -> TcpStream:
     for address in dict.fromkeys(str(each[4][0]) for each in found):
         try:
             return await connect(address, port)
-        except OSError as error:
-            refused = error
+        except OSError as failure:
+            refused = failure
     raise refused
 
 
@@ -294,11 +303,6 @@ def _bind(sock: socket.socket, source: str) -> None:
 
 def _family(ip: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
-
-
-def _look_once_more(arrival: asyncio.Future[None]) -> None:
-    """If this process stood still, what is waited for may be here: an overlooked 250 is a mail sent twice."""
-    arrival.get_loop().call_later(LAST_LOOK_S, _give_up, arrival)
 
 
 def _give_up(arrival: asyncio.Future[None]) -> None:

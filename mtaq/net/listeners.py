@@ -9,14 +9,26 @@ from __future__ import annotations
 import errno
 import ipaddress
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import Any, Self
 
 #: Where "all addresses" is: not a mistake but the default, who may connect is `smtp-range`'s business.
 ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - see above
 #: Connections the kernel holds until they are accepted; it caps this at ``net.core.somaxconn``.
 BACKLOG = 1024
+
+
+class _QuickSocket(socket.socket):
+    """Has family and type as numbers: ``socket`` makes an enumeration of them five times for each client."""
+
+    family: Any = socket.SocketType.family
+    type: Any = socket.SocketType.type
+    _accept: Callable[[], tuple[int, Any]]
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        fd, address = self._accept()
+        return _QuickSocket(self.family, self.type, self.proto, fd), address
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +53,7 @@ class Listener:
         Raises:
             OSError: It is not a socket.
         """
-        sock = socket.socket(fileno=fd)
+        sock = _QuickSocket(fileno=fd)
         sock.set_inheritable(False)
         return cls._of(sock, implicit_tls)
 

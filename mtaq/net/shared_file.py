@@ -17,13 +17,14 @@ import struct
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Final
 
 #: How long ``lock`` insists. Whoever holds a lock does so for microseconds; longer only if it was stopped meanwhile.
-LOCK_TRIES = 50
-LOCK_PAUSE_S = 0.0002
+LOCK_TRIES: Final = 50
+LOCK_PAUSE_S: Final = 0.0002
 
 #: ``struct flock`` as the 64-bit calls take it: type, whence, start, length, pid.
-_FLOCK = struct.Struct("@hhqqi")
+_FLOCK: Final = struct.Struct("@hhqqi")
 
 
 class SharedFile:

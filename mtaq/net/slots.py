@@ -133,6 +133,9 @@ class Slots:
         # Of some who come at once the last to write its note counts them all: those who find room are never too many.
         # (Between note and count lie hundreds of stores: no processor still keeps the note to itself.)
         self._note(slot, key)
+        marks = self._all.marks()
+        if len(marks) - marks.count(_FREE) <= cap:  # all clients together have no more
+            return True
         return self._clients().count(key) <= cap or self._claim_in_turn(slot, key, cap)
 
     def _claim_in_turn(self, slot: int, key: bytes, cap: int) -> bool:

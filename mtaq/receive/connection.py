@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from mtaq.limits.memory import Lease
 from mtaq.model.errors import StoreError
@@ -48,14 +48,14 @@ if TYPE_CHECKING:
     from mtaq.receive.service import ReceptionService
 
 #: Input kept while an answer is awaited; beyond it the client is not read.
-MAX_WAITING_BYTES = 256 * 1024
+MAX_WAITING_BYTES: Final = 256 * 1024
 
 #: How long content waits for room in memory before it is refused for now (``smtp-memory``).
-ROOM_WAIT_S = 10.0
+ROOM_WAIT_S: Final = 10.0
 
 #: Most that a declared size reserves before content begins, about what one read brings: whoever declares much and
 #: sends nothing must not keep others out.
-FIRST_BYTES = 256 * 1024
+FIRST_BYTES: Final = 256 * 1024
 
 
 class SmtpConnection(asyncio.Protocol):
@@ -165,14 +165,16 @@ class SmtpConnection(asyncio.Protocol):
                 self._start(self._wait_for_room(min(session.transaction.size_bytes or 1, FIRST_BYTES)))
             elif (event := session.next_event()) is not None:
                 self._answer(event)
-            elif session.must_send:
-                self._send(transport)
+            elif session.must_send and not transport.is_closing():
+                self.send_replies()
             else:
                 break
-        self._send(transport)
+        if session.has_replies:
+            self._service.send_replies(self)
         if self._task is None and (session.content is not None or self._lease.held_bytes):
             self._hold_content()
         if self._task is None and (session.state == "finished" or (self._half_closed and not self._write_paused)):
+            self.send_replies()
             transport.close()
             return
         is_full = (self._task is not None or self._write_paused) and session.buffered_bytes > MAX_WAITING_BYTES
@@ -184,7 +186,8 @@ class SmtpConnection(asyncio.Protocol):
         """Answer what the session asks, at once or by a task that finds out."""
         answer: Reply | Coroutine[Any, Any, Reply | None]
         if isinstance(event, MessageComplete):
-            answer = self._take(event)
+            assert self._facts is not None
+            answer = self._take(event, self._facts)
         elif isinstance(event, Rcpt):
             assert self.session.transaction is not None
             assert self._facts is not None
@@ -202,10 +205,10 @@ class SmtpConnection(asyncio.Protocol):
         else:
             self._start(answer)
 
-    def _send(self, transport: asyncio.Transport) -> None:
-        replies = self.session.data_to_send()
-        if replies:
-            transport.write(replies)
+    def send_replies(self) -> None:
+        """Write the replies that wait."""
+        if self.session.has_replies and self.transport is not None and not self.transport.is_closing():
+            self.transport.write(self.session.data_to_send())
             progress = self.progress
             progress.heard_at = progress.replied_at = self._loop.time()
             progress.content_bytes = 0
@@ -214,7 +217,7 @@ class SmtpConnection(asyncio.Protocol):
 
     def _start(self, work: Coroutine[Any, Any, Reply | None]) -> None:
         self._task = self._loop.create_task(self._settle(work))
-        self._service.watch(self._task)
+        self._service.tasks.add(self._task)
 
     async def _settle(self, work: Coroutine[Any, Any, Reply | None]) -> None:
         """Do *work*, answer what the session asked with its result, and go on."""
@@ -224,6 +227,7 @@ class SmtpConnection(asyncio.Protocol):
         except Exception as error:  # the top of a command: a bug may delay mail, never lose it
             self._service.events.bug(error, session_id=self.session_id)
         finally:
+            self._service.tasks.discard(self._task)
             self._task = None
             if session.question is not None:
                 session.answer(answer or codes.TRY_LATER)
@@ -234,24 +238,20 @@ class SmtpConnection(asyncio.Protocol):
             self._work()
             self._let_go()
 
-    async def _take(self, event: MessageComplete) -> Reply:
+    async def _take(self, event: MessageComplete, facts: SessionFacts) -> Reply:
         """Hand over a transaction, once there is room for its content, and return what is answered to it."""
         if len(event.transaction.forward_paths) > 1:
             merge_recipients(event.transaction)
-        assert self._facts is not None
         if self._incoming is not None and self._incoming.transaction is event.transaction:
-            return await self._take_stored(event)
+            return await self._take_stored(event, facts)
         size_bytes = len(event.content)
-        taking = self._service.intake.take(event.transaction, event.content, self._facts)
-        del event  # a large content must not be held here while its JSON is published
         try:
             if not self._lease.hold(size_bytes) and not await self._lease.wait(size_bytes, timeout_s=ROOM_WAIT_S):
                 return codes.NO_MEMORY
-            answer = await taking
+            answer = await self._service.intake.take(event.transaction, event.take_content(), facts)
             self.messages += answer.is_positive
             return answer
         finally:
-            taking.close()
             self._lease.release()
 
     # Content for the message store (``storage-threshold``): nothing more is read while it is written.
@@ -269,11 +269,10 @@ class SmtpConnection(asyncio.Protocol):
             self._forget_incoming()
             self.session.abandon_content(fault)
 
-    async def _take_stored(self, event: MessageComplete) -> Reply:
+    async def _take_stored(self, event: MessageComplete, facts: SessionFacts) -> Reply:
         """As ``_take``, for content that is in the message store but for its end."""
         incoming = self._incoming
         assert incoming is not None
-        assert self._facts is not None
         try:
             stored = await incoming.finish(event.content)
         except StoreError as error:
@@ -282,7 +281,7 @@ class SmtpConnection(asyncio.Protocol):
             self._forget_incoming()
             return stored
         self._incoming = None
-        answer = await self._service.intake.take(event.transaction, stored.header, self._facts, stored.key)
+        answer = await self._service.intake.take(event.transaction, stored.header, facts, stored.key)
         self.messages += answer.is_positive
         self._lease.release()
         return answer
@@ -314,7 +313,7 @@ class SmtpConnection(asyncio.Protocol):
         plain.pause_reading()
         self._read_paused = False  # not for back pressure, which would let it go on
         self.session.answer(codes.START_TLS)
-        self._send(plain)
+        self.send_replies()
         self.session.reset_for_tls()
         try:
             secured = await self._loop.start_tls(
@@ -378,6 +377,7 @@ class SmtpConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """The client sends no more; what it sent before is still answered."""
         if self._task is None and not self._write_paused:
+            self.send_replies()
             return False
         self._half_closed = True
         return not is_secured(self.transport)  # TLS has no half-closed connection
@@ -456,9 +456,10 @@ class SmtpConnection(asyncio.Protocol):
         session, ends = self.session, self._ends
         assert ends is not None
         known = session.helo, session.esmtp, session.options, ends.tls, ends.user
-        if self._facts is None or known != self._known:
+        facts = self._facts
+        if facts is None or known != self._known:
             self._known = known
-            self._facts = SessionFacts(
+            facts = self._facts = SessionFacts(
                 session_id=self.session_id,
                 connection=self.facts(),
                 hostname=session.options.hostname,
@@ -466,7 +467,7 @@ class SmtpConnection(asyncio.Protocol):
                 policy=self.policy,
                 hook=self._hook,
             )
-        return self._facts
+        return facts
 
     def _session_options(self) -> SessionOptions:
         ends = self._ends

@@ -10,8 +10,8 @@ import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from typing import Any, NamedTuple
+from datetime import datetime
+from typing import Any, Final
 
 from mtaq.broker.port import Broker
 from mtaq.mime.headers import body_start, noted_names
@@ -37,24 +37,23 @@ from mtaq.store.content import MessageStore
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.history import Detail
 from mtaq.telemetry.metrics import counter
+from mtaq.telemetry.turn_counter import TurnCounter
 from mtaq.telemetry.vocabulary import MESSAGE_ACCEPTED, MESSAGE_DROPPED, MESSAGE_REFUSED, STORE_LOST, Fields
 
 #: The final reply lists the ids while it stays under this many bytes, and each of its lines within the limit of
 #: RFC 5321 §4.5.3.1.5.
-LISTED_IDS_BYTES = 2000
-LINE_BYTES = 512
-
-_MILLISECOND = timedelta(milliseconds=1)
+LISTED_IDS_BYTES: Final = 2000
+LINE_BYTES: Final = 512
 
 #: ``250-2.6.0 `` and the line end.
-REPLY_AROUND_BYTES = 12
+REPLY_AROUND_BYTES: Final = 12
 
 #: AMQP has one octet for it.
-MOST_PRIORITY = 255
+MOST_PRIORITY: Final = 255
 
-ACCEPTED = counter("mtaq_messages_accepted", "Messages answered 250, one per recipient.")
-REFUSED = counter("mtaq_messages_refused", "Transactions whose content was refused.", ("code",))
-DROPPED = counter("mtaq_messages_dropped", "Transactions answered 250 that a hook or a step dropped.")
+ACCEPTED: Final = counter("mtaq_messages_accepted", "Messages answered 250, one per recipient.")
+REFUSED: Final = counter("mtaq_messages_refused", "Transactions whose content was refused.", ("code",))
+DROPPED: Final = counter("mtaq_messages_dropped", "Transactions answered 250 that a hook or a step dropped.")
 
 
 Headers = dict[str, str | int | bool]
@@ -85,7 +84,8 @@ class IntakeOptions:
     traced: int = 0
 
 
-class QueueRoute(NamedTuple):
+@dataclass(slots=True)
+class QueueRoute:
     """Where some of the recipients' copies go.
 
     Attributes:
@@ -124,6 +124,7 @@ class Intake:
         self._store = store
         self._events = events
         self._clock = clock
+        self._accepted = TurnCounter(ACCEPTED)
         self._reports = Reports(events=events, broker_max_bytes=options.broker_max_bytes)
 
     async def take(
@@ -137,10 +138,10 @@ class Intake:
         chance = os.urandom(RANDOM_BYTES + TRACE_RANDOM_BYTES)
         identity = transaction_id(self._options.server_id, now=now, random=chance[:RANDOM_BYTES])
         message = ReceivedMessage.of(transaction, content, facts, transaction_id=identity, now=now)
-        del content  # a large one must not be held here while its JSON is published
+        content = b""  # a large one must not be held here while its JSON is published
         if key is not None:
             self._stored(message, key)
-        accepted = accepted_reply(message, smtputf8=transaction.smtputf8)
+        reply = accepted_reply(message, smtputf8=transaction.smtputf8)
         try:
             names = noted_names(message.content)  # they say which steps have something to do
             if names.count(b"received") > options.smtp_max_hops:
@@ -168,14 +169,15 @@ class Intake:
             headers: Headers = {TRACE_HEADER: trace_parent(chance[RANDOM_BYTES:], share=self._options.traced)}
             await publish_all(self._broker, self._copies(message, destinations, facts, headers))
             self._log_accepted(message, destinations, facts, headers)
+            return reply
+        except BrokerError as error:  # some copy may have been published all the same, and needs its content
+            return self._refuse(error, message, facts)
+        except Refusal as refusal:
+            reply = self._refuse(refusal, message, facts)
         except Dropped as drop:
             self._log_dropped(drop, message, facts)
-            await self._discard(key)
-        except (Refusal, BrokerError) as error:
-            if isinstance(error, Refusal):  # else some copy may have been published all the same
-                await self._discard(key)
-            return self._refuse(error, message, facts)
-        return accepted
+        await self._discard(key)
+        return reply
 
     def _stored(self, message: ReceivedMessage, key: StoredKey) -> None:
         """Note that *message* has its content in the store."""
@@ -248,13 +250,13 @@ class Intake:
         """Yield queue and JSON of each copy, made when it is asked for."""
         priority, most = min(message.properties.get("priority") or 0, MOST_PRIORITY), self._options.broker_max_bytes
         for destination in destinations:
-            queue, recipients, is_final, report, kind = destination
-            content = trace_fields(message, facts, is_final=is_final) + message.content
+            report, kind = destination.report, destination.type
+            content = trace_fields(message, facts, is_final=destination.is_final) + message.content
             message.published_bytes = len(content) + (0 if message.key is None else message.key.body_bytes)
             if destination is destinations[-1]:
                 message.content = b""  # a large content must not be held here while its JSON is published
             properties = message.properties if report is None else message.properties | {"report": report}
-            encoded = encode_inbox(properties, recipients, content, message.key)
+            encoded = encode_inbox(properties, destination.recipients, content, message.key)
             del content
             for recipient, body in encoded:
                 if most is not None and len(body) > most:
@@ -262,7 +264,7 @@ class Intake:
                 parcel = Parcel(
                     body=body, type=kind, correlation_id=recipient.message_id, priority=priority, headers=headers
                 )
-                yield queue, parcel
+                yield destination.queue, parcel
                 del body, parcel
 
     def _log_accepted(
@@ -272,15 +274,16 @@ class Intake:
         facts: SessionFacts,
         headers: Headers,
     ) -> None:
-        ACCEPTED.inc(len(message.recipients))
+        self._accepted.inc(len(message.recipients))
         fields = logged(message, facts)
         fields["message_id"] = message.transaction_id
         fields["queue"] = " ".join([destination.queue for destination in destinations]) or None
         fields["repaired"] = " ".join(message.repaired) or None
-        fields["duration_ms"] = round((self._clock() - message.received_at) / _MILLISECOND, 1)
+        fields["duration_ms"] = int((self._clock() - message.received_at).total_seconds() * 10_000 + 0.5) / 10
         detail = Detail(headers, message.properties, message.published_bytes)
-        if isinstance(extracted := message.properties.get("extracted"), dict):
-            detail = detail._replace(fields=extracted.get("headers"), subject=extracted.get("subject"))
+        if isinstance(extracted := message.properties.pop("extracted", None), dict):  # too much to wait for the history
+            names = extracted.get("headers")
+            detail.fields, detail.subject = list(names) if isinstance(names, dict) else None, extracted.get("subject")
         self._events.write(MESSAGE_ACCEPTED, detail, **fields)
 
     def _log_dropped(self, drop: Dropped, message: ReceivedMessage, facts: SessionFacts) -> None:
@@ -337,10 +340,11 @@ def accepted_reply(message: ReceivedMessage, *, smtputf8: bool) -> Reply:
     """
     lines = ["accepted"]
     length = 0
-    for message_id, address, _ in message.recipients:
+    for recipient in message.recipients:
+        address = recipient.address
         if not smtputf8 and not address.domain.isascii():
             address = address._replace(domain=a_label_domain(address.domain))
-        line = f"{message_id} for {address}"
+        line = f"{recipient.message_id} for {address}"
         line_bytes = len(line.encode()) + REPLY_AROUND_BYTES
         length += line_bytes
         if length > LISTED_IDS_BYTES - 24 or line_bytes > LINE_BYTES:

@@ -21,7 +21,7 @@ import ssl
 import struct
 import termios
 from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from mtaq.model.errors import is_out_of_files
 from mtaq.net.slots import Slots
@@ -29,23 +29,28 @@ from mtaq.receive.proxy import MalformedHeader, ProxyHeader
 from mtaq.receive.proxy_reader import read_header
 
 #: How often a full instance looks for a free slot.
-RETRY_S = 0.05
+RETRY_S: Final = 0.05
+
+#: Clients accepted in one turn of the event loop.
+MOST_AT_ONCE: Final = 8
 
 #: Longest wait for a PROXY header, which a proxy sends before all else.
-HEADER_S = 5.0
+HEADER_S: Final = 5.0
 
 #: The same for a proxy that has no slot, and must not linger; its client is told 421 if the header comes.
-HEADER_WITHOUT_SLOT_S = 1.0
+HEADER_WITHOUT_SLOT_S: Final = 1.0
 
 #: What is taken of words that come before the greeting.
-EARLY_BYTES = 4096
+EARLY_BYTES: Final = 4096
 
 #: What FIONREAD says, a C int, where nothing is to be read.
-_NONE = bytes(4)
+_NONE: Final = bytes(4)
 
 
 #: ``tcpi_last_data_sent`` in what TCP_INFO says (``linux/tcp.h``): milliseconds, as a C int.
-_LAST_DATA_SENT = struct.Struct("=44xI")
+_LAST_DATA_SENT: Final = struct.Struct("=44xI")
+#: ``tcpi_unacked``, which has this meaning for a listening socket.
+_BACKLOG: Final = struct.Struct("=24xI")
 
 
 class Handshake(NamedTuple):
@@ -85,6 +90,12 @@ def waited_s(client: socket.socket) -> float:
     told = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
     milliseconds: int = _LAST_DATA_SENT.unpack(told)[0]
     return milliseconds / 1000
+
+
+def backlog_of(listening: socket.socket) -> int:
+    """Return how many clients wait to be accepted."""
+    count: int = _BACKLOG.unpack(listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG.size))[0]
+    return count
 
 
 class WaitingClient(NamedTuple):
@@ -157,24 +168,33 @@ class Acceptor:
             self._serve(waiting.client, waiting.address, None)
 
     def _readable(self) -> None:
-        # One at a time: who takes all that wait would have a burst of long sessions alone, and leave other cores idle.
+        # Clients that are accepted together go through their sessions together, and share writes to the broker. But a
+        # process that took all that wait would have a burst of long sessions alone, and leave other cores idle.
+        for _ in range(min(backlog_of(self._sock) // 2 + 1, MOST_AT_ONCE)):
+            if not self._accept():
+                return
+
+    def _accept(self) -> bool:
+        """Accept one client; return whether another may follow at once."""
         slot = self._slots.take()
         try:
             client, address = self._sock.accept()
         except (BlockingIOError, InterruptedError):
             self._give_back(slot)
-            return
+            return False
         except OSError as error:  # the client was gone, or we are out of descriptors: look again soon
             self._give_back(slot)
             if is_out_of_files(error):
                 self._make_room()
             self._pause()
-            return
+            return False
+        peer = address[0], address[1]  # IPv6 has two more parts
         if slot is None and (left_s := self._wait_s - waited_s(client)) > 0:
-            self._waiting = WaitingClient(client, address, self._loop.time() + left_s)
+            self._waiting = WaitingClient(client, peer, self._loop.time() + left_s)
             self._pause()
-            return
-        self._serve(client, address, slot)
+            return False
+        self._serve(client, peer, slot)
+        return True
 
     def _serve(self, client: socket.socket, address: tuple[str, int], slot: int | None) -> None:
         if self._is_proxy(address[0]):

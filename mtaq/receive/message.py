@@ -12,7 +12,7 @@ import codecs
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import orjson
 
@@ -38,7 +38,7 @@ from mtaq.smtp.server_events import MailTransaction
 
 #: More content than this becomes JSON a piece at a time: a string takes four bytes for each of its characters when one
 #: of them is an emoji.
-_PIECE_BYTES = 2**20
+_PIECE_BYTES: Final = 2**20
 
 Stage = Literal["mail", "rcpt", "data", "content", "hook", "check"]
 """Where a refusal was decided; ``refused.stage`` in the JSON."""
@@ -148,7 +148,7 @@ class ReceivedMessage:
             "envelope": address_text(transaction.reverse_path),
             "received": format_time(now),
             "hostname": facts.hostname,
-            **_origin(facts),
+            "connection" if facts.spool is None else "spool": _origin(facts),
             "size": len(content),
             "body": transaction.body,
         }
@@ -240,7 +240,7 @@ class ReceivedMessage:
 
     def _renumbered(self, recipients: Sequence[Address]) -> list[InboxRecipient]:
         """Known recipients keep their ids; new ones get numbers that no recipient of this message ever had."""
-        known = {recipient.address: recipient for recipient in reversed(self.recipients)}
+        known = {recipient.address: recipient for recipient in self.recipients[::-1]}
         result = []
         for address in recipients:
             recipient = known.pop(address, None)
@@ -250,7 +250,7 @@ class ReceivedMessage:
         return result
 
 
-_NOT_SHARED = frozenset(("message-id", "recipient", "recipients", *CONTENT_PROPERTIES))
+_NOT_SHARED: Final = frozenset(("message-id", "recipient", "recipients", *CONTENT_PROPERTIES))
 
 
 def merge_recipients(transaction: MailTransaction) -> None:
@@ -268,8 +268,7 @@ def merge_recipients(transaction: MailTransaction) -> None:
 def _origin(facts: SessionFacts) -> dict[str, Any]:
     """Say how a message came: by a connection, or in a file."""
     if (spool := facts.spool) is not None:
-        file = {"directory": spool.directory, "file": spool.file, "user": spool.user, "size": spool.size_bytes}
-        return {"spool": file}
+        return {"directory": spool.directory, "file": spool.file, "user": spool.user, "size": spool.size_bytes}
     known, tls = facts.connection, facts.connection.tls
     connection: dict[str, Any] = {
         "local-ip": known.local_ip,
@@ -288,7 +287,7 @@ def _origin(facts: SessionFacts) -> dict[str, Any]:
         connection["user"] = known.user
     if known.proxy is not None:
         connection["proxy"] = {"ip": known.proxy[0], "port": known.proxy[1]}
-    return {"connection": connection}
+    return connection
 
 
 def encode_inbox(
@@ -307,7 +306,7 @@ def encode_inbox(
         key: What the message store has of it; *content* is the header section then.
     """
     end = _content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
-    del content
+    content = b""
     shared, varying = dict(properties), {}
     for recipient in recipients:
         for name in recipient.properties:
@@ -315,15 +314,17 @@ def encode_inbox(
                 varying[name] = shared.pop(name)
     described = b""  # what ``extracted`` says behind each one's own part
     if isinstance(extracted := shared.pop("extracted", None), dict):
-        extracted = {**extracted}
-        extracted.pop("recipient", None)
+        if "recipient" in extracted:
+            extracted = {name: value for name, value in extracted.items() if name != "recipient"}
         described = b"," + orjson.dumps(extracted)[1:] if extracted else b"}"
     elif extracted is not None:
         shared["extracted"] = extracted
     middle = described + b"," + orjson.dumps(shared)[1:-1]
     for recipient in recipients:
         address = recipient.address
-        own = {"message-id": recipient.message_id, "recipient": str(address), **varying, **recipient.properties}
+        own: dict[str, Any] = {"message-id": recipient.message_id, "recipient": str(address)}
+        if varying or recipient.properties:
+            own |= {**varying, **recipient.properties}
         if described:
             own["extracted"] = {"recipient": {"local": address.local_part, "domain": address.domain}}
         parts = [orjson.dumps(own)[: -2 if described else -1], middle, *end]

@@ -6,13 +6,15 @@ What counts is progress: a command is to come whole within ``smtp-timeout``, con
 
 from __future__ import annotations
 
+from typing import Final
+
 from mtaq.config import ReceiveOptions
 
 #: Content must come at this rate, in bytes per second, once ``smtp-timeout`` is over.
-LEAST_RATE = 500
+LEAST_RATE: Final = 500
 
 #: How long a closed connection may take to send what is left.
-CLOSING_S = 10.0
+CLOSING_S: Final = 10.0
 
 
 class Progress:

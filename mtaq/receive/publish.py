@@ -9,16 +9,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from itertools import chain
+from typing import Final
 
 from mtaq.broker.port import Broker
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.parcel import Parcel
 
 #: The client gets 451 within 30 s.
-TIMEOUT_S = 25.0
+TIMEOUT_S: Final = 25.0
 
 #: Unconfirmed JSON of one transaction; more recipients × size than this are published in turn.
-WINDOW_BYTES = 32 * 1024 * 1024
+WINDOW_BYTES: Final = 32 * 1024 * 1024
 
 
 async def publish_all(broker: Broker, copies: Iterator[tuple[str, Parcel]]) -> None:

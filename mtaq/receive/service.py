@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from mtaq.broker.health import BrokerWatch
 from mtaq.broker.port import Broker
@@ -50,20 +50,24 @@ from mtaq.telemetry.vocabulary import PROXY_REFUSED, SESSION_CLOSED, SESSION_REF
 
 T = TypeVar("T")
 
-SWEEP_S = 1.0
+SWEEP_S: Final = 1.0
 #: Who has been silent for so long may be closed for the sake of others, and how many are at a time.
-IDLE_S = 5.0
-AT_ONCE = 10
+IDLE_S: Final = 5.0
+AT_ONCE: Final = 10
+#: With more sessions than this, several usually get a reply in one turn of the event loop.
+FEW_SESSIONS: Final = 4
 #: Connections shown at once.
-MOST_SHOWN = 5000
+MOST_SHOWN: Final = 5000
 
-SESSIONS = counter("mtaq_sessions", "SMTP sessions opened by clients.")
-SESSIONS_REFUSED = counter("mtaq_sessions_refused", "Connections answered with a refusal at once.", ("code",))
+SESSIONS: Final = counter("mtaq_sessions", "SMTP sessions opened by clients.")
+SESSIONS_REFUSED: Final = counter("mtaq_sessions_refused", "Connections answered with a refusal at once.", ("code",))
 #: Ends of sessions that count against the client.
-_ABUSES = (codes.TOO_MANY_ERRORS, codes.NOT_HTTP, codes.EARLY_TALKER)
+_ABUSES: Final = (codes.TOO_MANY_ERRORS, codes.NOT_HTTP, codes.EARLY_TALKER)
 
-PROXY_HEADERS_REFUSED = counter("mtaq_proxy_headers_refused", "Proxies closed for a missing or wrong PROXY header.")
-SESSIONS_OPEN = gauge("mtaq_sessions_open", "SMTP sessions open now.")
+PROXY_HEADERS_REFUSED: Final = counter(
+    "mtaq_proxy_headers_refused", "Proxies closed for a missing or wrong PROXY header."
+)
+SESSIONS_OPEN: Final = gauge("mtaq_sessions_open", "SMTP sessions open now.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,6 +179,7 @@ class ReceptionService:
         self._session_prefix = f"{int(given.clock().timestamp()):x}"
         self._sweeper: asyncio.TimerHandle | None = None
         self._new_sessions = 0
+        self._replying: list[SmtpConnection] = []
 
     # Life.
 
@@ -319,6 +324,24 @@ class ReceptionService:
         self.events.write(STORE_LOST, session_id=session_id, reason=str(error))
         return not_kept(error)
 
+    def send_replies(self, connection: SmtpConnection) -> None:
+        """Have the replies of *connection* written; among many sessions, behind the work of this turn of the loop.
+
+        A write is a long way through the kernel, and wakes the client. Between two commands it would push what both
+        need out of the processor's caches.
+        """
+        if len(self._connections) <= FEW_SESSIONS:
+            connection.send_replies()
+            return
+        if not self._replying:
+            self.loop.call_soon(self._send_all_replies)
+        self._replying.append(connection)
+
+    def _send_all_replies(self) -> None:
+        replying, self._replying = self._replying, []
+        for connection in replying:
+            connection.send_replies()
+
     def watch(self, task: asyncio.Task[None]) -> None:
         """Keep *task* running even when its connection is gone."""
         self.tasks.add(task)
@@ -358,7 +381,8 @@ class ReceptionService:
             return
         self._connections.discard(connection)
         facts = connection.facts()
-        if connection.session.farewell in _ABUSES:
+        farewell = connection.session.farewell
+        if farewell is not None and not farewell.is_positive and farewell in _ABUSES:
             block = connection.policy.options.smtp_protection
             self.watch(self.loop.create_task(self._misdeeds.abused(facts.remote_ip, block=block)))
         if connection.session.refused:

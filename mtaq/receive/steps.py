@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from functools import partial
+from typing import Final
 
 from mtaq.mailauth.authres import compose
 from mtaq.mailauth.authres_forged import without_forged
@@ -25,7 +26,7 @@ from mtaq.receive.message import ReceivedMessage, Refusal, SessionFacts
 from mtaq.receive.properties import BadField, laid_over, take_properties, treatment
 
 #: Describing a body takes a millisecond for about this much, as does a header section; more of it goes to a thread.
-LARGE_BYTES = 64 * 1024
+LARGE_BYTES: Final = 64 * 1024
 
 
 async def check(message: ReceivedMessage, facts: SessionFacts, checks: Checks) -> None:

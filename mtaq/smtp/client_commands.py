@@ -11,7 +11,7 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mtaq.model.address import Address
 from mtaq.model.errors import LocalProtocolError
@@ -22,13 +22,13 @@ from mtaq.smtp.grammar import a_label_domain
 if TYPE_CHECKING:
     from mtaq.model.message import Body, StoredBody
 
-_NOTHING_ASKED = RecipientDsn()
+_NOTHING_ASKED: Final = RecipientDsn()
 
 #: Why a server cannot be given a message that demands REQUIRETLS.
-NO_REQUIRETLS = reply(550, "5.7.30", "the mail host does not promise TLS on the rest of the way (REQUIRETLS)")
+NO_REQUIRETLS: Final = reply(550, "5.7.30", "the mail host does not promise TLS on the rest of the way (REQUIRETLS)")
 
 #: RFC 4954 §4: with AUTH in front of it a command line still has 512 octets at most.
-MAX_INITIAL_RESPONSE = 500
+MAX_INITIAL_RESPONSE: Final = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,22 +10,22 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
 
 #: RFC 5321 §4.5.3.1.5 allows 512 octets; real servers pass it with long explanations.
-MAX_LINE_BYTES = 4096
+MAX_LINE_BYTES: Final = 4096
 #: Nothing honest comes near; keeps a server that never finishes its reply from filling the memory.
-MAX_LINES = 100
+MAX_LINES: Final = 100
 
-_TOO_LONG = f"a reply line is longer than {MAX_LINE_BYTES} octets"
+_TOO_LONG: Final = f"a reply line is longer than {MAX_LINE_BYTES} octets"
 
-_match_line = re.compile(rb"([2-5][0-9][0-9])(?:([ -])(.*))?", re.DOTALL).fullmatch
-_match_status = re.compile(r"([245])\.[0-9]{1,3}\.[0-9]{1,3}(?= |$)").match
+_match_line: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ -])(.*))?", re.DOTALL).fullmatch
+_match_status: Final = re.compile(r"([245])\.[0-9]{1,3}\.[0-9]{1,3}(?= |$)").match
 # C0, DEL, C1: nothing that could move a terminal's cursor or end a log line.
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]+")
+_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]+")
 
 
 class ReplyParser:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from itertools import repeat
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from mtaq.model.errors import LocalProtocolError, RemoteProtocolError
 from mtaq.model.reply import Reply
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 Phase = Literal["banner", "ehlo", "tls", "auth", "mail", "rcpt", "data", "block", "dot"]
 
 #: Content goes out in pieces of this size, so that an early refusal stops the rest.
-BLOCK_BYTES = 262_144
+BLOCK_BYTES: Final = 262_144
 #: Commands sent before their replies are waited for. A server that wants no more recipients hears of few beyond that:
 #: some close the connection on clients that go on.
-MOST_PIPELINED = 100
+MOST_PIPELINED: Final = 100
 
 
 class HostReply(NamedTuple):
@@ -90,18 +90,18 @@ class Awaited(NamedTuple):
     state: State
 
 
-_BANNER = Awaited("the connection", "banner", "intro")
-_EHLO = Awaited("EHLO", "ehlo", "ehlo")
-_HELO = Awaited("HELO", "ehlo", "ehlo")
-_STARTTLS = Awaited("STARTTLS", "tls", "starttls")
-_AUTH = Awaited("AUTH", "auth", "auth")
-_RSET = Awaited("RSET", "mail", "mailfrom")
-_MAIL = Awaited("MAIL", "mail", "mailfrom")
-_RCPT = Awaited("RCPT", "rcpt", "rcptto")
-_DATA = Awaited("DATA", "data", "data")
-_BLOCK = Awaited("a part of the content", "block", "data")
-_CONTENT = Awaited("the content", "dot", "message")
-_QUIT = Awaited("QUIT", "mail", "message")
+_BANNER: Final = Awaited("the connection", "banner", "intro")
+_EHLO: Final = Awaited("EHLO", "ehlo", "ehlo")
+_HELO: Final = Awaited("HELO", "ehlo", "ehlo")
+_STARTTLS: Final = Awaited("STARTTLS", "tls", "starttls")
+_AUTH: Final = Awaited("AUTH", "auth", "auth")
+_RSET: Final = Awaited("RSET", "mail", "mailfrom")
+_MAIL: Final = Awaited("MAIL", "mail", "mailfrom")
+_RCPT: Final = Awaited("RCPT", "rcpt", "rcptto")
+_DATA: Final = Awaited("DATA", "data", "data")
+_BLOCK: Final = Awaited("a part of the content", "block", "data")
+_CONTENT: Final = Awaited("the content", "dot", "message")
+_QUIT: Final = Awaited("QUIT", "mail", "message")
 
 
 class ClientSession:
@@ -382,12 +382,12 @@ class ClientSession:
             self._reply_to_open("data", reply)
         elif reply.code < 300:
             raise RemoteProtocolError(f"{reply.code} in answer to DATA")
-        elif None in self.replies and self._transaction is not None:
-            if self._transaction.stored is None:
-                self._send_content(stuff_dots(self._transaction.content))
+        elif None in self.replies and (transaction := self._transaction) is not None:
+            if transaction.stored is None:
+                self._send_content(stuff_dots(transaction.content))
             else:
                 self._more_follows, self._stuffer = True, DotStuffer()
-                self._send_content(self._stuffer.feed(self._transaction.content))
+                self._send_content(self._stuffer.feed(transaction.content))
         else:
             # RFC 2920 §3.1: DATA was sent before all recipients turned out to be refused.
             self._send_content(b".\r\n")
@@ -415,8 +415,8 @@ class ClientSession:
         self.replies = [heard if known is None else known for known in self.replies]
 
 
-_NOT_ASKED = "the mail host answered what it was not asked"
-_TAKE: dict[Awaited, Callable[[ClientSession, Reply], None]] = {
+_NOT_ASKED: Final = "the mail host answered what it was not asked"
+_TAKE: Final[dict[Awaited, Callable[[ClientSession, Reply], None]]] = {
     _BANNER: ClientSession._on_banner,
     _EHLO: ClientSession._on_ehlo,
     _HELO: ClientSession._on_helo,

@@ -10,22 +10,27 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from io import BytesIO
+from typing import ClassVar, Final
 
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
 
 #: RFC 5321 §4.5.3.1.6: 1000 octets with CRLF, a dot added for transparency not counted.
-LINE_MAX = 998
+LINE_MAX: Final = 998
 #: Where longer lines are taken, what one of the header section may have; Postfix keeps as much of a field.
-HEADER_LINE_MAX = 102_400
+HEADER_LINE_MAX: Final = 102_400
 
-_END = b"\r\n.\r\n"
-_FINAL_DOT_BYTES = 3
+#: As numbers: ``in`` with bytes on its left raises and catches an exception first.
+_CR: Final = 13
+_LF: Final = 10
+_NUL: Final = 0
+_END: Final = b"\r\n.\r\n"
+_FINAL_DOT_BYTES: Final = 3
 #: So much, and the rest of its last line, is copied at once where a copy is searched.
-_BLOCK_BYTES = 64 * 1024
+_BLOCK_BYTES: Final = 64 * 1024
 
-_BARE_LF_AND_DOT = re.compile(rb"(?<!\r)\n\.")
-_CRS_AND_LF = re.compile(rb"\r+\n")
+_BARE_LF_AND_DOT: Final = re.compile(rb"(?<!\r)\n\.")
+_CRS_AND_LF: Final = re.compile(rb"\r+\n")
 
 
 def has_bare_cr_or_lf(content: bytes) -> bool:
@@ -35,7 +40,7 @@ def has_bare_cr_or_lf(content: bytes) -> bool:
     while start < len(content):
         end = content.find(b"\n", start + _BLOCK_BYTES) + 1 or len(content)
         rest = content[start:end].replace(b"\r\n", b"  ")
-        if b"\r" in rest or b"\n" in rest:
+        if _CR in rest or _LF in rest:
             return True
         start = end
     return False
@@ -125,7 +130,7 @@ class IncomingContent:
     """
 
     #: The last octets may be part of the end.
-    _KEPT_BYTES = 0
+    _KEPT_BYTES: ClassVar[int] = 0
 
     def __init__(self, limit_bytes: int) -> None:
         self.size_bytes = 0
@@ -169,7 +174,7 @@ class IncomingContent:
 class DataContent(IncomingContent):
     """What follows DATA, without the dots that were added to it."""
 
-    _KEPT_BYTES = len(_END) - 1
+    _KEPT_BYTES: ClassVar[int] = len(_END) - 1
 
     def __init__(self, max_size_bytes: int) -> None:
         # Undotted content is at least 3/4 of what came (a line ``..`` CRLF is the worst): beyond this it is too big
@@ -188,7 +193,7 @@ class DataContent(IncomingContent):
         if end >= 0:
             stop = start + end + len(_END) - len(self._tail)
         else:
-            self._dotted = self._dotted or b"\r\n." in overlap
+            self._dotted = self._dotted or overlap.find(b"\r\n.") >= 0
             stop = self._find_stop(data, start)
         if stop < 0:
             self._append(memoryview(data)[start:])
@@ -262,7 +267,7 @@ def examined(content: bytes, repairs: Collection[str], *, dotted: bool) -> tuple
             return content, repaired, codes.BARE_LINE_END
         content = mend_line_ends(content, dotted=dotted)
         repaired = ("line-ends",)
-    if b"\0" in content:
+    if _NUL in content:
         return content, repaired, codes.NUL_IN_CONTENT  # RFC 2045 §2.7, §2.8: neither 7bit nor 8bit data hold it
     if has_long_line(content):
         if "long-lines" not in repairs or has_long_header_line(content):

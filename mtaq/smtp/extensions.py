@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply, reply
@@ -20,10 +20,10 @@ from mtaq.smtp.server_options import SessionOptions
 #: Values of MAIL's BODY parameter (RFC 6152 §2, RFC 3030 §3), in lower case as the JSON has them.
 Body = Literal["7bit", "8bitmime", "binarymime"]
 
-_BODIES: dict[bytes, Body] = {b"7BIT": "7bit", b"8BITMIME": "8bitmime", b"BINARYMIME": "binarymime"}
+_BODIES: Final[dict[bytes, Body]] = {b"7BIT": "7bit", b"8BITMIME": "8bitmime", b"BINARYMIME": "binarymime"}
 # esmtp-param of RFC 5321 §4.1.2, its value widened to UTF-8 by RFC 6531 §3.3.
-_match_parameter = re.compile(rb"([A-Za-z0-9][A-Za-z0-9-]*)(?:=([!-<>-~\x80-\xff]+))?").fullmatch
-_is_size = re.compile(rb"[0-9]{1,20}").fullmatch  # RFC 1870 §6.1
+_match_parameter: Final = re.compile(rb"([A-Za-z0-9][A-Za-z0-9-]*)(?:=([!-<>-~\x80-\xff]+))?").fullmatch
+_is_size: Final = re.compile(rb"[0-9]{1,20}").fullmatch  # RFC 1870 §6.1
 
 
 class BadParameter(RemoteProtocolError):
@@ -33,7 +33,7 @@ class BadParameter(RemoteProtocolError):
 
 
 class MailParameters(NamedTuple):
-    """What followed the path in MAIL; in the order in which ``server_events.Mail`` has it.
+    """What followed the path in MAIL.
 
     Attributes:
         size_bytes: SIZE, the content's declared length (RFC 1870); ``None`` when not given.
@@ -52,8 +52,8 @@ class MailParameters(NamedTuple):
     requiretls: bool = False
 
 
-_NO_PARAMETERS = MailParameters()
-_NOTHING_ASKED = RecipientDsn()
+_NO_PARAMETERS: Final = MailParameters()
+_NOTHING_ASKED: Final = RecipientDsn()
 
 
 @cache
@@ -180,7 +180,7 @@ def _knows_requiretls(options: SessionOptions, _secure: bool) -> bool:
     return options.requiretls
 
 
-_MAIL = {
+_MAIL: Final = {
     b"SIZE": _Parameter("size_bytes", _size),
     b"BODY": _Parameter("body", _body),
     b"SMTPUTF8": _Parameter("smtputf8", _flag),
@@ -189,7 +189,7 @@ _MAIL = {
     b"REQUIRETLS": _Parameter("requiretls", _flag, _knows_requiretls),
     b"AUTH": _Parameter("auth", _auth, SessionOptions.offers_auth),
 }
-_RCPT = {
+_RCPT: Final = {
     b"NOTIFY": _Parameter("notify", parse_notify, _offers_dsn),
     b"ORCPT": _Parameter("orcpt", parse_orcpt, _offers_dsn),
 }

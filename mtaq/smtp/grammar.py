@@ -10,45 +10,47 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import string
+from functools import lru_cache
+from typing import Final
 
 import idna
 
 from mtaq.model.address import Address
 
 #: RFC 5321 §4.5.3.1.1: octets of a local-part.
-LOCAL_PART_MAX = 64
+LOCAL_PART_MAX: Final = 64
 #: Loose: long enough for every VERP scheme seen, and a Return-Path field with it still fits a line of 998 octets.
-LOOSE_LOCAL_PART_MAX = 512
+LOOSE_LOCAL_PART_MAX: Final = 512
 #: RFC 5321 §4.5.3.1.2 says 255 octets; on the wire of DNS that is a name of 253 (RFC 1035 §2.3.4).
-DOMAIN_MAX = 253
+DOMAIN_MAX: Final = 253
 #: RFC 5321 §4.5.3.1.3: 256 octets for the path, of which two are the angle brackets.
-MAILBOX_MAX = 254
+MAILBOX_MAX: Final = 254
 
-_ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
-_DOT_STRING = rf"{_ATOM}(?:\.{_ATOM})*"
+_ATEXT: Final = string.ascii_letters + string.digits + "!#$%&'*+/=?^_`{|}~-"
+_ATEXT_AND_DOT: Final = _ATEXT + "."
 # With the underscore, which names in DNS have, and so hosts and reverse-paths.
-_LABEL = r"(?![^.]{64})[A-Za-z0-9_]+(?:-+[A-Za-z0-9_]+)*"
-_LDH_DOMAIN = rf"{_LABEL}(?:\.{_LABEL})*"
+_LABEL: Final = r"(?![^.]{64})[A-Za-z0-9_]+(?:-+[A-Za-z0-9_]+)*"
+_LDH_DOMAIN: Final = rf"{_LABEL}(?:\.{_LABEL})*"
 
-_is_ldh_domain = re.compile(_LDH_DOMAIN).fullmatch
-_match_plain_mailbox = re.compile(rf"({_DOT_STRING})@({_LDH_DOMAIN})").fullmatch
+_is_ldh_domain: Final = re.compile(_LDH_DOMAIN).fullmatch
 
-_UTF8_ATOM = _ATOM.replace("[", "[\x80-\U0010ffff", 1)
-_is_utf8_dot_string = re.compile(rf"{_UTF8_ATOM}(?:\.{_UTF8_ATOM})*").fullmatch
+_UTF8_ATOM: Final = rf"[\x80-\U0010ffff{_ATEXT}]+"
+_is_utf8_dot_string: Final = re.compile(rf"{_UTF8_ATOM}(?:\.{_UTF8_ATOM})*").fullmatch
 # QcontentSMTP, of which angle brackets and control characters have been refused before.
-_is_quoted_string = re.compile(r'"(?:[^"\\]|\\[ -~])*"').fullmatch
+_is_quoted_string: Final = re.compile(r'"(?:[^"\\]|\\[ -~])*"').fullmatch
 # C0, DEL, C1, the line and paragraph separators (line ends to much software), lone surrogates, angle brackets.
-_find_forbidden = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]").search
+_find_forbidden: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]").search
 
-_match_ipv6_literal = re.compile(r"\[ipv6:([0-9a-f:.]+)\]", re.IGNORECASE).fullmatch
-_match_ipv4_literal = re.compile(r"\[([0-9.]+)\]").fullmatch
-_match_source_route = re.compile(r"@[^\s@,:]+(?:,@[^\s@,:]+)*:").match
+_match_ipv6_literal: Final = re.compile(r"\[ipv6:([0-9a-f:.]+)\]", re.IGNORECASE).fullmatch
+_match_ipv4_literal: Final = re.compile(r"\[([0-9.]+)\]").fullmatch
+_match_source_route: Final = re.compile(r"@[^\s@,:]+(?:,@[^\s@,:]+)*:").match
 
 # ``FROM:`` or ``TO:``, the path, parameters. Blanks after the colon are wrong and common. Without angle brackets
 # (group 2) a path ends at a blank outside quotes.
-_PATH = rb"(?i:%s): *(?:<([^<>]*)>|((?>(?:\"(?:[^\"\\<>]|\\[^<>])*+\"|[^ \"<>]++)+)))(?: +(.*))?"
-_match_from = re.compile(_PATH % b"from").fullmatch
-_match_to = re.compile(_PATH % b"to").fullmatch
+_PATH: Final = rb"(?i:%s): *(?:<([^<>]*)>|((?>(?:\"(?:[^\"\\<>]|\\[^<>])*+\"|[^ \"<>]++)+)))(?: +(.*))?"
+_match_from: Final = re.compile(_PATH % b"from").fullmatch
+_match_to: Final = re.compile(_PATH % b"to").fullmatch
 
 
 class NeedsSmtputf8(ValueError):
@@ -139,13 +141,22 @@ def parse_mailbox(text: str, *, strict: bool, smtputf8: bool) -> Address:
         NeedsSmtputf8: It is not ASCII and *smtputf8* is false.
         ValueError: It is no mailbox; the text says why.
     """
-    match = _match_plain_mailbox(text)
-    if match is not None and len(text) <= MAILBOX_MAX:
-        local_part, domain = match.groups()
-        domain = domain.lower()
-        if len(local_part) <= LOCAL_PART_MAX and len(domain) <= DOMAIN_MAX and "xn--" not in domain:
-            return Address(local_part, domain)
+    local_part, _, domain = text.rpartition("@")
+    is_short = len(text) <= MAILBOX_MAX and len(local_part) <= LOCAL_PART_MAX
+    if is_short and _is_dot_string(local_part) and (plain := _plain_domain(domain)):
+        return Address(local_part, plain)
     return _parse_unusual_mailbox(text, strict, smtputf8)
+
+
+def _is_dot_string(text: str) -> bool:
+    return not text.strip(_ATEXT_AND_DOT) and ".." not in f".{text}."
+
+
+@lru_cache(maxsize=1024)  # most mail is from and to a few domains
+def _plain_domain(text: str) -> str:
+    """Return a domain of ASCII without A-labels in lower case; empty for anything else."""
+    domain = text.lower()
+    return domain if _is_ldh_domain(text) and "xn--" not in domain else ""
 
 
 def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:

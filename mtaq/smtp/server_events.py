@@ -6,7 +6,6 @@ Holds only; ``mtaq.smtp.server_session`` fills and reads it.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from mtaq.model.address import Address
 from mtaq.model.reply import Reply
@@ -17,8 +16,6 @@ from mtaq.smtp.extensions import Body
 @dataclass(slots=True)
 class MailTransaction:
     """A mail transaction (RFC 5321 §3.3), from an accepted MAIL to the answer to its content.
-
-    It begins with what ``Mail`` has, in that order.
 
     Attributes:
         reverse_path: ``None`` for the null one.
@@ -51,7 +48,8 @@ class MailTransaction:
     repaired: tuple[str, ...] = ()
 
 
-class Mail(NamedTuple):
+@dataclass(slots=True)
+class Mail:
     """May this transaction begin? A positive answer begins it.
 
     Attributes:
@@ -72,8 +70,15 @@ class Mail(NamedTuple):
     envid: str | None = None
     requiretls: bool = False
 
+    def begin(self) -> MailTransaction:
+        """Return the transaction that it asks for."""
+        return MailTransaction(
+            self.reverse_path, self.size, self.body, self.smtputf8, self.ret, self.envid, self.requiretls
+        )
 
-class Rcpt(NamedTuple):
+
+@dataclass(slots=True)
+class Rcpt:
     """May this forward-path have the message? A positive answer adds it to the transaction.
 
     Attributes:
@@ -87,7 +92,8 @@ class Rcpt(NamedTuple):
     orcpt: str | None = None
 
 
-class Command(NamedTuple):
+@dataclass(slots=True)
+class Command:
     """Shall this command be obeyed? ``codes.OK`` has it obeyed; any other answer is said instead.
 
     Attributes:
@@ -147,7 +153,7 @@ class LoginProved:
     ok: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MessageComplete:
     """The content has come whole and well-formed. Any answer ends the transaction.
 
@@ -158,6 +164,11 @@ class MessageComplete:
 
     transaction: MailTransaction
     content: bytes
+
+    def take_content(self) -> bytes:
+        """Hand the content over: a large one must not be held here while its JSON is published."""
+        content, self.content = self.content, b""
+        return content
 
 
 Event = Command | Mail | Rcpt | StartTls | PasswordLogin | ScramKeysWanted | LoginProved | MessageComplete

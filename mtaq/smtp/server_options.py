@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass, field
+from typing import Final
 
 #: For ``SessionOptions.scram_secret`` where nobody gives one.
-_OWN_SECRET = secrets.token_bytes(32)
+_OWN_SECRET: Final = secrets.token_bytes(32)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

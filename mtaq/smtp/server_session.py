@@ -22,7 +22,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Literal, NamedTuple
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
 
 from mtaq.model.errors import LocalProtocolError
 from mtaq.model.reply import Reply
@@ -48,10 +49,10 @@ from mtaq.smtp.server_options import SessionOptions
 
 #: Replies that may wait to be sent. A client that sends EHLO after EHLO and reads nothing gets twenty octets for one of
 #: its own, so their number is what bounds memory.
-MAX_QUEUED_REPLIES = 500
+MAX_QUEUED_REPLIES: Final = 500
 
 #: Commands that are remembered because they were refused.
-MOST_REFUSED = 10
+MOST_REFUSED: Final = 10
 
 #: What the next octets are. Before the greeting they are kept, from STARTTLS to the handshake and at the end dropped.
 State = Literal["greeting", "command", "login", "content", "tls", "finished"]
@@ -59,12 +60,13 @@ State = Literal["greeting", "command", "login", "content", "tls", "finished"]
 #: How far the session and its transaction have come (RFC 5321 §4.1.4).
 Step = Literal["opened", "introduced", "transaction", "chunks"]
 
-_find_control = re.compile(rb"[\x00-\x1f\x7f]").search
-_match_chunk_size = re.compile(rb"([0-9]{1,20})(?: +(?i:(LAST)))?").fullmatch
+#: Changes the control characters of a line, and nothing else.
+_BLANK_CONTROLS: Final = bytes.maketrans(bytes((*range(32), 127)), b" " * 33)
+_match_chunk_size: Final = re.compile(rb"([0-9]{1,20})(?: +(?i:(LAST)))?").fullmatch
 # A Domain or an address literal at its loosest: it goes into Received fields, so nothing that ends a comment there.
-_is_helo_name = re.compile(rb"[A-Za-z0-9_\[][A-Za-z0-9._:\]\[/+-]{0,254}").fullmatch
+_is_helo_name: Final = re.compile(rb"[A-Za-z0-9_\[][A-Za-z0-9._:\]\[/+-]{0,254}").fullmatch
 #: Characters kept of another name.
-_HELO_MAX = 255
+_HELO_MAX: Final = 255
 
 
 class ServerSession:
@@ -189,7 +191,9 @@ class ServerSession:
                 self._add_recipient(event)
             elif accepted and isinstance(event, Mail):
                 self._forgiving = False
-                self.transaction = MailTransaction(*event, repaired=("commands",) if self._careless_mail else ())
+                self.transaction = event.begin()
+                if self._careless_mail:
+                    self.transaction.repaired = ("commands",)
             elif accepted and isinstance(event, StartTls):
                 self.state = "tls"
                 self._input.clear()  # RFC 3207 §4.2, and CVE-2011-0411
@@ -248,6 +252,11 @@ class ServerSession:
         self._end_transaction()
 
     @property
+    def has_replies(self) -> bool:
+        """Is there ``data_to_send``?"""
+        return bool(self._replies)
+
+    @property
     def buffered_bytes(self) -> int:
         """Octets received and not looked at: pause reading when they grow."""
         return len(self._input.data) - self._input.position
@@ -276,9 +285,9 @@ class ServerSession:
     def _obey(self, line: bytes) -> Event | Reply | None:
         """Obey a command, if it is one and in order."""
         fault = codes.LINE_TOO_LONG if len(line) + 2 > self._input.max_line_bytes else None
-        if fault is None and _find_control(line):
+        if fault is None and line.translate(_BLANK_CONTROLS) != line:
             line = line.rstrip(b" \t")  # RFC 5321 §4.1.1: white space before CRLF is tolerated
-            fault = codes.BAD_OCTETS if _find_control(line) else None
+            fault = codes.BAD_OCTETS if line.translate(_BLANK_CONTROLS) != line else None
         if fault is not None:
             # What follows a spoilt BDAT is its chunk, and no command.
             return self._finish(codes.BAD_CHUNK_SIZE) if line[:4].upper() == b"BDAT" else self._error(fault)
@@ -391,15 +400,16 @@ class ServerSession:
             reverse_path = grammar.parse_reverse_path(
                 path, strict=options.strict_addresses, smtputf8=parameters.smtputf8, bare=options.bare_senders
             )
-        except BadParameter as error:
-            return self._error(error.reply)
+        except BadParameter as bad:
+            return self._error(bad.reply)
         except grammar.NeedsSmtputf8:
             return codes.NEED_SMTPUTF8
         except ValueError as error:
             return codes.bad_sender(str(error))
         if parameters.size_bytes is not None and parameters.size_bytes > options.max_size_bytes:
             return codes.TOO_BIG  # RFC 1870 §6.1
-        return Mail(reverse_path, *parameters)
+        size_bytes, body, smtputf8, ret, envid, requiretls = parameters
+        return Mail(reverse_path, size_bytes, body, smtputf8, ret, envid, requiretls)
 
     def _rcpt(self, argument: bytes) -> Rcpt | Reply:
         options, transaction = self.options, self.transaction
@@ -415,17 +425,17 @@ class ServerSession:
             path = path[:-1]
             transaction.repaired = ("commands",)
         try:
-            notices = parse_rcpt_parameters(text, options) if text else ()
+            notices = parse_rcpt_parameters(text, options)
             forward_path = grammar.parse_forward_path(
                 path, strict=options.strict_addresses, smtputf8=transaction.smtputf8, bare=options.bare_recipients
             )
-        except BadParameter as error:
-            return self._error(error.reply)
+        except BadParameter as bad:
+            return self._error(bad.reply)
         except grammar.NeedsSmtputf8:
             return codes.NEED_SMTPUTF8
         except ValueError as error:
             return codes.bad_recipient(str(error))
-        return Rcpt(forward_path, *notices)
+        return Rcpt(forward_path, notices.notify, notices.orcpt)
 
     def _add_recipient(self, event: Rcpt) -> None:
         transaction = self.transaction
@@ -554,7 +564,8 @@ class _Chunk(NamedTuple):
     refusal: Reply | None
 
 
-class _Verb(NamedTuple):
+@dataclass(slots=True)
+class _Verb:
     """A row of the table of commands.
 
     Attributes:
@@ -574,10 +585,10 @@ class _Verb(NamedTuple):
     without_name: bool = False
 
 
-_ANY: tuple[Step, ...] = ("opened", "introduced", "transaction", "chunks")
+_ANY: Final[tuple[Step, ...]] = ("opened", "introduced", "transaction", "chunks")
 
 #: RFC 5321 §4.1.4: which command is in order when. BDAT is always taken, because its chunk must be read.
-_VERBS: dict[bytes, _Verb] = {
+_VERBS: Final[dict[bytes, _Verb]] = {
     b"EHLO": _Verb(ServerSession._ehlo, _ANY, argument=True, syntax=codes.BAD_HELO),
     b"HELO": _Verb(ServerSession._helo, _ANY, argument=True, syntax=codes.BAD_HELO),
     b"STARTTLS": _Verb(ServerSession._starttls, ("introduced", "transaction"), argument=False),
@@ -593,10 +604,10 @@ _VERBS: dict[bytes, _Verb] = {
     b"VRFY": _Verb(ServerSession._vrfy, _ANY, argument=True),
     b"EXPN": _Verb(ServerSession._expn, _ANY),
 }
-_ILLEGAL: dict[Step, Reply] = {
+_ILLEGAL: Final[dict[Step, Reply]] = {
     "opened": codes.NEED_HELO,
     "introduced": codes.NEED_MAIL,
     "transaction": codes.IN_TRANSACTION,
     "chunks": codes.IN_CHUNKS,
 }
-_HTTP = frozenset((b"GET", b"POST", b"HEAD", b"PUT", b"OPTIONS", b"CONNECT"))
+_HTTP: Final = frozenset((b"GET", b"POST", b"HEAD", b"PUT", b"OPTIONS", b"CONNECT"))

@@ -37,12 +37,12 @@ Line = tuple[int, Mark, str]
 """Milliseconds since the first line, who, and what, without its line end."""
 
 #: Most pieces that are kept of one dialogue, and the bytes of each: a host may say one byte at a time.
-MOST_PIECES = 100
-MOST_PIECE_BYTES = 4096
-MOST_LINES = 120
-MOST_CHARACTERS = 500
+MOST_PIECES: Final = 100
+MOST_PIECE_BYTES: Final = 4096
+MOST_LINES: Final = 120
+MOST_CHARACTERS: Final = 500
 
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]+")
+_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]+")
 
 
 def lines_of(pieces: Sequence[Piece], *, whole: bool) -> list[Line]:

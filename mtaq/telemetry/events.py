@@ -15,7 +15,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import Any, Literal, Protocol, Unpack
+from typing import Any, Final, Literal, Protocol, Unpack
 
 import orjson
 
@@ -25,7 +25,7 @@ from mtaq.telemetry.vocabulary import BUG, DEBUG, ERROR, INFO, LEVEL_NAMES, LEVE
 Record = dict[str, Any]
 """One line before it is formatted."""
 
-_LONGEST = 8000
+_LONGEST: Final = 8000
 
 
 class Sink(Protocol):
@@ -96,17 +96,25 @@ def told_by(exception: BaseException) -> Fields:
 Format = Callable[[Record], bytes]
 """Turns a record into one line, its end included. Any record gives a line."""
 
-_OPTIONS = orjson.OPT_APPEND_NEWLINE | orjson.OPT_UTC_Z | orjson.OPT_NON_STR_KEYS
-_HEAD = ("at", "level", "event", "node")
+_OPTIONS: Final = orjson.OPT_APPEND_NEWLINE | orjson.OPT_UTC_Z
+_HEAD: Final = ("at", "level", "event", "node")
 
 
 def json_line(record: dict[str, Any]) -> bytes:
     """One JSON object; control characters are escaped (RFC 8259 §7). Times are RFC 3339, in UTC as the clock's are."""
     try:
-        return orjson.dumps(record, default=str, option=_OPTIONS)
+        return orjson.dumps(record, str, _OPTIONS)
+    except (TypeError, ValueError):
+        return _unusual_json_line(record)
+
+
+def _unusual_json_line(record: dict[Any, Any]) -> bytes:
+    options = _OPTIONS | orjson.OPT_NON_STR_KEYS  # which takes three times as long
+    try:
+        return orjson.dumps(record, str, options)
     except (TypeError, ValueError):
         # Not UTF-8 after all, or an integer beyond 64 bits.
-        return orjson.dumps({key: _harmless(value) for key, value in record.items()}, option=_OPTIONS)
+        return orjson.dumps({key: _harmless(value) for key, value in record.items()}, option=options)
 
 
 def _harmless(value: object) -> str:
@@ -139,10 +147,15 @@ def _escaped(character: str) -> str:
 
 # Where lines go: standard output and error, files, syslog.
 
-_STANDARD = {"stdout": 1, "stderr": 2}
-_PRIORITIES = {DEBUG: syslog.LOG_DEBUG, INFO: syslog.LOG_INFO, WARNING: syslog.LOG_WARNING, ERROR: syslog.LOG_ERR}
-_LOOK_EVERY_S = 1.0
-_MODE = 0o640
+_STANDARD: Final = {"stdout": 1, "stderr": 2}
+_PRIORITIES: Final = {
+    DEBUG: syslog.LOG_DEBUG,
+    INFO: syslog.LOG_INFO,
+    WARNING: syslog.LOG_WARNING,
+    ERROR: syslog.LOG_ERR,
+}
+_LOOK_EVERY_S: Final = 1.0
+_MODE: Final = 0o640
 
 
 def open_sink(

@@ -9,29 +9,29 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import orjson
 
 #: Properties whose values are kept.
-_SHOWN = frozenset(
+_SHOWN: Final = frozenset(
     ("envelope", "pool", "tags", "ips", "priority", "maxdelivertime", "maxattempts", "retries", "delayed", "security",
      "queues", "body", "smtputf8", "requiretls", "keepmime", "inlinecss"),
 )  # fmt: skip
 #: Reception writes them: a fingerprint says whether a script changed them.
-_COMPARED = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
+_COMPARED: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
 #: What differs without a script: each recipient's own, what delivery adds, and what is described of the content.
-_IGNORED = frozenset(("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt"))
+_IGNORED: Final = frozenset(("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt"))
 #: Fields that reception puts above a message.
-_TRACE_FIELDS = frozenset(
+_TRACE_FIELDS: Final = frozenset(
     ("received", "return-path", "date", "message-id", "authentication-results", "received-spf", "x-mq-")
 )
-_LONGEST = 200
-_FIELD_NAME = re.compile(rb"^([!-9;-~]+)[ \t]*:", re.MULTILINE)
+_LONGEST: Final = 200
+_FIELD_NAME: Final = re.compile(r"\n([!-9;-~]+)[ \t]*:")
 
 #: How much of a content is looked at for its fields.
-TOP_BYTES = 8192
+TOP_BYTES: Final = 8192
 
 Shape = dict[str, Any]
 """``properties`` by name, names of the header ``fields``, ``size_bytes`` of the content."""
@@ -64,15 +64,20 @@ def shape_of(properties: Mapping[str, Any], size_bytes: int, fields: list[str] |
     return shape
 
 
+def top_of(content: bytes) -> bytes:
+    """Return the header section of *content* with its empty line, ``TOP_BYTES`` at most."""
+    end = content.find(b"\r\n\r\n", 0, TOP_BYTES)
+    top = content[: TOP_BYTES if end < 0 else end + 4]
+    end = top.find(b"\n\n")
+    return top if end < 0 else top[: end + 2]
+
+
 def field_names(top: bytes) -> list[str] | None:
     """Return the names of the header fields in lower case, each once; ``None`` when *top* has not all of them."""
-    if not top:
+    section = top_of(top)
+    if not top or (len(top) >= TOP_BYTES and not section.endswith((b"\r\n\r\n", b"\n\n"))):
         return None
-    end = min((at for at in (top.find(b"\r\n\r\n"), top.find(b"\n\n")) if at >= 0), default=-1)
-    if end < 0 and len(top) >= TOP_BYTES:
-        return None
-    section = top if end < 0 else top[: end + 1]
-    return list(dict.fromkeys(name.decode("ascii").lower() for name in _FIELD_NAME.findall(section)))
+    return list(dict.fromkeys(_FIELD_NAME.findall("\n" + section.lower().decode("latin-1"))))
 
 
 def _kept(name: str, value: object) -> object:
