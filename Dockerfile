@@ -1,15 +1,17 @@
-# The image: Python, the locked dependencies, the program. What builds and installs stays in the first stage.
-FROM python:3.12-slim AS build
+# The image: Python, the locked dependencies, the compiled program. What builds and installs stays in the first stage.
+FROM python:3.12 AS build
 WORKDIR /src
-COPY requirements/build.txt requirements/runtime.txt requirements/
+COPY requirements/compile.txt requirements/runtime.txt requirements/
 RUN python -m venv /build \
- && /build/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r requirements/build.txt
+ && /build/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r requirements/compile.txt
 RUN python -m venv --without-pip /opt/mtaq \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check --require-hashes -r requirements/runtime.txt
 COPY pyproject.toml README.md LICENSE ./
+COPY scripts/compiling.py scripts/constructors.py scripts/
 COPY mtaq/ mtaq/
-RUN /build/bin/pip wheel --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist . \
+RUN HATCH_BUILD_HOOKS_ENABLE=1 /build/bin/pip wheel \
+    --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist . \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check --no-deps --no-index dist/*.whl
 

@@ -5,6 +5,7 @@ Safe to run twice: what was installed is noted, and only a changed lock is insta
 
 from __future__ import annotations
 
+import fcntl
 import glob
 import hashlib
 import os
@@ -43,6 +44,8 @@ PROGRAMS = {
     "rspamd": "/usr/bin/rspamd",
     "opendkim": "/usr/sbin/opendkim",
     "chromium": "/usr/bin/chromium",
+    "gcc": "/usr/bin/gcc",
+    "python3-dev": "/usr/include/python3*/Python.h",
     "faketime": "/usr/bin/faketime",
 }
 
@@ -110,6 +113,27 @@ def ensure_peers() -> None:
     quiet = ["--no-audit", "--no-fund", "--no-progress", "--loglevel=error"]
     _run(["npm", "ci", "--prefix", str(folder), "--ignore-scripts", "--omit=optional", *quiet], env=os.environ)
     stamp.write_text(wanted)
+
+
+def ensure_compiled() -> Path:
+    """Have a compiled copy of the package in .venv, and return the ``PYTHONPATH`` with which programs use it."""
+    folder, stamp = VENV / "compiled", VENV / "compiled" / "made-of"
+    files = [file for file in (ROOT / "mtaq").rglob("*") if file.is_file() and "__pycache__" not in file.parts]
+    files += [ROOT / "pyproject.toml", ROOT / "scripts" / "compiling.py", ROOT / "scripts" / "constructors.py"]
+    wanted = hashlib.sha256(b"".join(bytes(file) + file.read_bytes() for file in sorted(files))).hexdigest()
+    with (VENV / "compiling").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not stamp.exists() or stamp.read_text() != wanted:
+            if sys.base_prefix == "/usr" and shutil.which("apt-get"):  # other Pythons bring their headers
+                ensure_programs("gcc", "python3-dev")
+            print("· compiling a copy of mtaq into .venv", flush=True)
+            shutil.rmtree(folder, ignore_errors=True)
+            shutil.copytree(ROOT / "mtaq", folder / "mtaq", ignore=shutil.ignore_patterns("__pycache__"))
+            _run([str(PYTHON), "scripts/compiling.py", str(folder)], env=os.environ)
+            # Python reads this before it puts the working directory, which may have the plain package, into its path.
+            (folder / "sitecustomize.py").write_text("import mtaq\n")
+            stamp.write_text(wanted)
+    return folder
 
 
 def forbid_starts() -> Path | None:

@@ -16,6 +16,19 @@ from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_no
 settings.register_profile("mtaq", deadline=None)
 settings.load_profile("mtaq")
 
+#: Tests that go through the rare branches of compiled modules in little time; beginnings of their paths.
+COMPILED = (
+    "conformance/test_address", "conformance/test_smtp", "protocol/", "unit/broker/", "unit/deliver/", "unit/receive/",
+    "unit/smtp/", "unit/telemetry/", "integration/test_deliver.", "integration/test_deliver_", "integration/test_dsn",
+    "integration/test_fault_matrix", "integration/test_message_properties", "integration/test_net",
+    "integration/test_outcomes", "integration/test_tls_policies", "integration/test_tricks",
+)  # fmt: skip
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.removeprefix("tests/").startswith(COMPILED):
+        item.add_marker("compiled")
+
 
 @pytest.fixture(scope="session")
 def rabbitmq() -> Iterator[RabbitNode]:

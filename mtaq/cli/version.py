@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import platform
 from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
 
 from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
@@ -18,8 +19,14 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _version(_args: argparse.Namespace) -> int:
-    print(f"mtaq {__version__} ({platform.python_implementation()} {platform.python_version()}, {_event_loop()})")
+    python = f"{platform.python_implementation()} {platform.python_version()}"
+    print(f"mtaq {__version__} ({python}, {_event_loop()}{', compiled' if is_compiled() else ''})")
     return exits.OK
+
+
+def is_compiled() -> bool:
+    """Is this the compiled build (docs/develop/compiled.md)?"""
+    return find_spec("mtaq.hot_path__mypyc") is not None
 
 
 def _event_loop() -> str:

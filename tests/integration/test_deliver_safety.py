@@ -108,6 +108,7 @@ async def test_who_waits_for_the_journal_is_given_back_when_stopping():
         assert mx.dialogs == []
 
 
+@pytest.mark.plain
 async def test_the_journal_has_it_before_anything_else_is_done():
     """A bug in the reporting comes too late to have the mail sent again."""
     async with relay() as (world, mx):
@@ -595,6 +596,7 @@ async def test_the_log_names_what_cannot_be_understood():
         assert (dead["message_id"], dead["forward_path"]) == (outbox_json()["message-id"], outbox_json()["recipient"])
 
 
+@pytest.mark.plain
 async def test_what_breaks_the_decoder_is_dead_and_a_bug(monkeypatch):
     """It would break it every time; nobody's place is taken by it for ever."""
     monkeypatch.setattr("mtaq.deliver.service.understand", lambda *_: 1 / 0)

@@ -176,10 +176,10 @@ def run_step(command: str, scratch: Path) -> None:
     """Run a RUN instruction of the build stage with *scratch* for the root of the file system."""
     environment = clean_environment(
         PATH=f"{scratch}/bin:/usr/bin:/bin", PIP_RETRIES="1", PIP_TIMEOUT="20", PYTHONDONTWRITEBYTECODE=""
-    )
+    ) | {"CFLAGS": "-O0", "PYTHONPATH": ""}  # half the time to compile
     done = subprocess.run(
         ["/bin/sh", "-euc", re.sub(r"(?<=\s)/(?=(?:build|opt)\b)", f"{scratch}/", f" {command}")],
-        cwd=scratch / "src", env=environment, capture_output=True, text=True, timeout=600,
+        cwd=scratch / "src", env=environment, capture_output=True, text=True, timeout=1500,
     )  # fmt: skip
     if done.returncode and re.search("ConnectionError|NewConnectionError|Temporary failure", done.stderr):
         pytest.skip("no package index can be reached")
@@ -187,7 +187,7 @@ def run_step(command: str, scratch: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_build_steps_give_a_working_program(scratch: Path) -> None:
     """The commands of the build stage, run by hand, install the lock and the program, for every user to run."""
     build = instructions()[0]
@@ -211,6 +211,9 @@ def test_build_steps_give_a_working_program(scratch: Path) -> None:
     )
     assert (version.returncode, version.stderr) == (0, "")
     assert version.stdout.startswith("mtaq ")
+    assert "compiled" in version.stdout
+    loads = "import mtaq.deliver.main, mtaq.receive.main; assert mtaq.receive.intake.__file__.endswith('.so')"
+    subprocess.run([installed / "python", "-c", loads], cwd="/", env={}, user=user, check=True, timeout=PATIENCE_S)
     assert not (installed / "pip").exists()
 
 

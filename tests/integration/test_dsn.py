@@ -369,6 +369,7 @@ async def test_ids_of_notices_are_as_long_as_others():
         assert len(notice(world)[0].json["message-id"]) <= 64
 
 
+@pytest.mark.plain
 async def test_a_bug_in_composing_costs_the_notice_and_nothing_else(monkeypatch: pytest.MonkeyPatch):
     """It is logged; the result is published, and the message does not come back for ever."""
     monkeypatch.setattr("mtaq.deliver.results.make_notice", lambda *_, **__: 1 / 0)

@@ -622,3 +622,19 @@ async def test_no_broker_to_tell(connect: Connect) -> None:
     await broker.close()
     with pytest.raises(BrokerUnavailable):
         await broker.broadcast("exchange", b"changed", timeout_s=PATIENCE_S)
+
+
+async def test_publishes_that_give_up_leave_their_place(connect) -> None:
+    """Cancelled while they wait for room, or in the moment they get it: all others go on."""
+    broker = await connect(throttle=1)
+    queue = await fresh_queue(broker)
+
+    async def publish(number: int) -> None:
+        await broker.publish(queue, parcel(b"x"), timeout_s=PATIENCE_S)
+        for follower in tasks[number + 1 : number + 6]:
+            follower.cancel()
+
+    tasks = [asyncio.create_task(publish(number)) for number in range(200)]
+    ended = await asyncio.gather(*tasks, return_exceptions=True)
+    assert {type(each) for each in ended} == {type(None), asyncio.CancelledError}
+    await publish_all(broker, queue, list("abcdefgh"))

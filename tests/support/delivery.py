@@ -12,10 +12,11 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, cast
 
 import orjson
 
+from mtaq.broker.journal import JournalEntry
 from mtaq.config import DeliverOptions, DeliveryTimeouts
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.contents import Contents
@@ -25,6 +26,7 @@ from mtaq.deliver.service import DeliveryService, Tools
 from mtaq.deliver.tls_policy import TlsPolicies
 from mtaq.model.dns import MailHost
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, TooLarge, UnconfirmedPublish
+from mtaq.model.outcome import Outcome
 from mtaq.model.parcel import OUTBOX_TYPE, BrokerState, Consumed, Parcel
 from mtaq.net.addresses import is_own, is_private
 from mtaq.net.tls import client_context
@@ -221,11 +223,12 @@ class FakeJournal:
         self._history.append("settle")
         self.entries[key].settled = True
 
-    async def look_up(self, key: bytes) -> FakeEntry | None:
+    async def look_up(self, key: bytes) -> JournalEntry | None:
         """Tell."""
         self.asked += 1
         await asyncio.sleep(0)
-        return self.entries.get(key)
+        entry = self.entries.get(key)
+        return None if entry is None else JournalEntry(cast(Outcome, entry.data), entry.settled)
 
 
 class FakeClaims:

@@ -25,6 +25,7 @@ from mtaq.broker.rabbitmq.frames import (
     read_properties,
     read_routing_key,
     requeue_frame,
+    write_headers,
 )
 from mtaq.model.parcel import INBOX_TYPE, Parcel
 
@@ -180,3 +181,9 @@ def test_routing_keys(consumer: str, exchange: str, key: str, tag: int) -> None:
     """The routing key stands behind whatever else a delivery says."""
     deliver = Basic.Deliver(consumer_tag=consumer, delivery_tag=tag, exchange=exchange, routing_key=key)
     assert read_routing_key(payload(deliver)) == key
+
+
+def test_booleans_stay_booleans() -> None:
+    """``True == 1``, so only their types tell them apart."""
+    found = headers_of(Properties(0, table=write_headers({"no": False, "one": 1, "yes": True})).headers)
+    assert [type(value) for value in found.values()] == [bool, int, bool]

@@ -7,7 +7,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -152,3 +152,41 @@ async def test_a_journal_that_cannot_be_used_says_so(tmp_path: Path) -> None:
         connection.execute("PRAGMA user_version = 2")
     with pytest.raises(ConfigError, match="newer"):
         await Journal(tmp_path).start()
+
+
+#: As the first release made it.
+WITHOUT_ROWID = """
+CREATE TABLE entries (key BLOB PRIMARY KEY, data BLOB NOT NULL, settled INTEGER NOT NULL, recorded_at INTEGER NOT NULL)
+WITHOUT ROWID;
+CREATE INDEX by_age ON entries (recorded_at);
+CREATE TABLE probe (content BLOB);
+INSERT INTO probe VALUES (zeroblob(65536));
+PRAGMA user_version = 1;
+"""
+MANY_KEYS = [number.to_bytes(32, "big") for number in range(2500)]
+
+
+@pytest.mark.parametrize("schema", ["", WITHOUT_ROWID], ids=["new", "without rowid"])
+async def test_many_at_once_keep_their_order(tmp_path: Path, schema: str) -> None:
+    """Of two records of a key the later one holds, and settling touches the named entries alone."""
+    with closing(sqlite3.connect(tmp_path / "journal.db")) as database:
+        database.executescript(schema)
+    keys = MANY_KEYS[:333]
+    async with opened(tmp_path) as journal:
+        await asyncio.gather(*(journal.record(key, {key.hex(): turn}) for key in keys for turn in (1, 2)))
+        for key in keys[:222]:
+            journal.settle(key)
+        found = await asyncio.gather(*map(journal.look_up, keys))
+    assert found == [JournalEntry({key.hex(): 2}, settled=number < 222) for number, key in enumerate(keys)]
+
+
+async def test_forgetting_keeps_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """More old entries than go at a time do not wait for the next round."""
+    monkeypatch.setattr(journal_module, "_PRUNE_FIRST_S", 0.0)
+    monkeypatch.setattr(journal_module, "_PRUNE_MORE_S", 0.0)
+    async with opened(tmp_path, now=1e9) as journal:
+        await asyncio.gather(*(journal.record(key, ENTRY, settled=True) for key in MANY_KEYS))
+    async with opened(tmp_path, now=1e9 + 8 * DAY_S) as journal:
+        for _ in range(3):
+            await journal.record(KEY, ENTRY)
+        assert not any(await asyncio.gather(*map(journal.look_up, MANY_KEYS)))

@@ -356,3 +356,17 @@ async def test_closed_by_the_broker() -> None:
     publishing.wired.hear(close)
     assert publishing.channel.is_closed
     assert publishing.wired.library.data == frame.marshal(close, CHANNEL)
+
+
+async def test_each_publish_has_its_own_deadline() -> None:
+    """One that is confirmed in time does not save the next, nor does one that is late end those with more time."""
+    publishing, now = Publishing(), asyncio.get_running_loop().time()
+    prompt, patient, late = (
+        publishing.channel.publish(publish_method("", "q"), publishing._header(name), b"body", name, now + wait_s)
+        for name, wait_s in (("a", 0.01), ("b", 86400), ("c", 0.05))
+    )
+    publishing.wired.hear(Basic.Ack(delivery_tag=1))
+    with pytest.raises(TimeoutError):
+        await late
+    publishing.wired.hear(Basic.Ack(delivery_tag=3, multiple=True))
+    assert outcomes([prompt, patient]) == ["stored", "stored"]

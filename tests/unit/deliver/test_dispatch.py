@@ -25,6 +25,8 @@ from tests.support.delivery import START, FakeSlots, options
 from tests.support.meters import new_meters
 from tests.support.patience import until
 
+pytestmark = pytest.mark.plain  # its connections are fakes
+
 ACCEPTED = Ending(state="message", result="accepted", code=250, description="ok")
 STALE = Ending(state="mailfrom", result="lost", description="gone", stale=True)
 DEAD = Ending(state="connect", result="timeout", description="dead")

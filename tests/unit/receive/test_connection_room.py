@@ -58,6 +58,7 @@ async def test_content_that_comes_behind_a_message_is_counted_when_it_is_looked_
     assert scene.service.memory.used_bytes == held_by(first) == 200
 
 
+@pytest.mark.plain
 async def test_a_declared_size_reserves_no_more_than_one_read_may_bring(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever declares much and sends nothing must not keep others out."""
     monkeypatch.setattr(connection, "FIRST_BYTES", 100)
@@ -126,6 +127,7 @@ async def test_stopping_does_not_cut_content_that_waits_for_room() -> None:
     assert client.heard.index(b"250 2.6.0") < client.heard.index(b"421 4.3.2")
 
 
+@pytest.mark.plain
 async def test_nothing_is_read_between_starttls_and_the_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also when a client had sent so much behind a waiting MAIL that it was not read any more."""
     scene = Scene().prepare().connect(policy(smtp_range="127.0.0.0/8", starttls=True))

@@ -151,6 +151,7 @@ class Storm:
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
+@pytest.mark.plain
 async def test_nothing_is_left_of_anybody(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory, slots and tasks are free once all clients are gone, and no error went unseen."""
     monkeypatch.setattr(connections, "ROOM_WAIT_S", 0.002)

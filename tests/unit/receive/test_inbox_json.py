@@ -116,6 +116,7 @@ def test_what_is_a_recipient_s_own_wins_over_what_is_shared() -> None:
     assert all(body.count(b'"dsn"') == 1 for body in bodies)
 
 
+@pytest.mark.plain
 def test_a_long_description_is_written_once_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """With ``smtp-parse: full`` it holds texts and attachments; a thousand recipients need it once."""
     written: list[int] = []

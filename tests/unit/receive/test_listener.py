@@ -9,7 +9,7 @@ import ssl
 import struct
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,6 +19,7 @@ import trustme
 from mtaq.receive import listener
 from mtaq.receive.listener import Acceptor, Handshake
 from mtaq.receive.proxy import ProxyHeader
+from tests.support.instance import wait_until
 from tests.support.patience import PATIENCE_S
 
 PROXY, HONEST = "127.0.0.2", "127.0.0.1"
@@ -203,6 +204,7 @@ async def test_a_proxy_without_a_right_header_is_closed(door: Door, words: bytes
         assert door.slots.taken == set()
 
 
+@pytest.mark.plain
 async def test_a_silent_proxy_is_closed_in_time(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """A header that does not come holds its slot for a while, and then no more."""
     monkeypatch.setattr(listener, "HEADER_S", 0.05)
@@ -221,6 +223,7 @@ async def test_waiting_for_a_header_takes_a_slot(door: Door) -> None:
         assert len(door.slots.taken) == 2
 
 
+@pytest.mark.plain
 async def test_beyond_the_cap_a_header_is_not_waited_for_long(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a slot whoever sends its header is served, to be told; who does not is closed sooner than others."""
     monkeypatch.setattr(listener, "HEADER_WITHOUT_SLOT_S", 0.05)
@@ -263,6 +266,7 @@ async def full_door() -> AsyncIterator[Door]:
     door.acceptor.stop()
 
 
+@pytest.mark.plain
 async def test_every_client_beyond_the_cap_has_a_wait_of_its_own(
     full_door: Door, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -354,3 +358,16 @@ async def test_a_proxy_that_speaks_for_itself_is_not_asked_for(secure_door: Door
         incoming.write(await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 65536), PATIENCE_S))
         session.do_handshake()
     assert secure_door.asked == []
+
+
+async def test_a_burst_is_shared_with_other_processes(door: Door) -> None:
+    """One turn takes several of those who wait, and leaves nearly half."""
+    door.slots._free = list(range(10))
+    with ExitStack() as clients:
+        for _ in range(10):
+            clients.enter_context(door.knock(HONEST, b""))
+        wait_until(lambda: listener.backlog_of(door.sock) == 10, "all to be connected")
+        door.acceptor._readable()
+        assert (len(door.slots.taken), listener.backlog_of(door.sock)) == (6, 4)
+        for _ in range(10):
+            await door.early.get()

@@ -111,6 +111,7 @@ async def test_envelope_of_a_field_counts() -> None:
     assert made.json["extracted"]["envelope"] == {"local": "", "domain": ""}
 
 
+@pytest.mark.plain
 async def test_a_large_body_is_described_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """It says the same."""
     small = (await prepared(smtp_parse="full")).json["extracted"]
@@ -157,6 +158,7 @@ async def test_a_message_that_is_refused() -> None:
     assert (await checked(spam=Filter(), **options)).json["checks"][1]["spam"] == "ham"
 
 
+@pytest.mark.plain
 async def test_a_large_header_section_does_not_hold_up_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Forged results are looked for in a thread there, and here where that is quicker."""
     looked: list[bool] = []

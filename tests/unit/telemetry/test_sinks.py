@@ -142,6 +142,7 @@ def test_standard_streams(capfd):
 
 
 @pytest.mark.parametrize(("log_format", "readable"), [("auto", True), ("json", False), ("console", True)])
+@pytest.mark.plain
 def test_terminal_gets_the_readable_form(monkeypatch, log_format, readable):
     """On a terminal the automatic form is the readable one; a form that is named holds everywhere."""
     master, terminal = pty.openpty()

@@ -1,0 +1,115 @@
+"""What is compiled does what its source says (docs/develop/compiled.md)."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import os
+import pkgutil
+import re
+from pathlib import Path
+
+import pytest
+from compiling import ROOT, sources
+from constructors import with_constructors
+
+import mtaq
+from tests.support.miscompiled import doubtful
+
+MODULES = [name.removesuffix(".py").replace("/", ".") for name in sources()]
+
+TRAPS = """\
+import asyncio
+from typing import Final
+WAITS_S: Final = (0.5, 1.0)  # trap
+class Holder:
+    held: str | None = None
+    def drop(self) -> None:
+        self.held = None
+    async def use(self, other: str | None) -> None:
+        if self.held is not None:
+            print(self.held)
+            await asyncio.sleep(0)
+            print(self.held)  # trap
+        if self.held is not None:
+            self.drop()
+            print(self.held)  # trap
+        try:
+            if other is None:
+                return
+        except ValueError as error:
+            return
+        except OSError as error:  # trap
+            await asyncio.sleep(0)  # trap
+            return
+        finally:
+            print(other)  # trap
+"""
+
+RECORD = """\
+from dataclasses import dataclass, field
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    port: int = 25
+    name: str
+    secret: str = field(default="", repr=False)
+    notes: list[str] = field(default_factory=list, compare=False)
+
+"""
+
+
+@pytest.mark.slow
+def test_no_module_has_what_the_compiler_gets_wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each kind is found in an example, and nowhere else."""
+    monkeypatch.chdir(ROOT)
+    example = tmp_path / "traps.py"
+    example.write_text(TRAPS)
+    expected = {f"{example}:{number}" for number, line in enumerate(TRAPS.splitlines(), 1) if line.endswith("# trap")}
+    assert {place.partition(": ")[0] for place in doubtful([*sources(), str(example)])} == expected
+
+
+@pytest.mark.compiled
+def test_the_build_is_the_one_that_was_asked_for() -> None:
+    """All of the modules are extensions in the second pass, and none in the first."""
+    modules = [importlib.import_module(name) for name in MODULES]
+    is_asked = os.environ.get("PYTHONPATH", "").endswith("compiled")
+    assert {Path(module.__file__).suffix for module in modules} == {".so" if is_asked else ".py"}
+
+
+def test_wheels_image_and_tests_have_one_compiler() -> None:
+    """Another version may get other things wrong."""
+    names = ("pyproject.toml", "requirements/compile.txt", "requirements/dev.txt")
+    assert len({re.search(r"\bmypy==[\d.]+", (ROOT / name).read_text())[0] for name in names}) == 1
+
+
+def test_a_written_constructor_does_what_the_generated_one_does() -> None:
+    """Defaults, factories, equality, hash and hidden secrets are the same, and so are the numbers of lines."""
+    written, names = with_constructors(RECORD), {"__name__": "builtins"}
+    assert "def __init__" in written
+    assert written.count("\n") == RECORD.count("\n")
+    exec(written, names)
+    one, other = (names["Record"](name="a", secret="s") for _ in range(2))
+    assert len({one, other}) == 1
+    assert one.notes is not other.notes
+    assert repr(dataclasses.replace(one, name="b")) == "Record(port=25, name='b', notes=[])"
+    with pytest.raises(TypeError):
+        names["Record"]("a")
+
+
+def test_a_class_that_does_more_keeps_its_constructor() -> None:
+    """``__post_init__`` would not be called."""
+    source = RECORD + "    def __post_init__(self) -> None: ...\n"
+    assert with_constructors(source) == source
+
+
+def test_no_plain_class_inherits_from_a_compiled_one() -> None:
+    """Making one would raise ``TypeError``."""
+    modules = [each.name for each in pkgutil.walk_packages(mtaq.__path__, "mtaq.") if each.name != "mtaq.__main__"]
+    heirs = [
+        found
+        for name in set(modules) - set(MODULES)
+        for found in vars(importlib.import_module(name)).values()
+        if isinstance(found, type) and found.__module__ == name
+        if any(base.__module__ in MODULES for base in found.__bases__)
+    ]
+    assert heirs == []

@@ -1,0 +1,50 @@
+"""Among many sessions, replies wait for the end of the event loop's turn; none is lost by that."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from mtaq.receive.service import FEW_SESSIONS
+from mtaq.smtp import codes
+from tests.unit.receive.scene import Scene
+
+
+@pytest.fixture
+async def crowd() -> Scene:
+    scene = Scene().open()
+    for _ in range(FEW_SESSIONS):
+        scene.connect()
+    await asyncio.sleep(0)
+    scene.client.heard = b""
+    scene.connection.data_received(b"NOOP\r\n")
+    assert scene.client.heard == b""
+    return scene
+
+
+async def test_replies_come_once_and_in_order(crowd: Scene) -> None:
+    """Also those to two reads of one turn."""
+    crowd.connection.data_received(b"RSET\r\n")
+    await asyncio.sleep(0)
+    assert crowd.client.heard == codes.OK.wire + codes.RESET.wire
+
+
+async def test_replies_are_written_before_the_close(crowd: Scene) -> None:
+    """Behind QUIT there is no later turn."""
+    crowd.connection.data_received(b"QUIT\r\n")
+    assert (crowd.client.heard, crowd.client.closed) == (codes.OK.wire + codes.GOODBYE.wire, True)
+
+
+async def test_a_client_that_has_finished_gets_its_replies(crowd: Scene) -> None:
+    """The event loop closes a connection right behind its end of file."""
+    assert not crowd.connection.eof_received()
+    assert crowd.client.heard == codes.OK.wire
+
+
+async def test_a_client_that_is_gone_does_not_cost_others_their_reply(crowd: Scene) -> None:
+    """It was lost between its command and the end of the turn."""
+    crowd.connection.connection_lost(None)
+    crowd.connect()
+    await asyncio.sleep(0)
+    assert crowd.client.heard.startswith(b"220 ")
