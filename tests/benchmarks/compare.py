@@ -23,7 +23,9 @@ HEADING = """\
 |---|---|---|---|---|---|---|"""
 
 #: Messages that go alone, one after the other.
-_ALONE = 50
+_ALONE = 100
+#: Before each of them: a relay still syncs, logs and cleans up when the sink has the message.
+_IDLE_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,7 @@ def _alone(servers: Sequence[Server], *, messages: int) -> Iterator[str]:
 
 
 def _one_message_s(server: Server) -> float:
+    time.sleep(_IDLE_S)
     server.begin()
     with contextlib.closing(socket.create_connection(("127.0.0.1", server.port), timeout=30)) as client:
         replies = client.makefile("rb")

@@ -5,21 +5,14 @@ Its plugin is ours, after Haraka's own ``queue/rabbitmq_amqplib``, which says 25
 
 from __future__ import annotations
 
-import os
 import shutil
-import subprocess
 from pathlib import Path
 
-from tests.benchmarks.peers import end, wait_listening
-from tests.benchmarks.processes import Group, Groups
-from tests.benchmarks.relay import messages_purged
+from tests.benchmarks.front_door import FrontDoor
 from tests.support.peers_haraka import CONNECTION, PROGRAM, can_run_haraka
-from tests.support.ports import free_port
 from tests.support.rabbitmq import RabbitNode
 
 __all__ = ["HarakaIntake", "can_run_haraka"]
-
-_QUEUE = "haraka"
 
 _PLUGIN = """\
 const amqp = require('amqplib/callback_api')
@@ -50,17 +43,13 @@ exports.hook_queue = (next, connection) => {
 """
 
 
-class HarakaIntake:
-    """One process, as mtaq has one for receiving; it writes its log at the default level, to a file."""
+class HarakaIntake(FrontDoor):
+    """One process, as Haraka is installed; it writes its log at the default level, to a file."""
 
     name = "haraka"
 
     def __init__(self, folder: Path, node: RabbitNode) -> None:
-        self.port = free_port()
-        self._node = node
-        self._folder = folder / self.name
-        self._output = self._folder / "output"
-        self._process: subprocess.Popen[bytes] | None = None
+        super().__init__(folder, node)
         (self._folder / "config").mkdir(parents=True)
         (self._folder / "plugins").mkdir()
         for name, text in {
@@ -75,33 +64,4 @@ class HarakaIntake:
     def start(self) -> None:
         """Start it and wait until it listens."""
         node = shutil.which("node") or "node"
-        with self._output.open("wb") as output:
-            self._process = subprocess.Popen(
-                [node, str(PROGRAM), "-c", str(self._folder)], stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                env=os.environ | {"BROKER": self._node.address, "QUEUE": _QUEUE}, start_new_session=True,
-            )  # fmt: skip
-        wait_listening(self.port, self._process, self._output.read_text)
-
-    def stop(self) -> None:
-        """Stop it."""
-        if self._process is not None:
-            end(self._process)
-
-    def groups(self) -> Groups:
-        """Itself and the node."""
-        assert self._process is not None
-        return {"haraka": Group((self._process.pid,), tree=True), "rabbitmq": self._node_group()}
-
-    def _node_group(self) -> Group:
-        return Group((int((self._node.directory / "pid").read_text()),), tree=True)
-
-    def begin(self) -> None:
-        """Nothing is there."""
-
-    def wait_done(self, messages: int) -> float:
-        """What was answered 250 is there."""
-        return 0.0
-
-    def collect(self) -> int:
-        """Empty its queue; the node tells how many messages that were."""
-        return messages_purged(self._node, _QUEUE)
+        self._run([node, str(PROGRAM), "-c", str(self._folder)], {"BROKER": self._node.address, "QUEUE": self.name})

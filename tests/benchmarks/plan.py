@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from tests.benchmarks.bare import BareIntake
 from tests.benchmarks.checks import MtaqChecks, write_signed, zones
 from tests.benchmarks.haraka import HarakaIntake
 from tests.benchmarks.load import Case, send
@@ -23,7 +24,7 @@ from tests.support.rabbitmq import RabbitNode, running_node
 
 #: The servers, in the order in which they are loaded; one that has nothing to do with a benchmark is left out of it.
 SERVERS = {
-    "intake": ("smtp-sink", "postfix-hold", "postfix", "haraka", "mtaq"),
+    "intake": ("smtp-sink", "postfix-hold", "postfix", "haraka", "bare", "mtaq"),
     "relay": ("smtp-sink", "postfix", "mtaq"),
     "signing": ("postfix-opendkim", "mtaq-dkim"),
     "checks": ("mtaq", "mtaq-checks"),
@@ -33,6 +34,7 @@ SERVERS = {
 LOAD_S = 10.0
 _TRIAL_S = 1.0
 _FIRST_MESSAGES = 100
+_WARM_UP_MESSAGES = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +71,7 @@ def running(what: str, names: Sequence[str], *, sessions: int) -> Iterator[Runni
         elif peers:
             servers += [_postfix(stack, what, name, folder, sessions, sink) for name in peers]
         node = None
-        if with_node := [name for name in names if name.startswith(("haraka", "mtaq"))]:
+        if with_node := [name for name in names if name.startswith(("haraka", "bare", "mtaq"))]:
             node = stack.enter_context(running_node(folder / "rabbitmq"))
             servers += [_beside(node, stack, what, name, folder, sink) for name in with_node]
         if what == "signing":
@@ -97,7 +99,7 @@ def _beside(
     node: RabbitNode, stack: contextlib.ExitStack, what: str, name: str, folder: Path, sink: SmtpSink
 ) -> Server:
     """Start what writes to *node*."""
-    server: HarakaIntake | MtaqIntake | MtaqRelay
+    server: HarakaIntake | BareIntake | MtaqIntake | MtaqRelay
     if name == "mtaq-checks":
         dns = stack.enter_context(running_dns(zones()))
         own = folder / "checks"
@@ -107,6 +109,8 @@ def _beside(
         server = MtaqSigning(folder, node, sink=sink)
     elif name == "haraka":
         server = HarakaIntake(folder, node)
+    elif name == "bare":
+        server = BareIntake(folder, node)
     elif what == "relay":
         server = MtaqRelay(folder, node, sink=sink)
     elif what == "checks":
@@ -132,6 +136,9 @@ def in_turn(servers: Sequence[Server], case: Case, *, rounds: int, messages: int
         LoadFailed: A message was not answered 250.
     """
     counts = [messages or _messages_for(server, case) for server in servers]
+    if messages and rounds > 1:  # no trial has warmed them up, and Haraka compiles itself while it works
+        for server in servers:
+            measure(server, case, min(messages, _WARM_UP_MESSAGES))
     for _ in range(rounds):
         for server, count in zip(servers, counts, strict=True):
             yield measure(server, case, count)

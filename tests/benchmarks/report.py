@@ -26,9 +26,16 @@ def machine_facts(node: RabbitNode | None) -> dict[str, Any]:
         "memory_bytes": int(_field(Path("/proc/meminfo"), "MemTotal").split()[0]) * 1024,
         "kernel": platform.release(),
         "python": " ".join(sys.version.split()),
+        "build": build(),
         "rabbitmq": node.ctl("version").strip() if node is not None else None,
         "postfix": _told("postconf", "-h", "mail_version"),
     }
+
+
+def build() -> str:
+    """Return which mtaq is measured, on which build of Python."""
+    version = _told(sys.executable, "-m", "mtaq", "version")
+    return f"{version}; Python of {sys.base_prefix}, built {platform.python_build()[1]} by {platform.python_compiler()}"
 
 
 def _field(path: Path, name: str) -> str:

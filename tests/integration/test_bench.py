@@ -25,6 +25,7 @@ from tests.support.rabbitmq import is_installed
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.peers,
+    pytest.mark.plain,  # it chooses the build itself
     pytest.mark.skipif(not Path(PROGRAM).exists(), reason=f"install {PACKAGE} (Debian package)"),
     pytest.mark.skipif(not is_installed(), reason="install rabbitmq-server (Debian package)"),
 ]
@@ -94,6 +95,7 @@ def test_every_server_is_measured_and_every_message_counted(folder: Path, what: 
     report: dict[str, Any] = json.loads(path.read_text())
     assert report["what"] == what
     assert all(report["machine"][name] for name in ("cpu", "cores", "memory_bytes", "kernel", "python", "rabbitmq"))
+    assert "compiled" in report["machine"]["build"]
     runs = report["runs"]
     servers = [name for name in SERVERS[what] if can_run_postfix() or not name.startswith("postfix")]
     assert [(run["connections"], run["server"]) for run in runs] == [
@@ -123,6 +125,16 @@ def test_comparison(folder: Path) -> None:
     assert all(float(row[4].split()[0]) > 0 for row in rows)
     assert left_behind(folder) == []
     assert processes_of(folder) == []
+
+
+def test_the_bare_server_and_plain_python(folder: Path) -> None:
+    """What the bare server has answered is in its queue, and the report says which build was measured."""
+    process = bench(folder, "intake", "--quick", "--size", "10", "--connections", "new", "--only", "bare", "--plain")
+    assert process.wait(280) == 0, (folder / "output").read_text()
+    (path,) = (folder / "results").iterdir()
+    report = json.loads(path.read_text())
+    assert [(run["server"], run["arrived"]) for run in report["runs"]] == [("bare", 200)]
+    assert "compiled" not in report["machine"]["build"]
 
 
 def test_a_newsletter_arrives_whole_and_is_watched(folder: Path) -> None:

@@ -1,0 +1,61 @@
+"""Another program that takes mail and writes it to a quorum queue of mtaq's node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tests.benchmarks.peers import end, wait_listening
+from tests.benchmarks.processes import Group, Groups
+from tests.benchmarks.relay import messages_purged
+from tests.support.instance import ROOT
+from tests.support.ports import free_port
+from tests.support.rabbitmq import RabbitNode
+
+
+class FrontDoor:
+    """One process, its output in a file; the queue has its name."""
+
+    name: str
+
+    def __init__(self, folder: Path, node: RabbitNode) -> None:
+        self.port = free_port()
+        self._node = node
+        self._folder = folder / self.name
+        self._output = self._folder / "output"
+        self._process: subprocess.Popen[bytes] | None = None
+        self._folder.mkdir()
+
+    def _run(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
+        with self._output.open("wb") as output:
+            self._process = subprocess.Popen(
+                command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+                env={**os.environ, **variables}, start_new_session=True,
+            )  # fmt: skip
+        wait_listening(self.port, self._process, self._output.read_text)
+
+    def stop(self) -> None:
+        """Stop it."""
+        if self._process is not None:
+            end(self._process)
+
+    def groups(self) -> Groups:
+        """Itself and the node."""
+        assert self._process is not None
+        return {self.name: Group((self._process.pid,), tree=True), "rabbitmq": self._node_group()}
+
+    def _node_group(self) -> Group:
+        return Group((int((self._node.directory / "pid").read_text()),), tree=True)
+
+    def begin(self) -> None:
+        """Nothing is there."""
+
+    def wait_done(self, messages: int) -> float:
+        """What was answered 250 is there."""
+        return 0.0
+
+    def collect(self) -> int:
+        """Empty its queue; the node tells how many messages that were."""
+        return messages_purged(self._node, self.name)
