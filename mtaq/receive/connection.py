@@ -426,7 +426,7 @@ class SmtpConnection(asyncio.Protocol):
         if self.transport.is_closing():
             if self.progress.closes_too_slowly(now):
                 self.abort()
-        elif reason := self.progress.overdue(now, self.policy.options):
+        elif not self.session.has_replies and (reason := self.progress.overdue(now, self.policy.options)):
             self.close_reason = reason
             self.progress.heard_at = self.progress.replied_at = now
             self.finish(codes.TIMEOUT)
