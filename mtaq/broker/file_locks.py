@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Locks on bytes of a file, which the kernel frees when their holder dies.
 
 They are "open file description" locks: each ``RangeLocks`` excludes every other one, in this process and elsewhere,

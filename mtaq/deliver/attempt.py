@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """One attempt for one message: rewritten, checked, routed, given a source, carried; back comes how it ended.
 
 Walks the stages in order; each of them decides for itself. A source address that cannot be used, is not wanted at the

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What does an ending mean for the message: delivered, deferred or failed?
 
 4yz and everything without an answer is tried again while time and attempts last; 5yz and an unusable source address

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """One connection to a mail host: carries a ``ClientSession`` over a ``TcpStream`` and keeps every time-out.
 
 A phase's time begins with the answer before it and bounds the whole answer, so a host that sends slow bytes or never

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Who goes first, over which connection? Ready queues, and the connections that work them off.
 
 There is one ready queue for each (site and order of its hosts, source, demand of TLS, login) and the limits that hold

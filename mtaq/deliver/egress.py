@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """From which source address does a message leave? Its ``ips``, else its pool, else the default IPs, else the kernel's.
 
 Decides the order; whether an address can be bound shows when a connection is opened from it. An ``ips`` equal to

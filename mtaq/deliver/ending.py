@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """How one attempt ended: one type from the stage where it ended until ``classify`` makes an outcome of it.
 
 ``HostFailure`` carries one out of the stages

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What came out of the outbox: has it been dealt with before, and what exactly is to be sent?
 
 ``key_of`` names one queue message; ``must_ask_journal`` says when its history has to be looked up. ``paths_of`` checks

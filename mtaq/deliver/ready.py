@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Ready queues: which job may wait in one, and how many connections does it get?
 
 A *ready queue* holds the jobs that may share connections, and knows those connections; a *group* is all queues under

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Logs and counts what became of messages: one line and one count for each attempt."""
 
 from __future__ import annotations

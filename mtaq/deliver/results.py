@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What follows from an outcome, in the order of safety: journal, results confirmed, settled, and only then the ack.
 
 Everything is computed from the outcome in the journal, so after a crash it is done again exactly so: the retry copy has

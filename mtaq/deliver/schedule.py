@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Is it this message's turn? Expired, not due yet, or now.
 
 Decides only, without a clock; a message that is not due is parked in the delay ladder by ``results``, and a parked

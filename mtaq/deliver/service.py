@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Delivery in one process: the outbox consumed, each message brought to its outcome, and the end of it all.
 
 ``DeliveryService.deliver`` is the life of a message from top to bottom. Connections are the dispatcher's.

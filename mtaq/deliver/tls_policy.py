@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """How must a mail host prove itself before it gets a message: what is demanded, and what that means for one host?
 
 A ``Demand`` is made for each message from its level of security, the sender's wishes and the domain's own policies;

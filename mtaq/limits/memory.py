@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """How much content may be held at once? A budget in bytes that sessions draw on, in the order in which they began.
 
 A session has a lease. It begins with the first content that it holds, grows as content arrives, and ends when the

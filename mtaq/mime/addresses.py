@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The addresses in fields such as ``To`` (RFC 5322 §3.4): what a view of the message shows of them.
 
 Broken fields give odd values, not errors. For sending there is ``mime.recipients``, which passes over nothing.

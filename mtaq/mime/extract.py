@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What the JSON tells about a message's header section: the ``extracted`` property.
 
 Reads with regular expressions and never fails: hostile or broken fields give odd values, not errors. It is a view for

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Where does the header section end, and which fields does it have (RFC 5322 §2.2)?
 
 Bytes in, bytes out, never an exception: whatever the octets are, some fields are found and the rest is passed over.

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The fields that we write ourselves: Received, Return-Path (RFC 5321 §4.4), and Date and Message-ID where missing.
 
 Parts of it are the client's own words; whatever they are, they cannot end a line, a comment or the field.

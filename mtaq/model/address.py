@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """A mailbox in an SMTP envelope (RFC 5321 §4.1.2), already parsed.
 
 Holds only; what is a legal address is decided by ``mtaq.smtp.grammar``.

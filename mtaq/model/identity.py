@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The ids that join a message's story: ``<server-id>.<time-ordered 128 bits in base32>.<n>``.
 
 Pure: time and chance are arguments.

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Where a message came from, and what delivery finds in the outbox."""
 
 from __future__ import annotations

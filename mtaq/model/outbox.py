@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The JSON of the outbox as delivery reads it, and as it writes it again: for another attempt, and as a result.
 
 Reading raises ``BadMessage`` with the reason that ``rabbitmq-dead`` shows the operator.

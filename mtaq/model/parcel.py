@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What goes onto a queue and what comes off it: a JSON body with its AMQP properties.
 
 Both adapters of the broker port (``mtaq.broker``) and both services speak in these.

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """An SMTP reply (RFC 5321 §4.2) with its enhanced status code (RFC 3463, RFC 2034)."""
 
 from __future__ import annotations

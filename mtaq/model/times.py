@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Times as the JSON writes them, UTC, ``YYYY-MM-DD HH:MM:SS``; and durations as people read them."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """One timer for many deadlines, nearly all of which are met.
 
 Making and cancelling a timer of the event loop costs more than most steps that it would bound. An alarm is not taken

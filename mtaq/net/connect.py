@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """One TCP connection to a peer, opened from a chosen source address: the streams that delivery works with.
 
 Runs on asyncio's own loop and on uvloop. Bounded both ways: a peer that sends faster than it is read is held back, and

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """A small file that all processes of an instance map into memory, with locks on single bytes of it.
 
 What is written lives in the page cache, so it survives its writer and is never waited for. A lock is a POSIX record

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """One client, from accept to close: octets in, commands, a finished transaction to ``Intake.take``, the reply out.
 
 Decides nothing: syntax and order are the session's (``mtaq.smtp.server_session``), permission is that of

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Both ends of a connection: their addresses, the TLS between them, and who the client is.
 
 What a trusted proxy says of its client counts in place of what we see of the proxy, TLS included. A client that shows

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """May this sender, may this recipient?
 
 The order is the contract's: login, rate, syntax of the domain, its existence, then the operator's own code. An answer

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The life of a message in reception: one accepted transaction becomes JSON in the queues, and a reply.
 
 250 is said only here, and only after the broker has confirmed every copy. Whatever goes wrong is a transient refusal,

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Accepts connections, one slot each, and hears who is behind a proxy before anything else is said.
 
 A client beyond the cap waits for a while, because most often a slot comes free; after that it is told 421, so that it

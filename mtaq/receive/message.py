@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """One accepted message on its way into the queues, and its JSON.
 
 Everything that happens between the last octet and the broker happens to a ``ReceivedMessage``: fields become

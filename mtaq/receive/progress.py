@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """How long may a client take (RFC 5321 §4.5.3.2.7)?
 
 What counts is progress: a command is to come whole within ``smtp-timeout``, content may take as much longer as

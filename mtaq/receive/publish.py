@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """250 after the broker's confirm: publishes every copy of one message.
 
 Success means that each of them is confirmed. Anything else is one failure for the whole transaction; the client

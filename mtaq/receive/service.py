@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Reception in one process: its ports, its open connections, its deadlines, its end.
 
 Knows every connection; one sweep a second looks after all time-outs, so a command costs no timer. Stopping lets

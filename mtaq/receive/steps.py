@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What may happen to an accepted message before it is published; ``receive.intake`` says in which order.
 
 Each step may change the message, or end its way with ``Refusal``.

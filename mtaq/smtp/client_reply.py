@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """A server's replies out of whatever bytes come (RFC 5321 §4.2), bounded and cleaned.
 
 Lenient where it is harmless: a line may end in a bare LF, the last line's code counts when the lines disagree, and an

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The client's side of SMTP without I/O: what to send next, and what each reply means for each forward-path.
 
 Send ``data_to_send()``; while there are ``awaited`` replies, give what arrives to ``receive_data``; and again, until

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The replies that we give, ready made (RFC 5321 §4.2, RFC 3463, RFC 2034).
 
 Wording is for people; programs read the codes. Nothing here says why a stranger was refused in more detail than the

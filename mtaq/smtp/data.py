@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Content on the wire: where it ends, its dots, its lines (RFC 5321 §4.5.2, §2.3.8; RFC 3030).
 
 Content comes by DATA up to its final dot, or in BDAT chunks. Both are fed what comes and say when they are finished:

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What EHLO announces, and what the parameters of MAIL and RCPT mean.
 
 Every keyword announced here is kept by ``mtaq.smtp.server_session``; nothing is announced that is not. A parameter

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Which octets are a path, a mailbox, a domain (RFC 5321 §4.1.2, RFC 6531 §3.3)?
 
 Strict is that grammar. Loose takes any local-part in front of a valid domain, and a path without angle brackets, as

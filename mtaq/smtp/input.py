@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Octets received and not yet looked at, and the command lines among them.
 
 Holds at most what it is given plus one line: of a line that gets too long only the beginning is kept, so an endless

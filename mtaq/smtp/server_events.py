@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What a server session asks its carrier, and the transaction both speak about.
 
 Holds only; ``mtaq.smtp.server_session`` fills and reads it.

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What the operator and the port decide for a session.
 
 Holds only, but for what follows from an option and TLS together; ``mtaq.smtp.server_session`` obeys it.

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """An SMTP session seen from the server: octets in, replies and events out (RFC 5321 §3, §4).
 
 Decides what is a command, whether it is in order (the table ``_VERBS``), and every answer that needs no policy. Whether

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What was said on a connection to a mail host, for people: raw pieces while it goes on, lines once it is over.
 
 Whoever speaks appends a ``Piece`` to a list and makes nothing of it, so that a message pays next to nothing; the lines

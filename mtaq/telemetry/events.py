@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The only place where log lines are made and written, each about one of the events in ``telemetry.vocabulary``.
 
 A line is one JSON object for machines, or a readable form for terminals. What peers sent stands in these lines, so

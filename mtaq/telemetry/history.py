@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The history of messages on disk: what ``mtaq trace``, ``mtaq tail`` and the console tell stories from.
 
 Every process appends to files of its own in ``data-directory/history``, at least once a second and from a thread,

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What did the operator's script change? A message's shape before it and after it, and the difference in words.
 
 Reception keeps the shape of what it puts into the inbox, delivery that of what it finds in the outbox; both are made

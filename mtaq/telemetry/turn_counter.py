@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Counting for each message: a metric takes a lock and a system call, so it is written once for many."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """A channel in confirm mode whose publishes are written, and answered, past the library (``broker.rabbitmq.wire``).
 
 Opened and closed by ``aiormq``. RabbitMQ numbers the publishes of a channel as they come, and so does this.

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """What is published as AMQP content: ids, headers and, if wished, gzip; and back.
 
 Does no I/O. What comes back is what somebody else published, so nothing here raises on it: a body that claims to be

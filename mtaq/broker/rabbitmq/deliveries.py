@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Deliveries of one channel, put together from their frames past the library (``broker.rabbitmq.wire``)."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """The bytes of what mtaq says and hears most: publishes, deliveries, and what settles them (AMQP 0-9-1 §2.3, §4.2).
 
 ``pamqp`` writes and reads the same, but makes an object of each frame and asks it for every field by its name, which

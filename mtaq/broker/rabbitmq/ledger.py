@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Which deliveries of one channel are settled, and how few frames can say so to the broker?
 
 Acks that follow each other without a gap go out as one (``multiple``, AMQP 0-9-1 §1.8.3.13). No I/O. The order of

@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Publishing with confirms: when ``send`` returns, the broker has taken the message.
 
 Publishes of the whole process share a few confirm channels, each with a bounded window; large bodies have one of

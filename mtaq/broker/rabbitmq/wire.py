@@ -1,3 +1,4 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Between a connection's socket and ``aiormq``: takes out the frames of channels that are worked past the library.
 
 ``aiormq`` gives every frame two task switches, several futures and an object with named fields; that is fine for a
