@@ -24,6 +24,7 @@ LAYERS = [
     {"mailauth"},
     {"reports", "letters", "spam", "smtpauth", "hooks", "state", "client"},
     {"receive", "deliver"},
+    {"admin", "diagnostics"},
     {"console"},
     {"cli", "examples", "sink", "__main__"},
 ]

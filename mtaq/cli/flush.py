@@ -7,7 +7,6 @@ import json
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
 from mtaq.broker.port import Broker
 from mtaq.cli import exits
@@ -15,7 +14,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.queues import on_queues
 from mtaq.cli.state import add_verb, argument, refuse
 from mtaq.config import Settings
-from mtaq.deliver.requeue import AGAIN, CAUSES, USUAL, Wanted
+from mtaq.deliver.requeue import CAUSES, USUAL, Wanted
 from mtaq.model.parcel import Scanned
 from mtaq.state.values import parse_ip, parse_scope_domain, parse_site
 
@@ -48,11 +47,11 @@ def _flush(args: argparse.Namespace) -> int:
     wanted = _wanted(args)
 
     async def work(settings: Settings, broker: Broker) -> Scanned:
-        from mtaq.deliver.sweeping import SweepLock
+        from mtaq.admin.flush import flush_deferred
 
-        lock = SweepLock(Path(settings.process.run_directory))
-        async with lock.held(lambda: print("waiting for another sweep to end", file=sys.stderr)):
-            return await broker.scan(settings.queues.rabbitmq_outbox, wanted.choose, delayed=True, again=AGAIN)
+        return await flush_deferred(
+            broker, settings, wanted, on_wait=lambda: print("waiting for another sweep to end", file=sys.stderr)
+        )
 
     began_s = time.monotonic()
     swept = on_queues(args, work, deed=_deed(args))

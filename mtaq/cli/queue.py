@@ -7,6 +7,8 @@ import json
 import sys
 from typing import Any
 
+from mtaq.admin.inject import Injection, inject_message, prepare_injection
+from mtaq.admin.peek import preview_message, redact_properties
 from mtaq.broker.port import Broker
 from mtaq.cli import exits, queue_file, queue_move
 from mtaq.cli.message_file import read_message
@@ -17,13 +19,10 @@ from mtaq.cli.state import add_verb, argument, print_rows
 from mtaq.cli.terminal import plain
 from mtaq.cli.verbs import VERBS
 from mtaq.config import Settings
-from mtaq.deliver.dead_letters import order_of
-from mtaq.deliver.peek import peeked, without_content
 from mtaq.deliver.requeue import WaitingMail
 from mtaq.model.errors import BadMessage
-from mtaq.model.parcel import Depth, Parcel, Waiting
+from mtaq.model.parcel import Depth, Waiting
 
-_PUBLISH_TIMEOUT_S = 30.0
 #: Lines of a text that are shown.
 _SHOWN_LINES = 8
 
@@ -104,7 +103,7 @@ def _peek(args: argparse.Namespace) -> int:
 
 def describe(waiting: Waiting, *, whole: bool) -> str:
     """Return *waiting* as some lines of text; *whole* has all of the message's text shown."""
-    found = peeked(waiting)
+    found = preview_message(waiting)
     lines = [plain(found.subject) or "(no subject)"]
     lines += [f"  {name:9} {plain(value)}" for name, value in found.facts.items()]
     shown = [f"  | {plain(line)}" for line in found.text.splitlines() if line.strip()]
@@ -116,7 +115,7 @@ def describe(waiting: Waiting, *, whole: bool) -> str:
 def _shown(waiting: Waiting, *, whole: bool) -> dict[str, Any]:
     properties: Any = dict(WaitingMail(waiting).properties)
     if not whole:
-        properties = without_content(properties)
+        properties = redact_properties(properties)
     if not properties:
         properties = {"unreadable": waiting.body[:1000].decode(errors="replace")}
     return {
@@ -134,12 +133,11 @@ def _inject(args: argparse.Namespace) -> int:
     async def work(settings: Settings, broker: Broker) -> list[str]:
         from mtaq.broker.setup import topology
 
-        outbox = settings.queues.rabbitmq_outbox
-        parcels = [_parcel(file, body, outbox) for file, body in zip(args.files, bodies, strict=True)]
+        injections = [_prepare_file(file, body, settings) for file, body in zip(args.files, bodies, strict=True)]
         await broker.declare(topology(settings))
-        for parcel in parcels:
-            await broker.publish(outbox, parcel, timeout_s=_PUBLISH_TIMEOUT_S)
-        return [parcel.correlation_id for parcel in parcels]
+        for injection in injections:
+            await inject_message(broker, settings, injection)
+        return [injection.message_id for injection in injections]
 
     try:
         ids = on_queues(args, work)
@@ -152,12 +150,12 @@ def _inject(args: argparse.Namespace) -> int:
         )
     else:
         for file, id in zip(args.files, ids, strict=True):
-            print(f"{file} is in the outbox{f' as {id}' if id else ''}")
+            print(f"{file} is in the outbox as {id}")
     return exits.OK
 
 
-def _parcel(file: str, body: bytes, outbox: str) -> Parcel:
+def _prepare_file(file: str, body: bytes, settings: Settings) -> Injection:
     try:
-        return order_of(body, outbox)
+        return prepare_injection(body, settings)
     except BadMessage as error:
         raise BadMessage(f"{file}: {error}") from error

@@ -21,13 +21,13 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Any, BinaryIO, NamedTuple
 
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
 from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queues import ProgressBar, on_queues, scan_all, waiting_in
 from mtaq.cli.state import add_verb
 from mtaq.config import Settings
-from mtaq.deliver.dead_letters import NO_ORDERS
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.parcel import Parcel, Waiting
 from mtaq.model.times import format_time, parse_time, utc_now
@@ -171,7 +171,7 @@ def _import(args: argparse.Namespace) -> int:
                     continue
                 try:
                     line = read_line(text)
-                    if args.queue == settings.queues.rabbitmq_outbox and line.parcel.type in NO_ORDERS:
+                    if args.queue == settings.queues.rabbitmq_outbox and line.parcel.type in NON_MAIL_TYPES:
                         raise BadMessage("a result or a report, which the outbox would send as mail")
                 except BadMessage as error:
                     mistake = f"line {number}: {error}"

@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import REMOVE, Broker, Removal
 from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
@@ -13,7 +14,6 @@ from mtaq.cli.queues import ProgressBar, on_queues, scan_all, waiting_in
 from mtaq.cli.requeue import Selection, add_selection
 from mtaq.cli.state import add_verb, refuse
 from mtaq.config import Settings
-from mtaq.deliver.dead_letters import NO_ORDERS
 from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.parcel import Parcel, Scanned, Waiting, copied, is_part_of
 
@@ -42,7 +42,7 @@ def _move(args: argparse.Namespace) -> int:
 
         def choose(waiting: Waiting) -> Parcel | None:
             progress.add(1)
-            if args.to == settings.queues.rabbitmq_outbox and waiting.type in NO_ORDERS:
+            if args.to == settings.queues.rabbitmq_outbox and waiting.type in NON_MAIL_TYPES:
                 return None
             return _as_it_is(waiting) if selection.takes(waiting) and not args.dry_run else None
 

@@ -7,13 +7,13 @@ import json
 import sys
 from collections.abc import Callable
 
+from mtaq.admin.dead_letters import requeue_dead
 from mtaq.broker.port import Broker
 from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queues import on_queues
 from mtaq.cli.state import add_verb, argument, refuse
 from mtaq.config import Settings
-from mtaq.deliver.dead_letters import requeue_dead
 from mtaq.deliver.requeue import WaitingMail
 from mtaq.model.errors import BadMessage
 from mtaq.model.parcel import Scanned, Waiting

@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 
+from mtaq.admin.resend import ResendResult, resend_messages
 from mtaq.broker.port import Broker
 from mtaq.cli import exits
 from mtaq.cli.logs import history_folder
@@ -14,7 +15,6 @@ from mtaq.cli.queues import on_queues
 from mtaq.cli.state import add_verb
 from mtaq.cli.verbs import VERBS
 from mtaq.config import Settings
-from mtaq.deliver.again import Again, send_again
 from mtaq.telemetry.lookup import find_stories
 from mtaq.telemetry.query import Query, Term
 
@@ -36,9 +36,9 @@ def _is_on_its_way(settings: Settings, id: str) -> bool:
 
 
 def _resend(args: argparse.Namespace) -> int:
-    async def work(settings: Settings, broker: Broker) -> list[Again]:
+    async def work(settings: Settings, broker: Broker) -> list[ResendResult]:
         unfinished = [id for id in args.ids if _is_on_its_way(settings, id)]
-        return await send_again(broker, settings, args.ids, unfinished=unfinished, dry_run=args.dry_run)
+        return await resend_messages(broker, settings, args.ids, unfinished=unfinished, dry_run=args.dry_run)
 
     done = on_queues(args, work, deed="" if args.dry_run else f"mtaq resend {' '.join(args.ids)}")
     if args.json:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import codecs
-import csv
 import io
 import json
 import signal
@@ -19,6 +18,7 @@ from contextlib import ExitStack
 from itertools import islice
 from typing import BinaryIO
 
+from mtaq.admin.csv_export import export_suppressions
 from mtaq.cli import exits
 from mtaq.cli.entries import add_arguments
 from mtaq.cli.parser import Subparsers
@@ -206,14 +206,11 @@ def _export(args: argparse.Namespace) -> int:
 
 def _print_all(entries: Iterable[Suppression], *, as_json: bool) -> None:
     """Print entries as CSV, or as a JSON object each line."""
-    writer = csv.writer(sys.stdout, lineterminator="\n")
     if not as_json:
-        writer.writerow(NAMES)
+        sys.stdout.writelines(export_suppressions(entries))
+        return
     for entry in entries:
-        if as_json:
-            print(json.dumps({name: value for name, value in file_row(entry).items() if value != ""}))
-        else:
-            writer.writerow(file_row(entry).values())
+        print(json.dumps({name: value for name, value in file_row(entry).items() if value != ""}))
 
 
 def _row(entry: Suppression) -> Row:

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import orjson
 
+from mtaq.admin.dead_letters import requeue_dead
+from mtaq.admin.flush import flush_deferred
+from mtaq.admin.inject import InvalidEnvelope, inject_message, prepare_injection
 from mtaq.console.answers import Chip, Effect
 from mtaq.console.known import Known
 from mtaq.console.problems import FieldError
 from mtaq.console.words import begin
-from mtaq.deliver.again import fresh_id
-from mtaq.deliver.dead_letters import order_of, requeue_dead
-from mtaq.deliver.ending import HostFailure
-from mtaq.deliver.intake import paths_of
-from mtaq.deliver.requeue import AGAIN, WaitingMail, Wanted
-from mtaq.deliver.sweeping import SweepLock
+from mtaq.deliver.requeue import Wanted
 from mtaq.model.errors import BadMessage, BrokerUnavailable
-from mtaq.model.outbox import decode_outbox
 from mtaq.model.parcel import BrokerState, Waiting
-
-PUBLISH_S = 30.0
 
 
 def connected(known: Known) -> None:
@@ -43,27 +36,20 @@ async def inject(known: Known, message: dict[str, object], key: str, *, dry_run:
     """
     if key:
         message = {"idempotency-key": key} | message
-    if not message.get("message-id"):
-        message = message | {"message-id": fresh_id(known.settings)}
     outbox = known.settings.queues.rabbitmq_outbox
     try:
-        parcel = order_of(orjson.dumps(message), outbox)
-        order = decode_outbox(parcel.body)
-        paths_of(order, known.settings.deliver)
-    except HostFailure as error:  # delivery would only say so later
-        name, _, problem = error.ending.description.partition(": ")
+        injection = prepare_injection(orjson.dumps(message), known.settings)
+    except InvalidEnvelope as error:
+        name, _, problem = str(error).partition(": ")
         raise FieldError(name, problem) from error
     except (BadMessage, TypeError) as error:  # an integer beyond 64 bits
         name = str(error).partition(":")[0]
         raise FieldError(name if name in message else "message", error) from error
     if not dry_run:
         connected(known)
-        await known.queues.broker.publish(outbox, parcel, timeout_s=PUBLISH_S)
-    text = f"A message to {order.recipient} {'would go into' if dry_run else 'is in'} {outbox}."
-    return Effect(
-        sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run,
-        ids=[parcel.correlation_id] if parcel.correlation_id else [],
-    )  # fmt: skip
+        await inject_message(known.queues.broker, known.settings, injection)
+    text = f"A message to {injection.recipient} {'would go into' if dry_run else 'is in'} {outbox}."
+    return Effect(sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run, ids=[injection.message_id])
 
 
 async def requeue(known: Known, reason: str, limit: int | None, *, dry_run: bool) -> Effect:
@@ -96,16 +82,8 @@ async def flush(known: Known, *, site: str, ids: list[str], dry_run: bool) -> Ef
     if bool(site) == bool(ids):
         raise FieldError("site", "Say which site, or which ids.")
     connected(known)
-    wanted, count = Wanted(site=site or None, ids=frozenset(ids)), 0
-
-    def look(waiting: Waiting) -> None:
-        nonlocal count
-        count += wanted.covers(WaitingMail(waiting))
-
-    outbox = known.settings.queues.rabbitmq_outbox
-    async with SweepLock(Path(known.settings.process.run_directory)).held():
-        done = await known.queues.broker.scan(outbox, look if dry_run else wanted.choose, delayed=True, again=AGAIN)
-    number = count if dry_run else done.moved
+    selection = Wanted(site=site or None, ids=frozenset(ids))
+    number = (await flush_deferred(known.queues.broker, known.settings, selection, dry_run=dry_run)).moved
     verb = "would be" if dry_run else "is" if number == 1 else "are"
     text = f"{begin(number, 'message')} {verb} attempted now."
     command = f"mtaq flush {site}" if site else "mtaq flush " + " ".join(f"--id {id}" for id in ids)

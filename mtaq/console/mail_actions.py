@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from mtaq.admin.resend import ResendResult, resend_messages
 from mtaq.console.actions import connected
 from mtaq.console.answers import Chip, Effect, MessageList, MessageRow
 from mtaq.console.chosen import MOST_CHOSEN, Chosen
@@ -20,7 +21,6 @@ from mtaq.console.pages.sentences import read_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.viewer import author
 from mtaq.console.words import begin
-from mtaq.deliver.again import Again, send_again
 from mtaq.model.times import utc_now
 from mtaq.state.aside import aside
 from mtaq.state.database import Database
@@ -91,7 +91,7 @@ class MailActions:
         rows = {row.id: row for row in await self._rows(chosen)}
         connected(self._known)
         waiting = [id for id, row in rows.items() if row.outcome == "waiting"]
-        done = await send_again(
+        done = await resend_messages(
             self._known.queues.broker, self._known.settings, rows, unfinished=waiting, dry_run=dry_run
         )
         sent = [each for each in done if each.new_id]
@@ -181,7 +181,7 @@ class MailActions:
         await aside(work, timeout_s=ANSWER_S)
 
 
-def _sent(sent: Sequence[Again], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
+def _sent(sent: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
     goes = "goes" if dry_run else "went"
     if len(sent) > 1:
         return f"{begin(len(sent), 'message')} {'go' if dry_run else 'went'} to their recipients again."
@@ -190,7 +190,7 @@ def _sent(sent: Sequence[Again], rows: dict[str, MessageRow], *, dry_run: bool) 
     return f"{what} {goes} to {row.recipient} again."
 
 
-def _cause(again: Again, row: MessageRow) -> str:
+def _cause(again: ResendResult, row: MessageRow) -> str:
     if row.outcome == "refused":
         return "it was refused at our door, and nothing of it was kept"
     return again.note

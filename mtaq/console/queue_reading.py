@@ -11,11 +11,11 @@ from typing import Any
 
 import orjson
 
+from mtaq.admin.peek import preview_message, redact_properties
 from mtaq.console.actions import connected
 from mtaq.console.answers import Headline, QueuedMessage, QueueMessages
 from mtaq.console.known import Known
 from mtaq.console.words import begin, count
-from mtaq.deliver.peek import peeked, without_content
 from mtaq.deliver.requeue import WaitingMail
 from mtaq.model.parcel import Depth, Waiting
 
@@ -68,8 +68,8 @@ def _headline(name: str, shown: int, depth: Depth | None, *, delayed: bool) -> H
 
 
 def _message(waiting: Waiting, *, whole: bool) -> QueuedMessage:
-    mail, read = WaitingMail(waiting), peeked(waiting)
-    properties = _cut(without_content(mail.properties)) if whole else None
+    mail, read = WaitingMail(waiting), preview_message(waiting)
+    properties = _cut(redact_properties(mail.properties)) if whole else None
     is_cut = whole and (len(read.text) > MOST_TEXT or len(orjson.dumps(properties)) > MOST_JSON)
     if is_cut and len(orjson.dumps(properties)) > MOST_JSON:
         properties = None

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import csv
-import io
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import TypeVar
 
+from mtaq.admin.csv_export import export_suppressions
 from mtaq.console.answers import Headline, SuppressionList, SuppressionRow
 from mtaq.console.problems import FieldError
 from mtaq.console.viewer import author
@@ -19,7 +18,6 @@ from mtaq.model.times import utc_now
 from mtaq.state.aside import aside
 from mtaq.state.database import Database
 from mtaq.state.entry import spelled
-from mtaq.state.suppression_file import NAMES, file_row
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
 from mtaq.state.values import parse_address, plain_text
@@ -29,8 +27,6 @@ T = TypeVar("T")
 ANSWER_S = 10.0
 #: Entries of one page.
 PAGE = 100
-#: Entries written at once into a file.
-_PIECE = 1000
 
 
 class Suppressed:
@@ -82,16 +78,7 @@ class Suppressed:
     def file(self) -> Iterator[str]:
         """Give out all entries as CSV, as imports read it, piece by piece; no cell is a formula to a spreadsheet."""
         with _open(self._address) as database:
-            text = io.StringIO()
-            writer = csv.writer(text, lineterminator="\n")
-            writer.writerow(NAMES)
-            entries = SuppressionStore(database).all(utc_now())
-            while some := [*islice(entries, _PIECE)]:
-                writer.writerows([*map(harmless, file_row(entry).values())] for entry in some)
-                yield text.getvalue()
-                text.seek(0)
-                text.truncate()
-            yield text.getvalue()
+            yield from export_suppressions(SuppressionStore(database).all(utc_now()))
 
     async def do(self, work: Callable[[SuppressionStore], T], *, timeout_s: float = ANSWER_S) -> T:
         """Do *work* with the database, in a thread."""
@@ -109,12 +96,6 @@ def _open(address: str) -> Iterator[Database]:
     database.open()
     with contextlib.closing(database):
         yield database
-
-
-def harmless(cell: object) -> str:
-    """Return a cell that a spreadsheet takes for text, whatever a stranger wrote: never for a formula."""
-    text = str(cell)
-    return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) else text
 
 
 def _headline(find: str, found: int, total: int) -> str:

@@ -17,7 +17,7 @@ def test_a_click_reads_what_waits(relay: Town, page: Page) -> None:
     page.get_by_role("link", name="outbox, waiting").click()
     message = page.get_by_role("region", name="Timetable").first
     expect(message).to_contain_text("Monday at nine")
-    expect(message).to_contain_text("tried again after a failure")
+    expect(message).to_contain_text("retry after a temporary failure")
     expect(page.get_by_text("mtaq queue peek outbox --limit 10 --delayed")).to_be_visible()
 
 

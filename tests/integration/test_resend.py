@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from mtaq.admin.resend import resend_messages
 from mtaq.broker.setup import broker_for, topology
 from mtaq.config import load
-from mtaq.deliver.again import send_again
 from mtaq.model.parcel import OUTBOX_TYPE, RESULT_TYPE, Parcel
 
 WHOLE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
@@ -28,7 +28,7 @@ async def again(folder: Path, queue: str, message: dict[str, object], kind: str)
         await broker.declare(topology(settings))
         body = json.dumps(message).encode()
         await broker.publish(queue, Parcel(body=body, type=kind, headers={"reason": "x"}), timeout_s=30)
-        [done] = await send_again(broker, settings, ["a.1"])
+        [done] = await resend_messages(broker, settings, ["a.1"])
         found: list[str] = []
         await broker.scan("outbox", lambda waiting: found.append(json.loads(waiting.body)["message-id"]))
         return done.new_id, done.note, found
@@ -67,6 +67,6 @@ async def test_what_a_result_lacks_is_said(tmp_path: Path, lost: dict[str, objec
 
 async def test_a_long_queue_is_not_searched_to_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Then nobody says that the content is gone."""
-    monkeypatch.setattr("mtaq.deliver.again.MOST_SEEN", 1)
+    monkeypatch.setattr("mtaq.admin.resend.MAX_SCANNED", 1)
     _, note, _ = await again(tmp_path, "results", WHOLE | {"message-id": "b.1"}, RESULT_TYPE)
     assert "among the first 1 messages of results" in note

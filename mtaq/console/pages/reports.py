@@ -8,9 +8,9 @@ import io
 from fastapi import APIRouter, Request
 from fastapi.responses import Response
 
+from mtaq.admin.csv_export import escape_formula
 from mtaq.console.pages.view import link, page
 from mtaq.console.reports import REPORTS
-from mtaq.console.suppressed import harmless
 
 router = APIRouter()
 
@@ -35,6 +35,6 @@ async def file(request: Request, kind: str) -> Response:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(answer.columns)
-    writer.writerows([harmless(cell) if isinstance(cell, str) else cell for cell in row] for row in answer.rows)
+    writer.writerows([escape_formula(cell) if isinstance(cell, str) else cell for cell in row] for row in answer.rows)
     disposition = f'attachment; filename="{kind}.csv"'
     return Response(text.getvalue(), media_type="text/csv", headers={"Content-Disposition": disposition})

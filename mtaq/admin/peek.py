@@ -1,6 +1,6 @@
-"""A waiting message for people: who, when, what, and why it is there. Terminal and console show it alike.
+"""Summarise a queued message for ``mtaq queue peek`` and the web console.
 
-All of it may come from strangers: nothing is too odd to be read. Whoever shows it makes it harmless there.
+Messages are untrusted, so malformed input must not raise. Callers escape the text for the terminal or for HTML.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, is_stored, s
 from mtaq.model.errors import BadMessage
 from mtaq.model.parcel import Waiting
 
-#: How much of a content is read for its subject and text.
-_READ_BYTES = 256 * 1024
+#: How much of the content is parsed to find the subject and body text.
+_MAX_PARSED_BYTES = 256 * 1024
 
-_CAUSES: Mapping[Cause, str] = {
-    "throttle": "its turn under a limit is later",
-    "full": "others wait for the same site",
+_DELAY_REASONS: Mapping[Cause, str] = {
+    "throttle": "rate limited",
+    "full": "queued behind other mail for the same site",
     "pause": "paused",
-    "warm-up": "today's messages of the warm-up have gone",
-    "storage": "the message store did not answer",
-    "retry": "tried again after a failure",
-    "scheduled": "its sender wants it sent later",
-    "other": "another process worked on it",
+    "warm-up": "daily warm-up limit reached",
+    "storage": "message store unavailable",
+    "retry": "retry after a temporary failure",
+    "scheduled": "scheduled by the sender",
+    "other": "claimed by another process",
 }
-#: What is never shown of a message.
-_SECRETS = ("smarthost", "dkim")
+#: Properties that can contain credentials.
+_SECRET_PROPERTIES = ("smarthost", "dkim")
 
 
-class PeekedMessage(NamedTuple):
-    """What people want to know of a message that waits.
+class MessagePreview(NamedTuple):
+    """A human-readable summary of a queued message.
 
     Attributes:
-        facts: Name → value, those that are known.
-        text: Of the mail; when its JSON cannot be read, what is there.
+        facts: Labelled details, such as the recipient and the last attempt. Unknown values are omitted.
+        text: The body text, or the raw queue message if it is not valid JSON.
     """
 
     subject: str
@@ -46,28 +46,28 @@ class PeekedMessage(NamedTuple):
     text: str
 
 
-def peeked(waiting: Waiting) -> PeekedMessage:
-    """Return what is known of *waiting*."""
+def preview_message(waiting: Waiting) -> MessagePreview:
+    """Summarise a queued message."""
     mail = WaitingMail(waiting)
     subject, author, text = (
-        _read(mail.properties) if mail.properties else ("", "", waiting.body.decode(errors="replace"))
+        _parse_content(mail.properties) if mail.properties else ("", "", waiting.body.decode(errors="replace"))
     )
-    facts = {name: str(value) for name, value in _facts(mail, author) if value not in ("", None)}
-    return PeekedMessage(subject, facts, text)
+    facts = {name: str(value) for name, value in _collect_facts(mail, author) if value not in ("", None)}
+    return MessagePreview(subject, facts, text)
 
 
-def without_content(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the JSON of a message without its content and its secrets, which are named."""
-    return {name: _instead_of(name, value) for name, value in properties.items()}
+def redact_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a message's JSON with placeholders instead of its content and credentials."""
+    return {name: _redact_value(name, value) for name, value in properties.items()}
 
 
-def _instead_of(name: str, value: Any) -> Any:
+def _redact_value(name: str, value: Any) -> Any:
     if name in (*CONTENT_PROPERTIES, *HEADER_PROPERTIES):
         return f"({len(str(value))} characters)"
-    return "(hidden)" if name in _SECRETS else value
+    return "(hidden)" if name in _SECRET_PROPERTIES else value
 
 
-def _facts(mail: WaitingMail, author: str) -> Iterator[tuple[str, object]]:
+def _collect_facts(mail: WaitingMail, author: str) -> Iterator[tuple[str, object]]:
     properties, waiting = mail.properties, mail.waiting
     yield "from", properties.get("envelope")
     yield "author", author
@@ -86,28 +86,28 @@ def _facts(mail: WaitingMail, author: str) -> Iterator[tuple[str, object]]:
     if is_stored(properties):
         yield "content", f"mtaq store get {properties['key']}"
     if waiting.delay_s > 0:
-        yield "waits", f"{_duration(waiting.delay_s)}: {_CAUSES[mail.cause]}"
+        yield "waits", f"{_format_duration(waiting.delay_s)}: {_DELAY_REASONS[mail.cause]}"
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     for unit, length_s in (("days", 86400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * length_s:
             return f"{seconds / length_s:.0f} {unit}"
     return f"{seconds:.0f} seconds"
 
 
-def _read(properties: Mapping[str, Any]) -> tuple[str, str, str]:
-    """Return subject, author and text."""
+def _parse_content(properties: Mapping[str, Any]) -> tuple[str, str, str]:
+    """Return the subject, the From header and the body text."""
     mime = properties.get("mime")
     if isinstance(mime, dict):
         text = mime.get("text") or text_of_html(str(mime.get("html") or mime.get("content") or ""))
         return str(mime.get("subject", "")), str(mime.get("from", "")), str(text)
     try:
-        content = shown_content_of(properties)[:_READ_BYTES]
+        content = shown_content_of(properties)[:_MAX_PARSED_BYTES]
     except BadMessage:
-        extracted = properties.get("extracted")  # results come without their content
-        found = extracted if isinstance(extracted, dict) else {}
-        return str(found.get("subject", "")), str(found.get("from", "")), ""
+        extracted = properties.get("extracted")  # results usually omit the content
+        headers = extracted if isinstance(extracted, dict) else {}
+        return str(headers.get("subject", "")), str(headers.get("from", "")), ""
     try:
         message = email.message_from_bytes(content, policy=email.policy.default)
         part = message.get_body(("plain", "html"))
@@ -115,5 +115,5 @@ def _read(properties: Mapping[str, Any]) -> tuple[str, str, str]:
         if part is not None and part.get_content_type() == "text/html":
             text = text_of_html(text)
         return str(message["subject"] or ""), str(message["from"] or ""), text
-    except Exception:  # the email package meets what nobody thought of
+    except Exception:  # the email package raises arbitrary errors on malformed mail
         return "", "", content.decode(errors="replace")

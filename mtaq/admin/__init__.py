@@ -1,0 +1,1 @@
+"""Operator actions shared by the CLI, the web console and the API."""
