@@ -24,7 +24,7 @@ from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.neighbours import Neighbours
 from mtaq.deliver.orders import Orders
 from mtaq.deliver.route import Surroundings
-from mtaq.deliver.senders import is_senders_own
+from mtaq.deliver.senders import is_senders_own, is_trusted
 from mtaq.deliver.service import DeliveryService, Tools
 from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.sweeping import AutomaticSweeps
@@ -146,6 +146,7 @@ class Delivery:
             authserv_id=settings.reception.smtp_authserv_id or settings.reception.smtp_hostname,
             dsn=settings.notice_queue,
             may_tell=self._may_tell,
+            is_trusted=lambda properties: is_trusted(properties, self._settings),
             server_id=settings.process.server_id,
             prefetch=queues.rabbitmq_qos,
         )

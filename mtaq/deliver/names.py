@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from mtaq.deliver import senders
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeliveryNames:
@@ -20,6 +22,7 @@ class DeliveryNames:
         retry: A copy of each transient result.
         dsn: Notices to senders.
         may_tell: Does the sender of a message with these properties get notices, where it names no queue for them?
+        is_trusted: Whether a message with these properties may be signed with the stored DKIM keys.
         server_id: First part of the ids of notices.
         prefetch: Messages in flight at once (``rabbitmq-qos``).
     """
@@ -34,5 +37,6 @@ class DeliveryNames:
     authserv_id: str | None = None
     dsn: str | None = None
     may_tell: Callable[[Mapping[str, Any]], bool] = lambda properties: True
+    is_trusted: Callable[[Mapping[str, Any]], bool] = senders.is_trusted
     server_id: str = "mtaq"
     prefetch: int = 1000

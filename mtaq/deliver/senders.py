@@ -1,8 +1,4 @@
-"""Is the reverse-path of a message that waits for delivery known to be its sender's own, as far as its JSON says?
-
-A notice to a forged one is mail that nobody asked for, and gets us onto block lists. What programs and files of this
-host brought, and who may relay, is trusted; of strangers only whom SPF vouches for.
-"""
+"""Whether an outbox message came from a trusted submitter, which decides DKIM signing and bounces."""
 
 from __future__ import annotations
 
@@ -12,12 +8,25 @@ from typing import Any
 from mtaq.config import Settings
 
 
-def is_senders_own(properties: Mapping[str, Any], settings: Settings) -> bool:
-    """Judge by ``connection`` and ``checks``, as reception wrote them; mail without a ``connection`` was made here."""
+def is_trusted(properties: Mapping[str, Any], settings: Settings | None = None) -> bool:
+    """Return whether the submitter was trusted. Mail without ``connection`` was created locally and is trusted.
+
+    JSON queued by older versions has no ``connection.trusted``. It is trusted if the client authenticated, or if
+    *settings* allow its IP address to relay.
+    """
     connection = properties.get("connection")
-    if not isinstance(connection, Mapping) or connection.get("user"):
+    if not isinstance(connection, Mapping) or not connection:
         return True
-    if _may_relay(connection.get("remote-ip"), connection.get("local-port"), settings):
+    if "trusted" in connection:
+        return connection["trusted"] is True
+    if connection.get("user"):
+        return True
+    return settings is not None and _may_relay(connection.get("remote-ip"), connection.get("local-port"), settings)
+
+
+def is_senders_own(properties: Mapping[str, Any], settings: Settings) -> bool:
+    """Return whether the envelope sender is credible, so that a bounce to it is not backscatter."""
+    if is_trusted(properties, settings):
         return True
     checks = properties.get("checks")
     return isinstance(checks, list) and any(isinstance(each, Mapping) and each.get("spf") == "pass" for each in checks)

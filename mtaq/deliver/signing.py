@@ -206,13 +206,16 @@ class Signing:
         )
 
     def _keys_for(self, message: OutboxMessage, content: bytes) -> Sequence[DkimKey]:
-        """Return the operator's keys for the domains that From claims."""
+        """Return the stored keys for the From domains, or none if the submitter was untrusted."""
         if "dkim_keys" not in self._control.tables:
             return ()
         claimed = authors(content)
         if claimed.problem is not None:
             self._tell(message, f"no key is looked for: {claimed.problem}")
         found = [key for domain in claimed.domains for key in dkim_keys(self._control, _spelled(domain))]
+        if found and not self._names.is_trusted(message.properties):
+            self._tell(message, "stored keys are not used for mail from an untrusted client (connection.trusted)")
+            return ()
         return list(dict.fromkeys(found))
 
     async def _signer_asked(self, request: DkimRequest) -> Signer:

@@ -278,6 +278,7 @@ def _origin(facts: SessionFacts) -> dict[str, Any]:
         "remote-port": known.remote_port,
         "helo": known.helo,
         "secure": tls is not None,
+        "trusted": facts.policy.is_trusted(known.remote_ip, logged_in=known.user is not None),
     }
     if tls is not None:
         connection["tls"] = {"version": tls.version, "cipher": tls.cipher}

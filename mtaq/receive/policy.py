@@ -13,6 +13,7 @@ from mtaq.hooks.hook import Hook
 from mtaq.hooks.pipeline import Pipeline
 from mtaq.model.parcel import BrokerState
 from mtaq.model.reply import Reply
+from mtaq.net.addresses import is_private
 from mtaq.receive.checks import Checks
 from mtaq.smtp import codes
 from mtaq.smtp.server_options import SessionOptions
@@ -123,6 +124,13 @@ class PortPolicy:
         content is repaired, since that of a stranger may be meant to be read differently by the next host.
         """
         return logged_in or self._range_is_known or self.options.smtp_extract_range.contains(remote_ip)
+
+    def is_trusted(self, remote_ip: str, *, logged_in: bool) -> bool:
+        """Return whether this client's mail may be DKIM-signed and bounced: it authenticated, or may relay.
+
+        An open relay trusts only clients on private networks.
+        """
+        return logged_in or self._range_is_known or (self._relay == "range" and is_private(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
         """Return our name in sessions on *local_ip*: configured for it, for the port, or found."""

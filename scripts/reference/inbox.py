@@ -37,6 +37,11 @@ _CONNECTION = (
     Property("helo", TEXT, "The name the client gave in EHLO or HELO.", True),
     Property("secure", YES_NO, "Whether the session was encrypted.", True),
     Property(
+        "trusted",
+        YES_NO,
+        "Whether the client authenticated or may relay. Stored DKIM keys sign only trusted mail.",
+    ),
+    Property(
         "tls",
         OBJECT,
         "How the session was encrypted; only when it was.",

@@ -170,7 +170,7 @@ _ORDERS = (
 )
 
 _CARRIED = (
-    Property("connection", OBJECT, "As reception wrote it; `local-ip` marks `ips` as a wish."),
+    Property("connection", OBJECT, "From the inbox: `local-ip` marks `ips` as mapped, and `trusted` allows signing."),
     Property("seen", ANY_TIME, "First pick-up by delivery, written by it."),
     Property("results", OBJECTS, "The attempts made so far, written by delivery.", properties=ATTEMPT),
 )

@@ -136,6 +136,7 @@ def test_local_addresses_need_neither_login_nor_tls(scene: Scene, sender: str) -
     message = scene.next("local", sender)
     assert message["connection"]["secure"] is False
     assert "user" not in message["connection"]
+    assert message["connection"]["trusted"] is False
 
 
 def test_a_submission_port_wants_a_login_for_local_addresses_too(scene: Scene) -> None:
@@ -165,6 +166,7 @@ def test_a_message_with_local_and_other_recipients_is_split(scene: Scene, sender
     for message in (*local, other):
         assert message["mime"].endswith("\r\nSubject: hello\r\n\r\nhello\r\n")
         assert message["connection"]["user"] == USER
+        assert message["connection"]["trusted"] is True
 
 
 def test_a_notice_to_us_has_an_empty_return_path(scene: Scene) -> None:

@@ -25,6 +25,10 @@ CONNECTION = {"remote-ip": "192.0.2.7", "local-port": 25}
         ({"connection": CONNECTION, "checks": [{"dkim": "none"}, {"spf": "pass"}]}, True),
         ({"connection": CONNECTION, "checks": [{"spf": "softfail"}]}, False),
         ({"connection": {"remote-ip": 7, "local-port": []}, "checks": {"spf": "pass"}}, False),
+        ({"connection": {**CONNECTION, "trusted": True}}, True),
+        ({"connection": {**CONNECTION, "trusted": "false"}}, False),
+        ({"connection": {**CONNECTION, "remote-ip": "10.1.2.3", "trusted": False}}, False),
+        ({"connection": {**CONNECTION, "trusted": False}, "checks": [{"spf": "pass"}]}, True),
         ({"connection": 7}, True),
     ],
 )

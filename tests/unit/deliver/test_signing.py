@@ -482,3 +482,21 @@ async def test_a_plan_shows_no_key() -> None:
     """Nor does a transaction."""
     transaction = await World(state_key()).plan(outbox(dkim=ED))
     assert "PRIVATE" not in repr(transaction)
+
+
+@pytest.mark.parametrize(
+    ("connection", "trusted"),
+    [
+        (None, True),
+        ({"remote-ip": "192.0.2.7", "trusted": True}, True),
+        ({"remote-ip": "127.0.0.1", "trusted": False}, False),
+        ({"remote-ip": "192.0.2.7", "user": "ada"}, True),
+        ({"remote-ip": "192.0.2.7"}, False),
+    ],
+)
+async def test_stored_keys_sign_only_trusted_mail(connection: dict[str, Any] | None, trusted: bool) -> None:
+    """An SPF pass does not make a client trusted. A key in the JSON always signs."""
+    world = World(state_key())
+    transaction = await world.sent(outbox(connection=connection, checks=[{"spf": "pass"}], dkim=ED))
+    assert signers(transaction.content) == ["ed.example.com", *(["rsa.example.com"] if trusted else [])]
+    assert bool(world.unsigned) is not trusted

@@ -134,7 +134,7 @@ async def test_the_json_tells_the_whole_transaction() -> None:
     assert message["body"] == "8bitmime"
     assert message["connection"] == {
         "local-ip": "127.0.0.1", "local-port": 25, "remote-ip": "198.51.100.7", "remote-port": 40112,
-        "helo": "client.test", "secure": False,
+        "helo": "client.test", "secure": False, "trusted": True,
     }  # fmt: skip
     assert message["mime"].startswith("Received: from client.test ([198.51.100.7])")
     assert message["mime"].endswith(CONTENT.decode())
