@@ -41,7 +41,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _check(args: argparse.Namespace) -> int:
     def work(_: Settings, store: MessageStore) -> tuple[int, int]:
-        objects, name = store.objects, new_name()
+        objects, name = store.objects, new_name(store.read_id())
         upload = objects.begin(name)
         try:
             upload.write(_TEST)

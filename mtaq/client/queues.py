@@ -35,6 +35,7 @@ from mtaq.model.errors import BadMessage, ConfigError
 from mtaq.model.identity import RANDOM_BYTES
 from mtaq.model.parcel import OUTBOX_TYPE, SCRIPT_HEADER, Parcel
 from mtaq.model.spellings import published_form
+from mtaq.model.stored_key import new_name
 from mtaq.store.content import MessageStore
 
 #: The largest a RabbitMQ 3.x takes; a broker that takes less says so itself.
@@ -299,8 +300,8 @@ async def _without_content(parcel: Parcel, store: MessageStore) -> bytes:
         content = content_of(properties)
     except BadMessage:
         return parcel.body
-    # Published again after a crash, it is to be the same: a second copy is known by its octets.
-    name = None if parcel.publish_id is None else hashlib.sha256(parcel.publish_id.encode()).hexdigest()[:32]
+    # Named after the content: a republished message stays identical, and recipients share one object.
+    name = new_name(await store.store_id(), hashlib.sha256(content).hexdigest())
     key = await store.put(content, header_bytes=body_start(content), copies=1, name=name)
     for each in CONTENT_PROPERTIES:
         properties.pop(each, None)

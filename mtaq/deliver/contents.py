@@ -19,7 +19,7 @@ from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
-from mtaq.model.stored_key import StoredKey, parse_key
+from mtaq.model.stored_key import StoredKey, origin_store_id, parse_key
 from mtaq.store.content import MessageStore
 from mtaq.store.lifetime import finished_note, holder_of, needed_note
 from mtaq.telemetry.events import EventLog
@@ -60,17 +60,24 @@ class Contents:
             HostFailure: Its content is gone.
             NotYet: The store does not answer.
         """
-        if self._store is None:
-            raise BadMessage("its content is in a message store, and there is no storage-address")
         try:
+            if self._store is None:
+                problem = "its content is in a message store, and there is no storage-address"
+                if message.key is not None and origin_store_id(message.key.name):
+                    raise StoreUnavailable(problem)  # another mtaq process has a store, so this one is misconfigured
+                raise BadMessage(problem)
             if message.template is not None:
                 return await self._written(self._store, message, name)
             key = message.key
             assert key is not None
             if message.content:
+                if key.size_bytes is None:
+                    raise BadMessage("mime-header: not allowed with a key that mtaq did not create; use headers")
                 await self._store.check(key)
                 return replace(message, stored=self._store.body(key))
             header, key = await self._store.header_of(key)
+            if not header:
+                raise BadMessage(f"key: {key.name} in the message store is empty or has no header section")
             return replace(message, content=header, key=key, stored=self._store.body(key))
         except ContentLost as error:
             raise HostFailure(stored_ending(error)) from error

@@ -27,6 +27,7 @@ from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.data import normalise_line_ends
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox
+from mtaq.store.line_endings import with_crlf
 
 #: AMQP header that says: this may be a copy of a message that was dealt with already. Set by what publishes again
 #: what it may have published before it crashed, delivery's own parked copies included.
@@ -150,8 +151,10 @@ def prepare(
     Raises:
         BadMessage: The header edits cannot be made.
     """
-    content = message.content
+    content, stored = message.content, message.stored
     if message.body != "binarymime":
+        if stored is not None:
+            stored = with_crlf(stored, content)
         content = normalise_line_ends(content)
     if message.header_edits:
         content = edit_headers(content, message.header_edits, smtputf8=message.smtputf8)
@@ -159,7 +162,7 @@ def prepare(
         reverse_path=reverse_path,
         forward_paths=(forward_path,),
         content=content,
-        stored=message.stored,
+        stored=stored,
         stored_bytes=0 if message.stored is None else message.stored.size_bytes,
         body=message.body,
         smtputf8=message.smtputf8,

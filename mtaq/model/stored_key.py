@@ -7,7 +7,7 @@ themselves: they name the object, and nothing is known of it.
 from __future__ import annotations
 
 import re
-import uuid
+import secrets
 from typing import NamedTuple
 
 _match = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
@@ -15,6 +15,11 @@ _match = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})
 _is_foreign_name = re.compile(
     r"(?!.*(?:^|/)\.)[^/\\\x00-\x1f\x7f]{1,200}(?:/[^/\\\x00-\x1f\x7f]{1,200}){0,8}"
 ).fullmatch
+#: File systems limit each path segment, and S3 limits the whole name.
+_MAX_SEGMENT_BYTES, _MAX_NAME_BYTES = 255, 900
+#: An object name is 18 unique hex digits, this tag, and the 8 digits of the store ID. Earlier releases wrote no tag.
+_NAME_TAG = "57043d"
+_match_tagged_name = re.compile(rf"[0-9a-f]{{18}}{_NAME_TAG}([0-9a-f]{{8}})").fullmatch
 
 
 class StoredKey(NamedTuple):
@@ -45,9 +50,15 @@ class StoredKey(NamedTuple):
         return f"{self.name}.{self.copies}.{self.header_bytes}.{self.size_bytes}.{self.sha256}"
 
 
-def new_name() -> str:
-    """Return the name of a new object."""
-    return uuid.uuid4().hex
+def new_name(store_id: str, digest: str | None = None) -> str:
+    """Return the name for a new object: random, or derived from a hexadecimal *digest*."""
+    return f"{(digest or secrets.token_hex())[:18]}{_NAME_TAG}{store_id}"
+
+
+def origin_store_id(name: str) -> str | None:
+    """Return the ID of the store that an object was first written to, or ``None`` if its name doesn't say."""
+    match = _match_tagged_name(name)
+    return match[1] if match else None
 
 
 def parse_key(text: str) -> StoredKey:
@@ -63,4 +74,7 @@ def parse_key(text: str) -> StoredKey:
         return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), sha256)
     if not _is_foreign_name(text):
         raise ValueError("the name of an object in the message store is expected")
+    encoded = text.encode()
+    if len(encoded) > _MAX_NAME_BYTES or max(map(len, encoded.split(b"/"))) > _MAX_SEGMENT_BYTES:
+        raise ValueError(f"the name is too long (at most {_MAX_SEGMENT_BYTES} bytes per path segment)")
     return StoredKey(text)

@@ -6,18 +6,24 @@ A part of an object is in memory at a time. obstore's errors are long and repeat
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+import os
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
 from mtaq.config.storage import StorageAddress
 from mtaq.model.errors import ConfigError, ContentLost, StoreError, StoreUnavailable
-from mtaq.store.objects import StoredObject, is_ours
+from mtaq.model.stored_key import origin_store_id
+from mtaq.store.objects import MARKER, StoredObject, is_ours
 
 if TYPE_CHECKING:
     from obstore import WritableFile
 
+T = TypeVar("T")
+
+#: obstore reads these variables, and some of them override its arguments.
+_CLOUD_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT", "IDENTITY_ENDPOINT")
 #: S3 takes no smaller parts.
 _PART_BYTES = 5 << 20
 #: A server without parts gets each object in one piece.
@@ -47,12 +53,23 @@ class BucketObjects:
             problem = "buckets need the package obstore; install mtaq[store]"
             raise ConfigError(problem, key="storage-address") from error
         self._obstore = obstore
-        self._is_unsorted = address.kind == "http"
+        account = address.user if address.kind == "azure" else ""
+        self._location = f"{address.kind} {address.endpoint} {account} {address.place} {address.prefix}".encode()
         self._part_bytes = _WHOLE_BYTES if address.kind == "http" else _PART_BYTES
         try:
-            self._store: Any = _open(address, timeout_s)
+            with _without_cloud_variables():
+                self._store: Any = _open(address, timeout_s)
         except Exception as error:
             raise ConfigError(_said(error), key="storage-address") from error
+
+    def identity(self) -> bytes:
+        """See ``Objects``. The first value derives from the address, so processes that start together agree."""
+        path = f"{_OURS}/{MARKER}"
+        with contextlib.suppress(ContentLost), _failures(MARKER):
+            return bytes(self._store.get(path).bytes())
+        with contextlib.suppress(StoreError), _failures(MARKER):  # the credentials may be read-only
+            self._store.put(path, self._location)
+        return self._location
 
     def begin(self, name: str) -> BucketUpload:
         """See ``Objects``."""
@@ -63,13 +80,17 @@ class BucketObjects:
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
         """See ``Objects``."""
-        with _failures(name):
-            return bytes(self._store.get_range(_path(name), start=start, length=size_bytes))
+        try:
+            return bytes(_request(name, lambda path: self._store.get_range(path, start=start, length=size_bytes)))
+        except StoreUnavailable as error:
+            # Servers reject a range that starts past the end (416), where a file just returns nothing.
+            if "range" in str(error).lower() and start >= self.size(name):
+                return b""
+            raise
 
     def size(self, name: str) -> int:
         """See ``Objects``."""
-        with _failures(name):
-            return int(self._store.head(_path(name))["size"])
+        return int(_request(name, self._store.head)["size"])
 
     def delete(self, names: Iterable[str]) -> None:
         """See ``Objects``."""
@@ -81,7 +102,7 @@ class BucketObjects:
 
     def listed(self) -> Iterator[StoredObject]:
         """See ``Objects``."""
-        return iter(sorted(self._listed())) if self._is_unsorted else self._listed()
+        return iter(sorted(self._listed()))  # no server promises an order
 
     def _listed(self) -> Iterator[StoredObject]:
         with _failures("the bucket"):
@@ -116,6 +137,28 @@ class BucketUpload:
 
 def _path(name: str) -> str:
     return f"{_OURS}/{name}" if is_ours(name) else name
+
+
+def _request(name: str, send: Callable[[str], T]) -> T:
+    """Call *send* with the path of mtaq's own object, or else of a script's object of that name."""
+    if origin_store_id(name) is not None:
+        with _failures(name):
+            return send(_path(name))
+    if is_ours(name):
+        with contextlib.suppress(ContentLost), _failures(name):
+            return send(_path(name))
+    with _failures(name):
+        return send(name)
+
+
+@contextlib.contextmanager
+def _without_cloud_variables() -> Iterator[None]:
+    """Hide the cloud SDKs' environment variables; obstore has no option to ignore them."""
+    hidden = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith(_CLOUD_VARIABLES)}
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
 
 
 def _open(address: StorageAddress, timeout_s: float) -> Any:

@@ -19,7 +19,7 @@ from mtaq.config.storage import StorageAddress, StorageOptions
 from mtaq.mime.headers import HEADER_LIMIT_BYTES, body_start
 from mtaq.model.errors import ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import StoredBody
-from mtaq.model.stored_key import StoredKey, new_name
+from mtaq.model.stored_key import StoredKey, new_name, origin_store_id
 from mtaq.store.folder import FolderObjects
 from mtaq.store.lifetime import over
 from mtaq.store.objects import Objects, Upload
@@ -73,11 +73,23 @@ class MessageStore:
         except TimeoutError:
             raise StoreUnavailable(f"the message store did not answer within {self._timeout_s:g} s") from None
 
+    def read_id(self) -> str:
+        """Return the store ID: 8 hex digits, equal for all processes that share the store. Blocks.
+
+        Raises:
+            StoreUnavailable: The store is unreachable or not mounted.
+        """
+        return hashlib.sha256(self.objects.identity()).hexdigest()[:8]
+
+    async def store_id(self) -> str:
+        """Like ``read_id``, without blocking the event loop."""
+        return await self.run(self.read_id)
+
     # In.
 
     def begin(self, name: str | None = None) -> Incoming:
         """Begin to store a content; *name* replaces the object that has it."""
-        return Incoming(self, name or new_name())
+        return Incoming(self, name or "")
 
     async def put(
         self, content: bytes, *, header_bytes: int = 0, copies: int = 0, name: str | None = None
@@ -111,6 +123,19 @@ class MessageStore:
 
     # Out.
 
+    def _read(self, name: str, start: int, size_bytes: int) -> bytes:
+        """Read part of an object. One that was written to another store is unavailable, not lost."""
+        try:
+            return self.objects.read(name, start, size_bytes)
+        except ContentLost:
+            origin = origin_store_id(name)
+            if origin is None or origin == (own := self.read_id()):
+                raise
+            raise StoreUnavailable(
+                f"the content is in message store {origin}, but storage-address points to store {own}; "
+                "all processes must share one store"
+            ) from None
+
     def body(self, key: StoredKey) -> StoredBody:
         """Return what is sent of *key* behind the header section; *key* has its size."""
         assert key.size_bytes is not None
@@ -126,7 +151,7 @@ class MessageStore:
         hasher, position, held = hashlib.sha256(), 0, b""
         size_bytes = self.objects.size(key.name) if key.size_bytes is None else key.size_bytes
         while position < size_bytes:
-            octets = self.objects.read(key.name, position, min(self.objects.block_bytes, size_bytes - position))
+            octets = self._read(key.name, position, min(self.objects.block_bytes, size_bytes - position))
             if not octets:
                 break
             hasher.update(octets)
@@ -152,8 +177,8 @@ class MessageStore:
             ContentLost: It has not.
             StoreUnavailable: Nobody knows.
         """
-        if key.size_bytes != 0:
-            await self.run(self.objects.read, key.name, 0, 1)
+        if key.size_bytes != 0 and not await self.run(self._read, key.name, 0, 1):
+            raise ContentLost(f"{key.name} in the message store is empty")
 
     async def header_of(self, key: StoredKey) -> tuple[bytes, StoredKey]:
         """
@@ -162,7 +187,7 @@ class MessageStore:
         Raises:
             ContentLost: There is none.
         """
-        beginning = await self.run(self.objects.read, key.name, 0, HEADER_LIMIT_BYTES)
+        beginning = await self.run(self._read, key.name, 0, HEADER_LIMIT_BYTES)
         size_bytes = await self.run(self.objects.size, key.name)
         end = body_start(beginning)
         return beginning[:end], key._replace(header_bytes=end, size_bytes=size_bytes)
@@ -214,11 +239,15 @@ class Incoming:
         self.size_bytes += len(octets)
         await self._store.run(self._write, octets)
 
-    def _write(self, octets: bytes) -> None:
+    def _open(self) -> Upload:
         if self._upload is None:
+            self._name = self._name or new_name(self._store.read_id())
             self._upload = self._store.objects.begin(self._name)
+        return self._upload
+
+    def _write(self, octets: bytes) -> None:
         self._hasher.update(octets)
-        self._upload.write(octets)
+        self._open().write(octets)
 
     async def finish(self) -> StoredKey:
         """Make it last; when this returns the content survives a power cut.
@@ -230,9 +259,7 @@ class Incoming:
         return StoredKey(self._name, size_bytes=self.size_bytes, sha256=self._hasher.hexdigest())
 
     def _commit(self) -> None:
-        if self._upload is None:
-            self._upload = self._store.objects.begin(self._name)
-        self._upload.commit()
+        self._open().commit()
 
     async def abort(self) -> None:
         """Forget it; if that fails, a sweep will."""

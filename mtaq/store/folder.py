@@ -8,20 +8,18 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import secrets
 import time
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
 from mtaq.model.errors import ContentLost, StoreFull, StoreUnavailable
-from mtaq.store.objects import StoredObject, is_ours
+from mtaq.model.stored_key import origin_store_id
+from mtaq.store.objects import MARKER, StoredObject, is_ours
 
 #: A file that is written longer than this was left by a process that died.
 _HALF_S = 86_400
-
-
-#: Shows that a folder is the message store, and no empty place where its disk is to be mounted.
-_MARK = ".mtaq-store"
 
 
 def prepare_folder(folder: Path, note: Path) -> None:
@@ -34,12 +32,14 @@ def prepare_folder(folder: Path, note: Path) -> None:
     Raises:
         OSError: It cannot be made.
     """
-    mark = folder / _MARK
+    mark = folder / MARKER
     if not mark.exists():
         if note.exists() and note.read_text(encoding="utf-8") == str(folder):
             return
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-        mark.touch()
+        with contextlib.suppress(FileExistsError), mark.open("x", encoding="ascii") as file:
+            os.fchmod(file.fileno(), 0o644)  # root may create it for another user
+            file.write(secrets.token_hex(16) + "\n")
     note.write_text(str(folder), encoding="utf-8")
 
 
@@ -52,6 +52,17 @@ class FolderObjects:
         """Keep objects in *folder*, in so many folders below each other."""
         self._folder = folder
         self._depth = depth
+
+    def identity(self) -> bytes:
+        """See ``Objects``. Earlier releases left the marker empty, so its timestamp stands in."""
+        marker = Path(self._folder, MARKER)
+        try:
+            status = marker.stat()
+            return marker.read_bytes() if status.st_size else b"%d" % status.st_mtime_ns
+        except FileNotFoundError as error:
+            raise self._missing(MARKER) from error
+        except OSError as error:
+            raise _unavailable(error) from error
 
     def begin(self, name: str) -> FileUpload:
         """See ``Objects``."""
@@ -67,7 +78,7 @@ class FolderObjects:
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
         """See ``Objects``."""
         try:
-            with self._path(name).open("rb", buffering=0) as file:
+            with self._locate(name).open("rb", buffering=0) as file:
                 file.seek(start)
                 return file.read(size_bytes)
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
@@ -78,7 +89,7 @@ class FolderObjects:
     def size(self, name: str) -> int:
         """See ``Objects``."""
         try:
-            return self._path(name).stat().st_size
+            return self._locate(name).stat().st_size
         except (FileNotFoundError, NotADirectoryError) as error:
             raise self._missing(name) from error
         except OSError as error:
@@ -104,15 +115,26 @@ class FolderObjects:
             names = sorted(entry.name for entry in entries)
         for name in names:
             path = os.path.join(folder, name)
-            if depth and len(name) == 2:
+            if depth and len(name) == 2 and os.path.isdir(path):
                 yield from self._listed(path, depth - 1)
-            elif is_ours(name.removeprefix(".")):
+            elif self._is_managed(folder, name.removeprefix(".")):
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
                     status = os.stat(path)
                     if not name.startswith("."):
                         yield StoredObject(name, status.st_size, datetime.fromtimestamp(status.st_mtime, UTC))
                     elif time.time() - status.st_mtime > _HALF_S:
                         os.unlink(path)
+
+    def _is_managed(self, folder: str, name: str) -> bool:
+        """Return whether mtaq wrote this file. A script's file may also be named by 32 hex digits."""
+        if not is_ours(name) or self._path(name).parent != Path(folder):
+            return False
+        return self._depth > 0 or "~" in name or origin_store_id(name) is not None
+
+    def _locate(self, name: str) -> Path:
+        """Return the path to read: mtaq's own object, or else a script's file of that name."""
+        path = self._path(name)
+        return path if path.exists() else Path(self._folder, name)
 
     def _path(self, name: str) -> Path:
         nested = [name[2 * level : 2 * level + 2] for level in range(self._depth)] if is_ours(name) else []
@@ -127,12 +149,12 @@ class FolderObjects:
         _sync(folder.parent)
 
     def _is_there(self) -> bool:
-        return os.path.exists(os.path.join(self._folder, _MARK))
+        return os.path.exists(os.path.join(self._folder, MARKER))
 
     def _missing(self, name: str) -> ContentLost | StoreUnavailable:
         """A store that is gone says nothing of the files in it."""
         if not self._is_there():
-            return StoreUnavailable(f"{self._folder} has no {_MARK}: is its disk mounted? else start mtaq run first")
+            return StoreUnavailable(f"{self._folder} has no {MARKER}: is its disk mounted? else start mtaq run first")
         return ContentLost(f"{name} is not in the message store")
 
 
@@ -141,7 +163,7 @@ class FileUpload:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._half = path.with_name(f".{path.name}")
+        self._half = path.with_name(f".{path.name}~{secrets.token_hex(4)}")  # several may write one object
         self._file = self._half.open("wb", buffering=0)
 
     def write(self, octets: bytes) -> None:

@@ -12,6 +12,8 @@ from typing import NamedTuple, Protocol
 
 #: Names that mtaq gives to contents and notes. All others are those of scripts, and nobody sweeps them away.
 is_ours = re.compile(r"[0-9a-f]{32}(?:~[0-9a-z~]+)?").fullmatch
+#: Holds the store's identity. In a directory it also distinguishes a store from an empty mount point.
+MARKER = ".mtaq-store"
 
 
 class StoredObject(NamedTuple):
@@ -47,6 +49,9 @@ class Objects(Protocol):
     """
 
     block_bytes: int
+
+    def identity(self) -> bytes:
+        """Return a value that is unique to this store, whichever path or URL it is reached by."""
 
     def begin(self, name: str) -> Upload:
         """Begin to write an object; one that has the name already is replaced."""

@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from mtaq.config.storage import StorageOptions, storage_address
 from mtaq.mailauth.arc import check_arc
 from mtaq.mailauth.arc_chain import find_chain
@@ -223,3 +225,38 @@ def test_the_body_is_larger_than_a_block():
     """Else these tests would show less than they say."""
     assert len(BODY) > 2 << 20
     assert body_start(HEADER) == len(HEADER)
+
+
+async def test_content_in_another_store_is_deferred_without_an_attempt(tmp_path: Path):
+    async with relay(tmp_path / "one") as (_, _, store):
+        message = await stored(store)
+    async with relay(tmp_path / "two") as (other_store, _, _), World() as no_store:
+        for world in (other_store, no_store):
+            assert await world.deliver(message) == "ack"
+            [parked] = world.queues.stored["outbox"]
+            assert parked.json == message
+
+
+@pytest.mark.parametrize("block_bytes", [1, 2, 1000])
+async def test_line_endings_are_normalised_before_signing_and_dot_stuffing(block_bytes: int, tmp_path: Path):
+    async with relay(tmp_path) as (world, mx, store):
+        store.objects.block_bytes = block_bytes
+        await store.put(HEADER.replace(b"\r", b"") + b".\none\n.\n.two\r\n.\r.three\r", name="lf.eml")
+        message = outbox_json(dkim={"domain": "example.org", "selector": "s1", "key": rsa_pem()})
+        assert await world.deliver(message | {"key": "lf.eml", "mime": None}) == "ack"
+        assert mx.mail[0].content.endswith(HEADER + b".\r\none\r\n.\r\n.two\r\n.\r\n.three\r\n")
+        zones = {"s1._domainkey.example.org": {"TXT": [rsa_record()]}}
+        signatures = find_signatures(SignedMessage(mx.mail[0].content))
+        assert driven(check_dkim(signatures, now=START), zones).signatures[0].word == "pass"
+
+
+@pytest.mark.parametrize(
+    "properties", [{"key": "empty.eml"}, {"key": "é" * 200}, {"key": "own.eml", "mime-header": "A: b\r\n\r\n"}]
+)
+async def test_an_unusable_key_is_dead_lettered(properties: dict[str, str], tmp_path: Path):
+    async with relay(tmp_path) as (world, mx, store):
+        await store.put(b"", name="empty.eml")
+        await store.put(HEADER, name="own.eml")
+        assert await world.deliver(outbox_json() | {"mime": None} | properties) == "ack"
+        assert len(world.queues.stored["dead"]) == 1
+        assert mx.dialogs == []

@@ -9,12 +9,13 @@ import subprocess
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
 from mtaq.config.storage import storage_address
 from mtaq.model.errors import ContentLost, StoreUnavailable
-from mtaq.model.stored_key import StoredKey, new_name
+from mtaq.model.stored_key import StoredKey, origin_store_id
 from mtaq.store.content import MessageStore
 from mtaq.store.folder import prepare_folder
 from mtaq.store.lifetime import finished_note
@@ -49,9 +50,9 @@ async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         prepare_folder(tmp_path, tmp_path / "note")
         address = f"dir://{tmp_path}"
     elif request.param == "webdav":
-        address = f"{request.getfixturevalue('webdav')}/{new_name()}"
+        address = f"{request.getfixturevalue('webdav')}/{uuid4().hex}"
     else:
-        address = request.getfixturevalue("s3").address.replace("?", f"/{new_name()}?")
+        address = request.getfixturevalue("s3").address.replace("?", f"/{uuid4().hex}?")
     found = MessageStore(storage_address(address), timeout_s=60, threads=2)
     yield found
     await found.close()
@@ -155,7 +156,7 @@ async def test_a_wrong_bucket_or_password_loses_nothing(s3: S3Server):
     for address in (s3.address.replace("/mail?", "/other?"), s3.address.replace("secret@", "guess@")):
         store = MessageStore(storage_address(address), timeout_s=60, threads=2)
         with pytest.raises(StoreUnavailable):
-            await store.check(StoredKey(new_name()))
+            await store.check(StoredKey(uuid4().hex))
         await store.close()
 
 
@@ -170,7 +171,7 @@ async def test_a_folder_that_is_not_there_is_unavailable(is_mount_point: bool, t
     prepare_folder(folder, note)
     store = MessageStore(storage_address(f"dir://{folder}"), timeout_s=60, threads=2)
     with pytest.raises(StoreUnavailable):
-        await store.check(StoredKey(new_name()))
+        await store.check(StoredKey(uuid4().hex))
     with pytest.raises(StoreUnavailable):
         await store.put(b"hello")
     await store.close()
@@ -191,3 +192,49 @@ async def test_a_full_disk_is_unavailable(tmp_path: Path):
     finally:
         await store.close()
         subprocess.run(["umount", str(tmp_path)], check=True)
+
+
+async def test_object_names_carry_the_store_id(store: MessageStore):
+    key = await store.put(b"hello")
+    assert origin_store_id(key.name) == await store.store_id()
+
+
+@pytest.mark.parametrize("left", [b"", b"x" * (1 << 20)], ids=["empty", "one block"])
+async def test_a_truncated_object_is_lost_not_unavailable(store: MessageStore, left: bytes):
+    key = await store.put(b"x" * (2 << 20))
+    await store.put(left, name=key.name)
+    with pytest.raises(ContentLost):
+        await read(store, key)
+
+
+async def test_cloud_variables_do_not_override_the_address(s3: S3Server, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"{s3.endpoint}/elsewhere")
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "unrelated")
+    writer = MessageStore(storage_address(s3.address), timeout_s=60, threads=1)
+    key = await writer.put(b"hello")
+    assert os.environ["AWS_SESSION_TOKEN"] == "unrelated"
+    monkeypatch.undo()
+    reader = MessageStore(storage_address(s3.address), timeout_s=60, threads=1)
+    assert await read(reader, key) == b"hello"
+
+
+@pytest.mark.parametrize("depth", [0, 1, 2])
+async def test_a_scripts_file_with_a_hex_name_is_found_and_never_listed(depth: int, tmp_path: Path):
+    prepare_folder(tmp_path, tmp_path / "note")
+    store = MessageStore(storage_address(f"dir://{tmp_path}?depth={depth}"), timeout_s=60, threads=1)
+    name = "0123456789abcdef" * 2
+    (tmp_path / "en").mkdir()
+    for path in (name, f"en/{name}", "nl"):
+        (tmp_path / path).write_bytes(b"theirs")
+    ours = await store.put(b"ours")
+    assert b"".join(store.blocks(StoredKey(name))) == b"theirs"
+    assert [each.name for each in store.objects.listed()] == [ours.name]
+
+
+async def test_a_store_with_an_empty_marker_has_a_stable_id(tmp_path: Path):
+    """Earlier releases created such stores."""
+    (tmp_path / ".mtaq-store").touch()
+    store = MessageStore(storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)
+    before = await store.store_id()
+    prepare_folder(tmp_path, tmp_path / "note")
+    assert origin_store_id((await store.put(b"hello")).name) == before

@@ -1,0 +1,38 @@
+"""CRLF normalisation for content that is streamed from the message store."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+
+from mtaq.model.message import StoredBody
+from mtaq.smtp.data import normalise_line_ends
+
+
+class _Normaliser:
+    """Normalises consecutive blocks, between which a CRLF may be split."""
+
+    def __init__(self, preceding: bytes) -> None:
+        self._after_cr = preceding.endswith(b"\r")
+
+    def feed(self, block: bytes) -> bytes:
+        rest = block.removeprefix(b"\n") if self._after_cr else block
+        self._after_cr = block.endswith(b"\r")
+        return normalise_line_ends(rest)
+
+
+def with_crlf(body: StoredBody, header: bytes) -> StoredBody:
+    """Return *body*, which follows *header*, with every bare CR or LF converted to CRLF.
+
+    ``size_bytes`` remains the stored size. That is enough for SIZE, an estimate (RFC 1870), but not for BDAT.
+    """
+
+    def blocks() -> Iterator[bytes]:
+        return filter(None, map(_Normaliser(header).feed, body.blocks()))
+
+    async def stream() -> AsyncIterator[bytes]:
+        normaliser = _Normaliser(header)
+        async for block in body.stream():
+            if normalised := normaliser.feed(block):
+                yield normalised
+
+    return StoredBody(body.size_bytes, blocks, stream)
