@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import gc
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Generator, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
+from tests.support import forkserver
 from tests.support import postgresql as postgres
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
 
-# A slow machine is no fault of an example.
-settings.register_profile("mtaq", deadline=None)
+# Every run tries the same examples, whatever the machine's speed. --long tries new ones.
+settings.register_profile(
+    "mtaq", deadline=None, derandomize=not os.environ.get("LONG"), suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("mtaq")
 
 #: Tests that go through the rare branches of compiled modules in little time; beginnings of their paths.
@@ -23,6 +29,33 @@ COMPILED = (
     "integration/test_fault_matrix", "integration/test_message_properties", "integration/test_net",
     "integration/test_outcomes", "integration/test_tls_policies", "integration/test_tricks",
 )  # fmt: skip
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the collected tests and modules over and over."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(10_000)
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fork the test's mtaq processes from a preloaded interpreter, unless that could change the result."""
+    if item.get_closest_marker("real_startup") or inspects_processes(item.path):
+        return (yield)
+    with forkserver.enabled(settle_queues=item.get_closest_marker("faults") is not None):
+        return (yield)
+
+
+@cache
+def inspects_processes(test_module: Path) -> bool:
+    """Return whether a module reads command lines or memory use, which a forked process inherits from its server."""
+    return re.search(r"cmdline|VmRSS|VmHWM|ru_maxrss", test_module.read_text()) is not None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

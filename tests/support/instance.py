@@ -32,6 +32,25 @@ def wait_until(condition: Any, what: str, deadline_s: float = PATIENCE_S) -> Any
         time.sleep(0.05)
 
 
+class JsonLines:
+    """Reads a growing file of JSON lines, parsing each line only once."""
+
+    def __init__(self) -> None:
+        self._cache: tuple[bytes, list[dict[str, Any]]] = (b"", [])
+
+    def read(self, path: Path) -> list[dict[str, Any]]:
+        """Return all records, ignoring lines that are incomplete or not JSON."""
+        data = path.read_bytes()
+        data = data[: data.rfind(b"\n") + 1]
+        parsed, records = self._cache if data.startswith(self._cache[0]) else (b"", [])
+        records = list(records)
+        for line in data[len(parsed) :].splitlines():
+            with contextlib.suppress(ValueError):
+                records.append(json.loads(line.decode(errors="replace")))
+        self._cache = data, records
+        return [dict(record) for record in records]
+
+
 class Program:
     """One program of mtaq, its output in a file."""
 
@@ -39,6 +58,7 @@ class Program:
         self.name = name
         self.arguments = arguments
         self.log = folder / f"{name}.log"
+        self._lines = JsonLines()
         self.python = [sys.executable]
         self.environment: dict[str, str] = {}
         self.process: subprocess.Popen[bytes] | None = None
@@ -95,7 +115,7 @@ class Relay(Program):
             "smtp-port": self.port,
             "smtp-range": "127.0.0.0/8",
             "smtp-hostname": "relay.test",
-            "smtp-threads": 1,  # more where several processes matter: each takes seconds to start
+            "smtp-threads": 1,
             "server-id": "test",
             "rabbitmq-address": address,
             "data-directory": folder / "data",
@@ -139,13 +159,7 @@ class Relay(Program):
 
     def events(self, name: str = "") -> list[dict[str, Any]]:
         """Return the log's events, or those called *name*."""
-        found = []
-        for line in self.log.read_text(errors="replace").splitlines():
-            with contextlib.suppress(ValueError):
-                event = json.loads(line)
-                if not name or event.get("event") == name:
-                    found.append(event)
-        return found
+        return [event for event in self._lines.read(self.log) if not name or event.get("event") == name]
 
     def cleanup(self) -> None:
         """Leave nothing running; what it has logged must be declared."""
@@ -187,10 +201,7 @@ class Sink(Program):
 
     def notes(self) -> list[dict[str, Any]]:
         """Return what it noted, a message each; a line being written is left out."""
-        if not self.noted.exists():
-            return []
-        text = self.noted.read_text()
-        return [json.loads(line) for line in text[: text.rfind("\n") + 1].splitlines()]
+        return self._lines.read(self.noted) if self.noted.exists() else []
 
     def contents(self) -> list[bytes]:
         """Return the content of every message it keeps."""

@@ -1,15 +1,18 @@
-"""How long tests wait for what is bound to happen: far longer than it takes, so that a busy machine fails none."""
+"""Waiting for conditions, with a timeout that is long enough for a busy machine."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
-PATIENCE_S = 300.0
+PATIENCE_S = 60.0
+MAX_POLL_S = 0.025
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait until *condition* is true; raises ``TimeoutError`` when it never is."""
+    """Poll *condition* at growing intervals until it is true; raise ``TimeoutError`` after ``PATIENCE_S``."""
+    interval_s = 0.001
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(interval_s)
+            interval_s = min(interval_s * 1.25, MAX_POLL_S)

@@ -1,25 +1,43 @@
-"""Ports for servers that tests start.
+"""Ports for test servers that no other test gets, even in another pytest run on the same machine.
 
-Below the range that the kernel takes ports from for outgoing connections: a server that is stopped and started again
-would else find its port taken by somebody's client now and then.
+Each process reserves blocks of ports by binding abstract Unix sockets, which the kernel releases when it exits.
+The ports are below the ephemeral range, so an outgoing connection cannot take one while its server restarts.
 """
 
 from __future__ import annotations
 
+import contextlib
 import random
 import socket
+import threading
+from collections.abc import Iterator
 
 FIRST, LAST = 10_240, 32_000
+BLOCK_SIZE = 128
+
+
+def _reserve_ports() -> Iterator[int]:
+    blocks = list(range(FIRST, LAST, BLOCK_SIZE))
+    random.SystemRandom().shuffle(blocks)  # the ports of the previous run may still be in TIME_WAIT
+    with contextlib.ExitStack() as reservations:
+        for first in blocks:
+            try:
+                reservations.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0mtaq-test-ports-{first}")
+            except OSError:
+                continue
+            yield from range(first, first + BLOCK_SIZE)
+
+
+_ports = _reserve_ports()
+_lock = threading.Lock()
 
 
 def free_port(ip: str = "127.0.0.1", kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    """Return a port that nobody listens on now."""
-    for _ in range(1000):
-        port = random.randint(FIRST, LAST)
-        with socket.socket(type=kind) as probe:
-            try:
+    """Return an unused port that stays reserved until this process exits."""
+    with _lock:
+        for _ in range(BLOCK_SIZE):
+            port = next(_ports)
+            with socket.socket(type=kind) as probe, contextlib.suppress(OSError):
                 probe.bind((ip, port))
-            except OSError:
-                continue
-            return port
-    raise AssertionError("no free port in a thousand tries")
+                return port
+    raise AssertionError(f"cannot bind any port on {ip}")
