@@ -20,6 +20,7 @@ _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
 #: All that was ever given to anybody (RFC 4291 §2.4); outside of it are more ways to write an IPv4 address (RFC 4291
 #: §2.5.5.1, RFC 8215).
 _GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
+_LANS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 
 
 def own_addresses(proc_net: Path = Path("/proc/net")) -> tuple[Network, ...]:
@@ -50,6 +51,12 @@ def is_own(ip: str, networks: Sequence[Network] | None = None) -> bool:
 def is_loopback(ip: str) -> bool:
     """Is *ip* in 127.0.0.0/8 or ::1?"""
     return _plain(ip).is_loopback
+
+
+def is_internal(ip: str) -> bool:
+    """Return whether *ip* is a loopback, link-local or LAN address (RFC 1918, RFC 4193)."""
+    address = ipaddress.ip_address(ip)
+    return address.is_loopback or address.is_link_local or any(address in network for network in _LANS)
 
 
 def is_private(ip: str) -> bool:

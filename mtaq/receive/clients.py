@@ -9,7 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from mtaq.limits.clients import client_key
+from mtaq.model.message import ConnectionFacts
+from mtaq.model.reply import Reply
+from mtaq.net.addresses import is_internal
 from mtaq.net.counters import CountTable
+from mtaq.smtp import codes
 from mtaq.state.state import State
 
 #: Misdeeds older than this are forgiven, and a client is refused for as long.
@@ -49,6 +53,17 @@ class Misdeeds:
 
     async def _block(self, ip: str, reason: str) -> None:
         await self._state.add_block(ip, reason=reason, duration_s=WINDOW_S, automatic=True)
+
+
+def is_abuse(final_reply: Reply, client: ConnectionFacts) -> bool:
+    """Return whether a session that ended with *final_reply* counts towards blocking its client.
+
+    Health probes talk early or speak HTTP. They come from this host or its LAN (a Docker gateway, a Kubernetes node),
+    and share their IP address with real senders.
+    """
+    if final_reply in (codes.NOT_HTTP, codes.EARLY_TALKER):
+        return client.remote_ip != client.local_ip and not is_internal(client.remote_ip)
+    return final_reply == codes.TOO_MANY_ERRORS
 
 
 def _key(kind: bytes, ip: str) -> bytes:

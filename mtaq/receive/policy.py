@@ -13,7 +13,7 @@ from mtaq.hooks.hook import Hook
 from mtaq.hooks.pipeline import Pipeline
 from mtaq.model.parcel import BrokerState
 from mtaq.model.reply import Reply
-from mtaq.net.addresses import is_private
+from mtaq.net.addresses import is_internal
 from mtaq.receive.checks import Checks
 from mtaq.smtp import codes
 from mtaq.smtp.server_options import SessionOptions
@@ -130,7 +130,7 @@ class PortPolicy:
 
         An open relay trusts only clients on private networks.
         """
-        return logged_in or self._range_is_known or (self._relay == "range" and is_private(remote_ip))
+        return logged_in or self._range_is_known or (self._relay == "range" and is_internal(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
         """Return our name in sessions on *local_ip*: configured for it, for the port, or found."""

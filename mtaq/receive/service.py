@@ -25,7 +25,7 @@ from mtaq.model.reply import Reply
 from mtaq.net.certificates import ServerTls
 from mtaq.net.counters import CountTable
 from mtaq.net.slots import Slots
-from mtaq.receive.clients import Misdeeds
+from mtaq.receive.clients import is_abuse, Misdeeds
 from mtaq.receive.connection import SmtpConnection
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.endpoints import plain_ip
@@ -62,8 +62,6 @@ MOST_SHOWN: Final = 5000
 
 SESSIONS: Final = counter("mtaq_sessions", "SMTP sessions opened by clients.")
 SESSIONS_REFUSED: Final = counter("mtaq_sessions_refused", "Connections answered with a refusal at once.", ("code",))
-#: Ends of sessions that count against the client.
-_ABUSES: Final = (codes.TOO_MANY_ERRORS, codes.NOT_HTTP, codes.EARLY_TALKER)
 
 PROXY_HEADERS_REFUSED: Final = counter(
     "mtaq_proxy_headers_refused", "Proxies closed for a missing or wrong PROXY header."
@@ -383,7 +381,7 @@ class ReceptionService:
         self._connections.discard(connection)
         facts = connection.facts()
         farewell = connection.session.farewell
-        if farewell is not None and not farewell.is_positive and farewell in _ABUSES:
+        if farewell is not None and not farewell.is_positive and is_abuse(farewell, facts):
             block = connection.policy.options.smtp_protection
             self.watch(self.loop.create_task(self._misdeeds.abused(facts.remote_ip, block=block)))
         if connection.session.refused:

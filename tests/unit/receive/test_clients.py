@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from mtaq.receive.clients import MOST_ABUSES, Misdeeds
+import pytest
+
+from mtaq.model.message import ConnectionFacts
+from mtaq.receive.clients import MOST_ABUSES, Misdeeds, is_abuse
+from mtaq.smtp import codes
 from tests.unit.receive.fakes import Counts, State
 
 
@@ -48,3 +52,14 @@ async def test_repeated_abuse_blocks() -> None:
     assert state.added == []
     await counted.abused("192.0.2.1", block=True)
     assert state.added == [("192.0.2.1", f"{MOST_ABUSES} sessions with protocol abuse")]
+
+
+@pytest.mark.parametrize(
+    ("ip", "counts"),
+    [("127.0.0.1", False), ("::1", False), ("172.17.0.1", False), ("192.0.2.10", False), ("192.0.2.1", True)],
+)
+def test_health_probes_are_not_abuse(ip: str, counts: bool) -> None:
+    """Unless they come from the Internet."""
+    client = ConnectionFacts(local_ip="192.0.2.10", local_port=25, remote_ip=ip, remote_port=4711, helo="")
+    assert is_abuse(codes.EARLY_TALKER, client) is is_abuse(codes.NOT_HTTP, client) is counts
+    assert is_abuse(codes.TOO_MANY_ERRORS, client)

@@ -141,12 +141,17 @@ async def test_who_may_not_connect_is_told_so_whatever_it_said() -> None:
     assert scene.client.heard.startswith(b"554 5.7.1 ")
 
 
-async def test_early_talkers_end_on_the_blocked_list() -> None:
-    """Ten sessions that began with an early talker block the client."""
+async def test_health_probes_do_not_block_this_host() -> None:
+    """Talking early from loopback is not counted; sessions full of errors are."""
     scene = Scene().prepare()
     for _ in range(10):
-        assert scene.state.added == []
         scene.connect(spoke_early=True)
+        scene.connection.connection_lost(None)
+        await asyncio.gather(*scene.service.tasks)
+    for _ in range(10):
+        assert scene.state.added == []
+        scene.connect()
+        scene.connection.data_received(b"NONSENSE\r\n" * 25)
         scene.connection.connection_lost(None)
         await asyncio.gather(*scene.service.tasks)
     assert scene.state.added == [("127.0.0.1", "10 sessions with protocol abuse")]
