@@ -17,12 +17,13 @@ from functools import partial
 from typing import Final, get_args
 
 from mtaq.config import DeliverOptions
-from mtaq.deliver.category import greylisted_from, is_unwelcome
+from mtaq.deliver.category import greylisted_from, is_account_problem, is_unwelcome
 from mtaq.deliver.dispatch import Dispatcher, Reconsider, Stopped
 from mtaq.deliver.egress import Sources, choose_sources
 from mtaq.deliver.ending import Ending, HostFailure, stored_ending
 from mtaq.deliver.intake import paths_of, prepare
 from mtaq.deliver.lookups import LookUps
+from mtaq.deliver.opening import is_source_unusable
 from mtaq.deliver.orders import Orders
 from mtaq.deliver.parking import NotYet, Parked
 from mtaq.deliver.route import Route, Router
@@ -177,7 +178,7 @@ class Attempts:
                 if ending.result == "accepted":
                     ending.site = site
                     return ending, sent
-                if ending.state == "bind" and sources.fallback:
+                if sources.fallback and is_source_unusable(ending):
                     self._tell_fallback(sent, sources, ending)
                     ending = await self._send(sent, transaction, route, demand, sources.fallback, terms)
                 if ending.state == "bind" and not sources.must:
@@ -246,6 +247,8 @@ class Attempts:
                     self._tls.tell(domain, ending.peer.sessions)
                 if ending.result == "accepted":
                     return ending
+                if ending.final and route.is_smarthost and is_account_problem(ending):
+                    ending = replace(ending, final=False)
                 if is_unwelcome(ending):
                     self._let_rest(source, route, ending)
             if not ending.next_source:

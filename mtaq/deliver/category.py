@@ -1,10 +1,8 @@
-"""Why did an attempt not succeed, in one word (``category``), and whom does that concern?
+"""Classify a failed attempt: its ``category``, and whether it concerns the message, recipient, host or site.
 
-Peers agree on few codes, so a reply's text counts for more than its enhanced status code, and that for more than the
-reply code. The first line of the table that matches decides, so what is said precisely stands before what is said in
-passing: a large receiver explains the rate it allows with a sentence about spam. The wordings are those of real
-receivers; ``tests/conformance`` and the texts of ``mtaq sink`` measure how well they are understood. Nothing is decided
-by the word alone but one thing: a message that was greylisted keeps its source address.
+Unambiguous status codes rank first, then the reply text, other status codes, and the reply code. The first matching
+table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those need a reply that is about
+the recipient. ``tests/conformance`` checks the tables against real bounces.
 """
 
 from __future__ import annotations
@@ -28,13 +26,58 @@ _OF_US = re.compile(r"\byou(?:r|rs)?\b|\bip\b|\bclient\b|\d+(?:\.\d+){3}|(?:[\da
 #: Of a reply so much is looked at.
 _LOOKED_AT = 2000
 
+_BLAMES_RECIPIENT = ("bad-mailbox", "bad-domain")
+
+#: An echoed address, whose words (``bulk@``, ``quota@``) mean nothing. T-Online's contact address marks its IP blocks.
+_ADDRESS = re.compile(r"(?<![\w.+=%'-])(?!tosa@rx\.)[\w.+=%'-]+@[\w-]+(?:\.[\w-]+)*")
+#: Postfix puts this before any reason that it gives at RCPT.
+_RCPT_PREFIX = re.compile(r"recipient address rejected", re.IGNORECASE)
+_RECIPIENT_RATE = re.compile(r"receiving (?:e-?)?mail (?:at a rate|too quickly)", re.IGNORECASE)
+
+_RELAY_DENIED = (
+    r"relay(?:ing)? (?:access |is )?(?:denied|prohibited|not (?:permitted|allowed))"
+    r"|(?:unable|not (?:permitted|allowed)) to relay|do(?: not|n't) relay|no relaying|allowed rcpthosts"
+)
+_SENDER_REJECTED = (
+    r"send ?as ?denied|send as this|not (?:allowed|authori[sz]ed|permitted) to send|not owned by|sender identity"
+    r"|\b(?:sender|mail from|envelope.from|from.? (?:address|domain|header)|return.path|reverse.path|originator)\b"
+    r"[^.;]{0,40}(?:verif|callout|invalid|unknown|unrout|disabled|blocked|suspended|unavailable|no such"
+    r"|n[o']t (?:allowed|permitted|authori|found|valid|exist))"
+    r"|(?:invalid|unknown|bad|unroute?able|unverified|no such|verify) (?:envelope )?(?:sender|from\b|return.path)"
+    r"|sender address has null mx"
+)
+_ACCOUNT_BLOCKED = (
+    r"(?:your|sending|smtp) account .{0,30}(?:suspended|disabled|blocked|locked|paused|not (?:yet )?activ)"
+    r"|sending (?:is |has been )?(?:suspended|paused|disabled)"
+)
+_SENDING_QUOTA = (
+    r"(?:daily|hourly|monthly|send(?:ing|er)?|submission|relay|outgoing|outbound) ?(?:(?!size)\w+ ){0,3}(?:quota|limit)"
+    r"|(?:mails?|messages?|recipients?) per (?:hour|day|month)|credits exceeded|(?:insufficient|out of) credits"
+    r"|storedrv\.submission.{0,80}quota"
+)
+_SMARTHOST_ACCESS = re.compile(
+    rf"{_RELAY_DENIED}|{_ACCOUNT_BLOCKED}|auth(?:entication)? (?:is )?(?:required|needed)|credentials"
+    r"|(?:must|please|need to) (?:be )?(?:authenticate|log ?in)|client (?:was )?not authenticated|smtp auth"
+    r"|unauthenticated senders|client host rejected",
+    re.IGNORECASE,
+)
+
+#: Status codes, without the class, that outrank the text: Gmail calls missing authentication "rate limited".
+_PRECISE_STATUSES = {
+    "1.7": "policy", "7.26": "auth", "7.500": "rate", "7.652": "rate", "7.708": "reputation",
+}  # fmt: skip
+#: Gmail's use of these codes differs from the IANA registry, so the text must agree.
+_GMAIL_STATUSES = {"7.27": ("SPF", "auth"), "7.29": ("TLS", "tls"), "7.30": ("DKIM", "auth"), "7.40": ("DMARC", "auth")}
+
 _BEFORE: Sequence[tuple[str, str]] = (
+    ("reputation", r"\bTSS?09\b"),
+    ("rate", _SENDING_QUOTA),
     ("spam", r"\bUBE\b"),
     ("greylist", r"gr[ea]y-?list|try again later from \["),
     ("network", r"too many hops|mail loop|routing loop|looping"),
     (
         "rate",
-        r"\brate\b|throttl|too (?:many|fast|much)|slow down|(?:excessive|unexpected) volume|frequency limited"
+        r"\brate\b|throttl|too (?:many|fast|much|quickly)|slow down|(?:excessive|unexpected) volume|frequency limited"
         r"|limits? (?:for|on) how many|connections? from your"
         r"|(?:message|connection)s? per (?:connection|hour|day|minute)"
         r"|concurrent connections|temporarily deferred",
@@ -47,7 +90,7 @@ _BEFORE: Sequence[tuple[str, str]] = (
         "content",
         r"not rfc ?[0-9]* ?[0-9]* ?compliant|multiple (?:\w+ )?(?:addresses in from|headers?)|header error"
         r"|virus detected|malware|message content|its content presents|attachment"
-        r"|(?:message|size|length) (?:\w+ )?(?:too (?:big|large)|exceeds)",
+        r"|(?:message|size|length) (?:\w+ )?(?:too (?:big|large|long)|exceeds)",
     ),
     (
         "reputation",
@@ -69,19 +112,20 @@ _BEFORE: Sequence[tuple[str, str]] = (
         r"|reverse (?:dns|hostname)|\bptr\b|client host rejected|helo command rejected|for policy reasons|by policy"
         r"|policy (?:restriction|violation|reject)|local policy|security polic",
     ),
+    ("policy", f"{_SENDER_REJECTED}|{_RELAY_DENIED}|{_ACCOUNT_BLOCKED}"),
 )  # fmt: skip
 _AFTER: Sequence[tuple[str, str]] = (
     (
         "bad-domain",
         r"(?:domain|host) (?:is )?(?:not found|unknown|not reachable)"
-        r"|relay(?:ing)? (?:access )?(?:denied|not permitted)|no such domain|unable to relay|does not accept mail"
+        r"|no such domain|does not accept mail"
         r"|null mx|domain is not reachable",
     ),
     (
         "bad-mailbox",
         r"user unknown|unknown (?:user|recipient|address|mailbox)"
         r"|no such (?:user|recipient|mailbox|address|person|account)"
-        r"|(?:does ?n[o']t|does not|not) exist|not our customer|no longer (?:on|at|available|active)|no mailbox"
+        r"|(?:does ?n[o']t|does not|not) exist|not our customer|no longer (?:on|at|available|active|valid)|no mailbox"
         r"|(?:recipient|mailbox|user|address|account)(?: address)? (?:is |has been |was )?(?:rejected|unavailable"
         r"|not found|invalid|disabled|blocked|inactive|suspended|closed|refused|discontinued)"
         r"|(?:invalid|inactive|disabled|unrouteable) (?:recipient|mailbox|(?:e-?mail )?address|user|account)"
@@ -98,8 +142,8 @@ _FIRST, _LAST = _compiled(_BEFORE), _compiled(_AFTER)
 
 #: RFC 3463 §3 and the IANA registry, without the class; a detail that ends in a dot stands for all below it.
 _STATUSES: Sequence[tuple[str, tuple[str, ...]]] = (
-    ("bad-mailbox", ("1.0", "1.1", "1.3", "1.4", "1.6", "2.0", "2.1", "2.4", "7.13")),
-    ("bad-domain", ("1.2", "1.10", "4.3", "4.4", "7.27")),
+    ("bad-mailbox", ("1.1", "1.3", "1.4", "1.6", "2.1", "2.4")),
+    ("bad-domain", ("1.2", "1.10", "4.4")),
     ("policy", ("1.7", "1.8", "7.25")),
     ("quota", ("2.2", "3.1")),
     ("content", ("2.3", "3.4", "3.3", "6.")),
@@ -113,12 +157,12 @@ _STATUSES: Sequence[tuple[str, tuple[str, ...]]] = (
 _CODES = {452: "quota", 552: "quota", 454: "tls", 523: "content", 530: "auth", 534: "auth", 535: "auth", 538: "tls"}
 
 
-def category(ending: Ending) -> str | None:
-    """Return the word for what *ending* was caused by; ``None`` for success."""
+def category(ending: Ending, sender: str = "", recipient: str = "") -> str | None:
+    """Return the failure category, or ``None`` for success. The addresses show which one a reply is about."""
     if ending.result == "accepted":
         return None
     if ending.state == "dns":
-        return "network" if ending.result == "timeout" else "bad-domain"
+        return "network" if ending.result == "timeout" or (ending.status or "").startswith("4") else "bad-domain"
     if ending.state == "starttls":
         return "tls"
     if ending.state == "auth":
@@ -126,26 +170,59 @@ def category(ending: Ending) -> str | None:
     if ending.state == "suppression":
         return "policy"
     if ending.state == "process" and ending.result == "invalid":
+        if ending.status == "5.1.7":
+            return "policy"
         is_about_address = ending.status is None or ending.status.startswith("5.1.")
         return "bad-mailbox" if is_about_address and not ending.quiet else "other"
     if ending.code is None:
         return "network" if ending.state not in ("process", "rewrite", "bind") else "other"
     if ending.state == "process" and ending.result == "timeout":
         return "other"
-    return category_of_reply(ending.code, ending.status, ending.description)
+    word = category_of_reply(ending.code, ending.status, ending.description)
+    if word in _BLAMES_RECIPIENT:
+        if ending.state in ("rewrite", "storage", "bind"):
+            return "other"
+        named = _ADDRESS.findall(ending.description[:_LOOKED_AT].lower())
+        names_only_sender = sender.lower() in named and recipient.lower() not in named
+        if names_only_sender or ending.state in ("intro", "ehlo", "mailfrom"):
+            return "policy"
+    return word
+
+
+def is_account_problem(ending: Ending) -> bool:
+    """Return whether a smarthost's reply is about our login, relay permission or quota rather than this message."""
+    if not ending.replied:
+        return False
+    if ending.code in (530, 534, 535, 538) or ending.status in ("5.7.8", "5.7.9", "5.7.57"):
+        return True
+    word = category(ending)
+    if word == "rate" or (word == "quota" and ending.state == "mailfrom"):
+        return True
+    return _SMARTHOST_ACCESS.search(_ADDRESS.sub("", ending.description[:_LOOKED_AT])) is not None
 
 
 def category_of_reply(code: int, status: str | None, text: str) -> str:
     """Return the word for a reply that refuses something."""
-    text = text[:_LOOKED_AT]
+    text = _ADDRESS.sub("", text[:_LOOKED_AT])
+    detail = (status or "").partition(".")[2]
+    if detail in _PRECISE_STATUSES:
+        return _PRECISE_STATUSES[detail]
+    if detail in _GMAIL_STATUSES and _GMAIL_STATUSES[detail][0] in text:
+        return _GMAIL_STATUSES[detail][1]
     for word, pattern in _FIRST:
         if pattern.search(text):
             return word
     if code < 500 and _asks_to_come_again(status, text):
         return "greylist"
+    if detail == "1.8":
+        return "policy"
+    if detail.startswith(("3.", "7.")):
+        text = _RCPT_PREFIX.sub("", text)
     for word, pattern in _LAST:
         if pattern.search(text):
             return word
+    if status in ("4.2.1", "4.4.4"):  # providers use these for any temporary problem
+        return "other"
     return _by_status(status) or _CODES.get(code, "other")
 
 
@@ -171,13 +248,15 @@ def concern(ending: Ending) -> Concern | None:
     """
     if ending.result == "accepted":
         return None
+    if ending.state == "process" and ending.status == "5.1.7":
+        return "message"
     if ending.state in ("process", "rewrite", "storage", "bind"):
         return "recipient" if ending.state == "process" and ending.result == "invalid" else "here"
     if ending.state in ("dns", "auth"):
         return "site"
     word = category(ending)
     if word in ("rate", "reputation"):
-        return "site"
+        return "recipient" if _RECIPIENT_RATE.search(ending.description[:_LOOKED_AT]) else "site"
     if ending.code is None or _is_about_host(ending):
         return "host"
     if ending.state in ("suppression", "rcptto") or word in ("bad-mailbox", "quota", "greylist"):

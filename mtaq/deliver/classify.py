@@ -94,7 +94,7 @@ def conclude(
         "sent": sent if peer.sent_connection is not None else None,
         "duration": duration_ms,
         "dsn": peer.dsn,
-        "category": None if ending.result == "accepted" else category(ending),
+        "category": None if ending.result == "accepted" else category(ending, message.envelope, message.recipient),
     }
     outcome["result"] = {name: value for name, value in result.items() if value is not None}
     return outcome

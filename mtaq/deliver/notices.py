@@ -9,6 +9,7 @@ Composing is ``mtaq.reports``'.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from hashlib import sha256
@@ -21,6 +22,7 @@ from mtaq.deliver.classify import GIVEN_UP, identity_of
 from mtaq.deliver.ending import Ending
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.schedule import Schedule
+from mtaq.mime.headers import body_start
 from mtaq.model.codec import content_property
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.message import OutboxMessage
@@ -37,6 +39,7 @@ _STATUSES: Mapping[Kind, str] = {"failure": "5.0.0", "delay": "4.0.0", "success"
 MAX_WORDS = 1000
 #: RFC 3463 §3.5: delivery time expired.
 _EXPIRED = "5.4.7"
+_REPORT_HEADER = re.compile(rb"^content-type:\s*multipart/report\b", re.IGNORECASE | re.MULTILINE)
 
 
 class Notice(NamedTuple):
@@ -98,6 +101,13 @@ class Notices:
             return "failure" if "FAILURE" in asked else None
         is_late = tried >= timedelta(seconds=self.options.dsn_delay_after)
         return "delay" if "DELAY" in asked and is_late and not _was_told(message, "delay") else None
+
+
+def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
+    """Return whether *message* is a DSN that failed permanently. It has no sender who could be told."""
+    if outcome["outcome"] != "failed" or message.envelope:
+        return False
+    return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None
 
 
 def _was_told(message: OutboxMessage, kind: Kind) -> bool:

@@ -360,3 +360,8 @@ def _unbindable(description: str) -> Ending:
 def _wrong_family(route: Route, source: str | None) -> Ending:
     text = f"no mail host of {route.site} has an address of the family of {source}"
     return Ending(state="connect", result="error", status="4.4.4", description=text, next_source=True)
+
+
+def is_source_unusable(ending: Ending) -> bool:
+    """Return whether the source IP could not be bound, or the destination has no address of its family."""
+    return ending.state == "bind" or (ending.state == "connect" and ending.status == "4.4.4")

@@ -26,7 +26,7 @@ from mtaq.broker.port import Broker
 from mtaq.deliver.classify import identity_of
 from mtaq.deliver.intake import REDELIVERED_HEADER, names_in
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.notices import make_notice
+from mtaq.deliver.notices import is_undeliverable_bounce, make_notice
 from mtaq.deliver.parking import Headers, carried_headers, site_headers
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
@@ -112,6 +112,7 @@ class Results:
         message = _changed(work, outcome) if "changes" in outcome else work.message
         queues = self._queues(message, outcome)
         settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
+        settled = settled and not is_undeliverable_bounce(message, outcome)
         await self._insist(self._journal.record, work.key, outcome, settled=settled)
 
     async def look_up(self, key: bytes) -> JournalEntry | None:
@@ -131,6 +132,8 @@ class Results:
             homeless.append(await self._publish_retry(work, outcome))
         if "notice" in outcome:
             homeless.append(await self._publish_notice(work, outcome))
+        if is_undeliverable_bounce(work.message, outcome):
+            homeless.append(await self._dead_letter_bounce(work, outcome))
         if queues := self._queues(work.message, outcome):
             parcel = _follow_up(work, _result_body(work.message, outcome), RESULT_TYPE)
             parcel = replace(parcel, headers={**parcel.headers, OUTCOME_HEADER: outcome["outcome"]})
@@ -243,6 +246,14 @@ class Results:
         if refusal is None:
             return None
         return await self._after_refusal(refusal, queue, parcel, work, outcome, lambda: short().body)
+
+    async def _dead_letter_bounce(self, work: Work, outcome: Outcome) -> str | None:
+        """Keep a failed bounce in the dead queue, without its retry state so that a requeue starts afresh."""
+        properties = dict(work.message.properties)
+        for name in ("results", "seen", "nextattempt"):
+            properties.pop(name, None)
+        parcel = _follow_up(work, encode_outbox(replace(work.message, properties=properties), {}), DSN_TYPE)
+        return await self._move_aside(work, parcel, f"undeliverable bounce: {outcome['result']['description']}")
 
     async def _after_refusal(
         self,

@@ -2,7 +2,7 @@
 
 Null MX, loops and forbidden addresses are decided here (RFC 5321 §5.1, RFC 7505); the look-ups themselves, and the
 fall-back to A and AAAA, are the resolver's. Raises ``HostFailure`` with the ending that holds for every message to
-that domain; DNS that is silent is transient, DNS that says no is final.
+that domain; DNS that is silent is transient, DNS that says no is final unless the operator configured the host.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class Route:
         hosts: By preference, which counts from 0 without gaps; equal ones by name.
         port: At all of them.
         named: The operator named the host: any address of it is allowed.
+        is_smarthost: The host relays for us, as opposed to being the recipient's server.
         login: Who we are there; ``None`` without a login.
         security: What is demanded there, whatever the message says; ``None`` for nothing of its own.
     """
@@ -69,6 +70,7 @@ class Route:
     hosts: tuple[MailHost, ...]
     port: int
     named: bool = False
+    is_smarthost: bool = False
     login: Login | None = None
     security: Security | None = field(default=None, compare=False)
 
@@ -184,9 +186,10 @@ class Router:
     async def _at(self, route: Route) -> list[Target]:
         found: list[_Located] = []
         silent: ResolverTimeout | None = None
+        resolve = self._resolver.search_addresses if route.named else self._resolver.addresses
         for host in route.hosts:
             try:
-                found.append((host, await self._resolver.addresses(host.name)))
+                found.append((host, await resolve(host.name)))
             except NoSuchDomain:
                 continue
             except OutOfFiles:
@@ -196,6 +199,9 @@ class Router:
         if not found:
             if silent is not None:
                 raise HostFailure(_dns_timeout(str(silent)))
+            if route.named:
+                text = f"the configured host {route.site} does not resolve to an IP address"
+                raise HostFailure(Ending(state="dns", result="error", code=451, status="4.4.4", description=text))
             raise HostFailure(_dns_error(550, "5.4.4", f"no address for the mail hosts of {route.site}"))
         if not route.named and not self.options.delivery_allow_private:
             found = self._allowed(route, found, certain=silent is None)
@@ -244,7 +250,9 @@ def _to_smarthost(smarthost: Smarthost) -> Route:
     if smarthost.username is not None and smarthost.password is not None:
         login = Login(smarthost.username, smarthost.password)
     host, security = smarthost.hostname, smarthost.security
-    return Route(host, (MailHost(0, host),), smarthost.port, named=True, login=login, security=security)
+    return Route(
+        host, (MailHost(0, host),), smarthost.port, named=True, is_smarthost=True, login=login, security=security
+    )
 
 
 def _shares(text: str, secret: str) -> bool:

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import os
 import re
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import dns.exception
@@ -23,9 +24,10 @@ from mtaq.dns.answers import Answers
 from mtaq.dns.hosts import HostsFile
 from mtaq.dns.inquiry import Inquiry
 from mtaq.dns.question import NameServers
+from mtaq.dns.search import SearchList, read_search_list
 from mtaq.dns.turns import PATIENCE_S, Turns
 from mtaq.model.dns import Ask, DnsAnswer, Found, Located, MailHost, Question
-from mtaq.model.errors import NoSuchDomain
+from mtaq.model.errors import NoSuchDomain, ResolverTimeout
 from mtaq.model.ip import plain_address
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*", re.ASCII)
@@ -45,6 +47,7 @@ class ResolverOptions:
         rotate: Begin with another name server each time (``dns-rotate``), else always with the first.
         trust_ad: Believe the name servers what they say about DNSSEC (``dns-trust-ad``).
         hosts: The table of names that goes before DNS.
+        search: Completes configured host names.
     """
 
     nameservers: tuple[tuple[str, int], ...] = ()
@@ -56,6 +59,7 @@ class ResolverOptions:
     rotate: bool = True
     trust_ad: bool = False
     hosts: Path = Path("/etc/hosts")
+    search: SearchList = field(default_factory=SearchList)
 
 
 def system_nameservers(path: Path = Path("/etc/resolv.conf")) -> tuple[tuple[str, int], ...]:
@@ -97,6 +101,7 @@ class Resolver:
         )
         self._answers = Answers(servers, min_ttl_s=options.min_ttl_s, clock=clock)
         self._hosts = HostsFile(options.hosts)
+        self._search = options.search
 
     async def ask(self, question: Question) -> DnsAnswer:
         """
@@ -152,6 +157,20 @@ class Resolver:
             ResolverTimeout: No answer.
         """
         return list((await self.locate_addresses(host)).found)
+
+    async def search_addresses(self, host: str) -> Sequence[str]:
+        """Like ``addresses``, but apply the search domains. Never use this for recipient domains or MX hosts."""
+        if _ip(host) is not None or self._hosts.addresses(host):
+            return await self.addresses(host)
+        failure: NoSuchDomain | ResolverTimeout = NoSuchDomain(f"{host} has no address")
+        for name in self._search.expand(host):
+            try:
+                return await self.addresses(name)
+            except NoSuchDomain:
+                continue
+            except ResolverTimeout as error:
+                failure = error
+        raise failure
 
     async def locate_addresses(self, host: str) -> Located[str]:
         """Return what ``addresses`` does, and whether it is secure; raises the same."""
@@ -227,5 +246,6 @@ def resolver_for(settings: Settings) -> Resolver:
             capacity=dns.dns_capacity,
             rotate=dns.dns_rotate,
             trust_ad=dns.dns_trust_ad,
+            search=read_search_list(os.environ),
         )
     )

@@ -15,8 +15,10 @@ from mtaq.client.sync import Message, address_from_environment, connect
 
 def is_gone(message: Message) -> bool:
     """Did the recipient's host say that there is no such mailbox? Wildcards in an address would suppress others too."""
-    category = message["results"][-1].get("category")
-    return category == "bad-mailbox" and "@" in message.recipient and not {"*", "?"} & set(message.recipient)
+    last = message["results"][-1]
+    is_rejected = last.get("state") in ("rcptto", "data", "message") and last.get("code", 0) >= 500
+    is_unknown = is_rejected and last.get("category") == "bad-mailbox"
+    return is_unknown and "@" in message.recipient and not {"*", "?"} & set(message.recipient)
 
 
 def suppress(gone: list[Message], expires: str, config: list[str]) -> None:

@@ -25,7 +25,7 @@ from mtaq.model.reply import Reply
 from mtaq.net.certificates import ServerTls
 from mtaq.net.counters import CountTable
 from mtaq.net.slots import Slots
-from mtaq.receive.clients import is_abuse, Misdeeds
+from mtaq.receive.clients import Misdeeds, is_abuse
 from mtaq.receive.connection import SmtpConnection
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.endpoints import plain_ip

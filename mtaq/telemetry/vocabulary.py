@@ -236,7 +236,7 @@ DELIVERY_UNCERTAIN = Event(
 DELIVERY_FALLBACK = Event(
     "delivery.fallback",
     WARNING,
-    "The local address that the message came in on cannot be bound; the default addresses are used.",
+    "The mapped source IP cannot be bound or has the wrong address family; the default IPs are used.",
     "message_id forward_path local_ip egress_source error",
     share="mail",
 )
@@ -360,7 +360,7 @@ BLOCK_ADDED = Event(
 OUTBOX_DEAD = Event(
     "outbox.dead",
     WARNING,
-    "A message in the outbox could not be understood, or what follows from it not published; it was moved aside.",
+    "An invalid outbox message, an unpublishable result or an undeliverable bounce was moved to the dead queue.",
     "message_id reverse_path forward_path queue size_bytes reason",
     share="mail",
 )

@@ -26,7 +26,7 @@ WORDS = {
     "rejected": {"policy"},
     "hostunknown": {"bad-domain"},
     "notaccept": {"bad-domain"},
-    "norelaying": {"bad-domain"},
+    "norelaying": {"policy"},
     "networkerror": {"network"},
     "expired": {"network"},
     "spamdetected": {"spam"},

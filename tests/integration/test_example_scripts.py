@@ -234,6 +234,8 @@ async def test_failures_to_suppression(relay: ScriptQueues, tmp_path: Path) -> N
 
     people = ["ann@gone.example", "--json@gone.example", "eve@gone.example"]
     others = [failure("*@good.example"), failure("bob@good.example", "policy"), failure("full@good.example", "quota")]
+    for last in ({"state": "process", "code": 553}, {"state": "rcptto", "code": 450}):
+        others.append({"recipient": "cem@good.example", "results": [last | {"category": "bad-mailbox"}]})
     await relay.put("failure", [*others, *map(failure, people)])
     arguments = ("--config", str(config), "--queue", relay.names["failure"])
     async with relay.script("failures_to_suppression", *arguments):

@@ -20,6 +20,7 @@ from prometheus_client import REGISTRY
 
 from mtaq.dns import exchange
 from mtaq.dns.resolver import Resolver, ResolverOptions, system_nameservers
+from mtaq.dns.search import read_search_list
 from mtaq.model.dns import Found, Located, MailHost, Question, RecordType
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from tests.support.dns_server import DnsServer
@@ -644,3 +645,19 @@ async def test_an_answer_that_is_there_counts_when_its_time_is_over(monkeypatch:
     with running_dns({"a.test": {"A": ["127.0.0.9"]}}) as running:
         options = ResolverOptions(nameservers=(running.address,), attempts=1, interval_s=0.1)
         assert (await Resolver(options).ask(Question("a.test", "A"))).records == ("127.0.0.9",)
+
+
+async def test_search_domains_apply_only_to_configured_hosts(server: DnsServer, tmp_path: Path) -> None:
+    """The last ``search`` line wins, and ``ndots`` decides whether the bare name is tried first."""
+    path = tmp_path / "resolv.conf"
+    path.write_text("domain old.test\nsearch other.test svc.test. # comment\noptions edns0 ndots:5\n")
+    server.zones["hub.svc.test"] = server.zones["hub.mail.svc.test"] = {"A": ["192.0.2.1"]}
+    server.zones["hub.mail"] = {"A": ["192.0.2.2"]}
+    searching = resolver(server, search=read_search_list({}, path))
+    assert await searching.search_addresses("hub") == await searching.search_addresses("hub.mail") == ["192.0.2.1"]
+    assert await searching.search_addresses("hub.mail.") == ["192.0.2.2"]
+    bare_first = resolver(server, search=read_search_list({"RES_OPTIONS": "ndots:1"}, path))
+    assert await bare_first.search_addresses("hub.mail") == ["192.0.2.2"]
+    for look_up in (searching.mail_hosts, searching.addresses):
+        with pytest.raises(NoSuchDomain):
+            await look_up("hub")

@@ -363,6 +363,10 @@ class FakeResolver:
         found: Sequence[str] = self._answer(self.ips, host)
         return found
 
+    async def search_addresses(self, host: str) -> Sequence[str]:
+        """Resolve with an empty search list."""
+        return await self.addresses(host)
+
     @staticmethod
     def _answer(table: Mapping[str, Any], name: str) -> Any:
         answer = table.get(name, NoSuchDomain(f"{name} does not exist"))

@@ -25,7 +25,34 @@ REPLIES = [
     (551, "5.1.6", "not our customer", "bad-mailbox"),
     (550, "5.1.10", "", "bad-domain"),
     (550, "5.1.2", "", "bad-domain"),
-    (554, "5.7.1", "<bob@example.com>: Relay access denied", "bad-domain"),
+    (554, "5.7.1", "<bob@example.com>: Relay access denied", "policy"),
+    (554, "5.7.1", "<bob@example.com>: Recipient address rejected: Access denied", "policy"),
+    (550, "5.4.1", "Recipient address rejected: Access denied", "bad-mailbox"),
+    (554, "5.2.0", "STOREDRV.Submission.Exception:SendAsDeniedException", "policy"),
+    (550, None, "Verification failed for <ada@example.org> No Such User Here Sender verify failed", "policy"),
+    (550, None, "mailbox unavailable Sender address is not allowed.", "policy"),
+    (550, None, "Sender domain not found", "policy"),
+    (550, None, "Your account has been suspended", "policy"),
+    (550, "5.7.27", "Sender address has null MX", "policy"),
+    (501, "5.1.7", "Invalid address", "policy"),
+    (501, "5.1.0", "Emetteur invalide. Invalid Sender.", "policy"),
+    (550, "5.2.0", "Mail rejete", "other"),
+    (450, "4.2.1", "", "other"),
+    (450, "4.2.1", "The user you are trying to contact is receiving mail too quickly", "rate"),
+    (450, "4.2.1", "Peak SMTP relay limit exceeded for customer", "rate"),
+    (550, "5.4.5", "Daily user sending quota exceeded", "rate"),
+    (451, "4.7.500", "Server busy. Please try again later from [192.0.2.1]", "rate"),
+    (451, "4.7.652", "The mail server has exceeded the maximum number of connections", "rate"),
+    (550, "5.7.708", "Access denied, traffic not accepted from this IP", "reputation"),
+    (553, "5.7.2", "[TSS09] All messages from 192.0.2.1 will be permanently deferred", "reputation"),
+    (421, "4.7.27", "Your email has been rate limited because SPF authentication didn't pass", "auth"),
+    (421, "4.7.30", "Your email has been rate limited because DKIM authentication didn't pass", "auth"),
+    (421, "4.7.29", "Your email has been rate limited because you're not using a TLS connection", "tls"),
+    (554, None, "This mailbox is no longer valid", "bad-mailbox"),
+    (552, None, "Message is too long.", "content"),
+    (550, "5.1.1", "<bulk@example.com>: unknown", "bad-mailbox"),
+    (550, "5.1.1", "quotations@spam.example... unknown", "bad-mailbox"),
+    (550, "5.1.1", "<sender@example.com>: Recipient address rejected", "bad-mailbox"),
     (552, "5.2.2", "", "quota"),
     (452, "4.2.2", "over quota", "quota"),
     (452, None, "", "quota"),
@@ -65,8 +92,8 @@ def test_refusals_have_one_word(code: int, status: str | None, text: str, expect
 
 #: What the kinds of the sink's texts are called in results.
 KINDS = {"unknown": "bad-mailbox", "connections": "rate"}
-#: Texts that give a policy as the reason, where the receiver's own page says that it means spam.
-BY_THEIR_PAGES = {"yahoo:spam": "policy", "gmx:spam": "policy"}
+#: Texts whose category differs from the name that the sink gives them.
+BY_THEIR_PAGES = {"yahoo:spam": "policy", "gmx:spam": "policy", "outlook:greylist": "rate"}
 
 
 @pytest.mark.parametrize("name", TEXTS)
@@ -123,6 +150,7 @@ def test_success_has_none() -> None:
         (refusal("intro", 554, "5.7.1", "listed at zen.spamhaus.org"), "site"),
         (Ending(state="dns", result="error", description=""), "site"),
         (refusal("auth", 535, "5.7.8", ""), "site"),
+        (refusal("rcptto", 450, "4.2.1", "The user is receiving mail too quickly"), "recipient"),
         (refusal("rcptto", 550, "5.1.1", ""), "recipient"),
         (refusal("message", 552, "5.2.2", "over quota"), "recipient"),
         (refusal("rcptto", 450, "4.7.1", "greylisted"), "recipient"),
@@ -155,3 +183,18 @@ def test_long_texts_take_no_time(word: str) -> None:
     for _ in range(10):
         category_of_reply(450, None, word * 100_000)
     assert time.process_time() - began < 5
+
+
+@pytest.mark.parametrize(
+    ("ending", "expected"),
+    [
+        (refusal("mailfrom", 550, "5.1.1", "user unknown"), "policy"),
+        (refusal("ehlo", 550, None, "host not found"), "policy"),
+        (refusal("rcptto", 550, "5.1.1", "<Ada@example.org>: user unknown"), "policy"),
+        (refusal("rcptto", 550, "5.1.1", "ada@example.org to bob@example.com: user unknown"), "bad-mailbox"),
+        (Ending(state="process", result="invalid", code=553, status="5.1.7", description=""), "policy"),
+    ],
+)
+def test_sender_errors_do_not_blame_the_recipient(ending: Ending, expected: str) -> None:
+    """The SMTP stage and the echoed address count, not only the wording."""
+    assert category(ending, "ada@example.org", "bob@example.com") == expected

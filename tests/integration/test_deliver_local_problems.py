@@ -1,0 +1,70 @@
+"""A problem on our side defers mail instead of bouncing it, and an undeliverable bounce is kept."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.delivery import NAMES, World, options, outbox_json
+from tests.support.fake_mx import FakeMx, Script
+
+
+@pytest.mark.parametrize(
+    ("stage", "reply", "queue"),
+    [
+        ("MAIL", "530 5.7.0 Authentication required", "retry"),
+        ("MAIL", "530 5.7.0 Must issue a STARTTLS command first", "retry"),
+        ("MAIL", "550 Unauthenticated senders not allowed", "retry"),
+        ("RCPT", "554 5.7.1 <bob@example.com>: Relay access denied", "retry"),
+        ("RCPT", "550 Domain has exceeded the max emails per hour", "retry"),
+        ("DATA", "550 5.4.5 Daily user sending limit exceeded", "retry"),
+        ("DATA", "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException", "retry"),
+        ("DATA", "554 Message rejected: Sending paused for this account", "retry"),
+        ("RCPT", "550 5.1.1 <credentials@example.com>: user unknown", "failure"),
+        ("RCPT", "552 5.2.2 mailbox over quota", "failure"),
+        ("MAIL", "552 5.3.4 Outgoing message size limit exceeded", "failure"),
+        ("MAIL", "553 5.7.1 Sender address rejected: not owned by user", "failure"),
+    ],
+)
+async def test_smarthost_account_problems_defer(stage: str, reply: str, queue: str) -> None:
+    """The same reply from the recipient's own MX host is permanent."""
+    script = Script(replies={stage: f"{reply}\r\n".encode()})
+    async with FakeMx(script) as mx:
+        async with World(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as world:
+            await world.deliver(outbox_json())
+            assert world.result(queue)["code"] == int(reply[:3])
+        async with World(options=options(delivery_port=mx.port)) as world:
+            world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
+            await world.deliver(outbox_json())
+            assert world.result("failure")["code"] == int(reply[:3])
+
+
+async def test_unresolvable_smarthost_defers() -> None:
+    """The result does not blame the recipient's domain."""
+    async with World(options=options(smarthost="gone.example.net")) as world:
+        await world.deliver(outbox_json())
+        assert world.result("retry")["category"] == "network"
+
+
+async def test_mapped_ip_of_the_wrong_family_falls_back() -> None:
+    """Mail that arrived over IPv6 reaches an IPv4-only host."""
+    async with FakeMx() as mx, World(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as world:
+        await world.deliver(outbox_json(ips=["::1"], connection={"local-ip": "::1"}))
+        assert len(mx.mail) == 1
+
+
+async def test_undeliverable_bounce_is_dead_lettered() -> None:
+    """Even after it expired, it can be delivered from the dead queue."""
+    async with FakeMx() as mx, World(options=options(delivery_port=mx.port), names=replace(NAMES, dsn="dsn")) as world:
+        await world.deliver(outbox_json())
+        await world.deliver(outbox_json(envelope=""))
+        assert not world.queues.stored["dead"]
+        [bounce] = world.queues.stored["dsn"]
+        await world.deliver(bounce.json | {"seen": "2001-01-01 00:00:00", "results": [{"attempt": 1}]})
+        [dead] = world.queues.stored["dead"]
+        assert dead.json == bounce.json
+        assert len(world.lines.of("outbox.dead")) == 1
+        world.resolver.add("example.org", (10, "mx.example.org", mx.ip))
+        await world.deliver(dead.json)
+        assert len(mx.mail) == 1
