@@ -19,6 +19,7 @@ from mtaq.cli import exits
 from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.config.logins import Login
 from mtaq.config.values import integer
@@ -51,14 +52,14 @@ def _check_auth(args: argparse.Namespace) -> int:
     try:
         port = integer(1, 65_535)(args.port) if args.port is not None else None
     except ValueError as error:
-        return _complain(f"--port: {error}", exits.USAGE)
+        return print_error("check-auth", f"--port: {error}", exits.USAGE)
     settings = load_or_exit(args)
     logins = (settings.reception if port is None else settings.receive(port)).smtp_auth
     if not logins:
-        return _complain(_nobody(settings, port), exits.CONFIG)
+        return print_error("check-auth", _nobody(settings, port), exits.CONFIG)
     password = _read_line() if args.password_stdin else getpass.getpass("Password: ")
     if not may_be_asked(args.user, password):
-        return _complain("refused: empty, too long, or with control characters", exits.NO_PERMISSION)
+        return print_error("check-auth", "refused: empty, too long, or with control characters", exits.NO_PERMISSION)
     return _STATUS[run_in_loop(_ask(logins, args.user, password))]
 
 
@@ -96,8 +97,3 @@ async def _ask(logins: Sequence[Login], user: str, password: str) -> LoginVerdic
 
 def _ignore(_form: str, _reason: str) -> None:
     """What could not be asked is printed anyway."""
-
-
-def _complain(problem: str, status: int) -> int:
-    print(f"mtaq check-auth: {problem}", file=sys.stderr)
-    return status

@@ -20,6 +20,7 @@ from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.state import argument
+from mtaq.cli.terminal import plain, print_error
 from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.message_checks import CHECKS
 from mtaq.config.values import integer
@@ -76,9 +77,9 @@ def _check_message(args: argparse.Namespace) -> int:
     try:
         content = _content(args.file, options.smtp_maxsize)
     except OSError as error:
-        return _complain(exits.explain(error), exits.NO_INPUT)
+        return print_error("check-message", exits.explain(error), exits.NO_INPUT)
     except _NoMessage as error:
-        return _complain(f"{args.file}: {error}", exits.DATA)
+        return print_error("check-message", f"{args.file}: {error}", exits.DATA)
     origin = Origin(
         client_ip=args.ip,
         helo=args.helo,
@@ -144,9 +145,4 @@ def _shown(value: Any) -> str:
         return ", ".join(map(_shown, value))
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return "".join(character if character.isprintable() else "�" for character in str(value))
-
-
-def _complain(problem: str, status: int) -> int:
-    print(f"mtaq check-message: {problem}", file=sys.stderr)
-    return status
+    return plain(str(value))

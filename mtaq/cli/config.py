@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.run import folder_problems
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.users_files import check_users_files
 from mtaq.config import Settings
 from mtaq.config.render import render_effective, render_example, render_reference
+from mtaq.diagnostics.directories import find_directory_problems
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -40,7 +40,7 @@ def _add_printing(verbs: Subparsers[argparse.ArgumentParser], name: str, func: V
 
 def _check(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
-    problems = folder_problems(settings)
+    problems = find_directory_problems(settings)
     if problems:
         print(*problems, sep="\n", file=sys.stderr)
     if not check_users_files(settings) or problems:

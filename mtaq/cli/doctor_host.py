@@ -10,10 +10,11 @@ from pathlib import Path
 
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.disk_space import look_at_disk
-from mtaq.cli.run import ROLES, folder_problems
+from mtaq.cli.run import ROLES
 from mtaq.cli.symptom import Symptom
 from mtaq.config import Settings
 from mtaq.deliver.certificate import read_names
+from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.model.errors import ConfigError
 from mtaq.model.times import parse_time, utc_now
 from mtaq.net.certificates import tls_options
@@ -28,7 +29,7 @@ _TIME_ERROR = 5
 async def examine_instance(settings: Settings) -> AsyncIterator[Symptom]:
     """Ask each supervisor whether it is there."""
     folder = Path(settings.process.run_directory)
-    for problem in folder_problems(settings):
+    for problem in find_directory_problems(settings):
         yield Symptom("wrong", problem, "mtaq config show run-directory")
     running = []
     for verb in ROLES:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
+from mtaq.model.extras import describe_missing_extra
 from mtaq.telemetry.events import EventLog, Record, open_sink
 from mtaq.telemetry.history import History, HistoryLimits
 from mtaq.telemetry.libraries import adopt_libraries
@@ -54,7 +55,7 @@ def _traces_to(endpoint: str, *, node: str) -> Callable[[Sequence[Record]], None
     try:
         from mtaq.telemetry.traces import Traces
     except ImportError as error:
-        raise ConfigError(f"traces-endpoint: {error.name} is missing; pip install 'mtaq[traces]'") from error
+        raise ConfigError(f"traces-endpoint: {describe_missing_extra('traces')}") from error
     traces = Traces(endpoint, node=node)
     atexit.register(traces.close)
     return traces.take

@@ -14,6 +14,7 @@ from mtaq.cli.loop import run_in_loop
 from mtaq.cli.message_file import read_message
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
 from mtaq.deliver.contents import Contents, needs_store
 from mtaq.deliver.ending import HostFailure
@@ -54,11 +55,11 @@ def _render(args: argparse.Namespace) -> int:
         else:
             Path(args.output).write_bytes(content)
     except OSError as error:
-        return _complain(exits.explain(error), exits.NO_INPUT)
+        return print_error("render", exits.explain(error), exits.NO_INPUT)
     except (BadMessage, HostFailure) as error:
-        return _complain(f"{args.file}: {error}", exits.DATA)
+        return print_error("render", f"{args.file}: {error}", exits.DATA)
     except NotYet:
-        return _complain("the message store does not answer: mtaq store check", exits.UNAVAILABLE)
+        return print_error("render", "the message store does not answer: mtaq store check", exits.UNAVAILABLE)
     return exits.OK
 
 
@@ -73,8 +74,3 @@ async def _with_stored(message: OutboxMessage, settings: Settings) -> bytes:
     finally:
         if store is not None:
             await store.close()
-
-
-def _complain(text: str, status: int) -> int:
-    print(f"mtaq render: {text}", file=sys.stderr)
-    return status

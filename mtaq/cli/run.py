@@ -25,13 +25,15 @@ from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit, load_settings
 from mtaq.config import Settings, with_shared_processors
+from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.model.errors import ConfigError
+from mtaq.model.extras import describe_missing_extra
 from mtaq.store.folder import prepare_folder
 
 if TYPE_CHECKING:
     from mtaq.net.listeners import Listener
 
-CONSOLE_MISSING = "the packages of the console are not installed; expected pip install 'mtaq[console]'"
+CONSOLE_MISSING = describe_missing_extra("console")
 
 #: What each verb runs.
 ROLES = {"run": ("receive", "deliver"), "receive": ("receive",), "deliver": ("deliver",)}
@@ -84,7 +86,7 @@ def _serve(args: argparse.Namespace, verb: str) -> int:
         console = console_listeners(settings) if verb == "run" else []
         make_folders(settings)
         become_user(settings.process.user)
-        if problems := folder_problems(settings):
+        if problems := find_directory_problems(settings):
             print(*(f"mtaq: {problem}" for problem in problems), sep="\n", file=sys.stderr)
             return exits.NO_PERMISSION
         check_certificates(settings)
@@ -147,34 +149,6 @@ def raise_descriptor_limit() -> None:
     """Take as many file descriptors as we may have: each connection needs one, and 1024 are soon gone."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
-def folder_problems(settings: Settings) -> list[str]:
-    """Say which folders an instance started by the user we are could not use, and by which keys to choose others."""
-    if os.geteuid() == 0:
-        return []  # makes them, and gives them to ``user``
-    problems = []
-    for key, name in (
-        ("run-directory", settings.process.run_directory),
-        ("data-directory", settings.process.data_directory),
-    ):
-        folder = Path(name).absolute()
-        there = next(path for path in (folder, *folder.parents) if path.exists())
-        if there.is_dir() and os.access(there, os.W_OK | os.X_OK):
-            continue
-        who = f"user {_name_of(os.geteuid())}"
-        what = "written to" if there == folder else "made"
-        problems.append(
-            f"{key}: {folder} cannot be {what} by {who}; expected a folder of that user, or a start by root or systemd"
-        )
-    return problems
-
-
-def _name_of(uid: int) -> str:
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:  # as containers have
-        return str(uid)
 
 
 def make_folders(settings: Settings) -> None:

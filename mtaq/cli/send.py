@@ -34,6 +34,7 @@ from mtaq.cli.send_server import Server, server_of
 from mtaq.cli.send_session import SendOutcome, Submission, ask, explain
 from mtaq.cli.sendmail_options import spelled_out
 from mtaq.cli.settings import add_settings_arguments
+from mtaq.cli.terminal import print_error
 from mtaq.mime.recipients import recipients_of
 from mtaq.model.address import Address
 from mtaq.model.errors import RemoteProtocolError
@@ -85,7 +86,9 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _send(args: argparse.Namespace) -> int:
     if args.mode not in _MODES:
-        return _complain(f"-b{args.mode}: not a mode of this program; `mtaq run` starts the relay", exits.USAGE)
+        return print_error(
+            "send", f"-b{args.mode}: not a mode of this program; `mtaq run` starts the relay", exits.USAGE
+        )
     if args.mode == "i":  # newaliases: there are none
         return exits.OK
     if args.mode == "p" or args.flush is not None:
@@ -95,17 +98,17 @@ def _send(args: argparse.Namespace) -> int:
         server = server_of(args)
         asked = _asked_of_notices(args)
     except ValueError as error:
-        return _complain(error, exits.USAGE)
+        return print_error("send", error, exits.USAGE)
     if args.mode == "s":
         return asyncio.run(converse(server.host, server.port))
     try:
         message = _message(args, hostname)
     except ValueError as error:
-        return _complain(error, exits.DATA)
+        return print_error("send", error, exits.DATA)
     if not message.forward_paths:
-        return _complain(*(_NOBODY_IN_FIELDS if args.from_fields else _NOBODY))
+        return print_error("send", *(_NOBODY_IN_FIELDS if args.from_fields else _NOBODY))
     if args.verbose:
-        _complain(f"{server.host}:{server.port} is the server")
+        print_error("send", f"{server.host}:{server.port} is the server")
     if args.mode == "v":
         return _verify(message, server, hostname)
     dsn = tuple(asked.pop("dsn", ()) * len(message.forward_paths))
@@ -118,7 +121,7 @@ def _send(args: argparse.Namespace) -> int:
         _report(submission.outcome)
         return exits.INTERRUPTED
     if server.doubt and submission.outcome.failure:
-        _complain(server.doubt)
+        print_error("send", server.doubt)
     return _report(submission.outcome, quiet=args.as_sendmail and not args.verbose)
 
 
@@ -168,7 +171,7 @@ def _look_after_queues(args: argparse.Namespace) -> int:
     elif args.flush[:1] in "p0123456789":  # every so often, which the relay does by itself
         return exits.OK
     else:
-        return _complain(f"-q{args.flush}: expected -q, -qIID or -qRDOMAIN", exits.USAGE)
+        return print_error("send", f"-q{args.flush}: expected -q, -qIID or -qRDOMAIN", exits.USAGE)
     return main([*verb, *([f"--config={args.config}"] if args.config else []), *args.overrides])
 
 
@@ -177,7 +180,7 @@ def _verify(message: Transaction, server: Server, hostname: str) -> int:
     try:
         answers = asyncio.run(ask(message, server.host, server.port, hostname))
     except (OSError, RemoteProtocolError) as error:
-        return _complain(f"{server.host}:{server.port}: {explain(error)}", exits.TEMPORARY)
+        return print_error("send", f"{server.host}:{server.port}: {explain(error)}", exits.TEMPORARY)
     for recipient, reply in answers.items():
         print(f"{recipient}: {reply}")
     return _status(SendOutcome((), refused={path: reply for path, reply in answers.items() if reply.code >= 400}))
@@ -206,16 +209,16 @@ def _report(outcome: SendOutcome, *, quiet: bool = False) -> int:
     for reply in () if quiet else outcome.replies:
         print(*(f"{reply.status or ''} {line}".strip() for line in reply.lines), sep="\n")
     for recipient, reply in outcome.refused.items():
-        _complain(f"{recipient}: {reply}")
+        print_error("send", f"{recipient}: {reply}")
     for recipient in outcome.doubtful:
-        _complain(f"{recipient}: may have the message: {outcome.reason}")
+        print_error("send", f"{recipient}: may have the message: {outcome.reason}")
     if outcome.accepted or outcome.doubtful:  # so that nobody is sent it again
         for recipient in outcome.waiting:
-            _complain(f"{recipient}: not sent: {outcome.reason}")
+            print_error("send", f"{recipient}: not sent: {outcome.reason}")
     elif outcome.waiting:
-        _complain(outcome.reason)
+        print_error("send", outcome.reason)
     if outcome.accepted and (outcome.refused or outcome.doubtful or outcome.waiting):
-        _complain(f"sent to the other recipients ({outcome.accepted})")
+        print_error("send", f"sent to the other recipients ({outcome.accepted})")
     return _status(outcome)
 
 
@@ -226,8 +229,3 @@ def _status(outcome: SendOutcome) -> int:
     if not outcome.refused:
         return exits.OK
     return NO_USER if all(reply.is_permanent for reply in outcome.refused.values()) else exits.TEMPORARY
-
-
-def _complain(problem: object, status: int = exits.OK) -> int:
-    print(f"mtaq send: {problem}", file=sys.stderr)
-    return status

@@ -1,6 +1,16 @@
-"""Words of strangers on a terminal: shown, and never obeyed."""
+"""Terminal output: error messages, and safe display of untrusted text."""
 
 from __future__ import annotations
+
+import sys
+
+from mtaq.cli import exits
+
+
+def print_error(command: str, problem: object, status: int = exits.OK) -> int:
+    """Print ``mtaq COMMAND: PROBLEM`` to standard error and return the exit *status*."""
+    print(f"mtaq {command}: {problem}", file=sys.stderr)
+    return status
 
 
 def plain(text: str) -> str:

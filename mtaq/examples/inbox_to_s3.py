@@ -17,7 +17,7 @@ try:
     from obstore.exceptions import BaseError
     from obstore.store import S3Store
 except ImportError:
-    sys.exit("this script needs obstore: pip install 'mtaq[store]'")
+    sys.exit("this script needs obstore: pip install obstore")
 
 
 async def keep(message: Message, store: S3Store) -> None:

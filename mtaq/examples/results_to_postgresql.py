@@ -14,7 +14,7 @@ from mtaq.client.sync import DeliveryResult, Message, address_from_environment, 
 try:
     import psycopg
 except ImportError:
-    sys.exit("this script needs psycopg: pip install 'mtaq[postgresql]'")
+    sys.exit("this script needs psycopg: pip install 'psycopg[binary]'")
 
 TABLE = """
 CREATE TABLE mtaq_results (

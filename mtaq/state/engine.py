@@ -16,6 +16,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from mtaq.model.errors import ConfigError
+from mtaq.model.extras import describe_missing_extra
 
 #: Longest wait for a connection, for a lock, and for the answer to one statement.
 CONNECT_TIMEOUT_S = 5
@@ -91,9 +92,7 @@ def _postgresql(address: str) -> Engine:
         import psycopg
         from psycopg.conninfo import conninfo_to_dict
     except ImportError as error:
-        raise ConfigError(
-            "PostgreSQL needs a driver that is not installed: pip install 'mtaq[postgresql]'", key=_KEY
-        ) from error
+        raise ConfigError(describe_missing_extra("postgresql"), key=_KEY) from error
     defaults = {
         "connect_timeout": CONNECT_TIMEOUT_S,
         "tcp_user_timeout": STATEMENT_TIMEOUT_S * 1000,

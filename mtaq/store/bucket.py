@@ -15,6 +15,7 @@ from urllib.parse import quote
 from mtaq.config.storage import StorageAddress
 from mtaq.model.errors import ConfigError, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.stored_key import origin_store_id
+from mtaq.model.extras import describe_missing_extra
 from mtaq.store.objects import MARKER, StoredObject, is_ours
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class BucketObjects:
         try:
             import obstore
         except ImportError as error:
-            problem = "buckets need the package obstore; install mtaq[store]"
+            problem = describe_missing_extra("store")
             raise ConfigError(problem, key="storage-address") from error
         self._obstore = obstore
         account = address.user if address.kind == "azure" else ""

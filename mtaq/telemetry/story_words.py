@@ -57,7 +57,7 @@ def headline_of(story: Story, last: Record | None) -> str:
         return f"Delivery cannot use it, and has put it into the queue {last.get('queue')}: {last.get('reason')}."
     number = last.get("attempt")
     attempts = number if isinstance(number, int) and number > 0 else 1
-    ordinal = "first" if attempts == 1 else f"{attempts}th" if attempts > 3 else ("second", "third")[attempts - 2]
+    ordinal = format_ordinal(attempts)
     if last.get("reason") == REPEATED:
         return "It had come before, and was not sent twice."
     if story.outcome == "delivered":
@@ -192,3 +192,11 @@ def when(value: object) -> str:
     """Return a time for people: ``15 December at 14:02:14 UTC``."""
     moment = _time(value)
     return "a time that is not known" if moment is None else f"{moment.day} {moment:%B at %H:%M:%S} UTC"
+
+
+def format_ordinal(number: int) -> str:
+    """Return "first", "second", "third", "4th", "21st" and so on for a positive *number*."""
+    if number <= 3:
+        return ("first", "second", "third")[number - 1]
+    suffix = "th" if 11 <= number % 100 <= 13 else {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th")
+    return f"{number}{suffix}"

@@ -548,7 +548,7 @@ def test_an_address_that_is_not_understood():
 def test_the_driver_is_missing(monkeypatch):
     """Without its driver PostgreSQL cannot be used, and the text says what to install."""
     monkeypatch.setitem(sys.modules, "psycopg", None)
-    with pytest.raises(ConfigError, match=r"mtaq\[postgresql\]"):
+    with pytest.raises(ConfigError, match=r"\.\[postgresql\]"):
         Database("postgresql:///mtaq").open()
 
 

@@ -1,0 +1,15 @@
+"""The error message for a missing optional dependency."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+
+
+def describe_missing_extra(extra: str) -> str:
+    """Explain how to install *extra*.
+
+    mtaq is not on PyPI, so the command names a path: a bare package name could install someone else's code.
+    """
+    command = f"{shlex.quote(sys.executable)} -m pip install '.[{extra}]'"
+    return f'the "{extra}" extra is not installed; in the mtaq source directory, run: {command}'
