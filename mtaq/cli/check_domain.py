@@ -1,7 +1,6 @@
-"""``mtaq check-domain``: are the records of a domain right for mail that leaves from here?
+"""``mtaq check-domain``: check the DNS records of a sending domain, and print the records to publish.
 
-Prints what is right, what is wrong and what to publish; changes nothing. Exit status 0 when nothing is wrong, 1 when
-something is.
+It changes nothing. The exit status is 1 if a check reports an error.
 """
 
 from __future__ import annotations
@@ -9,114 +8,102 @@ from __future__ import annotations
 import argparse
 import json
 import platform
-import sys
-from collections.abc import Sequence
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
 
 from mtaq.cli import exits
 from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.state import argument, read_state
-from mtaq.config import Settings
-from mtaq.dns.blocking import blocking_resolver
+from mtaq.cli.terminal import plain, print_error
+from mtaq.diagnostics.finding import ERROR, Finding
+from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, list_source_ips
 from mtaq.dns.resolver import resolver_for
-from mtaq.net.addresses import host_ips
+from mtaq.model.extras import describe_missing_extra
+from mtaq.model.times import utc_now
 from mtaq.smtp.grammar import a_label_domain, parse_domain
 from mtaq.state.values import parse_ip
 
-if TYPE_CHECKING:
-    from mtaq.cli.domain_findings import Finding, OurSource
-
-_SIGNS = {"right": "✓", "warning": "!", "wrong": "✗"}
-_MOST_TIMEOUT_S = 10.0
-
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``check-domain``."""
-    words = "say whether the records of a domain are right for mail from here, and what to publish; 1 when one is wrong"
-    parser = subparsers.add_parser("check-domain", help=words, description=words)
+    """Register the command."""
+    summary = "check a sending domain's SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails"
+    parser = subparsers.add_parser("check-domain", help=summary, description=summary)
     parser.set_defaults(func=_check_domain)
-    parser.add_argument("domain", metavar="DOMAIN", type=argument(_domain), help="a domain that we send for")
+    parser.add_argument("domain", metavar="DOMAIN", type=argument(_parse_domain), help="the sending domain")
     parser.add_argument(
         "--ip",
         action="append",
         metavar="IP",
         type=argument(parse_ip),
-        help="a source address, may be repeated; else those of smtp-default-ips, else those with a name, else all",
+        help="source IP to check; may be repeated; default: all configured source IPs, including pools",
     )
-    parser.add_argument("--selector", action="append", metavar="NAME", help="look at this DKIM key; may be repeated")
+    parser.add_argument(
+        "--selector",
+        action="append",
+        metavar="NAME",
+        help="DKIM selector to check in addition to the stored keys; may be repeated",
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     add_settings_arguments(parser)
 
 
-def _domain(text: str) -> str:
+def _parse_domain(text: str) -> str:
     return a_label_domain(parse_domain(text.rstrip(".")))
 
 
 def _check_domain(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
     try:
-        from mtaq.cli import domain_findings
-    except ImportError as error:
-        print(f"mtaq check-domain: {error.name} is not installed: pip install 'mtaq[check-domain]'", file=sys.stderr)
-        return exits.UNAVAILABLE
-    names = {each.ip: each.ehlo_name for each in read_state(settings, lambda database: database.entries("sources"))}
-    resolver = resolver_for(settings)
-    ips = args.ip or list(settings.deliver.smtp_default_ips) or list(names) or host_ips()
+        from mtaq.diagnostics.domain import DomainChecks
+    except ImportError:
+        return print_error("check-domain", describe_missing_extra("check-domain"), exits.UNAVAILABLE)
+    rules = read_state(settings, lambda database: database.read([*SOURCE_RULE_TYPES, "dkim_keys"])[1])
+    ehlo_names = list_source_ips(settings, rules, args.ip or ())
+    smarthost = settings.deliver.smarthost
+    ips = args.ip or (() if smarthost else ehlo_names)  # receivers see the smarthost's IPs, not ours
 
-    async def find() -> tuple[list[OurSource], list[Finding]]:
-        sources = [
-            domain_findings.OurSource(ip=ip, ehlo_name=names.get(ip) or await _ehlo_name(settings, ip)) for ip in ips
-        ]
-        checks = domain_findings.DomainChecks(
+    async def run_checks() -> tuple[dict[str, str], list[tuple[str, Finding]]]:
+        resolver = resolver_for(settings)
+        sources = {ip: ehlo_names[ip] or await resolver.reverse(ip) or platform.node() for ip in ips}
+        checks = DomainChecks(
+            settings=settings,
             domain=args.domain,
             sources=sources,
-            keys=dict.fromkeys(args.selector or ()),
-            ask=resolver.ask,
-            resolver=blocking_resolver([(server.host, server.port) for server in settings.dns.dns_nameserver]),
-            timeout_s=min(settings.dns.dns_timeout, _MOST_TIMEOUT_S),
-            now=datetime.now(UTC),
+            keys=rules["dkim_keys"],
+            selectors=args.selector or (),
+            lookup=resolver.ask,
+            now=utc_now(),
         )
         return sources, await checks.run()
 
-    async def _ehlo_name(settings: Settings, ip: str) -> str:
-        return settings.reception.smtp_hostname or await resolver.reverse(ip) or platform.node()
-
-    sources, findings = run_in_loop(find())
+    sources, findings = run_in_loop(run_checks())
     if args.json:
         _print_json(args.domain, sources, findings)
     else:
-        _print_text(args.domain, sources, findings)
-    return exits.FAILURE if any(finding.mark == "wrong" for finding in findings) else exits.OK
+        origin = ", ".join(f"{ip} ({name})" for ip, name in sources.items()) or smarthost or "an unknown IP"
+        print(f"{args.domain}, sent from {plain(origin)}\n")
+        _print_findings(findings)
+    return exits.FAILURE if any(finding.severity is ERROR for _, finding in findings) else exits.OK
 
 
-def _print_json(domain: str, sources: Sequence[OurSource], findings: Sequence[Finding]) -> None:
+def _print_json(domain: str, sources: Mapping[str, str], findings: Sequence[tuple[str, Finding]]) -> None:
     report = {
         "domain": domain,
-        "sources": [{"ip": source.ip, "name": source.ehlo_name} for source in sources],
+        "sources": [{"ip": ip, "name": name} for ip, name in sources.items()],
         "findings": [
-            {"topic": one.topic, "verdict": one.mark, "text": one.text, "publish": list(one.publish)}
-            for one in findings
+            {"topic": topic, "verdict": finding.severity, "text": finding.text, "publish": finding.records}
+            for topic, finding in findings
         ],
     }
     print(json.dumps(report, indent=2, ensure_ascii=False))
 
 
-def _print_text(domain: str, sources: Sequence[OurSource], findings: Sequence[Finding]) -> None:
-    places = ", ".join(f"{source.ip} ({source.ehlo_name})" for source in sources) or "no address of ours"
-    print(f"{domain}, sent from {places}\n")
-    width = max(len(finding.topic) for finding in findings)
-    for finding in findings:
-        print(f"  {_SIGNS[finding.mark]} {finding.topic:<{width}}  {_printable(finding.text)}")
-    lines = [line for finding in findings for line in finding.publish]
-    if lines:
+def _print_findings(findings: Sequence[tuple[str, Finding]]) -> None:
+    width = max(len(topic) for topic, _ in findings)
+    for topic, finding in findings:
+        print(f"  {finding.severity.symbol} {topic:<{width}}  {plain(finding.text)}")
+    if records := [record for _, finding in findings for record in finding.records]:
         print("\nTo publish:\n")
-        for line in lines:
-            print(f"  {_printable(line)}")
-
-
-def _printable(text: str) -> str:
-    """What others published may hold what steers a terminal."""
-    return "".join(character if character.isprintable() else "�" for character in text)
+        for record in records:
+            print(f"  {plain(record)}")

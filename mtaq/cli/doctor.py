@@ -1,7 +1,7 @@
-"""``mtaq doctor``: what is wrong with this instance and its surroundings, and what to type?
+"""``mtaq doctor``: diagnose this installation and suggest fixes.
 
-Asks only what the configuration names: the broker, the name servers, our own ports, the smarthost. Changes nothing.
-Exit status 0 when nothing is wrong, 1 when something is; a warning is neither.
+It changes nothing, and only contacts configured services: the broker, the DNS resolvers, our own ports and the
+smarthost. The exit status is 1 if a check reports an error; warnings do not affect it.
 """
 
 from __future__ import annotations
@@ -9,84 +9,97 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import sys
 import textwrap
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator
 
 from mtaq.cli import exits
-from mtaq.cli.doctor_broker import examine_broker
-from mtaq.cli.doctor_host import examine_certificates, examine_clock, examine_disk, examine_instance
-from mtaq.cli.doctor_network import examine_dns, examine_names, examine_ports, examine_way_out
+from mtaq.cli.logs import history_folder
 from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
-from mtaq.cli.state import add_verb
-from mtaq.cli.symptom import Symptom
+from mtaq.cli.state import add_verb, read_if_there
 from mtaq.cli.terminal import plain
 from mtaq.config import Settings
+from mtaq.diagnostics.broker import check_broker
+from mtaq.diagnostics.certificates import check_certificates
+from mtaq.diagnostics.finding import ERROR, Finding
+from mtaq.diagnostics.host import check_clock, check_disk_space, check_processes
+from mtaq.diagnostics.outbound import check_outbound
+from mtaq.diagnostics.resolver import check_resolver
+from mtaq.diagnostics.smtp import check_ports
+from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, check_source_ips
 
-EXAMINATIONS: dict[str, Callable[[Settings], AsyncIterator[Symptom]]] = {
-    "instance": examine_instance,
-    "broker": examine_broker,
-    "dns": examine_dns,
-    "names": examine_names,
-    "ports": examine_ports,
-    "way out": examine_way_out,
-    "certificates": examine_certificates,
-    "disk": examine_disk,
-    "clock": examine_clock,
-}
-"""What is looked at, in the order of the answer."""
-
-#: For each of them: whoever does not answer must not keep the others from being told.
+#: Applies to each check, so that one unresponsive service cannot hold up the report.
 TIMEOUT_S = 30.0
-_SIGNS = {"right": "✓", "warning": "!", "wrong": "✗"}
+#: Terminal labels, where they differ from the topic names in ``--json`` output.
+_LABELS = {"names": "reverse dns", "way out": "outbound"}
 _WIDTH = 110
 _INDENT = 17
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
-    words = "what is wrong with this instance and its surroundings, and what to type; exit status 1 when something is"
-    add_verb(subparsers, "doctor", _doctor, words)
+    """Register the command."""
+    add_verb(
+        subparsers, "doctor", _doctor, "diagnose this installation and suggest fixes; exits with 1 if a check fails"
+    )
 
 
 def _doctor(args: argparse.Namespace) -> int:
-    settings = load_or_exit(args)
-    found = run_in_loop(examine(settings))
+    report = run_in_loop(run_checks(load_or_exit(args)))
     if args.json:
-        rows = [{"topic": topic, **symptom._asdict()} for topic, symptoms in found for symptom in symptoms]
+        rows = [
+            {"topic": topic, "mark": finding.severity, "text": finding.text, "cure": finding.fix}
+            for topic, findings in report.items()
+            for finding in findings
+        ]
         print(json.dumps(rows, indent=2, ensure_ascii=False))
     else:
-        for topic, symptoms in found:
-            for number, symptom in enumerate(symptoms):
-                _print(topic if not number else "", symptom)
-    return exits.FAILURE if any(one.mark == "wrong" for _, symptoms in found for one in symptoms) else exits.OK
+        for topic, findings in report.items():
+            for index, finding in enumerate(findings):
+                _print_finding("" if index else _LABELS.get(topic, topic), finding)
+    failed = any(finding.severity is ERROR for findings in report.values() for finding in findings)
+    return exits.FAILURE if failed else exits.OK
 
 
-async def examine(settings: Settings) -> list[tuple[str, Sequence[Symptom]]]:
-    """Look at everything at once."""
-    looks = [_bounded(look(settings)) for look in EXAMINATIONS.values()]
-    return list(zip(EXAMINATIONS, await asyncio.gather(*looks), strict=True))
+async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
+    """Run all checks concurrently, and return their findings by topic, in display order."""
+    checks = {
+        "instance": check_processes(settings),
+        "broker": check_broker(settings),
+        "dns": check_resolver(settings),
+        "names": _check_reverse_dns(settings),
+        "ports": check_ports(settings),
+        "way out": check_outbound(settings, history_folder(settings)),
+        "certificates": check_certificates(settings),
+        "disk": check_disk_space(settings),
+        "clock": check_clock(settings),
+    }
+    return dict(zip(checks, await asyncio.gather(*map(_collect_findings, checks.values())), strict=True))
 
 
-async def _bounded(look: AsyncIterator[Symptom]) -> Sequence[Symptom]:
-    found: list[Symptom] = []
+async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:
+    rules = await asyncio.to_thread(
+        lambda: read_if_there(settings, lambda database: database.read(SOURCE_RULE_TYPES)[1])
+    )
+    async for finding in check_source_ips(settings, rules or {}):
+        yield finding
+
+
+async def _collect_findings(check: AsyncIterator[Finding]) -> list[Finding]:
+    findings: list[Finding] = []
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            async for symptom in look:
-                found.append(symptom)
+            async for finding in check:
+                findings.append(finding)
     except TimeoutError:
-        found.append(Symptom("wrong", f"no answer within {TIMEOUT_S:g} s"))
-    except Exception as error:  # one look that fails must not hide the others
-        found.append(Symptom("wrong", f"could not be looked at: {type(error).__name__}: {error}"))
-    return found
+        findings.append(Finding(ERROR, f"the check timed out after {TIMEOUT_S:g} s"))
+    except Exception as error:  # one crashing check must not hide the others
+        findings.append(Finding(ERROR, f"the check failed: {type(error).__name__}: {error}"))
+    return findings
 
 
-def _print(topic: str, symptom: Symptom) -> None:
-    head = f"{_SIGNS[symptom.mark]} {topic:<{_INDENT - 3}} "
-    for line in textwrap.wrap(plain(symptom.text), _WIDTH, initial_indent=head, subsequent_indent=" " * _INDENT):
-        print(line)
-    if symptom.cure:
-        print(f"{' ' * _INDENT}→ {plain(symptom.cure)}")
-    sys.stdout.flush()
+def _print_finding(label: str, finding: Finding) -> None:
+    prefix = f"{finding.severity.symbol} {label:<{_INDENT - 3}} "
+    print(textwrap.fill(plain(finding.text), _WIDTH, initial_indent=prefix, subsequent_indent=" " * _INDENT))
+    if finding.fix:
+        print(f"{' ' * _INDENT}→ {plain(finding.fix)}")

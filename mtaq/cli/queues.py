@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
-import logging
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker, Choose
 from mtaq.cli import exits
 from mtaq.cli.loop import run_in_loop
@@ -25,7 +24,6 @@ from mtaq.model.parcel import Scanned
 
 T = TypeVar("T")
 
-CONNECT_TIMEOUT_S = 15.0
 #: A scan of the delays leaves out what comes into the queue by itself within this time: the two lowest rungs.
 _SOON_S, _SOON_RUNGS = 4.0, 2
 
@@ -67,28 +65,6 @@ def as_user(settings: Settings) -> None:
 async def _do(settings: Settings, work: Callable[[Settings, Broker], Awaitable[T]]) -> T:
     async with connection(settings) as broker:
         return await work(settings, broker)
-
-
-@contextlib.asynccontextmanager
-async def connection(settings: Settings) -> AsyncIterator[Broker]:
-    """Connect to the broker while the block lasts.
-
-    Raises:
-        BrokerUnavailable: It cannot be reached.
-    """
-    from mtaq.broker.setup import broker_for  # heavy: verbs that only print their usage do without
-
-    logging.getLogger().addHandler(logging.NullHandler())  # what matters of the library's words is in our errors
-    broker = broker_for(settings, "command line")
-    try:
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await broker.start()
-        except TimeoutError:
-            raise BrokerUnavailable(f"the broker did not answer within {CONNECT_TIMEOUT_S:g} s") from None
-        yield broker
-    finally:
-        await broker.close()
 
 
 async def waiting_in(broker: Broker, queue: str) -> int:

@@ -11,10 +11,11 @@ import sys
 from collections.abc import Callable
 from typing import TypeVar
 
+from mtaq.broker.connect import connection
 from mtaq.cli import exits
 from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.queues import as_user, connection
+from mtaq.cli.queues import as_user
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.state import add_verb
 from mtaq.config import Settings

@@ -262,7 +262,7 @@ def connections_run_out(known: Known, now: float) -> Iterator[Trouble]:
 
 def ends_soon(known: Known, now: float) -> Iterator[Trouble]:
     """A certificate or a key ends within two weeks, or the disk is full within a day."""
-    ends = {each.path: each.at for each in known.ends.certificates}
+    ends = {each.path: each.expires_at for each in known.ends.certificates}
     ends |= {f"DKIM key {key.id}": key.expires_at for key in known.entries.get("dkim_keys", ()) if key.expires_at}
     for name, at in ends.items():
         left_s = at.timestamp() - now

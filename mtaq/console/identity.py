@@ -9,11 +9,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from mtaq.config import Settings
 from mtaq.console.answers import Chip, Headline, Tone
 from mtaq.console.answers.identity import AddressList, AddressRow, CertificateRow, KeyRow, SigningAnswer
-from mtaq.console.ends import CertificateEnd
 from mtaq.console.known import Known
-from mtaq.console.published import KeyState, NameState, Published
+from mtaq.console.published import Published
 from mtaq.console.traffic import HOUR_S
 from mtaq.console.words import begin, count
+from mtaq.diagnostics.certificates import CertificateInfo, check_expiry
+from mtaq.diagnostics.dkim_record import DkimState
+from mtaq.diagnostics.finding import Severity
+from mtaq.diagnostics.source_ips import PtrState
 from mtaq.model.times import utc_now
 from mtaq.state.kinds.dkim import DkimKey, record_of, zone_line
 from mtaq.state.kinds.pool import Pool
@@ -21,13 +24,13 @@ from mtaq.state.kinds.warm_up import WarmUp, messages_on
 from mtaq.telemetry.events import EventLog
 
 _DAY_S = 86_400
-_SOON_DAYS = 14
 
-_KEYS: dict[KeyState, tuple[str, Tone]] = {
+_TONES: dict[Severity, Tone] = {Severity.OK: "plain", Severity.WARNING: "later", Severity.ERROR: "lost"}
+_KEYS: dict[DkimState, tuple[str, Tone]] = {
     "found": ("In DNS", "gone"), "differs": ("Differs", "lost"), "missing": ("Missing", "lost"),
     "unknown": ("Not known", "plain"),
 }  # fmt: skip
-_NAMES: dict[NameState, tuple[str, Tone]] = {
+_NAMES: dict[PtrState, tuple[str, Tone]] = {
     "right": ("Right", "gone"), "differs": ("Another name", "later"), "wrong": ("Wrong", "lost"),
     "private": ("Private", "plain"), "unknown": ("Not known", "plain"),
 }  # fmt: skip
@@ -77,11 +80,13 @@ def _signing(known: Known, published: Published, keys: Sequence[DkimKey]) -> Sig
     return SigningAnswer(headline=headline, keys=rows, certificates=[*map(_certificate, known.ends.certificates)])
 
 
-def _certificate(found: CertificateEnd) -> CertificateRow:
-    days = (found.at.timestamp() - time.time()) / _DAY_S
+def _certificate(found: CertificateInfo) -> CertificateRow:
+    days = (found.expires_at.timestamp() - time.time()) / _DAY_S
     text = "Has ended" if days < 0 else f"Ends in {count(int(days), 'day')}"
-    tone: Tone = "lost" if days < 0 else "later" if days < _SOON_DAYS else "plain"
-    return CertificateRow(path=found.path, names=list(found.names), ends_at=found.at, chip=Chip(text=text, tone=tone))
+    tone = _TONES[check_expiry(found, now=utc_now()).severity]
+    return CertificateRow(
+        path=found.path, names=list(found.names), ends_at=found.expires_at, chip=Chip(text=text, tone=tone)
+    )
 
 
 def _addresses(known: Known, published: Published) -> AddressList:

@@ -7,21 +7,16 @@ from __future__ import annotations
 
 import asyncio
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from mtaq.config import Settings
 from mtaq.console.known import Known
+from mtaq.diagnostics.dkim_record import DkimState, check_dkim_record
+from mtaq.diagnostics.source_ips import PtrState, check_public_ptr, list_source_ips
 from mtaq.dns.resolver import resolver_for
-from mtaq.mailauth.asking import answered
-from mtaq.mailauth.dkim_key import keys_in, read_key
-from mtaq.mailauth.dkim_signature import Unusable
-from mtaq.mailauth.iprev import check_iprev
-from mtaq.model.dns import Found, Question
+from mtaq.model.dns import Question
 from mtaq.model.times import utc_now
-from mtaq.net.addresses import host_ips, is_private
-from mtaq.state.kinds.dkim import DkimKey, record_of
-from mtaq.state.kinds.pool import Pool
-from mtaq.state.kinds.source import Source
+from mtaq.state.kinds.dkim import DkimKey
 from mtaq.telemetry.events import EventLog
 
 #: Each is asked again after so long, or in that many seconds as there are, where they are more.
@@ -30,14 +25,11 @@ ANSWER_S = 10.0
 LOOK_EVERY_S = 1.0
 _AT_ONCE = 10
 
-KeyState = Literal["found", "differs", "missing", "unknown"]
-NameState = Literal["right", "differs", "wrong", "private", "unknown"]
-
 
 class KeyRecord(NamedTuple):
     """The record of a key, as receivers find it."""
 
-    state: KeyState
+    state: DkimState
     text: str
     at: datetime | None = None
 
@@ -45,7 +37,7 @@ class KeyRecord(NamedTuple):
 class ReverseName(NamedTuple):
     """The name of an address, as receivers find it."""
 
-    state: NameState
+    state: PtrState
     text: str
     name: str = ""
     at: datetime | None = None
@@ -76,13 +68,7 @@ class Published:
 
     def addresses(self) -> dict[str, str]:
         """Return the addresses that mail leaves from, each with what it says in EHLO; empty for the host's name."""
-        entries, settings = self._known.entries, self._settings
-        names = {entry.ip: entry.ehlo_name for entry in entries.get("sources", ()) if isinstance(entry, Source)}
-        pools = [entry for entry in entries.get("pools", ()) if isinstance(entry, Pool)]
-        members = [member.ip for pool in pools for member in pool.members]
-        ips = [*settings.deliver.smtp_default_ips, *names, *members, *self._known.traffic.source_addresses()]
-        usual = settings.reception.smtp_hostname or ""
-        return {ip: names.get(ip) or usual for ip in ips or host_ips()}
+        return list_source_ips(self._settings, self._known.entries, self._known.traffic.source_addresses())
 
     async def run(self) -> None:
         """Look up what is new, and what was looked up long ago."""
@@ -114,32 +100,9 @@ class Published:
 
     async def _record(self, key: DkimKey) -> KeyRecord:
         answer = await self._resolver.inquiry(timeout_s=ANSWER_S)(Question(key.id, "TXT"))
-        at = utc_now()
-        if answer.found is Found.FAILED:
-            return KeyRecord("unknown", "The name servers do not answer, so nobody knows whether it is there.", at)
-        if answer.found is not Found.RECORDS:
-            return KeyRecord("missing", "There is no such record: receivers take its signatures for none.", at)
-        ours = read_key((await asyncio.to_thread(record_of, key.pem)).encode(), key.algorithm)
-        try:
-            published = keys_in(answer, key.algorithm)
-        except Unusable as error:
-            return KeyRecord("differs", f"Another record is there: {error}.", at)
-        if all(each.key != ours.key for each in published):
-            return KeyRecord("differs", "The record has another key than the one that signs here.", at)
-        if any(each.testing for each in published):
-            return KeyRecord("found", "Its record is in DNS, as a test (t=y): receivers may take it for none.", at)
-        return KeyRecord("found", "Its record is in DNS.", at)
+        check = await asyncio.to_thread(check_dkim_record, answer, key)
+        return KeyRecord(check.state, check.finding.sentence, utc_now())
 
-    async def _reverse(self, ip: str, wanted: str) -> ReverseName:
-        if is_private(ip):
-            return ReverseName("private", "Others see the address of a gateway, and its name counts.", at=utc_now())
-        result = await answered(check_iprev(ip), self._resolver.inquiry(timeout_s=ANSWER_S))
-        at, name = utc_now(), result.name or ""
-        if result.word == "temperror":
-            return ReverseName("unknown", "The name servers do not answer.", name, at)
-        if result.word != "pass":
-            text = f"{name} does not lead back to it" if name else "It has no name"
-            return ReverseName("wrong", f"{text}, and large receivers refuse its mail.", name, at)
-        if wanted and name.lower() != wanted.lower():
-            return ReverseName("differs", f"It is called {name}, and says EHLO {wanted}.", name, at)
-        return ReverseName("right", f"It is {name}, and that name leads back.", name, at)
+    async def _reverse(self, ip: str, ehlo_name: str) -> ReverseName:
+        check = await check_public_ptr(ip, ehlo_name, self._resolver.inquiry(timeout_s=ANSWER_S))
+        return ReverseName(check.state, check.finding.sentence, check.hostname, utc_now())

@@ -14,8 +14,8 @@ from urllib.parse import quote
 
 from mtaq.config.storage import StorageAddress
 from mtaq.model.errors import ConfigError, ContentLost, StoreError, StoreUnavailable
-from mtaq.model.stored_key import origin_store_id
 from mtaq.model.extras import describe_missing_extra
+from mtaq.model.stored_key import origin_store_id
 from mtaq.store.objects import MARKER, StoredObject, is_ours
 
 if TYPE_CHECKING:

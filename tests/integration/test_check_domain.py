@@ -71,7 +71,7 @@ async def test_a_domain_that_is_right(check: Check, capsys: pytest.CaptureFixtur
     assert status == exits.OK, output
     assert "✗" not in output
     assert lines_of(output, "MX")[0].endswith("mx.example.test")
-    assert any("every source address gets pass" in line for line in lines_of(output, "SPF"))
+    assert any("every source IP passes" in line for line in lines_of(output, "SPF"))
     assert lines_of(output, "DKIM s1")[0].split() == ["✓", "DKIM", "s1", "published"]
     assert len(lines_of(output, "PTR")) == 2
     assert all(line.startswith("✓") for line in lines_of(output, "PTR"))
@@ -83,7 +83,7 @@ async def test_an_address_that_spf_forbids_is_named_with_the_record_that_allows_
     """The new record is the old one with the address in front of what ends it."""
     assert await check(GOOD, "example.test", "--ip", "198.51.100.7") == exits.FAILURE
     output = capsys.readouterr().out
-    assert any("198.51.100.7 gets fail" in line for line in lines_of(output, "SPF"))
+    assert any("198.51.100.7 is fail" in line for line in lines_of(output, "SPF"))
     assert '  example.test. TXT "v=spf1 ip4:192.0.2.10 ip6:2001:db8::10 ip4:198.51.100.7 -all"' in output
     assert "7.100.51.198.in-addr.arpa. PTR out.example.test." in output
 
@@ -112,7 +112,7 @@ async def test_what_is_wrong_in_a_record_is_said(check: Check, capsys: pytest.Ca
     assert await check(zones, "example.test", "--ip", "192.0.2.10", "--selector", "s1") == exits.FAILURE
     output = capsys.readouterr().out
     assert any(line.startswith("✗") and "perhaps" in line for line in lines_of(output, "DMARC"))
-    assert lines_of(output, "DKIM s1")[0].endswith("the key is revoked")
+    assert lines_of(output, "DKIM s1")[0].endswith("revoked")
     assert any("permerror" in line for line in lines_of(output, "SPF"))
     assert any("null MX" in line for line in lines_of(output, "MX"))
 

@@ -18,7 +18,7 @@ import trustme
 
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
-from mtaq.cli.doctor_network import judge_name
+from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.parcel import QueueSpec
 from tests.support.dns_server import DnsServer
@@ -124,15 +124,15 @@ def test_a_queue_with_other_arguments(tmp_path: Path, rabbitmq: RabbitNode, dns:
     """The argument that differs is named; queues that are missing are not made."""
     relay = Relay(
         tmp_path, str(rabbitmq.address), dns_nameserver=f"127.0.0.1:{dns.port}", smtp_default_ips="127.0.0.1",
-        smarthost="127.0.0.1", smarthost_port=rabbitmq.port, rabbitmq_inbox="doctor.inbox",
+        rabbitmq_inbox="doctor.inbox",
         rabbitmq_outbox="doctor.outbox", rabbitmq_results="doctor.results", rabbitmq_dead="doctor.dead",
     )  # fmt: skip
     asyncio.run(declare_another(str(rabbitmq.address)))
     text = " ".join(symptom["text"] for symptom in examine(relay, 1)["broker"])
     assert "doctor.inbox" in text
     assert "x-max-length" in text
-    assert "there is no queue" in text
-    assert "there is no queue" in " ".join(symptom["text"] for symptom in examine(relay, 1)["broker"])
+    assert "missing queues" in text
+    assert "missing queues" in " ".join(symptom["text"] for symptom in examine(relay, 1)["broker"])
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, 
     names = {f"rabbitmq_{name}": f"policies.{name}" for name in ("inbox", "outbox", "results", "dead")}
     relay = Relay(
         tmp_path, str(node.address), dns_nameserver=f"127.0.0.1:{dns.port}", smtp_default_ips="127.0.0.1",
-        smarthost="127.0.0.1", smarthost_port=node.port, smtp_threads=1, **names,
+        smtp_threads=1, **names,
     )  # fmt: skip
     try:
         relay.start()
@@ -171,11 +171,11 @@ def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, 
     assert "no policy deletes messages" in said()
     node.ctl("set_policy", "old", r"^policies\.inbox$", '{"message-ttl": 60000}')
     node.ctl("set_operator_policy", "rules", r"^policies\.outbox\.delay", '{"expires": 3600000}')
-    for words in ("takes messages out after 60 s: policies.inbox", "the operator policy rules deletes queues"):
+    for words in ("expires messages after 60 s: policies.inbox", "the operator policy rules deletes queues"):
         wait_until(partial(lambda words: words in said(), words), words)  # each queue applies them in its own time
     assert "rabbitmqctl clear_policy -p / old" in said()
     relay.options["rabbitmq-management"] = management.replace("//", "//guest:wrong@")
-    assert "does not let guest in" in said()
+    assert "denied access" in said()
 
 
 @pytest.mark.parametrize(
@@ -184,6 +184,6 @@ def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, 
 async def test_reverse_names(dns: DnsServer, ip: str, mark: str) -> None:
     """An address whose name does not lead back, or that has none, is named with what to ask for."""
     resolver = Resolver(ResolverOptions(nameservers=(("127.0.0.1", dns.port),)))
-    symptom = await judge_name(ip, "relay.test", resolver)
-    assert symptom.mark == mark
-    assert ("PTR" in symptom.cure) is (mark == "wrong")
+    symptom = (await check_ptr(ip, "relay.test", resolver.ask)).finding
+    assert symptom.severity == mark
+    assert ("PTR" in symptom.fix) is (mark == "wrong")

@@ -13,8 +13,9 @@ import pytest
 from mtaq.config import load
 from mtaq.console.concerns import HOLDS_S, Concerns
 from mtaq.console.console import Console
-from mtaq.console.ends import CertificateEnd, seconds_until_full
+from mtaq.console.ends import seconds_until_full
 from mtaq.console.known import Known
+from mtaq.diagnostics.certificates import CertificateInfo
 from mtaq.model.parcel import Depth
 from tests.unit.receive.fakes import event_log
 
@@ -90,8 +91,8 @@ def test_what_ends_soon_is_told(known: Known) -> None:
     """Two weeks before a certificate, a day before the disk."""
     end = datetime.fromtimestamp(NOW, UTC)
     known.ends.certificates = [
-        CertificateEnd("/a.pem", end + timedelta(days=10)),
-        CertificateEnd("/b.pem", end + timedelta(days=20)),
+        CertificateInfo("/a.pem", end + timedelta(days=10)),
+        CertificateInfo("/b.pem", end + timedelta(days=20)),
     ]
     known.ends.disk_full_s = 7200
     found = titles(known)

@@ -1,0 +1,36 @@
+"""Short-lived broker connections for commands and diagnostics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator
+
+from mtaq.broker.port import Broker
+from mtaq.config import Settings
+from mtaq.model.errors import BrokerUnavailable
+
+CONNECT_TIMEOUT_S = 15.0
+
+
+@contextlib.asynccontextmanager
+async def connection(settings: Settings) -> AsyncIterator[Broker]:
+    """Connect to the broker for the duration of the block.
+
+    Raises:
+        BrokerUnavailable: The broker is unreachable.
+    """
+    from mtaq.broker.setup import broker_for  # slow to import, and not needed for --help
+
+    logging.getLogger().addHandler(logging.NullHandler())  # our errors already include the library's messages
+    broker = broker_for(settings, "command line")
+    try:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                await broker.start()
+        except TimeoutError:
+            raise BrokerUnavailable(f"the broker did not answer within {CONNECT_TIMEOUT_S:g} s") from None
+        yield broker
+    finally:
+        await broker.close()

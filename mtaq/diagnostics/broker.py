@@ -1,0 +1,95 @@
+"""Check the broker connection, queue arguments, replicas and consumers."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+
+from mtaq.broker.address import EmbeddedAddress, RabbitMQAddress, parse_addresses
+from mtaq.broker.connect import connection
+from mtaq.broker.port import Broker
+from mtaq.broker.setup import ENOUGH_MEMBERS, topology
+from mtaq.config import Settings
+from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.diagnostics.rabbitmq_policies import check_policies
+from mtaq.model.errors import AccessRefused, BrokerError, TopologyMismatch
+from mtaq.model.parcel import Depth, QueueSpec
+
+#: A results queue without consumers gets a warning above this size.
+MAX_UNREAD_RESULTS = 10_000
+
+
+async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
+    """Connect to the broker and inspect each queue, without creating any."""
+    address = parse_addresses(",".join(settings.queues.rabbitmq_address))
+    if isinstance(address, EmbeddedAddress) and not address.path.exists():
+        yield Finding(WARNING, f"{address.path} does not exist yet; it is created on first start", "mtaq run")
+        return
+    names = [spec.name for spec in topology(settings)]
+    try:
+        async with connection(settings) as broker:
+            yield Finding(OK, f"connected to {broker.node}")
+            depths = await broker.depths(names)
+            for finding in (
+                *await _check_topology(settings, broker, depths),
+                *await _check_replicas(settings, broker, names),
+                *_check_consumers(settings, depths),
+            ):
+                yield finding
+    except BrokerError as error:
+        yield Finding(ERROR, str(error), "mtaq config show rabbitmq-address")
+        return
+    if isinstance(address, RabbitMQAddress):
+        for finding in await check_policies(settings, address, names):
+            yield finding
+
+
+async def _check_topology(settings: Settings, broker: Broker, depths: Mapping[str, Depth | None]) -> list[Finding]:
+    specs, may_declare = topology(settings), settings.queues.rabbitmq_declare
+    findings = []
+    if missing := [name for name, depth in depths.items() if depth is None]:
+        fix = "mtaq run   # declares them" if may_declare else "create them, or enable rabbitmq-declare"
+        findings.append(Finding(WARNING, f"missing queues: {', '.join(missing)}", fix))
+    if not may_declare:
+        return findings or [Finding(OK, f"all {len(specs)} queues exist")]
+    for spec in specs:
+        if spec.name in missing:
+            continue
+        try:  # redeclaring an existing queue only compares its arguments
+            await broker.declare([QueueSpec(name=spec.name, dead_letter_to=spec.dead_letter_to)])
+        except AccessRefused as error:
+            findings.append(Finding(WARNING, f"cannot verify the queue arguments: {error}"))
+        except TopologyMismatch as error:
+            findings.append(Finding(ERROR, str(error), f"mtaq queue export {spec.name} > {spec.name}.jsonl"))
+    return findings or [Finding(OK, f"all {len(specs)} queues exist and have the expected arguments")]
+
+
+async def _check_replicas(settings: Settings, broker: Broker, names: Sequence[str]) -> list[Finding]:
+    if len(settings.queues.rabbitmq_address) < ENOUGH_MEMBERS:
+        return []
+    return [
+        Finding(
+            WARNING,
+            f"queue {queue} only has replicas on {', '.join(sorted(nodes))}, so one node failure makes it unavailable",
+            "rabbitmq-queues grow NODE all",
+        )
+        for queue, nodes in (await broker.members(names)).items()
+        if len(nodes) < ENOUGH_MEMBERS
+    ]
+
+
+def _check_consumers(settings: Settings, depths: Mapping[str, Depth | None]) -> Iterator[Finding]:
+    """Report dead letters, and queues that have messages but no consumer."""
+    queues = settings.queues
+    inbox, outbox, dead = queues.rabbitmq_inbox, queues.rabbitmq_outbox, queues.rabbitmq_dead
+    backlog = {name: depth.ready for name, depth in depths.items() if depth and not depth.consumers}
+    if inbox and inbox != outbox and backlog.get(inbox):
+        text = f"no consumer script is reading {inbox} ({backlog[inbox]} queued)"
+        yield Finding(ERROR, text, "start your consumer script, or check its log for errors")
+    if backlog.get(outbox):
+        yield Finding(ERROR, f"no delivery worker is reading {outbox} ({backlog[outbox]} queued)", "mtaq status")
+    if (depth := depths.get(dead)) and depth.ready:
+        yield Finding(WARNING, f"the dead-letter queue is not empty ({depth.ready} queued)", f"mtaq queue peek {dead}")
+    for name in {queues.rabbitmq_results, queues.rabbitmq_success, queues.rabbitmq_failure} - {inbox, outbox}:
+        if name and backlog.get(name, 0) > MAX_UNREAD_RESULTS:
+            text = f"{name} has {backlog[name]} results and no consumer"
+            yield Finding(WARNING, text, f"mtaq queue purge {name}   # and disable the queue in the configuration")

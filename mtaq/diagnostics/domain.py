@@ -1,0 +1,159 @@
+"""Check the DNS records of a sending domain, and suggest corrections. Requires the ``check-domain`` extra.
+
+checkdmarc validates record syntax. It blocks, so it runs in threads, using the same DNS servers as our resolver.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+import checkdmarc.dmarc
+import checkdmarc.mta_sts
+import checkdmarc.smtp_tls_reporting
+import checkdmarc.spf
+
+from mtaq.config import Settings
+from mtaq.diagnostics.dkim_record import check_dkim_record
+from mtaq.diagnostics.dkim_signing import check_signing_key
+from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.diagnostics.resolver import DNS_TIMEOUT_S
+from mtaq.diagnostics.source_ips import check_ptr
+from mtaq.diagnostics.spf import check_spf_coverage
+from mtaq.diagnostics.txt_records import decode_txt, format_txt
+from mtaq.dns.blocking import blocking_resolver
+from mtaq.model.dns import Ask, DnsAnswer, Found, Question
+from mtaq.smtp.grammar import parse_domain
+from mtaq.state.kinds.dkim import DkimKey
+from mtaq.state.patterns import covering
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DomainChecks:
+    """All checks for one domain.
+
+    Attributes:
+        domain: In ASCII form (A-labels).
+        sources: Source IP -> EHLO name.
+        keys: All stored DKIM keys. Those that apply to the domain are tested.
+        selectors: Additional DKIM selectors to look up.
+    """
+
+    settings: Settings
+    domain: str
+    sources: Mapping[str, str]
+    keys: Sequence[DkimKey]
+    selectors: Sequence[str]
+    lookup: Ask
+    now: datetime
+
+    async def run(self) -> list[tuple[str, Finding]]:
+        """Run the checks concurrently, and return (topic, finding) pairs in display order."""
+        keys = {key.id.removesuffix(f"._domainkey.{self.domain}"): key for key in self.keys if self._applies(key)}
+        selectors = dict.fromkeys([*keys, *map(str.lower, self.selectors)])
+        dkim_checks = {f"DKIM {selector}": self._check_dkim(selector, keys.get(selector)) for selector in selectors}
+        checks = {
+            "MX": self._check_mx(),
+            "SPF": self._check_spf(),
+            **(dkim_checks or {"DKIM": _report_no_keys()}),
+            "DMARC": self._check_dmarc(),
+            "MTA-STS": self._check_mta_sts(),
+            "TLS-RPT": self._check_tls_rpt(),
+            **{f"PTR {ip}": self._check_ptr(ip) for ip in self.sources},
+        }
+        results = await asyncio.gather(*checks.values())
+        return [(topic, finding) for topic, findings in zip(checks, results, strict=True) for finding in findings]
+
+    def _applies(self, key: DkimKey) -> bool:
+        if key.expires_at is not None and key.expires_at <= self.now:
+            return False
+        domain = parse_domain(self.domain)  # keys use the Unicode form
+        return key.domain == domain or not set(key.signs).isdisjoint(covering(domain))
+
+    async def _check_mx(self) -> list[Finding]:
+        answer = await self.lookup(Question(self.domain, "MX"))
+        hosts = [name for _, name in sorted(answer.records)]
+        if answer.found is Found.FAILED:
+            return _report_lookup_failure(answer)
+        if hosts == [""]:
+            return [Finding(ERROR, "the domain has a null MX, so it cannot receive replies or bounces")]
+        if hosts:
+            return [Finding(OK, ", ".join(hosts))]
+        if answer.found is Found.NO_NAME:
+            return [Finding(ERROR, "the domain does not exist")]
+        hostname = next(iter(self.sources.values()), self.settings.reception.smtp_hostname)
+        records = (f"{self.domain}. MX 10 {hostname}.",) if hostname else ()
+        return [
+            Finding(WARNING, "no MX record; replies and bounces fall back to the A or AAAA record", records=records)
+        ]
+
+    async def _check_spf(self) -> list[Finding]:
+        answer = await self.lookup(Question(self.domain, "TXT"))
+        if answer.found is Found.FAILED:
+            return _report_lookup_failure(answer)
+        records = [text for text in decode_txt(answer) if text.lower().partition(" ")[0] == "v=spf1"]
+        findings = _convert_report(await self._run_checkdmarc(checkdmarc.spf.check_spf)) if records else []
+        smarthost = self.settings.deliver.smarthost
+        return findings + await check_spf_coverage(self.domain, records, self.sources, smarthost, self.lookup)
+
+    async def _check_dkim(self, selector: str, key: DkimKey | None) -> list[Finding]:
+        answer = await self.lookup(Question(key.id if key else f"{selector}._domainkey.{self.domain}", "TXT"))
+        if key is None:
+            return [check_dkim_record(answer, None).finding]
+        return [await asyncio.to_thread(check_signing_key, answer, key, self.now)]
+
+    async def _check_dmarc(self) -> list[Finding]:
+        report = await self._run_checkdmarc(checkdmarc.dmarc.check_dmarc)
+        if report.get("record") is not None or report.get("valid"):
+            return _convert_report(report)
+        name = f"_dmarc.{self.domain}"
+        answer = await self.lookup(Question(name, "TXT"))
+        if answer.found is Found.FAILED:
+            return _report_lookup_failure(answer)
+        record = format_txt(name, f"v=DMARC1; p=none; rua=mailto:dmarc-reports@{self.domain}")
+        return [Finding(ERROR, str(report.get("error", "no record")), records=(record,))]
+
+    async def _check_mta_sts(self) -> list[Finding]:
+        name = f"_mta-sts.{self.domain}"
+        answer = await self.lookup(Question(name, "TXT"))
+        if answer.found is Found.FAILED:
+            return _report_lookup_failure(answer)
+        if answer.found is Found.RECORDS:
+            return _convert_report(await self._run_checkdmarc(checkdmarc.mta_sts.check_mta_sts))
+        text = f"no policy; publish the record and serve https://mta-sts.{self.domain}/.well-known/mta-sts.txt"
+        return [Finding(WARNING, text, records=(format_txt(name, f"v=STSv1; id={self.now:%Y%m%d%H%M%S}"),))]
+
+    async def _check_tls_rpt(self) -> list[Finding]:
+        report = await self._run_checkdmarc(checkdmarc.smtp_tls_reporting.check_smtp_tls_reporting)
+        if report.get("valid"):
+            return _convert_report(report)
+        record = format_txt(f"_smtp._tls.{self.domain}", f"v=TLSRPTv1; rua=mailto:tls-reports@{self.domain}")
+        return [Finding(WARNING, str(report.get("error", "no record")), records=(record,))]
+
+    async def _check_ptr(self, ip: str) -> list[Finding]:
+        return [(await check_ptr(ip, self.sources[ip], self.lookup)).finding]
+
+    async def _run_checkdmarc(self, check: Callable[..., Mapping[str, Any]]) -> Mapping[str, Any]:
+        options = self.settings.dns
+        resolver = blocking_resolver([(server.host, server.port) for server in options.dns_nameserver])
+        timeout_s = min(options.dns_timeout, DNS_TIMEOUT_S)
+        return await asyncio.to_thread(check, self.domain, resolver=resolver, timeout=timeout_s, retries=0)
+
+
+async def _report_no_keys() -> list[Finding]:
+    return [Finding(WARNING, "no signing key for this domain; add one with `mtaq dkim`, or pass --selector")]
+
+
+def _report_lookup_failure(answer: DnsAnswer) -> list[Finding]:
+    return [Finding(WARNING, f"DNS lookup failed: {answer.reason}")]
+
+
+def _convert_report(report: Mapping[str, Any]) -> list[Finding]:
+    """Convert a checkdmarc report, including its warnings, to findings."""
+    warnings = [Finding(WARNING, str(warning)) for warning in report.get("warnings") or ()]
+    if not report.get("valid"):
+        return [Finding(ERROR, str(report.get("error", "invalid record"))), *warnings]
+    return [Finding(OK, str(report.get("record") or "valid")), *warnings]

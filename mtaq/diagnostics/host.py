@@ -1,0 +1,73 @@
+"""Check the local host: running processes, disk space and the clock."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from mtaq.broker.address import EmbeddedAddress, parse_addresses
+from mtaq.broker.disk_space import look_at_disk
+from mtaq.config import Settings
+from mtaq.diagnostics.directories import find_directory_problems, nearest_existing_path
+from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.model.times import utc_now
+from mtaq.net.control_socket import ask
+
+#: adjtimex(2) returns this when the clock is not synchronised.
+_TIME_ERROR = 5
+
+
+async def check_processes(settings: Settings) -> AsyncIterator[Finding]:
+    """Query the control socket of each supervisor."""
+    directory = Path(settings.process.run_directory)
+    for problem in find_directory_problems(settings):
+        yield Finding(ERROR, problem, "mtaq config show run-directory")
+    running = []
+    for command in ("run", "receive", "deliver"):
+        try:
+            status = await ask(directory / f"{command}.sock", show="connections")
+        except PermissionError:
+            yield Finding(WARNING, f"{directory} belongs to another user", "sudo mtaq doctor")
+            return
+        except OSError:
+            continue  # no socket, or a stale one left by a killed process
+        running.append(f"`mtaq {command}`")
+        for process in status.get("silent", ()):
+            yield Finding(ERROR, f"{process} is not responding", "mtaq status")
+    if running:
+        yield Finding(OK, f"{' and '.join(running)} {'is' if len(running) == 1 else 'are'} running")
+    else:
+        yield Finding(WARNING, f"mtaq is not running (no control socket in {directory})", "mtaq run")
+
+
+async def check_disk_space(settings: Settings) -> AsyncIterator[Finding]:
+    """Check the free space available to the journal and the embedded queue."""
+    directories = {"data-directory": Path(settings.process.data_directory)}
+    address = parse_addresses(",".join(settings.queues.rabbitmq_address))
+    if isinstance(address, EmbeddedAddress):
+        directories["rabbitmq-address"] = address.path
+    for key, directory in directories.items():
+        existing = nearest_existing_path(directory)
+        space = look_at_disk(existing)
+        text = f"{space.free_bytes / 1e9:.1f} GB free for {directory} ({key})"
+        if space.is_short:
+            text += f"; new mail is rejected below {space.reserve_bytes / 1e9:.1f} GB"
+            yield Finding(ERROR, text, f"du -xh {existing} | sort -h | tail")
+        else:
+            yield Finding(OK, text)
+
+
+async def check_clock(settings: Settings) -> AsyncIterator[Finding]:
+    """Check that the clock is synchronised, which DKIM signatures and retry times depend on."""
+    try:
+        state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))  # a zeroed struct makes it read-only
+    except AttributeError:
+        state = -1
+    if state == _TIME_ERROR:
+        text = f"the clock is not synchronised; it shows {utc_now():%Y-%m-%d %H:%M:%S} UTC"
+        yield Finding(WARNING, text, "timedatectl set-ntp true   # or start chrony")
+    elif state >= 0:
+        yield Finding(OK, "the clock is synchronised")
+    else:
+        yield Finding(WARNING, "cannot tell whether the clock is synchronised", "date -u")

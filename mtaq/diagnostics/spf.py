@@ -1,0 +1,112 @@
+"""Check that the SPF record of a domain authorises our source IPs.
+
+Each IP is evaluated by pyspf and by our own verifier. pyspf deviates from RFC 7208 in a few corner cases, but many
+receivers run it, so an IP has to pass both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import spf
+
+from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.diagnostics.txt_records import format_txt
+from mtaq.mailauth.asking import answered
+from mtaq.mailauth.spf import check_spf
+from mtaq.model.address import Address
+from mtaq.model.dns import Ask, DnsAnswer, Found, Question
+
+#: The domain to include cannot be derived from the smarthost's name; only the provider can supply it.
+_PROVIDER_INCLUDE = "include:<your-provider's-SPF-domain>"
+
+
+async def check_spf_coverage(
+    domain: str, records: Sequence[str], sources: Mapping[str, str], smarthost: str | None, lookup: Ask
+) -> list[Finding]:
+    """Evaluate each source IP, and suggest a corrected record if necessary.
+
+    Args:
+        records: The SPF records that the domain publishes.
+        sources: Source IP -> EHLO name.
+        smarthost: If set, suggestions use ``include:`` instead of our own IPs.
+    """
+
+    def suggest_record(ips: Iterable[str]) -> tuple[str, ...]:
+        mechanisms = [_PROVIDER_INCLUDE] if smarthost else [f"ip6:{ip}" if ":" in ip else f"ip4:{ip}" for ip in ips]
+        if len(records) > 1 or not mechanisms:
+            return ()
+        return (format_txt(domain, _add_mechanisms(records[0] if records else "v=spf1 -all", mechanisms)),)
+
+    if not records:
+        return [
+            Finding(
+                ERROR,
+                "no SPF record, so receivers cannot tell who may send for this domain",
+                records=suggest_record(sources),
+            )
+        ]
+    if smarthost and not sources:
+        text = f"mail is relayed through {smarthost}; make sure the record has the include: that its provider documents"
+        delegates = any(term.lstrip("+").startswith(("include:", "redirect=")) for term in records[0].lower().split())
+        return [Finding(WARNING, text, records=() if delegates else suggest_record(()))]
+    findings, unauthorised = [], []
+    for ip, ehlo_name in sources.items():
+        ours, pyspf = await _evaluate(domain, ip, ehlo_name, lookup)
+        if ours == pyspf == "pass":
+            continue
+        text = f"the result for {ip} is {ours}" + ("" if ours == pyspf else f" ({pyspf} according to pyspf)")
+        is_definite = ours not in ("pass", "temperror")
+        findings.append(Finding(ERROR if is_definite else WARNING, text))
+        if is_definite:
+            unauthorised.append(ip)
+    if unauthorised:
+        findings[-1] = replace(findings[-1], records=suggest_record(unauthorised))
+    if sources and not findings:
+        findings.append(Finding(OK, "every source IP passes"))
+    return findings
+
+
+async def _evaluate(domain: str, ip: str, ehlo_name: str, lookup: Ask) -> tuple[str, str]:
+    """Return the SPF results of our verifier and of pyspf."""
+    check = check_spf(client_ip=ip, helo=ehlo_name, envelope=Address("postmaster", domain), receiver=ehlo_name)
+    ours = (await answered(check, lookup)).to_json()[0]["spf"]
+    pyspf, _, _ = await asyncio.to_thread(_PyspfQuery(domain, ip, ehlo_name, lookup).check)
+    return str(ours), pyspf
+
+
+class _PyspfQuery(spf.query):  # type: ignore[misc]  # pyspf is untyped
+    """A pyspf query that uses our resolver instead of the system's. Create it in the event loop; run it in a thread."""
+
+    def __init__(self, domain: str, ip: str, ehlo_name: str, lookup: Ask) -> None:
+        super().__init__(i=ip, s=f"postmaster@{domain}", h=ehlo_name)
+        self._lookup = lookup
+        self._loop = asyncio.get_running_loop()
+
+    def dns(self, name: str, qtype: Any, cnames: object = None, ignore_void: bool = False) -> list[Any]:
+        """Return the matching records, enforcing the void lookup limit (RFC 7208 §4.6.4) as pyspf does."""
+        if not name:  # the target of a null MX
+            return []
+
+        async def resolve() -> DnsAnswer:
+            return await self._lookup(Question(name.rstrip(".").lower(), qtype))
+
+        answer = asyncio.run_coroutine_threadsafe(resolve(), self._loop).result()
+        if answer.found is Found.FAILED:
+            raise spf.TempError(f"DNS lookup failed: {answer.reason}")
+        if not answer.records and not ignore_void:
+            self.void_lookups += 1
+            if self.void_lookups > spf.MAX_VOID_LOOKUPS:
+                raise spf.PermError("too many void lookups")
+        return list(answer.records)
+
+
+def _add_mechanisms(record: str, mechanisms: Sequence[str]) -> str:
+    """Insert *mechanisms* before the record's ``all`` or ``redirect=`` term."""
+    terms = record.split()
+    final = (n for n, term in enumerate(terms) if term.lower().lstrip("+-~?") == "all" or "redirect=" in term.lower())
+    index = next(final, len(terms))
+    return " ".join([*terms[:index], *mechanisms, *terms[index:]])
