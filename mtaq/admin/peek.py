@@ -14,6 +14,7 @@ from mtaq.deliver.requeue import Cause, WaitingMail
 from mtaq.mime.markup import text_of_html
 from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, is_stored, shown_content_of
 from mtaq.model.errors import BadMessage
+from mtaq.model.masking import mask_invalid_json
 from mtaq.model.parcel import Waiting
 
 #: How much of the content is parsed to find the subject and body text.
@@ -50,7 +51,9 @@ def preview_message(waiting: Waiting) -> MessagePreview:
     """Summarise a queued message."""
     mail = WaitingMail(waiting)
     subject, author, text = (
-        _parse_content(mail.properties) if mail.properties else ("", "", waiting.body.decode(errors="replace"))
+        _parse_content(mail.properties)
+        if mail.properties
+        else ("", "", mask_invalid_json(waiting.body.decode(errors="replace")))
     )
     facts = {name: str(value) for name, value in _collect_facts(mail, author) if value not in ("", None)}
     return MessagePreview(subject, facts, text)

@@ -17,9 +17,10 @@ from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.state import add_verb, argument, ask, change, print_done, print_rows, refuse
 from mtaq.cli.verbs import VERBS
+from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.state.control import live_of
-from mtaq.state.entry import Argument, Entry, Kind, Row, arguments_of
+from mtaq.state.entry import Argument, Entry, Kind, Row, arguments_of, restore_secrets
 from mtaq.state.kinds import KINDS
 from mtaq.state.rows import to_json
 
@@ -87,6 +88,12 @@ def made(args: argparse.Namespace, kind: Kind) -> list[Any]:
 
 def _add(args: argparse.Namespace, kind: Kind) -> int:
     entries = made(args, kind)
+    if "properties" in args:
+        stored = {entry.id: entry for entry in entries_of(args, kind)}
+        try:
+            entries = [restore_secrets(entry, stored.get(entry.id)) for entry in entries]
+        except ValueError as error:
+            refuse(kind.verb, error)
     new = change(args, lambda database: database.put(entries, now=utc_now()))
     if args.json and kind.each:
         _print(entries, kind, "", as_json=True)
@@ -179,7 +186,7 @@ def shown(entry: Entry) -> dict[str, Any]:
     said = {name: value for name, value in to_json(entry, complete=True).items() if name not in _SECRETS}
     common = {each.name: said.pop(each.name) for each in fields(Entry)}
     # The names in properties are the operator's.
-    properties = {"properties": said.pop("properties")} if "properties" in said else {}
+    properties = {"properties": mask_properties(said.pop("properties"))} if "properties" in said else {}
     return _dashed({"id": common.pop("id")} | said | common) | properties
 
 

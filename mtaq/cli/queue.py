@@ -21,6 +21,7 @@ from mtaq.cli.verbs import VERBS
 from mtaq.config import Settings
 from mtaq.deliver.requeue import WaitingMail
 from mtaq.model.errors import BadMessage
+from mtaq.model.masking import mask_invalid_json, mask_properties
 from mtaq.model.parcel import Depth, Waiting
 
 #: Lines of a text that are shown.
@@ -36,7 +37,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     peeking.add_argument("queue", metavar="QUEUE")
     peeking.add_argument("--limit", metavar="N", type=argument(parse_limit), default=10, help="so many; 10 without it")
     peeking.add_argument("--delayed", action="store_true", help="those in its delay queues, the longest waits first")
-    peeking.add_argument("--content", action="store_true", help="the whole text; in JSON content and secrets as well")
+    peeking.add_argument("--content", action="store_true", help="show the whole content; credentials stay masked")
     queue_move.add_parsers(verbs)
     queue_file.add_parsers(verbs)
     injecting = add_verb(
@@ -113,11 +114,11 @@ def describe(waiting: Waiting, *, whole: bool) -> str:
 
 
 def _shown(waiting: Waiting, *, whole: bool) -> dict[str, Any]:
-    properties: Any = dict(WaitingMail(waiting).properties)
+    properties: Any = mask_properties(WaitingMail(waiting).properties)
     if not whole:
         properties = redact_properties(properties)
     if not properties:
-        properties = {"unreadable": waiting.body[:1000].decode(errors="replace")}
+        properties = {"unreadable": mask_invalid_json(waiting.body[:1000].decode(errors="replace"))}
     return {
         "queue": waiting.queue,
         "type": waiting.type,

@@ -21,7 +21,7 @@ KNOWN_PROPERTIES = frozenset((
     "idempotency-key", "inlinecss", "ips", "keepmime", "key", "maxattempts", "maxdelivertime", "message-id", "mime",
     "mime-base64", "nextattempt", "pool", "priority", "queues", "received", "recipient", "refused", "requiretls",
     "results", "retries", "security", "seen", "size", "smarthost", "smtputf8", "spool", "tags",
-    "mime-header", "mime-header-base64",
+    "mime-header", "mime-header-base64", "idempotency-scope",
 ))  # fmt: skip
 
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
-from http.cookies import CookieError, SimpleCookie
 from urllib.parse import quote, urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import cookie_parser
 from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -69,6 +69,8 @@ class Access:
         if scope["method"] == "HEAD" and not _is_endless(scope["path"]):  # the server leaves out the content
             scope = {**scope, "method": "GET"}
         refusal = self._refusal(scope)
+        # Event streams outlive this check, so they repeat it.
+        scope.setdefault("state", {})["has_access"] = lambda: self._refusal(scope) is None
         await (refusal or self._app)(scope, receive, send_on)
 
     def _refusal(self, scope: Scope) -> ASGIApp | None:
@@ -95,7 +97,7 @@ class Access:
         if needed not in found.scopes and not is_open(path):
             if found.is_program:
                 return problem(403, f"Needs the scope {needed}.")
-            return problem(403, f"Needs the role {'operate' if needed == 'inject' else needed}.")
+            return problem(403, f"Needs the role {'operate' if needed == 'send' else needed}.")
         return None
 
     def _program(self, authorization: str) -> Viewer | None:
@@ -104,11 +106,8 @@ class Access:
         return None if entry is None else Viewer(entry.name, scopes_of(entry.scopes), is_program=True)
 
     def _person(self, headers: Headers) -> Viewer | None:
-        try:
-            cookie = SimpleCookie(headers.get("cookie", "")).get(COOKIE)
-        except CookieError:
-            return None
-        user = None if cookie is None else self._sessions.user_of(cookie.value, time.time())
+        cookie = cookie_parser(headers.get("cookie", "")).get(COOKIE)
+        user = None if cookie is None else self._sessions.user_of(cookie, time.time())
         return None if user is None else person(user, self._options)
 
 

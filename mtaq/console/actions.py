@@ -10,6 +10,8 @@ from mtaq.admin.inject import InvalidEnvelope, inject_message, prepare_injection
 from mtaq.console.answers import Chip, Effect
 from mtaq.console.known import Known
 from mtaq.console.problems import FieldError
+from mtaq.console.send_scope import check_send_scope
+from mtaq.console.viewer import viewer
 from mtaq.console.words import begin
 from mtaq.deliver.requeue import Wanted
 from mtaq.model.errors import BadMessage, BrokerUnavailable
@@ -28,12 +30,20 @@ def connected(known: Known) -> None:
 
 async def inject(known: Known, message: dict[str, object], key: str, *, dry_run: bool) -> Effect:
     """
-    Put *message* into the outbox; one with the same *key* and recipient is sent once.
+    Put *message* into the outbox; one with the same caller, *key* and recipient is sent once.
 
     Raises:
         FieldError: Delivery would not understand it.
         BrokerError: It is not stored.
     """
+    caller = viewer.get()
+    is_restricted = "inject" not in caller.scopes
+    if is_restricted:
+        check_send_scope(message)
+    # A trusted caller's key in the JSON stays global, as it is for scripts that publish to the outbox.
+    is_private_key = is_restricted if "idempotency-key" in message else bool(key)
+    if is_private_key and caller.name:
+        message = message | {"idempotency-scope": f"{'token' if caller.is_program else 'user'}:{caller.name}"}
     if key:
         message = {"idempotency-key": key} | message
     outbox = known.settings.queues.rabbitmq_outbox

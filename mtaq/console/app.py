@@ -10,7 +10,9 @@ from starlette.types import ASGIApp
 
 from mtaq.console import api, monitoring, pages
 from mtaq.console.access import Access
+from mtaq.console.body_limit import BodyLimit
 from mtaq.console.console import Console
+from mtaq.console.credentials import Credentials
 from mtaq.console.login import login_router
 from mtaq.console.once import OnceOnly
 from mtaq.console.problems import add_problems
@@ -32,11 +34,11 @@ def make_app(console: Console, events: EventLog) -> ASGIApp:
     data = Path(console.settings_now.process.data_directory)
     app.state.once = OnceOnly(data / "requests.db", lasts_s=console.settings_now.deliver.idempotency_ttl)
     options = console.settings_now.console
-    sessions = Sessions(data / "console.key")
+    sessions = Sessions(data / "console.key", Credentials(options.www_auth).look_up)
     add_problems(app)
     app.include_router(api.router, prefix="/api/v1")
     app.include_router(login_router(options, sessions, events), include_in_schema=False)
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
     app.mount("/static", StaticFiles(directory=STATIC))
-    return Access(app, options, sessions, console.tokens)
+    return Access(BodyLimit(app, console.settings_now.reception.smtp_maxsize), options, sessions, console.tokens)

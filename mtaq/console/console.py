@@ -344,7 +344,10 @@ class Console:
             raise FieldError("", sentence(error)) from error
         effects = effects_of(self._known, about, entry, int(time.time()))
         if not dry_run:
-            await self._entries.change(kind, [entry])
+            try:
+                await self._entries.change(kind, [entry])
+            except ValueError as error:
+                raise FieldError("properties", sentence(error)) from error
             await self._told()
         hidden = {name: text for name, text in typed.texts.items() if name not in SECRETS}
         same = command(about, hidden)

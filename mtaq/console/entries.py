@@ -10,11 +10,12 @@ from typing import Any, NamedTuple, TypeVar
 from mtaq.console.answers import EntryField, EntryList, EntryRow, Headline
 from mtaq.console.viewer import author
 from mtaq.console.words import begin
+from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.state.aside import aside
 from mtaq.state.control import live_of
 from mtaq.state.database import Database, Versions
-from mtaq.state.entry import Argument, Entry, Kind, Row, arguments_of
+from mtaq.state.entry import Argument, Entry, Kind, Row, arguments_of, restore_secrets
 from mtaq.state.kinds import KINDS
 from mtaq.state.kinds.dkim import generate, key_facts
 from mtaq.state.rows import to_json
@@ -105,6 +106,7 @@ class Entries:
 
         Raises:
             TooManyEntries: Nothing was changed.
+            ValueError: A masked password cannot be restored; nothing was changed.
             StateUnavailable: The database does not answer.
             TimeoutError: Nor does it say so.
         """
@@ -114,7 +116,10 @@ class Entries:
             now = utc_now()
             there = [entry for entry in database.entries(kind) if entry.id in changed and not entry.is_over(now)]
             if put:
-                database.put(put, now=now)
+                stored = {entry.id: entry for entry in there}
+                # Editing a rule's conditions changes its ID, so the old version is the one being removed.
+                restored = [restore_secrets(entry, stored.get(remove[0] if remove else entry.id)) for entry in put]
+                database.put(restored, now=now)
             if remove:
                 database.remove(kind, remove, now=now)
             return EntryChange(kind, tuple(there), tuple(changed - {entry.id for entry in there}))
@@ -172,6 +177,8 @@ def entry_row(kind: Kind, entry: Any) -> EntryRow:
     """Return *entry* as a list shows it."""
     columns: dict[str, str | bool | datetime | None] = dict(kind.row(entry))
     said = {name: value for name, value in _flat(to_json(entry)).items() if name not in SECRETS}
+    if "properties" in said:
+        said["properties"] = mask_properties(said["properties"])
     return EntryRow(
         id=entry.id, cells=columns, values=said, expires_at=entry.expires_at, reason=entry.reason,
         automatic=entry.automatic, created_at=entry.created_at,

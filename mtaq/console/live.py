@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from mtaq.console.answers import TailBatch
+from mtaq.console.domain_filter import filter_event
 from mtaq.model.times import utc_now
 from mtaq.telemetry.query import Query, parse_query
 
@@ -105,7 +106,9 @@ class _Tail:
         self._seen = 0
 
     def take(self, records: Sequence[Mapping[str, Any]]) -> None:
-        matched = [record for record in records if self._query.matches(record) and is_about(record, self._domains)]
+        # Filter first, so that a query cannot confirm a guessed address.
+        visible = (filter_event(record, self._domains) for record in records)
+        matched = [record for record in visible if record is not None and self._query.matches(record)]
         with self._lock:
             self._seen += len(records)
             self._matched += matched
@@ -123,11 +126,3 @@ class _Tail:
 def news(data: str) -> bytes:
     """Return a server-sent event; *data* is JSON on one line."""
     return f"data: {data}\n\n".encode()
-
-
-def is_about(record: Mapping[str, Any], domains: Domains) -> bool:
-    """Is an event about mail from or to one of *domains*? ``None`` is all."""
-    if domains is None:
-        return True
-    addresses = [str(record.get("reverse_path") or ""), *str(record.get("forward_path") or "").split()]
-    return any(address.lower().endswith(f"@{domain}") for address in addresses for domain in domains)

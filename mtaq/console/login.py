@@ -14,6 +14,7 @@ from fastapi.responses import RedirectResponse
 from mtaq.config.console import ConsoleOptions
 from mtaq.console.access import person
 from mtaq.console.bare import bare_page
+from mtaq.console.problems import problem
 from mtaq.console.sessions import COOKIE, LASTS_S, Sessions
 from mtaq.model.login import LoginVerdict
 from mtaq.smtpauth.build import authenticator_for
@@ -55,7 +56,7 @@ def login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) 
     """Return the pages ``/login`` and ``/logout``."""
     router, failures = APIRouter(), Failures()
     asked = authenticator_for(
-        options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32),
+        options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32), remember_s=0,
         on_unavailable=lambda form, reason: events.write(LOGIN_BACK_END_LOST, form=form, reason=reason),
     )  # fmt: skip
 
@@ -98,8 +99,12 @@ def login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) 
         return answer
 
     @router.post("/logout", name="logout")
-    async def log_out() -> Response:
-        answer = RedirectResponse("/login", status_code=303)
+    async def log_out(request: Request) -> Response:
+        answer: Response = RedirectResponse("/login", status_code=303)
+        try:
+            sessions.revoke(request.cookies.get(COOKIE, ""), time.time())
+        except OSError as error:
+            answer = problem(503, f"You are logged out, but the logout could not be saved: {error.strerror}.")
         answer.delete_cookie(COOKIE)
         return answer
 

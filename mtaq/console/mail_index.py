@@ -54,6 +54,12 @@ _TRY = (
     f"UPDATE messages SET {', '.join(f'{name} = ?' for name in _TRIED)}"  # noqa: S608 - our names
     " WHERE id = ? AND recipient = ? AND last <= ?"
 )
+_TRY_WAITING = f"{_TRY} AND state = {WAITING}"
+#: A first attempt after the final outcome belongs to a new message that reuses the ID. The old row gets a suffix.
+_ARCHIVE = (
+    "UPDATE OR IGNORE messages SET id = id || '.0' || number"
+    " WHERE id = ? AND recipient = ? AND last < ? AND cause IS NOT 'dead'"
+)
 #: A script may send a message to somebody else than its sender wrote.
 _RENAME = "UPDATE OR IGNORE messages SET recipient = ?2 WHERE id = ?1 AND recipient <> ?2 AND attempts IS NULL"
 
@@ -136,11 +142,15 @@ class MailIndex:
         db.execute("BEGIN IMMEDIATE")
         try:
             for key, values, record in tried:
+                if db.execute(_TRY_WAITING, (*values, *key, values[0])).rowcount:
+                    continue
+                if record.get("attempt") in (None, 1):
+                    db.execute(_ARCHIVE, (*key, values[0]))
                 if not db.execute(_TRY, (*values, *key, values[0])).rowcount:
                     self._put_tried(key, values, record)
             db.executemany(_PUT, new.values())
             for key, values, record in dead:  # of a message that has ended, it is the result that cannot be published
-                if not db.execute(f"{_TRY} AND state = {WAITING}", (*values, *key, values[0])).rowcount:
+                if not db.execute(_TRY_WAITING, (*values, *key, values[0])).rowcount:
                     self._put_tried(key, values, record)
             site_hours.count(db, attempts)
             report_counts.add(db, reported)

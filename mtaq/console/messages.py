@@ -60,7 +60,7 @@ def find_messages(
         next=None if following is None else str(following),
         took_s=round(time.perf_counter() - began, 3),
         kept_since=datetime.fromtimestamp(oldest[0]["at"], UTC) if oldest else None,
-        hints=[] if found else _hints(index, query),
+        hints=[] if found else _hints(index, query, domains),
     )
 
 
@@ -145,7 +145,7 @@ def _headline(
     return Headline(text=text, more=more, tone="gone" if done == total else "plain")
 
 
-def _hints(index: MailIndex, query: Query) -> list[str]:
+def _hints(index: MailIndex, query: Query, domains: Sequence[str] | None) -> list[str]:
     """Return queries that find something near: a word that is one, a similar address, or any time."""
     found = []
     for place, term in enumerate(query.terms):
@@ -153,7 +153,7 @@ def _hints(index: MailIndex, query: Query) -> list[str]:
             found.append(" ".join(map(str, (*query.terms[:place], meant, *query.terms[place + 1 :]))))
         name, at, domain = term.value.partition("@")
         if term.kind in ("to", "address") and at and name and domain:
-            near = _neighbours(index, term.value, name)
+            near = _neighbours(index, term.value, name, domains)
             found += [f"to:{each}" for each in get_close_matches(term.value, near, n=3, cutoff=0.8)]
     if query.since is not None:
         found.append(" ".join(str(term) for term in query.terms if term.kind != "since"))
@@ -169,12 +169,15 @@ def _real_word(term: Term) -> Term | None:
     return term._replace(value=value) if kind is None else term._replace(kind=kind, value=value)
 
 
-def _neighbours(index: MailIndex, address: str, name: str) -> set[str]:
+def _neighbours(index: MailIndex, address: str, name: str, domains: Sequence[str] | None) -> set[str]:
     """Return known recipients that begin like *address*, whose local part is *name*: the longer alike, the sooner."""
-    begun = "SELECT DISTINCT recipient FROM messages WHERE recipient >= ?1 AND recipient < ?1 || '~' LIMIT ?2"
+    [visible] = conditions(Query(()), domains) or [Condition("1")]
+    where = f"recipient >= ? AND recipient < ? || '~' AND {visible.sql}"
+    begun = f"SELECT DISTINCT recipient FROM messages WHERE {where} LIMIT ?"  # noqa: S608 - no user input
     near: set[str] = set()
     for length in range(len(name) + 1, 1, -1):
-        near.update(row["recipient"] for row in index.ask(begun, (address[:length], MOST_NEAR)))
+        prefix = address[:length]
+        near.update(row["recipient"] for row in index.ask(begun, (prefix, prefix, *visible.values, MOST_NEAR)))
         if len(near) >= MOST_NEAR:
             break
     return near - {address}

@@ -54,20 +54,25 @@ class OnceOnly:
         self._secret: OrderedDict[bytes, bytes] = OrderedDict()
         self._lock = threading.Lock()
 
-    def begin(self, name: bytes, content: bytes) -> GivenAnswer | None:
+    def begin(self, name: bytes, content: bytes, legacy_name: bytes | None = None) -> GivenAnswer | None:
         """
         Begin a request, or return the answer that it got before.
 
         Args:
             name: Who asks for what with which key.
             content: What else they say.
+            legacy_name: The name under which an older version would have stored this exact request.
 
         Raises:
             FieldError: The key was used for something else, or nobody knows what became of it, or it cannot be written.
         """
+        digest = hashlib.sha256(content).digest()
         try:
             with self._lock:
-                return self._begin(name, hashlib.sha256(content).digest(), int(time.time()))
+                if legacy_name is not None:
+                    rename = "UPDATE OR IGNORE requests SET name = ?, content = ? WHERE name = ?"
+                    self._opened().execute(rename, (name, digest, legacy_name))
+                return self._begin(name, digest, int(time.time()))
         except sqlite3.Error as error:
             text = f"Nothing was done: the key cannot be written down now ({error}). Try again later."
             raise FieldError(FIELD, text, 503) from error

@@ -32,7 +32,7 @@ async def read_queue(known: Known, name: str, *, delayed: bool, limit: int, whol
 
     Args:
         delayed: Those that wait for a later attempt, instead of those in the queue itself.
-        whole: With the text of the mail and all properties.
+        whole: With the text of the mail, its message store key and all properties.
 
     Raises:
         BrokerError: They cannot be read now.
@@ -75,7 +75,7 @@ def _message(waiting: Waiting, *, whole: bool) -> QueuedMessage:
         properties = None
     return QueuedMessage(
         id=mail.id, subject=read.subject[:MOST_VALUE],
-        facts={name: value[:MOST_VALUE] for name, value in read.facts.items()},
+        facts={name: value[:MOST_VALUE] for name, value in read.facts.items() if whole or name != "content"},
         text="\n".join(read.text[:MOST_TEXT].splitlines()) if whole else None, properties=properties, is_cut=is_cut,
     )  # fmt: skip
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Literal
 
-Scope = Literal["view", "inject", "operate", "admin"]
-"""What somebody needs: to read, to send mail, to change entries and queues, to handle tokens and keys."""
+Scope = Literal["view", "send", "inject", "operate", "admin"]
+"""Permissions: read, send mail, send mail with any property, change rules and queues, manage tokens and keys."""
 
 SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 
@@ -32,7 +32,7 @@ def scope_for(method: str, path: str) -> Scope:
     if method in SAFE or _OWN.fullmatch(path):
         return "view"
     if _INJECT.fullmatch(path):
-        return "inject"
+        return "send"
     return "admin" if _ADMIN.fullmatch(path) else "operate"
 
 

@@ -1,7 +1,7 @@
-"""Sessions of people who have logged in: a signed cookie, so that they outlive the console's process.
+"""Console sessions: signed cookies that survive a restart.
 
-What somebody may do is not in it: that is looked up at each request. The key of the signatures is a file of the data
-directory; without it nobody is logged in any more.
+The signature also covers the user's current credentials, so removing the user or changing the password ends the
+session. Logouts are recorded beside the signing key until the cookie expires. Roles are looked up on each request.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import hashlib
 import hmac
 import os
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 
 COOKIE = "mtaq-session"
@@ -21,8 +22,8 @@ _KEY_BYTES = 32
 class Sessions:
     """Makes cookies and reads them."""
 
-    def __init__(self, key_file: Path) -> None:
-        """Read the key, or make one.
+    def __init__(self, key_file: Path, credentials: Callable[[str], str] = lambda user: "") -> None:
+        """Read or create the signing key. *credentials* returns a text that changes when a user's login does.
 
         Raises:
             OSError: It can neither be read nor made.
@@ -33,26 +34,56 @@ class Sessions:
                 file.write(secrets.token_bytes(_KEY_BYTES))
         except FileExistsError:
             pass
+        self._credentials = credentials
+        self._logout_directory = key_file.with_suffix(".logouts")
+        self._logouts = {path.name for path in self._logout_directory.glob("*-*")}
         self._key = key_file.read_bytes()
         if len(self._key) < _KEY_BYTES:
             raise OSError(f"{key_file} is no key; expected that it is removed, which logs everybody out")
 
     def begin(self, user: str, now: float) -> str:
-        """Return the cookie of *user*."""
-        said = f"{int(now + LASTS_S)}:{user}".encode()
-        return f"{base64.urlsafe_b64encode(said).decode()}.{self._sign(said)}"
+        """Start a session for *user* and return its cookie."""
+        payload = f"{int(now + LASTS_S)}-{secrets.token_hex(16)}:{user}"
+        return f"{base64.urlsafe_b64encode(payload.encode()).decode()}.{self._sign(payload)}"
 
     def user_of(self, cookie: str, now: float) -> str | None:
-        """Return whose *cookie* it is; ``None`` when it has ended or is not ours."""
-        text, _, signature = cookie.partition(".")
+        """Return the session's user, or ``None`` if the cookie is invalid, expired or revoked."""
+        session = self._verify(cookie, now)
+        return None if session is None else session[1]
+
+    def revoke(self, cookie: str, now: float) -> None:
+        """End a session, including all copies of its cookie.
+
+        Raises:
+            OSError: The logout could not be stored, and only holds until a restart.
+        """
+        session = self._verify(cookie, now)
+        if session is None:
+            return
+        self._logouts.add(session[0])
+        self._logout_directory.mkdir(mode=0o700, exist_ok=True)
+        (self._logout_directory / session[0]).touch()
+        for expired in [session_id for session_id in self._logouts if _is_expired(session_id, now)]:
+            self._logouts.remove(expired)
+            (self._logout_directory / expired).unlink(missing_ok=True)
+
+    def _verify(self, cookie: str, now: float) -> tuple[str, str] | None:
+        """Return the session ID and user of a valid cookie."""
+        encoded, _, signature = cookie.partition(".")
         try:
-            said = base64.urlsafe_b64decode(text)
+            payload = base64.urlsafe_b64decode(encoded).decode()
         except ValueError:
             return None
-        if not hmac.compare_digest(self._sign(said).encode(), signature.encode()):
+        if not hmac.compare_digest(self._sign(payload).encode(), signature.encode()):
             return None
-        ends, _, user = said.decode().partition(":")
-        return user if now < int(ends) else None
+        session_id, _, user = payload.partition(":")
+        return None if session_id in self._logouts or _is_expired(session_id, now) else (session_id, user)
 
-    def _sign(self, said: bytes) -> str:
-        return hmac.new(self._key, said, hashlib.sha256).hexdigest()
+    def _sign(self, payload: str) -> str:
+        signed = repr((payload, self._credentials(payload.partition(":")[2])))
+        return hmac.new(self._key, signed.encode(), hashlib.sha256).hexdigest()
+
+
+def _is_expired(session_id: str, now: float) -> bool:
+    expires_at = session_id.partition("-")[0]
+    return not expires_at.isdecimal() or now >= int(expires_at)

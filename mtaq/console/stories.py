@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.console.answers import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
+from mtaq.console.domain_filter import filter_trace
 from mtaq.console.fates import message_row
 from mtaq.console.mail_index import NAMELESS, MailIndex
 from mtaq.console.mail_query import conditions
@@ -35,7 +36,8 @@ def find_story(
     row = rows[0]
     began, ended = (datetime.fromtimestamp(row[name], UTC) for name in ("at", "last"))
     history = Search(folder, most_seconds=SEARCH_S, between=(began, ended + SLACK))
-    stories = tell(history.find([transaction_of(row["id"])]))
+    records = history.find([transaction_of(row["id"])])
+    stories = tell(records if domains is None else filter_trace(records, domains, row["sender"]))
     told = next((story for story in stories if story.message_id == row["id"]), stories[-1] if stories else None)
     message = message_row(row, now)
     if told is None:

@@ -12,14 +12,16 @@ from mtaq.state.change_log import Author
 
 SCOPES_OF: dict[Role, frozenset[Scope]] = {
     "view": frozenset({"view"}),
-    "operate": frozenset({"view", "inject", "operate"}),
-    "admin": frozenset({"view", "inject", "operate", "admin"}),
+    "operate": frozenset({"view", "send", "inject", "operate"}),
+    "admin": frozenset({"view", "send", "inject", "operate", "admin"}),
 }
 
 
 def scopes_of(words: Iterable[str]) -> frozenset[Scope]:
     """Return all that a token may do with these scopes: who may change something may look at it."""
-    found: set[Scope] = {"inject"} if "inject" in words else set()
+    found: set[Scope] = {"send"} if "send" in words else set()
+    if "inject" in words:
+        found |= {"send", "inject"}
     for role in ROLES:
         if role in words:
             found |= SCOPES_OF[role]

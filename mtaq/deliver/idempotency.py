@@ -64,6 +64,8 @@ def _digest(message: OutboxMessage) -> bytes:
     digest = hashlib.sha256(f"{recipient[0]}@{recipient[2].lower()}".encode("utf-8", "surrogatepass"))
     digest.update(b"\0")
     digest.update((message.idempotency_key or "").encode("utf-8", "surrogatepass"))
+    if message.idempotency_scope:
+        return hashlib.sha256(digest.digest() + message.idempotency_scope.encode()).digest()
     return digest.digest()
 
 

@@ -143,6 +143,7 @@ class OutboxMessage:
         dkim: Signatures that it asks for.
         dsn: What the sender wants to be told (RFC 3461).
         idempotency_key: Another message with the same one is not sent; ``None`` for none.
+        idempotency_scope: Namespace of ``idempotency_key``; empty for the global one.
         template: What the content is yet to be made of, as the JSON has it: a message with templates, or an object that
             describes one. It stays when the content is made. ``None`` when the JSON has the content itself.
         data: Values for its templates; ``None`` when its texts are none.
@@ -178,6 +179,7 @@ class OutboxMessage:
     dkim: tuple[DkimRequest, ...] = ()
     dsn: DsnRequest = NOTHING_ASKED
     idempotency_key: str | None = None
+    idempotency_scope: str = ""
     template: bytes | Mapping[str, Any] | None = field(default=None, repr=False)
     data: Mapping[str, Any] | None = field(default=None, repr=False)
     inline_css: bool = False

@@ -360,6 +360,7 @@ _FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]]
     "dkim": ("dkim", object, lambda _, asked: decode_dkim(asked)),
     "dsn": ("dsn", dict, _dsn),
     "idempotency-key": ("idempotency_key", str, _idempotency_key),
+    "idempotency-scope": ("idempotency_scope", str, None),
     "data": ("data", dict, None),
     "inlinecss": ("inline_css", bool, None),
 }

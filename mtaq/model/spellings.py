@@ -289,6 +289,7 @@ _READERS: dict[str, _Reader] = {
     "requiretls": _boolean,
     "dsn": _object({"notify": _notify, "ret": _name, "orcpt": _original_recipient, "envid": _name}),
     "idempotency-key": _name,
+    "idempotency-scope": _name,
     "dkim": _signatures,
     "connection": _object({}),
     "seen": _time,

@@ -71,6 +71,7 @@ class Authenticator:
         clock: Callable[[], float],
         on_unavailable: Callable[[str, str], None],
         timeout_s: float = TIMEOUT_S,
+        remember_s: float = REMEMBER_S,
     ) -> None:
         """
         Ask *backends* in order.
@@ -79,10 +80,11 @@ class Authenticator:
             clock: Monotonic seconds.
             on_unavailable: Told the form and the reason when one could not be asked.
             timeout_s: Longest wait for each.
+            remember_s: How long a successful login is cached.
         """
         self.forms = tuple(Form(backend, timeout_s=timeout_s) for backend in backends)
         self._hardcoded = [backend for backend in backends if isinstance(backend, Hardcoded)]
-        self._recent = RecentlyAccepted(keep_s=REMEMBER_S, most=_MOST_REMEMBERED)
+        self._recent = RecentlyAccepted(keep_s=remember_s, most=_MOST_REMEMBERED)
         self._clock = clock
         self._on_unavailable = on_unavailable
 

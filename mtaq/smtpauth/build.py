@@ -15,7 +15,7 @@ from mtaq.config.logins import (
     RadiusLogin,
     SystemLogin,
 )
-from mtaq.smtpauth.authenticator import Authenticator
+from mtaq.smtpauth.authenticator import REMEMBER_S, Authenticator
 from mtaq.smtpauth.backend import TIMEOUT_S, Backend
 from mtaq.smtpauth.hardcoded import Hardcoded
 from mtaq.smtpauth.http_basic import HttpBasic
@@ -33,6 +33,7 @@ def authenticator_for(
     on_unavailable: Callable[[str, str], None],
     scram_secret: bytes,
     timeout_s: float = TIMEOUT_S,
+    remember_s: float = REMEMBER_S,
     trust: bool | ssl.SSLContext = True,
 ) -> Authenticator:
     """
@@ -44,10 +45,13 @@ def authenticator_for(
         on_unavailable: Told the form (without secrets) and the reason each time one could not be asked.
         scram_secret: What the sessions disguise unknown users with, so that known ones look the same.
         timeout_s: Longest wait for the answer of each.
+        remember_s: How long a successful login is cached.
         trust: Whose certificates are valid over HTTPS and LDAPS; ``True`` for those that the system trusts.
     """
     backends = [_backend(login, scram_secret, trust) for login in logins]
-    return Authenticator(backends, clock=clock, on_unavailable=on_unavailable, timeout_s=timeout_s)
+    return Authenticator(
+        backends, clock=clock, on_unavailable=on_unavailable, timeout_s=timeout_s, remember_s=remember_s
+    )
 
 
 def _backend(login: Login, scram_secret: bytes, trust: bool | ssl.SSLContext) -> Backend:

@@ -59,7 +59,7 @@ class UsersFile:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _accepts(self, user: str, password: str) -> bool:
-        hashes = self._current()
+        hashes = self.read_hashes()
         if is_usable(hashes.get(user, "")):
             return fits(password, hashes[user])
         # As slow as for a user that can log in, so that time does not tell who can.
@@ -72,13 +72,14 @@ class UsersFile:
         Raises:
             OSError: The file cannot be read any more.
         """
-        hashes = self._current()
+        hashes = self.read_hashes()
         if user not in hashes:
             return "no such user"
         reason = unusable_because(hashes[user])
         return f"the hash of this user is {reason}" if reason else "wrong password"
 
-    def _current(self) -> dict[str, str]:
+    def read_hashes(self) -> dict[str, str]:
+        """Return the password hashes by user, parsing the file again only if it has changed."""
         with open(self._path, "rb") as file:
             status = os.fstat(file.fileno())
             stamp = _Stamp(status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size)

@@ -11,10 +11,11 @@ import hashlib
 import json
 import operator
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import MISSING, astuple, dataclass, field, fields
+from dataclasses import MISSING, astuple, dataclass, field, fields, replace
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
+from mtaq.model.masking import unmask_properties
 from mtaq.state.values import parse_count, parse_end, parse_property, parse_reason, parse_sender_domain, parse_tag
 
 T = TypeVar("T")
@@ -182,6 +183,17 @@ class Entry:
     def is_over(self, now: datetime) -> bool:
         """Has it ended by itself?"""
         return self.expires_at is not None and self.expires_at <= now
+
+
+def restore_secrets(entry: Any, previous: Entry | None) -> Any:
+    """Return *entry* with its masked credentials taken from the rule that it replaces.
+
+    Raises:
+        ValueError: That rule has no matching credentials.
+    """
+    if not getattr(entry, "properties", None):
+        return entry
+    return replace(entry, properties=unmask_properties(entry.properties, getattr(previous, "properties", {})))
 
 
 def digest(*parts: object) -> str:

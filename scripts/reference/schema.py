@@ -167,6 +167,7 @@ _ORDERS = (
         {"type": "string", "minLength": 1, "maxLength": 1000},
         "Another message with the same key and recipient is not sent for `idempotency-ttl`.",
     ),
+    Property("idempotency-scope", TEXT, "Namespace of `idempotency-key`. The HTTP API sets one for each token."),
 )
 
 _CARRIED = (

@@ -357,6 +357,15 @@ async def _once(folder: Path) -> None:
         assert (result["state"], result["result"], len(here.sink.notes())) == ("process", "invalid", 1)
 
 
+@case("idempotency-scope")
+async def _once_per_scope(folder: Path) -> None:
+    async with scene(folder) as here:
+        await here.deliver(message_id="one", idempotency_key="k", idempotency_scope="shop")
+        await here.deliver(message_id="two", idempotency_key="k", idempotency_scope="blog")
+        await here.outcome("failure", message_id="three", idempotency_key="k", idempotency_scope="shop")
+        assert len(here.sink.notes()) == 2
+
+
 def tags_of(content: bytes, name: bytes) -> list[dict[str, str]]:
     """Return the tags of each field called *name*."""
     unfolded = content.partition(b"\r\n\r\n")[0].replace(b"\r\n ", b" ").replace(b"\r\n\t", b" ")

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 from collections.abc import Callable, Coroutine
 from typing import Annotated, Any
 
+import orjson
 from fastapi import Header, Request, Response
 from fastapi.routing import APIRoute
 
 from mtaq.console.once import FIELD, GivenAnswer, OnceOnly
 from mtaq.console.viewer import viewer
+from mtaq.model.spellings import plain_path
 
 LONGEST_KEY = 200
 
@@ -28,7 +31,7 @@ class OnceRoute(APIRoute):
     """An operation that is carried out once for each key.
 
     Attributes:
-        shares_keys: May other requests have the same key? Each is then carried out once.
+        shares_keys: Whether a key may be reused for other recipients.
     """
 
     shares_keys = False
@@ -45,8 +48,15 @@ class OnceRoute(APIRoute):
             who = viewer.get()
             told = "\0".join((who.name, str(who.is_program), request.url.path, request.url.query, key))
             content = await request.body()
-            name = hashlib.sha256(told.encode() + (content if self.shares_keys else b"")).digest()
-            before = await asyncio.to_thread(once.begin, name, content)
+            name = hashlib.sha256(told.encode()).digest()
+            legacy_name = None
+            if self.shares_keys:
+                if request.query_params.get("dry_run", "0").lower() not in ("0", "f", "false", "n", "no", "off"):
+                    return await carry_out(request)
+                legacy_name = hashlib.sha256(told.encode() + content).digest()
+                recipient, content = await asyncio.to_thread(_normalise_message, content)
+                name = hashlib.sha256(ascii((who.name, who.is_program, key, recipient)).encode()).digest()
+            before = await asyncio.to_thread(once.begin, name, content, legacy_name)
             if before is not None:
                 return Response(before.body, before.status, media_type="application/json")
             try:
@@ -61,6 +71,17 @@ class OnceRoute(APIRoute):
 
 
 class SharedKeyRoute(OnceRoute):
-    """An operation whose keys mean something together with what is sent: one newsletter, many recipients."""
+    """An operation whose keys are per recipient: one newsletter, many recipients."""
 
     shares_keys = True
+
+
+def _normalise_message(body: bytes) -> tuple[str, bytes]:
+    """Return a message's recipient, and a digest that does not depend on the JSON's formatting."""
+    try:
+        message = json.loads(body)  # the endpoint's parser, which also accepts UTF-16
+        local_part, _, domain = str(plain_path(message["recipient"])).rpartition("@")
+        digest = hashlib.sha256(orjson.dumps(message, option=orjson.OPT_SORT_KEYS)).digest()
+    except (ValueError, TypeError, KeyError, RecursionError):  # the endpoint reports the error
+        return "", body
+    return f"{local_part}@{domain.lower()}", digest

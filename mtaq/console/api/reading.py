@@ -59,28 +59,30 @@ _STREAM: dict[int | str, dict[str, Any]] = {
 }
 
 
-async def _stream(told: AsyncIterator[bytes]) -> StreamingResponse:
-    """Send what is told; what is wrong with the question is said before that."""
+async def _stream(request: Request, told: AsyncIterator[bytes]) -> StreamingResponse:
+    """Stream events until the client loses access. An invalid query raises before the response starts."""
     first = await anext(told)
 
     async def all_of_it() -> AsyncIterator[bytes]:
         yield first
         async for each in told:
+            if not request.state.has_access():
+                return
             yield each
 
     return StreamingResponse(all_of_it(), media_type="text/event-stream", headers={"Cache-Control": "no-store"})
 
 
 @router.get("/live", response_class=StreamingResponse, responses=_STREAM)
-async def live(console: Asked) -> StreamingResponse:
+async def live(request: Request, console: Asked) -> StreamingResponse:
     """The answer of `now` once a second, as server-sent events."""
-    return await _stream(console.live())
+    return await _stream(request, console.live())
 
 
 @router.get("/tail", response_class=StreamingResponse, responses=_STREAM)
-async def tail(console: Asked, query: str = "") -> StreamingResponse:
+async def tail(request: Request, console: Asked, query: str = "") -> StreamingResponse:
     """The events of each second that a query means: lines, how many matched, how many there were."""
-    return await _stream(console.tail(query))
+    return await _stream(request, console.tail(query))
 
 
 @router.get("/sites")

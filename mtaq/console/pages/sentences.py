@@ -13,8 +13,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from mtaq.console.answers import EntryRow
+from mtaq.model.masking import MASK, mask_properties
 from mtaq.state.entry import Argument, Entry, Kind, Test, arguments_of
-from mtaq.state.values import parse_ip
+from mtaq.state.values import parse_ip, parse_property
 
 SENTENCES = {
     "throttles": (
@@ -228,7 +229,8 @@ def command(kind: Kind, texts: Mapping[str, str | list[str]]) -> str:
         if name not in texts:
             continue
         text = texts[name]
-        parts = [shlex.quote(part) for part in (text if isinstance(text, list) else [text])]
+        values = text if isinstance(text, list) else [text]
+        parts = [shlex.quote(_mask_assignment(value) if name == "properties" else value) for value in values]
         if not argument.flags:
             places += parts
         elif argument.how.get("action") == "store_true":
@@ -236,6 +238,16 @@ def command(kind: Kind, texts: Mapping[str, str | list[str]]) -> str:
         else:
             options += [f"{argument.flags[0]} {part}" for part in parts]
     return " ".join(["mtaq", kind.verb, kind.add, *places, *options])
+
+
+def _mask_assignment(text: str) -> str:
+    """Mask the credentials in a ``--set`` argument."""
+    try:
+        name, value = parse_property(text)
+    except ValueError:
+        return MASK
+    masked = mask_properties({name: value})[name]
+    return text if masked == value else f"{name}={json.dumps(masked)}"
 
 
 def texts_of(kind: Kind, row: EntryRow) -> dict[str, str]:

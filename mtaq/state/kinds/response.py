@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from mtaq.config.values import seconds
+from mtaq.model.masking import mask_properties
 from mtaq.model.outcome import State
 from mtaq.state.control import LiveControl
 from mtaq.state.entry import Kind, Row, digest, new_properties, new_tags, only_tag, typed
@@ -67,7 +68,7 @@ def _row(pattern: ResponsePattern) -> Row:
     effects: list[str] = [pattern.action] if pattern.action is not None else []
     effects += [f"after {pattern.delay_s} s"] if pattern.delay_s is not None else []
     effects += [f"+{tag}" for tag in pattern.add_tags]
-    effects += [f"{name}={json.dumps(value)}" for name, value in pattern.properties.items()]
+    effects += [f"{name}={json.dumps(value)}" for name, value in mask_properties(pattern.properties).items()]
     return {
         "position": str(pattern.position),
         "reply": str(pattern.reply),

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, get_args
 
+from mtaq.model.masking import mask_properties
 from mtaq.state.control import LiveControl
 from mtaq.state.entry import (
     Entry,
@@ -253,7 +254,7 @@ def _test(control: LiveControl, values: Mapping[str, Any]) -> Mapping[str, Any]:
         "recipient": found.recipient,
         "envelope": found.envelope,
         "tags": list(found.tags),
-        "properties": found.properties,
+        "properties": mask_properties(found.properties),
         "rules": list(found.rules),
     }
 
@@ -261,7 +262,7 @@ def _test(control: LiveControl, values: Mapping[str, Any]) -> Mapping[str, Any]:
 def _row(rule: RewriteRule) -> Row:
     changes = [f"recipient {rule.new_recipient}"] if rule.new_recipient is not None else []
     changes += [f"envelope {rule.new_envelope or '<>'}"] if rule.new_envelope is not None else []
-    changes += [f"{name}={json.dumps(value)}" for name, value in rule.properties.items()]
+    changes += [f"{name}={json.dumps(value)}" for name, value in mask_properties(rule.properties).items()]
     changes += [f"+{tag}" for tag in rule.add_tags] + [f"-{tag}" for tag in rule.remove_tags]
     return {
         "position": str(rule.position),

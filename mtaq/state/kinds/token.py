@@ -12,8 +12,8 @@ from mtaq.config.values import choice
 from mtaq.state.entry import Entry, Kind, Row, digest, typed
 from mtaq.state.values import parse_word
 
-SCOPES = ("view", "inject", "operate", "admin")
-"""What a token may be for: read; send mail; change entries and queues; tokens and keys as well."""
+SCOPES = ("view", "send", "inject", "operate", "admin")
+"""What a token may be for: read; send mail; route it too; change entries and queues; tokens and keys as well."""
 
 _PREFIX = "mtaq_"
 _SHA256 = re.compile("[0-9a-f]{64}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import html
+import json
 import re
 import time
 from collections.abc import Callable
@@ -9,13 +11,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from reference.schema import OUTBOX
 from starlette.testclient import TestClient
 
 from mtaq.config import ConfigErrors, load
+from mtaq.config.logins import FileLogin
 from mtaq.console.app import make_app
 from mtaq.console.console import Console
+from mtaq.console.credentials import Credentials
 from mtaq.console.login import FAILURE_DELAY_S, MOST_FAILURES
 from mtaq.console.rights import scope_for
+from mtaq.console.send_scope import PRIVILEGED_PROPERTIES
 from mtaq.console.sessions import COOKIE, LASTS_S, Sessions
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database
@@ -259,3 +265,84 @@ def test_monitors_may_ask_for_headers_alone(console: Open) -> None:
         assert (answer.status_code, answer.content) == (200, b""), path
     assert client.head("/ready").status_code == 503
     assert console(www_auth=LOGINS, www_roles=ROLES).head("/api/v1/settings").status_code == 401
+
+
+def session_status(client: TestClient, cookie: str) -> int:
+    """Send a copy of a session cookie, after another application's cookie."""
+    return client.get("/api/v1/frame", headers={"Cookie": f'prefs={{"a":1}}; {COOKIE}={cookie}'}).status_code
+
+
+def test_logout_revokes_only_that_session(console: Open) -> None:
+    """Also after a restart."""
+    client = console(www_auth=LOGINS)
+    other, cookie = (log_in(client, "ann").cookies[COOKIE] for _ in range(2))
+    client.post("/logout")
+    for each in (client, console(www_auth=LOGINS)):
+        assert (session_status(each, other), session_status(each, cookie)) == (200, 401)
+
+
+@pytest.mark.parametrize(("users", "status"), [("ann:a-secret", 200), ("ann:changed", 401), ("bob:b-secret", 401)])
+def test_a_session_ends_with_its_credentials(console: Open, users: str, status: int) -> None:
+    """Removing other users does not affect it."""
+    cookie = log_in(console(www_auth=LOGINS), "ann").cookies[COOKIE]
+    assert session_status(console(www_auth=f"hardcoded://{users}"), cookie) == status
+
+
+def test_removal_from_a_users_file_needs_no_restart(tmp_path: Path) -> None:
+    """The file is checked on each request."""
+    users = tmp_path / "users"
+    users.write_text("ann:$6$a\nbob:$6$b\n")
+    sessions = Sessions(tmp_path / "key", Credentials([FileLogin(str(users))]).look_up)
+    cookies = [sessions.begin(user, 0) for user in ("ann", "bob")]
+    users.write_text("bob:$6$b\n")
+    assert [sessions.user_of(cookie, 1) for cookie in cookies] == [None, "bob"]
+
+
+@pytest.mark.parametrize(
+    ("path", "size_bytes"),
+    [("/login", 20_000), ("/pauses", 1_100_000), ("/api/v1/pauses", 1_100_000), ("/api/v1/inject", 3_000_000)],
+)
+def test_large_bodies_are_rejected(console: Open, path: str, size_bytes: int) -> None:
+    """With a Content-Length, and chunked."""
+    client, body = console(smtp_maxsize="2000000"), b"a" * size_bytes
+    headers = {"Content-Type": "application/json" if "api" in path else "application/x-www-form-urlencoded"}
+    for content in (body, iter([body])):
+        assert client.post(path, content=content, headers=headers).status_code == 413
+    message = {"recipient": "bob@example.com", "mime": "a" * 2_000_000}
+    assert client.post("/api/v1/inject?dry_run=true", json=message).status_code == 202
+
+
+def test_every_outbox_property_was_considered_for_the_send_scope() -> None:
+    """A new property must be added here or be made privileged."""
+    assert {row.name for row in OUTBOX} - set(PRIVILEGED_PROPERTIES) == {
+        "recipient", "envelope", "pool", "tags", "nextattempt", "delayed", "maxdelivertime", "maxattempts", "retries",
+        "priority", "headers", "keepmime", "body", "smtputf8", "requiretls", "dsn", "idempotency-key", "dkim", "mime",
+        "mime-base64", "data", "inlinecss",
+    }  # fmt: skip
+
+
+def test_smarthost_passwords_are_masked_and_survive_editing(console: Open) -> None:
+    """The stored password is never reused for another host."""
+    client = console()
+    smarthost = {"hostname": "relay.example.com", "username": "shop", "password": "hunter2"}
+    setting = {"properties": f"smarthost={json.dumps(smarthost)}"}
+    added = client.post("/api/v1/rewrite-rules", json={"recipient": "*@example.com"} | setting)
+    editor = f"/rewrites?edit={added.json()['ids'][0]}"
+    for answer in (
+        added,
+        client.post("/api/v1/response-patterns", json={"state": "rcptto"} | setting),
+        client.post("/api/v1/rewrite-rules/test", json={"recipient": "bob@example.com"}),
+        *map(client.get, (editor, "/api/v1/rewrite-rules", "/api/v1/response-patterns")),
+    ):
+        assert "***" in answer.text
+        assert "hunter2" not in answer.text
+    masked = setting["properties"].replace("hunter2", "***")
+    assert masked in html.unescape(client.get(editor).text)
+    form = {"do": "save", "recipient": "*@example.net"}
+    assert client.post(editor, data=form | {"properties": masked.replace("relay.", "other.")}).status_code == 422
+    assert client.post(editor, data=form | {"properties": masked}).status_code == 303
+    database = Database(console.console.settings_now.database_address)  # type: ignore[attr-defined]
+    database.open()
+    [rule] = database.entries("rewrite_rules")
+    database.close()
+    assert (rule.recipient, rule.properties) == ("*@example.net", {"smarthost": smarthost})

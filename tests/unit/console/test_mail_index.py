@@ -226,3 +226,18 @@ def test_the_digest_says_what_waits_and_why(index: MailIndex) -> None:
     assert digest.causes == {"retry": 1, "pause": 1}
     assert digest.due == {"retry": {5: 1}, "pause": {90: 1}}
     assert digest.sites["mx1.example.com,mx2.example.com"].oldest_at == AT.timestamp()
+
+
+def test_hints_respect_the_viewers_domains(index: MailIndex) -> None:
+    """A near miss does not reveal a foreign address."""
+    index.add([ACCEPTED])
+    assert find(index, "to:bobb@example.net", domains=["example.net"]).hints == ["to:bob@example.net"]
+    assert find(index, "to:bobb@example.net", domains=["example.com"]).hints == []
+
+
+def test_a_reused_id_does_not_overwrite_a_finished_message(index: MailIndex) -> None:
+    """Both keep their own subject and outcome."""
+    index.add([attempt("failed", 1, subject="old")])
+    index.add([attempt("delivered", 60, subject="new")])
+    rows = find(index, f"id:{ID}").rows
+    assert [(row.subject, row.outcome) for row in rows] == [("new", "delivered"), ("old", "failed")]

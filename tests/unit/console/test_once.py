@@ -77,3 +77,11 @@ def test_every_request_that_makes_something_takes_a_key(client: TestClient) -> N
         and not any(each["name"] == "Idempotency-Key" for each in methods["post"].get("parameters", ()))
     ]
     assert [path for path in without if not path.endswith(("/test", "/import"))] == []
+
+
+def test_a_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> None:
+    """A retry across an upgrade must not send the mail twice."""
+    once, answer = OnceOnly(tmp_path / "requests.db", lasts_s=3600), GivenAnswer(202, b"{}")
+    once.begin(b"old name", b"body")
+    once.end(b"old name", answer)
+    assert once.begin(b"new name", b"normalised body", b"old name") == answer

@@ -93,6 +93,7 @@ FULL_OUTBOX: dict[str, Any] = {
     "security": "required",
     "queues": {"results": "mine", "success": None, "dsn": "outbox"},
     "idempotency-key": "invoice 4711",
+    "idempotency-scope": "shop",
     "headers": {"remove": "X-A", "replace": {"X-B": "b"}, "prepend": {"X-C": ["c", "d"]}, "append": {"X-E": "e"}},
     "keepmime": True,
     "body": "8bitmime",
