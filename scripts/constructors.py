@@ -1,8 +1,8 @@
-"""Writes out the ``__init__`` of dataclasses for mypyc, which would leave the generated one to the interpreter.
+"""Give dataclasses an explicit ``__init__`` that mypyc can compile; the generated one would be interpreted.
 
-Making an object then takes 0.04 µs instead of 0.3 to 0.6, and a message makes some thirty. Every line keeps its number,
-so tracebacks fit the source. A frozen class keeps its hash and loses its guard: that nothing assigns to its fields is
-proved by the type checker and by the tests of plain Python.
+This cuts instantiation from 0.3-0.6 µs to 0.04 µs, and each message creates about thirty objects. Line numbers are
+preserved, so tracebacks match the source. Frozen classes stay hashable but no longer reject assignment; mypy and the
+tests on plain Python enforce that instead.
 """
 
 from __future__ import annotations
@@ -11,39 +11,38 @@ import ast
 
 
 def with_constructors(source: str) -> str:
-    """
-    Return the *source* of a module with an ``__init__`` in each dataclass, on the empty line behind its last field.
+    """Return *source* with an ``__init__`` on the blank line after the last field of each dataclass.
 
-    A class that needs more than its arguments assigned to its fields stays as it is.
+    Classes whose constructor does more than assign its arguments are left unchanged.
     """
     lines = source.split("\n")
-    for found in ast.parse(source).body:
-        if not isinstance(found, ast.ClassDef) or not found.decorator_list:
+    for node in ast.parse(source).body:
+        if not isinstance(node, ast.ClassDef) or not node.decorator_list:
             continue
-        decorator = found.decorator_list[0]
-        options = _keywords(decorator, "dataclass")
-        fields = [line for line in found.body if isinstance(line, ast.AnnAssign)]
+        decorator = node.decorator_list[0]
+        options = _parse_keywords(decorator, "dataclass")
+        fields = [line for line in node.body if isinstance(line, ast.AnnAssign)]
         if options is None or not fields:
             continue
-        place, text = fields[-1].end_lineno or 0, ast.unparse(found)
-        if found.bases or lines[place] or any(word in text for word in _NOT_WRITTEN):
+        blank_line, text = fields[-1].end_lineno or 0, ast.unparse(node)
+        if node.bases or lines[blank_line] or any(word in text for word in _UNSUPPORTED):
             continue
-        lines[place] = _constructor(fields, kw_only=options.get("kw_only") == "True")
+        lines[blank_line] = _render_constructor(fields, kw_only=options.get("kw_only") == "True")
         if options.pop("frozen", None) == "True" and options.get("eq") != "False":
             options["unsafe_hash"] = "True"
         lines[decorator.lineno - 1] = f"@dataclass(init=False, {', '.join(map('='.join, options.items()))})"
     return "\n".join(lines)
 
 
-_NOT_WRITTEN = ("__init__", "__post_init__", "init=False", "ClassVar", "InitVar", "KW_ONLY")
+_UNSUPPORTED = ("__init__", "__post_init__", "init=False", "ClassVar", "InitVar", "KW_ONLY")
 
 
-def _constructor(fields: list[ast.AnnAssign], *, kw_only: bool) -> str:
+def _render_constructor(fields: list[ast.AnnAssign], *, kw_only: bool) -> str:
     parameters, assignments = ["self", "*"] if kw_only else ["self"], []
     for field in fields:
         name = value = ast.unparse(field.target)
         parameter = f"{name}: {ast.unparse(field.annotation)}"
-        options = _keywords(field.value, "field")
+        options = _parse_keywords(field.value, "field")
         if options is None:
             options = {} if field.value is None else {"default": ast.unparse(field.value)}
         if "default" in options:
@@ -53,12 +52,12 @@ def _constructor(fields: list[ast.AnnAssign], *, kw_only: bool) -> str:
             value = f"({options['default_factory']})() if {name} is None else {name}"
         parameters.append(parameter)
         assignments.append(f"self.{name} = {value}")
-    parameters.sort(key=lambda parameter: " = " in parameter)  # mypyc wants defaults last, also behind the star
+    parameters.sort(key=lambda parameter: " = " in parameter)  # mypyc needs defaults last, even if keyword-only
     return f"    def __init__({', '.join(parameters)}) -> None: {'; '.join(assignments)}"
 
 
-def _keywords(call: ast.expr | None, function: str) -> dict[str, str] | None:
-    """Return the named arguments of a call of *function* as text; ``None`` for anything else."""
+def _parse_keywords(call: ast.expr | None, function: str) -> dict[str, str] | None:
+    """Return the source of each keyword argument, or ``None`` if *call* is not a call to *function*."""
     if not isinstance(call, ast.Call) or ast.unparse(call.func) != function:
         return None
     return {str(keyword.arg): ast.unparse(keyword.value) for keyword in call.keywords}

@@ -1,4 +1,4 @@
-"""Fixtures that need something beside Python."""
+"""Shared servers, and the rules that sort tests into the passes of ./scripts/test."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import forkserver
 from tests.support import postgresql as postgres
+from tests.support.programs import has_program
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
 
 # Every run tries the same examples, whatever the machine's speed. --long tries new ones.
@@ -22,13 +23,29 @@ settings.register_profile(
 )
 settings.load_profile("mtaq")
 
-#: Tests that go through the rare branches of compiled modules in little time; beginnings of their paths.
+#: Path prefixes of quick tests that reach the rare branches of compiled modules.
 COMPILED = (
     "conformance/test_address", "conformance/test_smtp", "protocol/", "unit/broker/", "unit/deliver/", "unit/receive/",
     "unit/smtp/", "unit/telemetry/", "integration/test_deliver.", "integration/test_deliver_", "integration/test_dsn",
     "integration/test_fault_matrix", "integration/test_message_properties", "integration/test_net",
     "integration/test_outcomes", "integration/test_tls_policies", "integration/test_tricks",
 )  # fmt: skip
+
+#: The marker that a test gets for using a fixture, directly or through a parameter of the same name.
+FIXTURE_MARKERS = {
+    "rabbitmq": "rabbitmq",
+    "postgresql": "peers",
+    "s3": "peers",
+    "bucket": "peers",
+    "webdav": "peers",
+    "browser": "peers",
+}
+
+#: Finds modules that test the RabbitMQ adapter or use AMQP directly, where the server's version matters.
+USES_AMQP = re.compile(r"^(from|import) (mtaq\.broker\.rabbitmq|aiormq|aio_pika)", re.MULTILINE)
+
+#: Finds modules that read command lines or memory use, which a forked process inherits from the fork server.
+INSPECTS_PROCESSES = re.compile(r"cmdline|VmRSS|VmHWM|ru_maxrss")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -46,28 +63,50 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Fork the test's mtaq processes from a preloaded interpreter, unless that could change the result."""
-    if item.get_closest_marker("real_startup") or inspects_processes(item.path):
+    measures_coverage = "COVERAGE_PROCESS_CONFIG" in os.environ
+    if measures_coverage or item.get_closest_marker("real_startup") or source_matches(item.path, INSPECTS_PROCESSES):
         return (yield)
     with forkserver.enabled(settle_queues=item.get_closest_marker("faults") is not None):
         return (yield)
 
 
 @cache
-def inspects_processes(test_module: Path) -> bool:
-    """Return whether a module reads command lines or memory use, which a forked process inherits from its server."""
-    return re.search(r"cmdline|VmRSS|VmHWM|ru_maxrss", test_module.read_text()) is not None
+def source_matches(module: Path, pattern: re.Pattern[str]) -> bool:
+    return pattern.search(module.read_text()) is not None
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.removeprefix("tests/").startswith(COMPILED):
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Add the markers that follow from a test's path and fixtures."""
+    path = item.nodeid.removeprefix("tests/")
+    needs = set(item.fixturenames)
+    if hasattr(item, "callspec") and path.startswith(("integration/", "faults/")):
+        needs |= {value for value in item.callspec.params.values() if isinstance(value, str)}
+    for name in needs & FIXTURE_MARKERS.keys():
+        item.add_marker(FIXTURE_MARKERS[name])
+    if path.startswith(COMPILED):
         item.add_marker("compiled")
+    if source_matches(item.path, USES_AMQP):
+        item.add_marker("both_brokers")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip a test whose markers ask for something that is unavailable."""
+    for marker in item.iter_markers():
+        if marker.name == "rabbitmq" and not is_installed():
+            pytest.skip(f"needs {PACKAGE}")
+        if marker.name == "peers" and not all(map(has_program, marker.args)):
+            pytest.skip(f"needs {' and '.join(marker.args)}")
+        if marker.name == "system" and not (os.geteuid() == 0 and os.environ.get("ALLOW_SYSTEM_CHANGES")):
+            pytest.skip("changes the system: run ./scripts/test --all --install as root")
+        if marker.name == "long" and not os.environ.get("LONG"):
+            pytest.skip("run ./scripts/test --long")
 
 
 @pytest.fixture(scope="session")
 def rabbitmq() -> Iterator[RabbitNode]:
-    """A private RabbitMQ node that all tests share: each uses queues of its own. Never stop it or block it.
+    """A RabbitMQ node shared by all tests. Use unique queue names, and never stop or block it.
 
-    Taken from ``python -m tests.support.rabbitmq exec`` when the tests run under it, else started here.
+    This is the node of ``python -m tests.support.rabbitmq exec`` if there is one; otherwise it is started here.
     """
     directory = os.environ.get("RABBITMQ_TEST_DIR")
     if directory is not None:
@@ -81,7 +120,7 @@ def rabbitmq() -> Iterator[RabbitNode]:
 
 @pytest.fixture(scope="session")
 def postgresql() -> Iterator[postgres.PostgresServer]:
-    """A private PostgreSQL server that tests share: each uses a database of its own. Never stop it."""
+    """A PostgreSQL server shared by all tests. Use a separate database, and never stop it."""
     if not postgres.is_installed():
         pytest.skip(f"install {postgres.PACKAGE} (Debian package) to run this")
     with postgres.running_server() as server:

@@ -10,7 +10,8 @@ import re
 from pathlib import Path
 
 import pytest
-from compiling import ROOT, sources
+from bootstrap import sync_sources
+from compiling import ROOT, find_dependencies, sources
 from constructors import with_constructors
 
 import mtaq
@@ -20,7 +21,9 @@ MODULES = [name.removesuffix(".py").replace("/", ".") for name in sources()]
 
 TRAPS = """\
 import asyncio
+from collections import deque
 from typing import Final
+class Queue(deque[int]): ...  # trap
 WAITS_S: Final = (0.5, 1.0)  # trap
 class Holder:
     held: str | None = None
@@ -74,6 +77,30 @@ def test_the_build_is_the_one_that_was_asked_for() -> None:
     modules = [importlib.import_module(name) for name in MODULES]
     is_asked = os.environ.get("PYTHONPATH", "").endswith("compiled")
     assert {Path(module.__file__).suffix for module in modules} == {".so" if is_asked else ".py"}
+
+
+def test_compiled_modules_are_marked_and_the_list_does_not_grow() -> None:
+    files = (ROOT / "mtaq").rglob("*.py")
+    marked = {str(file.relative_to(ROOT)) for file in files if file.read_text().startswith("# Compiled with mypyc")}
+    assert marked == set(sources())
+    assert len(marked) <= 62
+
+
+def test_only_imported_files_trigger_recompilation(tmp_path: Path) -> None:
+    imported = {"__init__": "", "hot": "from app import a", "a": "def f():\n from .b import X", "b": "import app.hot"}
+    (tmp_path / "app").mkdir()
+    for name, source in (imported | {"unrelated": "import app.hot"}).items():
+        (tmp_path / "app" / f"{name}.py").write_text(source)
+    assert {file.stem for file in find_dependencies(tmp_path, ["app/hot.py"])} == set(imported)
+
+
+def test_the_compiled_copy_follows_the_sources_and_keeps_its_extensions(tmp_path: Path) -> None:
+    for name in ("source/edited.py", "source/new.css", "copy/edited.py", "copy/deleted.py", "copy/hot.so"):
+        (file := tmp_path / name).parent.mkdir(exist_ok=True)
+        file.write_text(file.parent.name)
+    sync_sources(tmp_path / "source", tmp_path / "copy")
+    contents = {file.name: file.read_text() for file in (tmp_path / "copy").iterdir()}
+    assert contents == {"edited.py": "source", "new.css": "source", "hot.so": "copy"}
 
 
 def test_wheels_image_and_tests_have_one_compiler() -> None:

@@ -9,7 +9,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-PROGRAM = "/usr/sbin/smtp-source"
+from tests.support.programs import program_path
+
+PROGRAM = program_path("smtp-source")
 
 
 class LoadFailed(Exception):

@@ -18,11 +18,12 @@ from pathlib import Path
 
 from tests.benchmarks.processes import Group, Groups
 from tests.support.instance import free_port
+from tests.support.programs import program_path
 
 #: What to install when a program is missing.
 PACKAGE = "postfix"
 
-SINK_PROGRAM = "/usr/sbin/smtp-sink"
+SINK_PROGRAM = program_path("smtp-sink")
 #: The user of Debian's package; a program started by root becomes it.
 USER = "postfix"
 

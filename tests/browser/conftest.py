@@ -1,4 +1,4 @@
-"""One instance with its console and one browser for all tests here; each test has a page of its own."""
+"""One relay and one browser per module, and a new page for each test."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.patience import PATIENCE_S
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """They take their time, and need a browser; those of one worker share the instance."""
+    """Mark every test in this directory as slow and as needing Chromium."""
     here = str(Path(__file__).parent)
     for item in items:
         if str(item.path).startswith(here):
@@ -33,7 +33,7 @@ def browser() -> Iterator[Browser]:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
     """A whole instance."""
     with town(tmp_path_factory.mktemp("town")) as running:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.instance import Relay, wait_until
-from tests.support.rabbitmq import RabbitNode, is_installed, running_node
+from tests.support.rabbitmq import RabbitNode, running_node
 from tests.support.wire import Wire
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.rabbitmq]
@@ -20,11 +20,9 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 ANSWER_S = 30
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def node() -> Iterator[RabbitNode]:
-    """A node of this test's own: it is stopped and blocked."""
-    if not is_installed():
-        pytest.skip("install rabbitmq-server (Debian package) to run this")
+    """A private node that these tests stop and block; each test restores it."""
     with running_node() as node:
         yield node
 
@@ -105,6 +103,7 @@ LEADERS = """
 """
 
 
+@pytest.mark.both_brokers
 def test_queues_without_a_leader_are_noticed(node: RabbitNode, relay: Relay) -> None:
     """The connection stands, and nothing would be confirmed: not ready, 421 to newcomers; ready again by itself."""
     node.ctl("eval", LEADERS.format(act="stop_server"))
@@ -124,21 +123,18 @@ def test_a_broker_that_stands_still_is_noticed(node: RabbitNode, relay: Relay) -
     accepted_again(relay)
 
 
-def test_a_relay_that_starts_before_its_broker_waits_for_it(tmp_path: Path) -> None:
+def test_a_relay_that_starts_before_its_broker_waits_for_it(node: RabbitNode, tmp_path: Path) -> None:
     """Started without a broker it lets nobody connect, and takes mail once the broker is there."""
-    if not is_installed():
-        pytest.skip("install rabbitmq-server (Debian package) to run this")
-    with running_node() as node:
-        node.stop()
-        relay = Relay(tmp_path, node.address, verb="receive", smtp_threads=2)
-        try:
-            relay.start()
-            wait_until(lambda: relay.events("broker.lost"), "the workers to miss their broker")
-            with pytest.raises(ConnectionRefusedError):
-                Wire(relay.port)
-            assert not relay.health()
-            node.start()
-            relay.wait_ready()
-            accepted_again(relay)
-        finally:
-            relay.cleanup()
+    node.kill_9()
+    relay = Relay(tmp_path, node.address, verb="receive", smtp_threads=2)
+    try:
+        relay.start()
+        wait_until(lambda: relay.events("broker.lost"), "the workers to miss their broker")
+        with pytest.raises(ConnectionRefusedError):
+            Wire(relay.port)
+        assert not relay.health()
+        node.start()
+        relay.wait_ready()
+        accepted_again(relay)
+    finally:
+        relay.cleanup()

@@ -21,9 +21,12 @@ import pytest
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.load import Load, wait_for_arrivals
 from tests.support.rabbitmq import RabbitNode
-from tests.support.rabbitmq_cluster import RabbitCluster, best_server, running_cluster
+from tests.support.rabbitmq_cluster import RabbitCluster, running_cluster
 
 ROUNDS = 5 if os.environ.get("LONG") else 1
+
+#: An unthrottled load would take most of the CPU time from restarting nodes.
+PAUSE_S = 0 if os.environ.get("LONG") else 0.05
 
 #: Mail that has to be taken between two kills.
 ENOUGH = 20
@@ -38,7 +41,7 @@ pytestmark = [
     pytest.mark.faults,
     pytest.mark.slow,
     pytest.mark.timeout(3600),
-    pytest.mark.skipif(best_server() is None, reason="install rabbitmq-server (Debian package) to run this"),
+    pytest.mark.rabbitmq,
 ]
 
 
@@ -49,7 +52,7 @@ class Trial:
         self.cluster = cluster
         self.relays = relays
         self.sink = sink
-        self.loads = [Load(relay.port, sessions=2, prefix=f"{relay.name}-") for relay in relays]
+        self.loads = [Load(relay.port, sessions=2, prefix=f"{relay.name}-", pause_s=PAUSE_S) for relay in relays]
         self.kills: list[float] = []
 
     async def mail_goes_on(self) -> None:

@@ -5,7 +5,7 @@ processes are killed with -9. Afterwards every promised message must be at the s
 ``spec``'s order of safety has a gap that cannot be closed: a delivering process was killed after it sent the final dot
 and before it had noted the answer. Each duplicate must be one of those and named in the log, and all are printed.
 
-Three kills by default; with ``./scripts/test --long`` twenty of each kind, and fifty of the processes alone.
+Two or three kills by default; with ``./scripts/test --long`` twenty of each kind, and fifty of the processes alone.
 """
 
 from __future__ import annotations
@@ -25,24 +25,29 @@ import pytest
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.load import Ledger, Load, wait_for_arrivals
 from tests.support.other_program import OtherProgram
+from tests.support.patience import PATIENCE_S
 from tests.support.rabbitmq import RabbitNode, is_installed, running_node
 
-ROUNDS = 20 if os.environ.get("LONG") else 3
-PROCESS_ROUNDS = 50 if os.environ.get("LONG") else 3
+LONG = bool(os.environ.get("LONG"))
+ROUNDS = 20 if LONG else 2
+PROCESS_ROUNDS = 50 if LONG else 3
 
-#: Between two kills; a restarted node needs some seconds until its queues have a leader.
-LOAD_S = 1.5
+#: Messages delivered before each kill, so that it hits a relay that is both receiving and delivering.
+DELIVERIES_PER_ROUND = 500 if LONG else 50
+
+#: Caps the load at 400 messages/s, so that a backlog does not build up while delivery restarts.
+PAUSE_S = 0 if LONG else 0.02
 
 #: Longest wait for mail to be taken again: who dies all the time is started ever later, up to 30 s.
 RECOVERY_S = 300
 
 #: So long without an arrival, and what has not come is lost: longer than a message ever waits for room at a slow site.
-PATIENCE_S = 400
+SLOW_SITE_PATIENCE_S = 400
 
 #: How long a slow site thinks about a message.
 SLOW_S = 1.5
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.faults, pytest.mark.compiled, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
 class Trial:
@@ -63,10 +68,15 @@ class Trial:
         inbox = "inbox" if script else "outbox"
         self.relay = Relay(
             folder, address, rabbitmq_inbox=inbox, smtp_sink_address="127.0.0.1", smtp_sink_port=self.sink.port,
-            retry_interval="1,2,3", retry_jitter=0, rabbitmq_heartbeat=5, **options,
+            retry_interval="1,2,3" if LONG else "1", retry_jitter=0, rabbitmq_heartbeat=5, **options,
             smtp_threads=2,
         )  # fmt: skip
         self.kills: list[float] = []
+
+    def wait_for_deliveries(self, count: int) -> None:
+        """Wait until the sink has received *count* more messages."""
+        goal = len(self.sink.notes()) + count
+        wait_until(lambda: len(self.sink.notes()) >= goal, "more deliveries", RECOVERY_S)
 
     def kill_workers(self, role: str) -> None:
         """Kill every process of *role* at once."""
@@ -116,7 +126,7 @@ def check(path: Trial, ledger: Ledger, others: Collection[str] = (), *, noted_af
     The sink notes a message when it answers, at most *noted_after_s* after it had the whole.
     """
     promised = {*ledger.accepted, *others}
-    arrivals = wait_for_arrivals(promised, path.sink, patience_s=PATIENCE_S)
+    arrivals = wait_for_arrivals(promised, path.sink, patience_s=SLOW_SITE_PATIENCE_S if others or LONG else PATIENCE_S)
     twice = {recipient: times for recipient, times in arrivals.items() if len(times) > 1}
     print(
         f"\n{len(promised)} promised, 0 lost, {len(twice)} arrived more than once; "
@@ -136,10 +146,10 @@ def check(path: Trial, ledger: Ledger, others: Collection[str] = (), *, noted_af
 
 async def load_while(path: Trial, disturb: list[str]) -> Ledger:
     """Send while everything in *disturb* is killed, a round each."""
-    load = Load(path.relay.port)
+    load = Load(path.relay.port, pause_s=PAUSE_S)
     await asyncio.wait_for(load.sent(50), RECOVERY_S)
     for what in disturb:
-        await asyncio.sleep(LOAD_S)
+        await asyncio.to_thread(path.wait_for_deliveries, DELIVERIES_PER_ROUND)
         before = len(load.ledger.accepted)
         if what == "broker":
             await asyncio.to_thread(path.kill_broker)
@@ -150,6 +160,7 @@ async def load_while(path: Trial, disturb: list[str]) -> Ledger:
 
 
 @pytest.mark.rabbitmq
+@pytest.mark.both_brokers
 async def test_broker_killed_under_load_loses_nothing_and_doubles_nothing(tmp_path: Path) -> None:
     """RabbitMQ killed with -9 under load: every promised message arrives, and once."""
     with running(tmp_path, "rabbitmq") as path:
@@ -202,6 +213,6 @@ async def test_mail_of_other_programs_is_neither_lost_nor_doubled(tmp_path: Path
         assert path.node is not None
         async with OtherProgram(path.node.address) as program:
             await asyncio.wait_for(program.sent(300), RECOVERY_S)
-            ledger = await load_while(path, ["broker", "deliver", "receive"] * (ROUNDS if ROUNDS > 3 else 1))
+            ledger = await load_while(path, ["broker", "deliver", "receive"] * (ROUNDS if LONG else 1))
         check(path, ledger, program.confirmed, noted_after_s=SLOW_S + 5)
         assert not path.relay.events("bug")

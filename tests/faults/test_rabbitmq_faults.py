@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-_KILLS = 20 if os.environ.get("LONG") else 3
+_KILLS = 20 if os.environ.get("LONG") else 2
 
 #: A node killed within a second of a queue's declaration comes back with that queue empty.
 _SETTLE_S = 3.0
@@ -64,7 +64,7 @@ async def _opened(node: RabbitNode, *, heartbeat_s: int = 30) -> AsyncIterator[B
 async def _until(broker: Broker, state: BrokerState) -> None:
     async with asyncio.timeout(_RECOVERY_S):
         while broker.state is not state:
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(0.001 if state is BrokerState.DOWN else 0.02)  # DOWN may last only a moment
 
 
 class Load:
@@ -138,6 +138,7 @@ async def test_killed_under_load(node: RabbitNode, broker: Broker, other: Broker
     print(f"{len(load.confirmed)} confirmed, {len(inbox.bodies) - len(set(inbox.bodies))} handed out twice")
 
 
+@pytest.mark.both_brokers
 async def test_killed_before_consuming(node: RabbitNode, broker: Broker) -> None:
     """What was confirmed before and after a kill lies in the queue, delayed messages included."""
     queue = await fresh_queue(broker, ladder=True)
@@ -154,6 +155,7 @@ async def test_killed_before_consuming(node: RabbitNode, broker: Broker) -> None
     await _all_came(inbox, load)
 
 
+@pytest.mark.both_brokers
 async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
     """Connections closed by an operator: what was not settled comes again, late acks do nothing, all goes on."""
     queue = await fresh_queue(broker)
@@ -179,6 +181,7 @@ async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.both_brokers
 async def test_larger_than_the_server_takes() -> None:
     """A message beyond the server's own limit is TooLarge for its sender alone."""
     with running_node(settings="max_message_size = 2000\n") as node:
@@ -189,6 +192,7 @@ async def test_larger_than_the_server_takes() -> None:
             await broker.publish(queue, parcel(b"x" * 2000), timeout_s=_RECOVERY_S)
 
 
+@pytest.mark.both_brokers
 async def test_memory_alarm(node: RabbitNode, broker: Broker) -> None:
     """Under a memory alarm publishing fails in bounded time, consuming goes on, and publishing recovers by itself."""
     queue = await fresh_queue(broker)

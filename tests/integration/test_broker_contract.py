@@ -19,7 +19,7 @@ from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, par
 Connect = Callable[..., Awaitable[Broker]]
 
 
-@pytest.fixture(params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+@pytest.fixture(params=["embedded", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.both_brokers])])
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> BrokerAddress:
     if request.param == "embedded":
         return EmbeddedAddress(tmp_path / "queues")

@@ -15,6 +15,7 @@ SERVER = best_server()
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.rabbitmq,
     pytest.mark.skipif(
         SERVER is None or not SERVER.is_at_least(4, 0), reason="needs RabbitMQ 4, which ./scripts/test fetches"
     ),

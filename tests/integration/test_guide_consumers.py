@@ -70,7 +70,7 @@ def test_there_are_examples() -> None:
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.peers
+@pytest.mark.peers("node", "npm", "php")
 @pytest.mark.parametrize(("language", "program"), [("javascript", "node"), ("php", "php")])
 async def test_other_languages(rabbitmq: RabbitNode, language: str, program: str, tmp_path: Path) -> None:
     """The same script: it acknowledges what has arrived in the outbox, and nothing when there is no outbox."""

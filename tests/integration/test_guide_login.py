@@ -84,6 +84,7 @@ def check(tmp_path: Path, environment: dict[str, str]) -> Check:
     return run
 
 
+@pytest.mark.peers("openssl")
 def test_commands(tmp_path: Path, environment: dict[str, str]) -> None:
     """The commands print what the guide says, with the configuration at its beginning."""
     environment |= variables(blocks(TEXT)[0], tmp_path)
@@ -105,6 +106,7 @@ def test_hardcoded(check: Check) -> None:
     assert check(form("hardcoded"), "x,y") == exits.NO_PERMISSION
 
 
+@pytest.mark.peers("openssl")
 @pytest.mark.parametrize("method", ["-6", "-5"])
 def test_file(check: Check, tmp_path: Path, method: str) -> None:
     """A line with a hash of the kinds named lets its user in."""
@@ -168,7 +170,8 @@ def test_radius(check: Check, tmp_path: Path) -> None:
 
 
 @pytest.mark.peers
-@pytest.mark.skipif(os.geteuid() != 0 or PAM_SERVICE.exists(), reason="needs root, and no PAM service of that name")
+@pytest.mark.system
+@pytest.mark.skipif(PAM_SERVICE.exists(), reason="would overwrite an existing PAM service")
 def test_users(check: Check) -> None:
     """With the PAM service that the guide shows, accounts that are listed can log in."""
     (service,) = blocks(TEXT, "pam")

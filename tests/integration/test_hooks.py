@@ -177,7 +177,7 @@ async def test_a_program_gets_the_json_of_each_point(world: World, tmp_path: Pat
         ("""echo '{"action": "defer"}'""", defer()),
         ("""printf %s '{"text": "a\\r\\n250 2.0.0 ok"}'; exit 77""", reject("a 250 2.0.0 ok")),
         ("""echo '{"changes": {"tags": ["x"]}}'""", accept({**MESSAGE, "tags": ["x"]})),
-        ("""jq '.tags = ["x"]'""", accept({**MESSAGE, "tags": ["x"]})),
+        pytest.param("""jq '.tags = ["x"]'""", accept({**MESSAGE, "tags": ["x"]}), marks=pytest.mark.peers("jq")),
         ("cat", accept()),
     ],
 )
@@ -514,6 +514,7 @@ async def test_a_module_that_is_not_there(world: World) -> None:
 # Pipelines.
 
 
+@pytest.mark.peers("jq")
 async def test_steps_run_in_order_on_what_the_one_before_made(world: World, tmp_path: Path) -> None:
     """Each step sees the message as the one before left it; each change is logged and counted."""
     urls = [program(tmp_path, f"exec jq -c '.tags += [\"{name}\"]'", name) for name in ("one", "two")]
@@ -612,6 +613,7 @@ async def test_example_python_pipeline(world: World, examples: Path) -> None:
     assert await steps.run(MESSAGE) == accept({**MESSAGE, "mime": "X-Passed: mark\r\n" + MESSAGE["mime"]})
 
 
+@pytest.mark.peers("jq")
 async def test_example_exec_hook(world: World) -> None:
     """``scripts/hooks/exec_hook.sh`` answers at all three points."""
     asked = world.hook(f"exec://{EXAMPLES}/exec_hook.sh")

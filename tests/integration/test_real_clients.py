@@ -25,6 +25,7 @@ from tests.support.front_door import EXCHANGER, PASSWORD, SUBMISSION, USER, Fron
 from tests.support.haproxy import DEFAULTS, PROGRAM, Haproxy
 from tests.support.instance import free_port, wait_until
 from tests.support.patience import PATIENCE_S
+from tests.support.programs import program_path
 
 pytestmark = pytest.mark.peers
 
@@ -285,12 +286,12 @@ def first_digit(stream: Any) -> str:
 
 
 CLIENTS: dict[str, tuple[str, Callable[[Scene, Route, str], None]]] = {
-    "swaks": ("/usr/bin/swaks", by_swaks),
-    "curl": ("/usr/bin/curl", by_curl),
-    "msmtp": ("/usr/bin/msmtp", by_msmtp),
+    "swaks": (program_path("swaks"), by_swaks),
+    "curl": (program_path("curl"), by_curl),
+    "msmtp": (program_path("msmtp"), by_msmtp),
     "smtplib": ("", by_smtplib),
     "node-nodemailer": (f"{NODE_PATH}/nodemailer/package.json", by_nodemailer),
-    "openssl": ("/usr/bin/openssl", by_openssl),
+    "openssl": (program_path("openssl"), by_openssl),
 }
 """Debian package, what it brings, and how it sends."""
 

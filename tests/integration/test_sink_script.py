@@ -431,6 +431,7 @@ def test_mistakes(
 GUIDE = ROOT / "docs" / "guide" / "sink.md"
 
 
+@pytest.mark.peers("jq")
 def test_guide_examples(tmp_path: Path) -> None:
     """Every command of the guide runs as it stands, and prints what the guide says."""
     port = str(free_port())

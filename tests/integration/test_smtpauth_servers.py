@@ -185,7 +185,7 @@ def account() -> Iterator[str]:
 
 
 @pytest.mark.peers
-@pytest.mark.skipif(os.geteuid() != 0, reason="creating an account needs root")
+@pytest.mark.system
 class TestSystemUsers:
     """``users://``, against PAM and an account made for it."""
 

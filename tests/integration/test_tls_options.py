@@ -98,6 +98,7 @@ def client_certificates(tmp_path: Path) -> Iterator[Secured]:
         secured.relay.cleanup()
 
 
+@pytest.mark.peers("openssl")
 def test_versions_and_ciphers_by_port(ciphers: Secured) -> None:
     """TLS 1.2 is refused where 1.3 is the least, and a cipher that was not chosen where others were."""
     tls12 = ("-starttls", "smtp", "-tls1_2")
@@ -120,9 +121,15 @@ def test_a_renewed_certificate_is_served_without_a_reload(ciphers: Secured) -> N
             return ssl.get_server_certificate(("127.0.0.1", ciphers.secure)).strip() == renewed
 
         wait_until(served, "the new certificate")
-        assert renewed in ciphers.openssl(ciphers.relay.port, "-starttls", "smtp")
+
+        def served_after_starttls() -> bool:
+            with ciphers.starttls(ciphers.relay.port) as session:
+                return ssl.DER_cert_to_PEM_cert(session.sock.getpeercert(binary_form=True)).strip() == renewed
+
+        # Ports with different TLS options check the files independently, each at most once a second.
+        wait_until(served_after_starttls, "the new certificate after STARTTLS")
         assert before.noop()[0] == 250
-    assert ciphers.relay.events("certificate.renewed")
+    wait_until(lambda: ciphers.relay.events("certificate.renewed"), "the renewal to be logged")
 
 
 def test_half_a_renewal_serves_the_old_certificate(ciphers: Secured) -> None:

@@ -18,6 +18,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.received import example
 
 USER, PASSWORD = "ada@example.org", "Zeph1r, 2 wells"
+PASSWORD_HASH = "$5$tests$LQsrSVpcOgkar1R0S9Lh3z/K6rkelQoaz9LMx5MsLk/"  # openssl passwd -5
 
 #: The names of the example, of which each has a certificate.
 EXCHANGER, SUBMISSION = "mx.example.com", "mail.example.com"
@@ -47,8 +48,7 @@ class FrontDoor(Relay):
             issued = authority.issue_cert(name, "127.0.0.1", "127.0.0.4")
             issued.cert_chain_pems[0].write_to_path(str(folder / f"{name}.pem"))
             issued.private_key_pem.write_to_path(str(folder / f"{name}.key"))
-        hashed = subprocess.run(["openssl", "passwd", "-6", PASSWORD], check=True, capture_output=True, text=True)
-        (folder / "users").write_text(f"{USER}:{hashed.stdout.strip()}\n")
+        (folder / "users").write_text(f"{USER}:{PASSWORD_HASH}\n")
         del self.options["smtp-hostname"]
         self.options |= example("receiving.md", "smtp-relay@25", self._here())
         self.options |= {key.replace("_", "-"): value for key, value in options.items()}

@@ -9,8 +9,9 @@ import time
 from pathlib import Path
 
 from tests.support.patience import PATIENCE_S
+from tests.support.programs import program_path
 
-PROGRAM = shutil.which("haproxy", path="/usr/sbin:/usr/bin:/usr/local/sbin:/usr/local/bin")
+PROGRAM = shutil.which(program_path("haproxy"))
 
 DEFAULTS = """\
 defaults

@@ -33,11 +33,14 @@ class Ledger:
 
 
 class Load:
-    """Sends over some sessions at once until stopped."""
+    """Sends over parallel sessions until stopped; each session waits *pause_s* between messages."""
 
-    def __init__(self, port: int, *, sessions: int = 8, size_bytes: int = 2000, prefix: str = "m") -> None:
+    def __init__(
+        self, port: int, *, sessions: int = 8, size_bytes: int = 2000, prefix: str = "m", pause_s: float = 0
+    ) -> None:
         self.ledger = Ledger()
         self._port = port
+        self._pause_s = pause_s
         self._prefix = prefix
         self._numbers = itertools.count(1)
         self._line = b"x" * 76 + b"\r\n"
@@ -88,6 +91,7 @@ class Load:
             final = await read_reply(reader)
             if final.startswith("250"):
                 self.ledger.accepted.append(recipient)
+                await asyncio.sleep(self._pause_s)
             else:
                 self._note(final)
                 await asyncio.sleep(0.05)
@@ -122,7 +126,7 @@ def wait_for_arrivals(promised: Collection[str], sink: Sink, *, patience_s: floa
             came_at, missing = time.monotonic(), len(lost)
         shown = sorted(lost)[:10]
         assert time.monotonic() - came_at < patience_s, f"{len(lost)} of {len(promised)} promised are lost: {shown}"
-        time.sleep(1)
+        time.sleep(0.25)
 
 
 async def read_reply(reader: asyncio.StreamReader) -> str:

@@ -21,9 +21,10 @@ from pathlib import Path
 from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.processes import go_on, running, wait_for_tcp
+from tests.support.programs import program_path
 
-SLAPD = "/usr/sbin/slapd"
-FREERADIUS = "/usr/sbin/freeradius"
+SLAPD = program_path("slapd")
+FREERADIUS = program_path("freeradius")
 BASE_DN = "ou=people,dc=example,dc=com"
 PASSWORD = "corréct horse"
 """The password of everybody here."""
@@ -49,7 +50,7 @@ def running_slapd(folder: Path, users: dict[str, str], *, certificate: Path, key
     (folder / "data.ldif").write_text("\n".join(_ldif(users)), "utf-8")
     (folder / "slapd.conf").write_text(_SLAPD_CONF.format(folder=folder, certificate=certificate, key=key))
     subprocess.run(
-        ["/usr/sbin/slapadd", "-q", "-f", folder / "slapd.conf", "-l", folder / "data.ldif"],
+        [program_path("slapadd"), "-q", "-f", folder / "slapd.conf", "-l", folder / "data.ldif"],
         check=True, capture_output=True,
     )  # fmt: skip
     directory = Directory(free_port(), free_port())
@@ -161,12 +162,14 @@ post-auth {
 def system_account() -> Iterator[str]:
     """Create an account of this system with the usual password; yield its name. Needs root."""
     user = f"mtaq{secrets.token_hex(4)}"
-    subprocess.run(["/usr/sbin/useradd", "--no-create-home", user], check=True, capture_output=True)
+    subprocess.run([program_path("useradd"), "--no-create-home", user], check=True, capture_output=True)
     try:
-        subprocess.run(["/usr/sbin/chpasswd"], input=f"{user}:{PASSWORD}\n".encode(), check=True, capture_output=True)
+        subprocess.run(
+            [program_path("chpasswd")], input=f"{user}:{PASSWORD}\n".encode(), check=True, capture_output=True
+        )
         yield user
     finally:
-        subprocess.run(["/usr/sbin/userdel", user], check=True, capture_output=True)
+        subprocess.run([program_path("userdel"), user], check=True, capture_output=True)
 
 
 @dataclass

@@ -34,7 +34,7 @@ def doubtful(files: Sequence[str]) -> list[str]:
         narrowed = {
             (each.line, each.column, each.end_column) for each in expressions if _is_narrowed(each, checked.types)
         }
-        places = [*_waits_with_an_exception(tree), *_final_floats(tree)]
+        places = [*_waits_with_an_exception(tree), *_final_floats(tree), *_deque_bases(tree)]
         for function in _functions(tree):
             places += [*_stale(function, narrowed, changing), *_one_name_for_two_errors(function)]
         found += [f"{source.path}:{place.lineno}: {ast.unparse(place)}" for place in places]
@@ -46,6 +46,12 @@ def _waits_with_an_exception(tree: ast.AST) -> list[ast.expr | ast.stmt]:
     handlers = [node for node in ast.walk(tree) if isinstance(node, ast.ExceptHandler)]
     endings = [line for node in ast.walk(tree) if isinstance(node, ast.Try) for line in node.finalbody]
     return [node for part in (*handlers, *endings) for node in ast.walk(part) if isinstance(node, _WAITS)]
+
+
+def _deque_bases(tree: ast.AST) -> list[ast.expr]:
+    """A compiled subclass of ``deque`` crashes the process."""
+    bases = [base for node in ast.walk(tree) if isinstance(node, ast.ClassDef) for base in node.bases]
+    return [base for base in bases if ast.unparse(base).partition("[")[0].endswith("deque")]
 
 
 def _final_floats(tree: ast.Module) -> Iterator[ast.expr]:

@@ -8,8 +8,9 @@ import subprocess
 from pathlib import Path
 
 from tests.support.patience import PATIENCE_S
+from tests.support.programs import program_path
 
-OPENDKIM = Path("/usr/sbin/opendkim")
+OPENDKIM = Path(program_path("opendkim"))
 
 _RESOLVER = """\
 server:

@@ -30,6 +30,8 @@ PASSWORD = "p@ss/word"  # to be percent-encoded in an address, as any operator's
 
 
 def _programs() -> Path | None:
+    if on_path := shutil.which("postgres"):
+        return Path(on_path).resolve().parent
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[4]))
     return found[-1].parent if found else None
 

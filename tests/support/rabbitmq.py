@@ -128,9 +128,10 @@ class RabbitNode:
     def stop(self, *, timeout_s: float = 30) -> None:
         """Stop the node as an operator would; kill it when that takes longer than *timeout_s*. Twice is harmless."""
         if self._server is not None:
-            self._server.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._server.wait(timeout_s)
+            if timeout_s:
+                self._server.terminate()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._server.wait(timeout_s)
             self.kill_9()
         if self._epmd is not None:
             self._epmd.kill()
@@ -334,13 +335,14 @@ def running_node(directory: Path | None = None, *, settings: str = "") -> Iterat
 
     *settings* are more lines of rabbitmq.conf.
     """
+    stop_timeout_s = 0 if directory is None else 30  # temporary data needs no clean shutdown
     with contextlib.ExitStack() as stack:
         if directory is None:
             directory = Path(
                 stack.enter_context(tempfile.TemporaryDirectory(prefix=TEMPORARY, ignore_cleanup_errors=True))
             )
         node = RabbitNode(directory, settings=settings)
-        stack.callback(node.stop)
+        stack.callback(node.stop, timeout_s=stop_timeout_s)
         node.start()
         yield node
 

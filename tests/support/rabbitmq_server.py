@@ -50,7 +50,8 @@ class Server:
     @property
     def version(self) -> str:
         """Such as ``4.3.6``."""
-        return next(self.bin.parent.glob("lib/rabbitmq_server-*")).name.partition("-")[2]
+        home = (self.bin / "rabbitmq-server").resolve().parents[1]
+        return next(home.glob("plugins/rabbit_common-*")).name.partition("-")[2].removesuffix(".ez")
 
     def is_at_least(self, *version: int) -> bool:
         """Is it of this version, or newer?"""
@@ -65,8 +66,9 @@ class Server:
 
 def own() -> Server | None:
     """The server that the system has."""
-    there = (_SYSTEM / "bin" / "rabbitmq-server").exists() and shutil.which("epmd") is not None
-    return Server(_SYSTEM / "bin") if there else None
+    # Distributions put a wrapper on PATH that insists on root, so look for the real script first.
+    script = shutil.which(_SYSTEM / "bin" / "rabbitmq-server") or shutil.which("rabbitmq-server")
+    return Server(Path(script).parent) if script and shutil.which("epmd") else None
 
 
 def newer() -> Server | None:

@@ -38,7 +38,7 @@ def install() -> Path:
     """
     if "FAKETIME" in os.environ:
         raise CannotInstall("S3 refuses requests of another day than its own, and faketime does not reach it")
-    program = FOLDER / "bin" / "weed"
+    program = Path(shutil.which("weed") or FOLDER / "bin" / "weed")
     if program.exists():
         return program
     if shutil.which("micromamba") is None:
@@ -132,3 +132,10 @@ class S3Server:
             self._process.kill()
             self._process.wait()
             self._process = None
+
+
+if __name__ == "__main__":
+    try:
+        print(install())
+    except CannotInstall as error:
+        sys.exit(f"cannot install SeaweedFS: {error}")

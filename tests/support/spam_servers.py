@@ -13,9 +13,10 @@ from pathlib import Path
 from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.processes import running, wait_for_tcp
+from tests.support.programs import program_path
 
-SPAMD = "/usr/sbin/spamd"
-RSPAMD = "/usr/bin/rspamd"
+SPAMD = program_path("spamd")
+RSPAMD = program_path("rspamd")
 
 #: What every filter takes for spam (https://spamassassin.apache.org/gtube/).
 GTUBE = b"XJS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X"

@@ -17,8 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
+from tests.support.programs import program_path
 
-PROGRAM = shutil.which("unbound", path="/usr/sbin:/usr/bin:/usr/local/sbin:/usr/local/bin")
+PROGRAM = shutil.which(program_path("unbound"))
 
 HOUSEHOLD = """
 server:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mtaq.config import values
@@ -101,9 +101,10 @@ def test_default_and_example_are_values_themselves(row):
         row.parser(row.example)
 
 
-@pytest.mark.parametrize("row", OPTIONS.values(), ids=lambda row: row.key)
+@settings(max_examples=500)
 @given(text=st.text(max_size=40))
-def test_any_text_is_a_value_or_refused(row, text):
+def test_any_text_is_a_value_or_refused(text):
     """No text whatsoever makes a parser fail in another way than by refusing it."""
-    with suppress(ValueError):
-        hash(row.parser(text))
+    for row in OPTIONS.values():
+        with suppress(ValueError):
+            hash(row.parser(text))

@@ -93,6 +93,7 @@ def test_an_unfit_key_is_a_permerror(text: str, reason: str) -> None:
     assert problem(text) == ("permerror", reason)
 
 
+@pytest.mark.peers("openssl")
 def test_a_key_of_another_kind_is_refused() -> None:
     """The record may say rsa and hold an Ed25519 or private key, or the other way round."""
     spki = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE="  # Ed25519, RFC 8410 §10.1
@@ -102,12 +103,14 @@ def test_a_key_of_another_kind_is_refused() -> None:
     assert problem(RSA, "ed25519-sha256") == ("permerror", "the key is for another algorithm")
 
 
+@pytest.mark.peers("openssl")
 @pytest.mark.parametrize("bits", [512, 768])
 def test_short_keys_are_refused(bits: int) -> None:
     """RFC 8301 §3.2: a key with less than 1024 bits vouches for nothing."""
     assert problem(f"p={der(bits)}") == ("policy", f"the key has {bits} bits, fewer than 1024 (RFC 8301)")
 
 
+@pytest.mark.peers("openssl")
 def test_costly_keys_are_refused() -> None:
     """Keys with which one verification would take long are not used."""
     assert problem(f"p={der(1024, exponent=2**64 + 13)}")[0] == "permerror"
