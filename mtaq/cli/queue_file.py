@@ -1,38 +1,40 @@
-"""``mtaq queue export`` and ``import``: the messages of a queue as lines of JSON, with all their properties.
+"""``mtaq queue export`` and ``mtaq queue import``; ``mtaq.admin.queue_export`` has the format.
 
-An export takes nothing away, and holds one message at a time. An import leaves out what the queue has already, known by
-``id`` and body, so it can be repeated after a crash. A body is a text in its line, not an object: delivery knows a
-message by its octets, which no other form keeps.
+An export removes nothing. An import skips messages that are already queued, so it can be repeated after a crash.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import base64
 import contextlib
-import hashlib
 import json
 import os
 import stat
 import sys
-import uuid
-from collections.abc import Sequence
-from datetime import datetime, timedelta
-from typing import Any, BinaryIO, NamedTuple
+from typing import BinaryIO
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
+from mtaq.admin.queue_export import (
+    ExportedMessage,
+    fingerprint,
+    publish_exported,
+    read_line,
+    read_stored_content,
+    restore_stored_content,
+    to_line,
+)
 from mtaq.broker.port import Broker
 from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queues import ProgressBar, on_queues, scan_all, waiting_in
 from mtaq.cli.state import add_verb
 from mtaq.config import Settings
-from mtaq.model.errors import BadMessage, UnconfirmedPublish
-from mtaq.model.parcel import Parcel, Waiting
-from mtaq.model.times import format_time, parse_time, utc_now
+from mtaq.model.errors import BadMessage, StoreError
+from mtaq.model.parcel import Waiting
+from mtaq.model.times import utc_now
+from mtaq.store.content import MessageStore, store_for
 
-_PUBLISH_TIMEOUT_S = 60.0
 #: Published at once: lines of so many bytes together, and at least one.
 _BATCH_BYTES = 1 << 20
 #: Longest line.
@@ -43,82 +45,57 @@ def add_parsers(verbs: Subparsers[argparse.ArgumentParser]) -> None:
     """Add both verbs."""
     exporting = add_verb(verbs, "export", _export, "write all messages of a queue as JSON lines; they stay there")
     exporting.add_argument("queue", metavar="QUEUE")
+    exporting.add_argument("--no-store", action="store_true", help="leave out content that is in the message store")
     importing = add_verb(verbs, "import", _import, "put exported messages from standard input into a queue, each once")
     importing.add_argument("queue", metavar="QUEUE")
-
-
-def to_line(waiting: Waiting, origin: str, now: datetime) -> bytes:
-    """Return *waiting* as a line. Without an id it gets one, by which a second import knows it."""
-    line: dict[str, Any] = {
-        "from": origin,
-        "id": waiting.publish_id or str(uuid.uuid4()),
-        "correlation-id": waiting.correlation_id,
-        "type": waiting.type,
-        "priority": waiting.priority,
-        "headers": dict(waiting.headers),
-    }
-    if waiting.others:
-        line["amqp"] = base64.b64encode(waiting.others).decode()
-    if waiting.delay_s > 0:
-        line["due"] = format_time(now + timedelta(seconds=waiting.delay_s + 1))  # whole seconds, and never early
-    try:
-        line["body"] = waiting.body.decode()
-    except UnicodeDecodeError:
-        line["body-base64"] = base64.b64encode(waiting.body).decode()
-    return json.dumps(line).encode() + b"\n"
-
-
-class ExportedMessage(NamedTuple):
-    """A line that was read.
-
-    Attributes:
-        origin: Which queue it comes from.
-        parcel: What is published.
-        due: When it may be consumed; ``None`` for at once.
-    """
-
-    origin: str
-    parcel: Parcel
-    due: datetime | None
-
-
-def read_line(text: bytes) -> ExportedMessage:
-    """
-    Read what ``to_line`` wrote.
-
-    Raises:
-        BadMessage: It is something else, or cut off.
-    """
-    try:
-        line = json.loads(text)
-        body = base64.b64decode(line["body-base64"]) if "body-base64" in line else line["body"].encode()
-        headers, priority = line.get("headers", {}), line.get("priority", 0)
-        texts = [line.get(name, "") for name in ("from", "id", "correlation-id", "type")]
-        if not all(isinstance(value, str | int) for value in headers.values()):
-            raise ValueError("headers: texts, numbers and booleans are expected")
-        if not all(isinstance(value, str) for value in texts) or not 0 <= int(priority) <= 255:
-            raise ValueError("texts are expected, and a priority from 0 to 255")
-        due = parse_time(line["due"]) if "due" in line else None
-        others = base64.b64decode(line.get("amqp", ""), validate=True)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        problem = f"{type(error).__name__}: {error}"  # its repr() has the whole line
-        raise BadMessage(f"not a whole line of mtaq queue export ({problem[:200]})") from error
-    origin, publish_id, correlation_id, kind = texts
-    parcel = Parcel(
-        body=body, type=kind, correlation_id=correlation_id, publish_id=publish_id or None, priority=int(priority),
-        headers=headers, others=others,
-    )  # fmt: skip
-    return ExportedMessage(origin, parcel, due)
+    importing.add_argument("--no-store", action="store_true", help="do not restore or check stored content")
 
 
 def _origin(broker: Broker, queue: str) -> str:
     return f"{os.uname().nodename} {broker.node} {queue}"
 
 
+class _StoredContent:
+    """Copies stored content for one command. A message that fails is reported and doesn't stop the others."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.failures = 0
+        self._enabled = not args.no_store
+        self._store: MessageStore | None = None
+
+    def open(self, settings: Settings) -> None:
+        self._store = store_for(settings.storage) if self._enabled else None
+
+    def read(self, waiting: Waiting) -> dict[str, bytes]:
+        try:
+            return read_stored_content(waiting, self._store) if self._enabled else {}
+        except StoreError as error:
+            self._report(f"message {waiting.correlation_id or waiting.publish_id} exported without content: {error}")
+            return {}
+
+    def restore(self, lines: dict[int, ExportedMessage]) -> list[ExportedMessage]:
+        """Restore the content of messages, given by line number; return those that can be published."""
+        restored = []
+        for number, line in lines.items():
+            try:
+                if self._enabled:
+                    restore_stored_content(line, self._store)
+                restored.append(line)
+            except StoreError as error:
+                self._report(f"line {number} skipped: {error} (--no-store imports it anyway)")
+        return restored
+
+    def _report(self, problem: str) -> None:
+        self.failures += 1
+        print(f"mtaq: {problem}", file=sys.stderr)
+
+
 def _export(args: argparse.Namespace) -> int:
     out = sys.stdout.buffer
+    content = _StoredContent(args)
 
-    async def work(_: Settings, broker: Broker) -> int:
+    async def work(settings: Settings, broker: Broker) -> int:
+        content.open(settings)
         origin = _origin(broker, args.queue)
         progress = ProgressBar("exported", await waiting_in(broker, args.queue))
         failure: OSError | None = None
@@ -128,7 +105,8 @@ def _export(args: argparse.Namespace) -> int:
             if failure is not None:
                 return
             try:
-                out.write(to_line(waiting, origin, utc_now()))  # a slow reader slows down the scan: nothing piles up
+                # Blocking on the store and the reader slows down the scan, so nothing piles up in memory.
+                out.write(to_line(waiting, origin, utc_now(), content.read(waiting)))
             except OSError as error:
                 failure = error
                 scanning.cancel()
@@ -151,20 +129,22 @@ def _export(args: argparse.Namespace) -> int:
 
     count = on_queues(args, work)
     print(json.dumps({"exported": count}) if args.json else f"exported {count} messages", file=sys.stderr)
-    return exits.OK
+    return exits.DATA if content.failures else exits.OK
 
 
 def _import(args: argparse.Namespace) -> int:
     progress = ProgressBar("imported", 0)
+    content = _StoredContent(args)
     known = 0
 
     async def work(settings: Settings, broker: Broker) -> str | None:
         nonlocal known
+        content.open(settings)
         there: set[bytes] = set()
         origin, is_pipe = _origin(broker, args.queue), stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode)
         number, first = 0, True
         while texts := await asyncio.to_thread(_some_lines, sys.stdin.buffer):
-            lines, mistake = [], None
+            numbered, mistake = {}, None
             for text in texts:
                 number += 1
                 if not text.strip():  # editors leave one at the end
@@ -176,20 +156,23 @@ def _import(args: argparse.Namespace) -> int:
                 except BadMessage as error:
                     mistake = f"line {number}: {error}"
                     break
-                lines.append(line)
-            if is_pipe and any(line.origin == origin for line in lines):
+                numbered[number] = line
+            if is_pipe and any(line.origin == origin for line in numbered.values()):
                 return "this is an export of the same queue, which holds its messages: save it in a file first"
             if first:
                 first = False
-                await scan_all(broker, args.queue, lambda waiting: there.add(_key(waiting.publish_id, waiting.body)))
+                await scan_all(
+                    broker, args.queue, lambda waiting: there.add(fingerprint(waiting.publish_id, waiting.body))
+                )
+            lines = await asyncio.to_thread(content.restore, numbered)
             fresh = []
             for line in lines:
-                key = _key(line.parcel.publish_id or "", line.parcel.body)
+                key = fingerprint(line.parcel.publish_id or "", line.parcel.body)
                 if line.parcel.publish_id is None or key not in there:
                     there.add(key)
                     fresh.append(line)
             known += len(lines) - len(fresh)
-            await _publish(broker, args.queue, fresh)
+            await publish_exported(broker, args.queue, fresh)
             progress.add(len(fresh))
             if mistake is not None:
                 return mistake
@@ -210,7 +193,7 @@ def _import(args: argparse.Namespace) -> int:
     else:
         print(f"imported {progress.count} messages" + (f"; {known} were there already" if known else ""))
     if mistake is None:
-        return exits.OK
+        return exits.DATA if content.failures else exits.OK
     print(f"mtaq queue import: {mistake}", file=sys.stderr)
     return exits.DATA
 
@@ -222,27 +205,3 @@ def _some_lines(file: BinaryIO) -> list[bytes]:
         size_bytes += len(line)
         lines.append(line)
     return lines
-
-
-def _key(publish_id: str, body: bytes) -> bytes:
-    return hashlib.blake2b(publish_id.encode(errors="replace") + b"\0" + body, digest_size=16).digest()
-
-
-async def _publish(broker: Broker, queue: str, lines: Sequence[ExportedMessage]) -> None:
-    """Publish all, and wait until all are safe."""
-    now = utc_now()
-
-    async def publish(line: ExportedMessage) -> None:
-        delay_s = 0.0 if line.due is None else max(0.0, (line.due - now).total_seconds())
-        try:
-            await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
-        except UnconfirmedPublish:
-            if not delay_s:
-                raise
-            # Of a queue without delays. Delivery looks at the time in the JSON as well.
-            await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S)
-
-    results = await asyncio.gather(*(publish(line) for line in lines), return_exceptions=True)
-    for result in results:
-        if isinstance(result, BaseException):
-            raise result

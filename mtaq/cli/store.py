@@ -19,9 +19,10 @@ from mtaq.cli.queues import as_user
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.state import add_verb
 from mtaq.config import Settings
-from mtaq.deliver.store_sweep import sweep
+from mtaq.deliver.store_sweep import SweepResult, sweep
 from mtaq.model.errors import BrokerError, ConfigError, ContentLost, StoreError
 from mtaq.model.stored_key import new_name, parse_key
+from mtaq.model.times import utc_now
 from mtaq.store.content import MessageStore, store_for
 
 T = TypeVar("T")
@@ -35,43 +36,41 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         required=True, metavar="VERB", title="verbs"
     )
     add_verb(verbs, "check", _check, "write, read and delete a test object, and count what is there")
-    add_verb(verbs, "sweep", _sweep, "delete now what nobody needs any more; delivery does it every hour")
+    add_verb(verbs, "sweep", _sweep, "delete old content that no queued message refers to (also runs daily)")
     getting = add_verb(verbs, "get", _get, "write the content that a message has under its key to standard output")
     getting.add_argument("key", metavar="KEY", help="the property key of the message; mtaq queue peek shows it")
 
 
 def _check(args: argparse.Namespace) -> int:
-    def work(_: Settings, store: MessageStore) -> tuple[int, int]:
+    def work(_: Settings, store: MessageStore) -> tuple[int, int, str]:
         objects, name = store.objects, new_name(store.read_id())
-        upload = objects.begin(name)
-        try:
-            upload.write(_TEST)
-            upload.commit()
-        except BaseException:
-            upload.abort()
-            raise
+        store.write(name, _TEST)
         is_right = objects.read(name, 0, len(_TEST)) == _TEST
         objects.delete([name])
         if not is_right:
             raise ContentLost("the message store does not return what it was given")
         sizes = [each.size_bytes for each in objects.listed() if "~" not in each.name]
-        return len(sizes), sum(sizes)
+        return len(sizes), sum(sizes), store.read_id()
 
-    count, size_bytes = _on_store(args, work)
-    _say(args, {"contents": count, "size-bytes": size_bytes}, f"works; {count} contents, {size_bytes} bytes")
+    count, size_bytes, store_id = _on_store(args, work)
+    summary = f"works; {count} contents, {size_bytes} bytes; store ID {store_id}"
+    _say(args, {"contents": count, "size-bytes": size_bytes, "id": store_id}, summary)
     return exits.OK
 
 
 def _sweep(args: argparse.Namespace) -> int:
-    def work(settings: Settings, store: MessageStore) -> tuple[int, int]:
-        async def with_queues() -> tuple[int, int]:
+    def work(settings: Settings, store: MessageStore) -> SweepResult:
+        async def with_queues() -> SweepResult:
             async with connection(settings) as broker:
-                return await sweep(store, broker, settings)
+                return await sweep(store, broker, settings, now=utc_now())
 
         return run_in_loop(with_queues())
 
-    count, size_bytes = _on_store(args, work)
-    _say(args, {"deleted": count, "size-bytes": size_bytes}, f"deleted {count} contents, {size_bytes} bytes")
+    result = _on_store(args, work)
+    summary = f"deleted {result.deleted} contents, {result.size_bytes} bytes"
+    if result.pending:
+        summary += f"; {result.pending} more will be deleted if they stay unreferenced for storage-ttl"
+    _say(args, {"deleted": result.deleted, "size-bytes": result.size_bytes, "pending": result.pending}, summary)
     return exits.OK
 
 
@@ -84,7 +83,7 @@ def _get(args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _say(args: argparse.Namespace, found: dict[str, int], words: str) -> None:
+def _say(args: argparse.Namespace, found: dict[str, int | str], words: str) -> None:
     print(json.dumps(found) if args.json else words)
 
 

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from mtaq.config.addresses import mask_urls
 from mtaq.config.option import option
-from mtaq.config.values import byte_count, choice, integer, optional, seconds
+from mtaq.config.values import byte_count, choice, integer, optional, queue_name, seconds, split
 
 StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
@@ -145,6 +145,10 @@ _FORMS: dict[str, Callable[[str], StorageAddress]] = {
 }  # fmt: skip
 
 
+def _queue_names(text: str) -> tuple[str, ...]:
+    return tuple(queue_name(name) for name in split(text, ","))
+
+
 def mask_storage(text: str) -> str:
     """Hide the secret of an address."""
     return text if text.startswith("/") else mask_urls(text.replace(",", "%2C"))
@@ -172,8 +176,12 @@ class StorageOptions:
         byte_count, "1MB", doc="Content of more than this goes to the store.")
     storage_ttl: int = option(
         seconds, "604800", unit="seconds",
-        doc="How long content is kept beyond `max-delivertime`, for scripts that take their time. Once all its "
-            "recipients have a final result it is deleted after a day.")
+        doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "
+            "regardless.")
+    storage_queues: tuple[str, ...] = option(
+        _queue_names, "", unit="queue names, `,`", example="review",
+        doc="Your own RabbitMQ queues that hold messages with stored content. The sweep reads them as well as mtaq's "
+            "queues.")
     storage_timeout: int = option(
         seconds, "20", unit="seconds", doc="Longest wait for one piece of content to be read or written.")
     storage_reschedule: int = option(

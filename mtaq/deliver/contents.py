@@ -1,4 +1,4 @@
-"""Content in the message store: found for an attempt, put there for the next one, and noted when it is done with.
+"""Delivery's use of the message store: fetch content for an attempt, and store large content for a retry.
 
 A store that does not answer delays a message, and is no attempt. Content that is gone or was changed never goes out; as
 somebody may have mounted the wrong disk, the message fails only when that was so three times.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.ending import Ending, HostFailure, stored_ending
@@ -21,7 +21,6 @@ from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
 from mtaq.model.stored_key import StoredKey, origin_store_id, parse_key
 from mtaq.store.content import MessageStore
-from mtaq.store.lifetime import finished_note, holder_of, needed_note
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import STORE_LOST
 
@@ -126,31 +125,6 @@ class Contents:
             with contextlib.suppress(StoreError):
                 key = await self._store.put(content, header_bytes=body_start(content), copies=1)
                 outcome["key"] = str(key)
-
-    async def keep(self, message: OutboxMessage, until: datetime) -> None:
-        """Note that *message* needs its content *until* then, and as long as any.
-
-        Raises:
-            StoreUnavailable: Nobody noted it.
-        """
-        if message.key is not None and self._store is not None:
-            until += timedelta(seconds=self._options.storage_ttl)
-            await self._store.note(needed_note(message.key, _holder(message), until))
-
-    async def end(self, message: OutboxMessage, outcome: Outcome, expires_at: datetime) -> None:
-        """Note what *outcome* means for the content; if that fails, its time will come."""
-        if message.key is None or self._store is None:
-            return
-        with contextlib.suppress(StoreUnavailable):
-            if outcome["outcome"] == "deferred":
-                if not message.attempts:
-                    await self.keep(message, expires_at)
-            elif message.key.copies and not message.keep_content:
-                await self._store.note(finished_note(message.key, _holder(message)))
-
-
-def _holder(message: OutboxMessage) -> str:
-    return holder_of(message.message_id, message.recipient)
 
 
 async def _whole(store: MessageStore, key: StoredKey, most_bytes: int = MOST_BYTES) -> bytes:

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -55,7 +54,7 @@ from mtaq.deliver.tls_policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
 from mtaq.letters.letter import written
 from mtaq.model.dns import Ask
-from mtaq.model.errors import BadMessage, StoreUnavailable
+from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import change_outbox
 from mtaq.model.outcome import Outcome
@@ -247,7 +246,7 @@ class DeliveryService:
                 flushed=bool(headers.get(REQUEUE_HEADER)),
             )
             if schedule.until is not None:
-                return await results.park(work, await self._kept_until(message, schedule.until))
+                return await results.park(work, schedule.until)
             while self._tools.journal.state is BrokerState.DOWN:
                 # Nothing is begun whose outcome could not be noted: after a restart it would be sent twice.
                 await self._wait_for_disk()
@@ -274,8 +273,6 @@ class DeliveryService:
             claims.note_sent(key)
             self._reporter.report(work, ending, outcome)
             await results.finish(work, outcome)
-            if message.key is not None:
-                await self._contents.end(message, outcome, schedule.expires_at)
             return consumed.ack()
         except BadMessage as error:
             reason = str(error)
@@ -350,16 +347,6 @@ class DeliveryService:
             return work.message
         return await self._contents.find(work.message, work.consumed.correlation_id or work.consumed.publish_id)
 
-    async def _kept_until(self, message: OutboxMessage, until: datetime) -> datetime:
-        """Have the content of a message that waits *until* then kept; return when it is looked at again."""
-        if message.key is None:
-            return until
-        try:
-            await self._contents.keep(message, until + timedelta(seconds=self._options.max_delivertime))
-        except StoreUnavailable:
-            return min(until, self._clock() + timedelta(seconds=SET_ASIDE_S))
-        return until
-
     async def _is_done(self, work: Work, *, contested: bool, was_here: bool) -> bool:
         """Was it attempted before, whatever became of the process? Then only what follows is done, if it was not."""
         consumed, key, claims, message = work.consumed, work.key, self._claims, work.message
@@ -415,9 +402,6 @@ class DeliveryService:
         self._reporter.parked(work, why, until)
         headers = parked_headers(why, until, schedule.seen_at, before)
         headers |= owner_headers(work.consumed, work.key, work.message)
-        if work.message.key is not None and before is None:
-            with contextlib.suppress(StoreUnavailable):
-                await self._contents.keep(work.message, schedule.expires_at)
         await self._results.park(work, until, headers)
 
     async def _wait_for_disk(self) -> None:

@@ -1,79 +1,149 @@
-"""Deletes what nobody needs any more from the message store, once an hour, by one process of each instance.
-
-Several at once only find less to do.
-"""
+"""Garbage collection for the message store; ``mtaq.store.lifetime`` has the rule. Concurrent sweeps are safe."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 
+from mtaq.broker.embedded.broker import EmbeddedBroker
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import topology
+from mtaq.broker.setup import is_embedded, topology
 from mtaq.config import Settings
-from mtaq.deliver.requeue import WaitingMail
+from mtaq.deliver.requeue import AGAIN, WaitingMail
 from mtaq.model.errors import BrokerError, StoreError
 from mtaq.model.parcel import Waiting
 from mtaq.model.times import parse_time, utc_now
 from mtaq.store.content import MessageStore
+from mtaq.store.lifetime import Retention, group_entries, marker_name, referenced_names
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import STORE_LOST, STORE_SWEPT
+from mtaq.telemetry.vocabulary import STORE_LOST, STORE_SWEEP_SKIPPED, STORE_SWEPT
 
-REST_S = 3600.0
-#: Content is written before its message is in a queue.
-MARGIN = timedelta(days=1)
+FIRST_SWEEP_S = 3600.0
+#: A sweep reads every queued message, so it runs rarely.
+SWEEP_INTERVAL_S = 86_400.0
+#: Lower bound for age and grace period, whatever is configured: content is written before its message is queued.
+MIN_PERIOD = timedelta(hours=1)
 
 
-async def sweep(store: MessageStore, broker: Broker, settings: Settings) -> tuple[int, int]:
-    """Delete what nobody needs any more; return how many contents, and their octets.
+@dataclass(slots=True)
+class SweepResult:
+    """What a sweep did.
+
+    Attributes:
+        size_bytes: Total size of the deleted objects.
+        pending: Unreferenced objects that are still in their grace period.
+    """
+
+    deleted: int = 0
+    size_bytes: int = 0
+    pending: int = 0
+
+
+async def sweep(store: MessageStore, broker: Broker, settings: Settings, *, now: datetime) -> SweepResult:
+    """Delete old content that no queued message refers to.
 
     Raises:
-        BrokerError: Nobody knows what still waits in the queues.
-        StoreError: The store does not answer.
+        BrokerError: The queues could not be read completely. Nothing was deleted.
+        StoreError: The store is unavailable.
     """
-    now = utc_now()
-    life = timedelta(seconds=settings.deliver.max_delivertime + settings.storage.storage_ttl)
-    oldest = await _waits_since(broker, settings)
-    if oldest is not None:
-        life = max(life, now - oldest + MARGIN)
-    return await asyncio.to_thread(store.sweep, now=now, life=life)
+    retention = _retention(settings)
+    cutoff = now - retention.min_age
+    unreferenced = await asyncio.to_thread(_written_before, store, cutoff)
+    if not unreferenced:
+        return SweepResult()
+    await _read_queues(broker, settings, cutoff, lambda body: unreferenced.difference_update(referenced_names(body)))
+    return await asyncio.to_thread(_collect, store, unreferenced, retention, now)
 
 
-async def _waits_since(broker: Broker, settings: Settings) -> datetime | None:
-    """Return when the oldest message came that stands first in a queue of scripts or people."""
-    # Delivery sees to the outbox: what waits there has its time, or has left a note.
-    queues = [spec.name for spec in topology(settings) if spec.name != settings.queues.rabbitmq_outbox]
+def _retention(settings: Settings) -> Retention:
+    min_age = max(timedelta(seconds=settings.deliver.max_delivertime), MIN_PERIOD)
+    grace = max(timedelta(seconds=settings.storage.storage_ttl), MIN_PERIOD)
+    return Retention(min_age + grace, None) if is_embedded(settings) else Retention(min_age, grace)
+
+
+def _written_before(store: MessageStore, cutoff: datetime) -> set[str]:
+    return {entry.name for entry in group_entries(store.objects.listed()) if entry.written_at <= cutoff}
+
+
+async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, visit: Callable[[bytes], None]) -> None:
+    """Call *visit* with the body of every message that the broker can show."""
+    outbox, extra = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
+    queues = list(dict.fromkeys([*(spec.name for spec in topology(settings)), *extra]))
     depths = await broker.depths(queues)
-    received: list[datetime] = []
-
-    def look(waiting: Waiting) -> None:
-        with suppress(ValueError):
-            received.append(parse_time(str(WaitingMail(waiting).properties.get("received"))))
-
+    for queue in (outbox, *extra):
+        if depths[queue] is None:
+            raise BrokerError(f"queue {queue} does not exist; check rabbitmq-address and storage-queues")
+    if isinstance(broker, EmbeddedBroker):
+        await broker.read_all(visit)
+        return
+    await broker.scan(outbox, lambda waiting: visit(waiting.body), delayed=True, again=AGAIN)
     for queue in queues:
         depth = depths[queue]
-        if depth is not None and depth.ready:
-            await broker.scan(queue, look, most=1)
-    return min(received, default=None)
+        if depth is None:
+            continue
+        seen, received = await _read_queue(broker, queue, visit)
+        if not depth.consumers and seen < depth.ready:
+            raise BrokerError(f"queue {queue} is being read by another command")
+        if queue != outbox and depth.consumers and received is not None and received < cutoff:
+            # A hung consumer holds even older messages, which no scan can see.
+            raise BrokerError(f"the consumer of queue {queue} is more than max-delivertime behind")
+
+
+async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]) -> tuple[int, datetime | None]:
+    """Visit the ready messages of *queue*; return their number, and when the first of them was received."""
+    received: datetime | None = None
+
+    def read(waiting: Waiting) -> None:
+        nonlocal received
+        visit(waiting.body)
+        if received is None:
+            with suppress(ValueError):
+                received = parse_time(str(WaitingMail(waiting).properties.get("received")))
+
+    scanned = await broker.scan(queue, read, again=AGAIN)
+    return scanned.seen, received
+
+
+def _collect(store: MessageStore, unreferenced: set[str], retention: Retention, now: datetime) -> SweepResult:
+    """Apply the retention rule to a fresh listing: content may have been rewritten while the queues were read."""
+    result = SweepResult()
+    for entry in group_entries(store.objects.listed()):
+        action = retention.decide(entry, referenced=entry.name not in unreferenced, now=now)
+        if action == "keep":
+            store.objects.delete(entry.markers)
+        elif action == "delete":
+            store.objects.delete([entry.name, *entry.markers])
+            result.deleted += 1
+            result.size_bytes += entry.size_bytes
+        else:
+            result.pending += 1
+            if action == "mark":
+                store.write(marker_name(entry.name, now), b"")  # empty, so that it fits on a full disk
+    return result
 
 
 async def sweep_store(store: MessageStore, broker: Broker, settings: Settings, events: EventLog) -> None:
-    """Sweep until cancelled."""
+    """Sweep periodically until cancelled."""
+    await asyncio.sleep(random.uniform(0.5, 1.0) * FIRST_SWEEP_S)  # noqa: S311 - spreads out the hosts
     while True:
-        await asyncio.sleep(random.uniform(0.5, 1.0) * REST_S)  # noqa: S311 - so that hosts take turns
-        began_at = time.monotonic()
+        started_at = time.monotonic()
         try:
-            count, size_bytes = await sweep(store, broker, settings)
-        except BrokerError:
-            continue  # the log has it; content can wait
+            result = await sweep(store, broker, settings, now=utc_now())
+        except BrokerError as error:
+            events.write(STORE_SWEEP_SKIPPED, reason=str(error))
         except StoreError as error:
             events.write(STORE_LOST, reason=str(error))
-        except Exception as error:  # the top of a task: the next sweep may do better
+        except Exception as error:  # the top of a task: the next sweep may succeed
             events.bug(error)
         else:
-            if count:
-                took_ms = round((time.monotonic() - began_at) * 1000, 1)
-                events.write(STORE_SWEPT, messages=count, size_bytes=size_bytes, duration_ms=took_ms)
+            if result.deleted:
+                duration_ms = round((time.monotonic() - started_at) * 1000, 1)
+                events.write(
+                    STORE_SWEPT, messages=result.deleted, size_bytes=result.size_bytes, duration_ms=duration_ms
+                )
+        await asyncio.sleep(random.uniform(0.9, 1.0) * SWEEP_INTERVAL_S)  # noqa: S311 - likewise

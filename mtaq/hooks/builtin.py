@@ -16,7 +16,7 @@ from mtaq.hooks.json_text import size_of
 from mtaq.hooks.threads import Threads
 from mtaq.mime.extract import extracted_shared
 from mtaq.mime.sanitize import Level, sanitize_html
-from mtaq.model.codec import content_of, content_property, is_stored
+from mtaq.model.codec import content_of, content_property
 
 #: Taking HTML apart takes a millisecond for about this much; more of it goes to a thread.
 LARGE_BYTES = 16 * 1024
@@ -25,6 +25,8 @@ LARGE_BYTES = 16 * 1024
 class BuiltinStep(HookCode):
     """A step that is a function of the message and returns the properties to change."""
 
+    needs_body = True
+
     def __init__(self, step: SanitizeHtml | ParseFull, *, threads: Threads) -> None:
         self.label = step.label
         self.points = frozenset(("pipeline",))
@@ -32,9 +34,7 @@ class BuiltinStep(HookCode):
         self._work = parsed if isinstance(step, ParseFull) else partial(sanitized, level=step.level)
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """Do the work, in a thread when there is much of it; what is in the message store stays as it is."""
-        if is_stored(data):
-            return Said("accept")
+        """Do the work, in a thread when there is much of it."""
         work = partial(self._work, data)
         changes = await self._threads.run(work) if size_of(data) > LARGE_BYTES else work()
         return Said("accept", {"changes": changes} if changes else None)

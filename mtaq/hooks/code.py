@@ -48,10 +48,12 @@ class HookCode:
     Attributes:
         label: How logs and metrics call it.
         points: Where it wants to be asked.
+        needs_body: It must get the whole message, even one that is large enough for the message store.
     """
 
     label: str
     points: frozenset[Point]
+    needs_body = False
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
         """

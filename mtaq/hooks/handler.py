@@ -13,6 +13,7 @@ import copy
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
+from email.utils import parseaddr
 from typing import Any
 
 from aiosmtpd.smtp import MISSING, Envelope, Session
@@ -47,6 +48,7 @@ class Handler(HookCode):
             point: getattr(handler, name) for point, name in METHODS.items() if hasattr(handler, name)
         }
         self.points = frozenset((*HOOK_POINTS, *self.methods))  # what has no method still makes the envelope
+        self.needs_body = "message" in self.methods
         self.thread = LoopThread()
 
     def for_session(self) -> HandlerSession:
@@ -114,7 +116,9 @@ class HandlerSession(HookCode):
     async def _command(self, point: Point, argument: str) -> Answer | None:
         """Answer another command. Only VRFY has a positive answer that says more than that it is one."""
         session = self.session
-        arguments: list[Any] = [argument] if argument else []
+        arguments: list[Any] = [] if point in ("quit", "rset") else [argument or None]
+        if point == "vrfy":
+            arguments = [parseaddr(argument)[1] or argument]
         if point in ("ehlo", "helo", "rset"):
             self._begin()
         if point in ("ehlo", "helo"):

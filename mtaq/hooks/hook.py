@@ -28,6 +28,11 @@ class Hook:
         """Commands beyond MAIL, RCPT and DATA that it wants to answer."""
         return frozenset(verb for verb, point in _COMMANDS.items() if point in self.points)
 
+    @property
+    def needs_body(self) -> bool:
+        """Whether the hook must get the whole message, however large."""
+        return self._call.code.needs_body
+
     def for_session(self) -> Hook:
         """Return the hook as one SMTP session has it, which may remember what the client did."""
         code = self._call.code.for_session()

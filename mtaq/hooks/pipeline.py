@@ -14,6 +14,7 @@ class Pipeline:
 
     def __init__(self, steps: Sequence[Call]) -> None:
         self._steps = steps
+        self.needs_body = any(step.code.needs_body for step in steps)
 
     async def run(self, message: dict[str, Any]) -> Decision:
         """

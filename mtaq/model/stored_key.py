@@ -27,7 +27,7 @@ class StoredKey(NamedTuple):
 
     Attributes:
         name: Of the object.
-        copies: Messages that have the key, each with a recipient of its own; 0 when that is not known.
+        copies: How many messages were first published with the key, or 0. Only earlier releases read it.
         header_bytes: Octets at the beginning of the object that are not sent: the header section as it came.
         size_bytes: Of the object; ``None`` when that is not known.
         sha256: Of the object, in hexadecimal; empty when that is not known.

@@ -352,7 +352,11 @@ class SmtpConnection(asyncio.Protocol):
         if self._incoming is not None and self._incoming.transaction is not session.transaction:
             self._forget_incoming()  # the session has refused it, or the client thought better of it
         size_bytes = 0 if session.content is None else session.content.size_bytes
-        if size_bytes > self._service.most_held_bytes and session.transaction is not None:
+        if (
+            size_bytes > self._service.most_held_bytes
+            and session.transaction is not None
+            and not self.policy.needs_body
+        ):
             assert session.content is not None
             self._start(self._store_some(session.content, session.transaction))
         elif not lease.hold(size_bytes):

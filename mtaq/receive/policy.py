@@ -53,6 +53,7 @@ class PortPolicy:
         logins: Who may log in, or ``None``.
         hook: The operator's code that is asked, or ``None``.
         pipeline: The steps that messages go through, or ``None``.
+        needs_body: Large messages are held in memory until they are processed, not streamed to the message store.
         checks: Who checks messages; ``None`` where nothing is checked.
         spam: The spam filter, or ``None``.
     """
@@ -78,6 +79,7 @@ class PortPolicy:
         self.logins = logins
         self.hook = hook
         self.pipeline = pipeline
+        self.needs_body = options.smtp_parse == "full" or any(code and code.needs_body for code in (hook, pipeline))
         self.checks = checks
         self.spam = spam
         self._relay = options.relay

@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta
 from functools import partial
 from typing import ParamSpec, TypeVar
 
@@ -21,7 +20,6 @@ from mtaq.model.errors import ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import StoredBody
 from mtaq.model.stored_key import StoredKey, new_name, origin_store_id
 from mtaq.store.folder import FolderObjects
-from mtaq.store.lifetime import over
 from mtaq.store.objects import Objects, Upload
 
 P = ParamSpec("P")
@@ -108,14 +106,11 @@ class MessageStore:
             raise
         return key._replace(header_bytes=header_bytes, copies=copies)
 
-    async def note(self, name: str) -> None:
-        """Write a note of ``store.lifetime``."""
-        await self.run(self._note, name)
-
-    def _note(self, name: str) -> None:
+    def write(self, name: str, content: bytes) -> None:
+        """Write a whole object durably. Blocks."""
         upload = self.objects.begin(name)
         try:
-            upload.write(b"\n")  # some servers forget when an empty object was written
+            upload.write(content)
             upload.commit()
         except BaseException:
             upload.abort()
@@ -198,15 +193,6 @@ class MessageStore:
         """Delete what no message names; if that fails, a sweep will."""
         with contextlib.suppress(StoreError):
             await self.run(self.objects.delete, [key.name])
-
-    def sweep(self, *, now: datetime, life: timedelta) -> tuple[int, int]:
-        """Delete what nobody needs any more, for a thread; return how many contents, and their octets."""
-        count = size_bytes = 0
-        for found in over(self.objects.listed(), now=now, life=life):
-            self.objects.delete([each.name for each in found])
-            count += 1
-            size_bytes += sum(each.size_bytes for each in found if "~" not in each.name)
-        return count, size_bytes
 
 
 def store_for(options: StorageOptions) -> MessageStore | None:

@@ -1,79 +1,85 @@
-"""How long is content needed?
+"""When stored content may be deleted.
 
-Many messages can share an object: one for each recipient, copies for archives, and those that scripts make of them,
-which nobody can count. So nobody deletes content when a message is done with. What is known of its messages are notes,
-small objects whose names begin like that of the object; each is written by one message, and none is ever changed, so
-there is nothing to race for. A sweep reads them all together:
+Scripts can copy a message's ``key`` freely, so references cannot be counted. Instead, the sweep reads the queues and
+deletes old content that no message mentions.
 
-- Each message that has its final result leaves the note ``object~holder~of copies``. When all copies have, the object
-  is kept for another day, for what a script has made of them.
-- A message that is tried again later leaves ``object~holder~until~time``, and until then the object stays.
-- Else it is over when its time is: ``max-delivertime`` and ``storage-ttl`` after it was written.
+A RabbitMQ scan misses messages that are unacknowledged or moving between queues. There, unreferenced content first gets
+a marker object, ``NAME~unused~TIMESTAMP``, and is deleted only if no sweep finds a reference during the grace period.
 """
 
 from __future__ import annotations
 
-import hashlib
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
+from typing import Literal, NamedTuple
 
-from mtaq.model.stored_key import StoredKey
 from mtaq.store.objects import StoredObject
 
-#: How long an object stays after the last final result.
-AFTER_LAST_RESULT = timedelta(days=1)
-
-_match = re.compile(r"([0-9a-f]{32})~([0-9a-f]{16})~(?:of~([0-9]{1,9})|until~([0-9]{1,12}))").fullmatch
+_match_marker = re.compile(r"[0-9a-f]{32}~unused~([0-9]{1,11})").fullmatch
+_find_names = re.compile(rb'"([0-9a-f]{32})').findall
 
 
-def holder_of(message_id: str, recipient: str) -> str:
-    """Return the name of a message among those that share an object."""
-    return hashlib.sha256(f"{message_id}\0{recipient}".encode()).hexdigest()[:16]
+class StoreEntry(NamedTuple):
+    """A content object and its markers.
 
-
-def finished_note(key: StoredKey, holder: str) -> str:
-    """Return the name of the note that *holder* has its final result."""
-    return f"{key.name}~{holder}~of~{key.copies}"
-
-
-def needed_note(key: StoredKey, holder: str, until: datetime) -> str:
-    """Return the name of the note that *holder* needs the object until then."""
-    return f"{key.name}~{holder}~until~{int(until.timestamp())}"
-
-
-def over(objects: Iterable[StoredObject], *, now: datetime, life: timedelta) -> Iterator[list[StoredObject]]:
+    Attributes:
+        markers: Object names, including the delivery notes that earlier releases wrote.
+        unused_since: When a sweep first found no reference; ``None`` if it is not marked.
     """
-    Yield what nobody needs any more, each content in front of its notes.
 
-    Args:
-        objects: Those whose names begin alike one after the other.
-        life: Of content of which nothing is known.
+    name: str
+    size_bytes: int
+    written_at: datetime
+    markers: list[str]
+    unused_since: datetime | None
+
+
+class Retention(NamedTuple):
+    """The retention rule.
+
+    Attributes:
+        min_age: Younger content is always kept.
+        grace: How long older content must stay unreferenced; ``None`` if one scan sees every message.
     """
+
+    min_age: timedelta
+    grace: timedelta | None
+
+    def decide(
+        self, entry: StoreEntry, *, referenced: bool, now: datetime
+    ) -> Literal["keep", "mark", "wait", "delete"]:
+        """Return what a sweep does with *entry*. ``keep`` also removes its markers."""
+        if referenced or now - entry.written_at < self.min_age:
+            return "keep"
+        if self.grace is None:
+            return "delete"
+        if entry.unused_since is None:
+            return "mark"
+        return "delete" if now - entry.unused_since >= self.grace else "wait"
+
+
+def marker_name(name: str, now: datetime) -> str:
+    """Return the name of the marker that says that *name* has been unreferenced since *now*."""
+    return f"{name}~unused~{int(now.timestamp())}"
+
+
+def group_entries(objects: Iterable[StoredObject]) -> Iterator[StoreEntry]:
+    """Group a sorted listing by content object."""
     for name, group in groupby(objects, key=lambda each: each.name[:32]):
-        found = list(group)
-        if now > _needed_until(name, found, life):
-            yield found
+        members = list(group)
+        content = members[0]  # or a marker, if a sweep was interrupted
+        markers = [each.name for each in members if each.name != name]
+        times = [datetime.fromtimestamp(int(match[1]), UTC) for match in map(_match_marker, markers) if match]
+        # Writing the content again, as an import does, voids its markers.
+        unused_since = max((time for time in times if time > content.modified_at), default=None)
+        yield StoreEntry(name, content.size_bytes, content.modified_at, markers, unused_since)
 
 
-def _needed_until(name: str, found: Sequence[StoredObject], life: timedelta) -> datetime:
-    finished: dict[str, datetime] = {}
-    needed: dict[str, datetime] = {}
-    copies, written_at = 0, max(each.modified_at for each in found)
-    for each in found:
-        match = _match(each.name)
-        if match is None:
-            written_at = each.modified_at if each.name == name else written_at
-        elif match[3] is not None:
-            finished[match[2]] = each.modified_at
-            copies = max(copies, int(match[3]))
-        else:
-            until = datetime.fromtimestamp(int(match[4]), UTC)
-            needed[match[2]] = max(until, needed.get(match[2], until))
-    ends = [until for holder, until in needed.items() if holder not in finished]
-    if copies and len(finished) >= copies:
-        ends.append(max(finished.values()) + AFTER_LAST_RESULT)
-    else:
-        ends.append(written_at + life)
-    return max(ends)
+def referenced_names(body: bytes) -> set[str]:
+    """Return the object names that a queue message may refer to.
+
+    The body is searched, not parsed, so that attachments, a script's own properties and malformed JSON all count.
+    """
+    return {name.decode() for name in _find_names(body.replace(b"\0", b""))}  # without NULs, UTF-16 reads as ASCII

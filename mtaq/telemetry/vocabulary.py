@@ -346,6 +346,10 @@ STORE_LOST = Event(
     "The message store did not take or give a content. Clients are to try again; mail waits for `storage-reschedule`.",
     "session_id message_id reason",
 )
+STORE_SWEEP_SKIPPED = Event(
+    "store.sweep_skipped", WARNING, "The message store sweep deleted nothing because it could not see all queued mail.",
+    "reason",
+)  # fmt: skip
 STORE_SWEPT = Event(
     "store.swept", INFO, "Content that nobody needs any more was deleted from the message store.",
     "messages size_bytes duration_ms",

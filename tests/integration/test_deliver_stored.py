@@ -54,10 +54,6 @@ async def stored(store: MessageStore, header: bytes = HEADER, **properties: Any)
     return message | stored_properties(header, str(key))
 
 
-def notes(store: MessageStore) -> list[str]:
-    return [each.name.partition("~")[2].partition("~")[2] for each in store.objects.listed() if "~" in each.name]
-
-
 async def test_content_arrives_byte_for_byte(tmp_path: Path):
     """With the header section that the JSON has, and what it says of headers."""
     async with relay(tmp_path) as (world, mx, store):
@@ -68,7 +64,6 @@ async def test_content_arrives_byte_for_byte(tmp_path: Path):
         [result] = world.queues.stored["results"]
         assert "key" not in result.json
         assert result.json["extracted"]["subject"] == "large"
-        assert notes(store) == ["of~1"]
 
 
 async def test_a_result_keeps_the_key_if_it_is_to_keep_the_content(tmp_path: Path):
@@ -79,7 +74,6 @@ async def test_a_result_keeps_the_key_if_it_is_to_keep_the_content(tmp_path: Pat
         [result] = world.queues.stored["results"]
         assert result.json["key"] == message["key"]
         assert result.json["mime-header"] == HEADER.decode()
-        assert notes(store) == []
 
 
 async def test_what_a_script_put_there_is_sent_whole(tmp_path: Path):
@@ -122,7 +116,6 @@ async def test_a_notice_returns_the_header_section(tmp_path: Path):
         [notice] = world.queues.stored["notices"]
         assert "text/rfc822-headers" in notice.json["mime"]
         assert "Subject: large" in notice.json["mime"]
-        assert notes(store) == ["of~1"]
 
 
 async def test_missing_content_goes_to_nobody_and_fails_after_three_attempts(tmp_path: Path):
@@ -171,7 +164,7 @@ async def test_a_store_that_is_away_delays_and_is_no_attempt(tmp_path: Path):
 async def test_what_is_tried_again_waits_without_its_content(tmp_path: Path):
     """Each further attempt finds it, and the retry copy is small."""
     busy = Script(replies={"MAIL": [b"451 4.3.0 busy\r\n", OK["MAIL"]]})
-    async with relay(tmp_path, busy) as (world, mx, store):
+    async with relay(tmp_path, busy) as (world, mx, _):
         assert await world.deliver(outbox_json(mime=(HEADER + BODY).decode())) == "ack"
         [retry] = world.queues.stored["outbox"]
         assert retry.json["mime-header"] == HEADER.decode()
@@ -180,7 +173,6 @@ async def test_what_is_tried_again_waits_without_its_content(tmp_path: Path):
         world.clock.forward(7200)
         assert await world.deliver(retry.json) == "ack"
         assert mx.mail[-1].content == HEADER + BODY
-        assert notes(store) == ["of~1"]
 
 
 async def test_binary_content_goes_by_chunks(tmp_path: Path):

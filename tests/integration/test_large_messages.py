@@ -152,7 +152,7 @@ def test_verbs_know_where_the_content_is(tmp_path: Path, sink: Sink):
         assert verb(relay, "store", "get", shown["message"]["key"]) == content
         if "FAKETIME" not in os.environ:  # files keep their real times, and would be too old
             assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 0
-        exported = verb(relay, "queue", "export", "inbox")
+        exported = verb(relay, "queue", "export", "inbox", "--no-store")
         assert len(exported) < 5000
         verb(relay, "queue", "import", "outbox", given=exported)
         wait_until(lambda: sink.notes(), "the message")
@@ -264,3 +264,17 @@ def test_a_full_store_is_452(tmp_path: Path, sink: Sink):
     finally:
         relay.cleanup()
         subprocess.run(["umount", str(disk)], check=True)
+
+
+@pytest.mark.parametrize("options", [{"smtp_parse": "full"}, {"smtp_pipeline": "sanitize-html=basic,parse-full"}])
+def test_large_messages_are_parsed_and_sanitized(tmp_path: Path, sink: Sink, options: dict[str, str]):
+    relay = started(tmp_path, sink, storage_threshold="10KB", **options)
+    try:
+        send(relay, b"Content-Type: text/html\r\n" + HEADER + b"<p>Hello</p><script>x()</script>\r\n" + LINE * 2000)
+        with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
+            message = next(iter(queues.consume("inbox")))
+            assert "key" in message
+            assert "Hello" in message["extracted"]["html"]
+            assert (b"<script>" in message.content) == ("smtp_pipeline" not in options)
+    finally:
+        relay.cleanup()

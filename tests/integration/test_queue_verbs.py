@@ -18,9 +18,9 @@ import aiormq
 import pytest
 from pamqp.commands import Basic
 
+from mtaq.admin.queue_export import read_line
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
-from mtaq.cli.queue_file import read_line
 from mtaq.model.errors import BadMessage
 from mtaq.model.parcel import OUTBOX_TYPE, RESULT_TYPE, Parcel, QueueSpec, Waiting
 from tests.support.instance import ROOT

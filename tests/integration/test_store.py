@@ -18,7 +18,7 @@ from mtaq.model.errors import ContentLost, StoreUnavailable
 from mtaq.model.stored_key import StoredKey, origin_store_id
 from mtaq.store.content import MessageStore
 from mtaq.store.folder import prepare_folder
-from mtaq.store.lifetime import finished_note
+from mtaq.store.lifetime import group_entries, marker_name
 from tests.support.s3_server import CannotInstall, S3Server
 
 CONTENT = b"Subject: hello\r\n\r\n" + bytes(range(256)) * 40_000  # 10 MB, more than two parts
@@ -123,19 +123,17 @@ async def test_content_of_a_script_has_its_header_found(store: MessageStore):
     assert await read(store, key) == CONTENT[18:]
 
 
-async def test_a_sweep_takes_what_nobody_needs(store: MessageStore):
-    """Notes go with their content; what others have put there stays, whatever it is called."""
+async def test_a_listing_has_our_objects_and_markers_only(store: MessageStore):
     await store.put(b"theirs", name="letters/0123456789abcdef0123456789abcdef")
     await store.put(b"theirs", name="price list")
-    kept, done = await store.put(b"one", copies=1), await store.put(b"two", copies=1)
-    await store.note(finished_note(done, "0" * 16))
-    now = max(each.modified_at for each in store.objects.listed())  # by the clock of the store
-    assert store.sweep(now=now, life=timedelta(days=9)) == (0, 0)
-    assert store.sweep(now=now + timedelta(days=2), life=timedelta(days=9)) == (1, 3)
-    assert [each.name for each in store.objects.listed()] == [kept.name]
-    assert store.sweep(now=now + timedelta(days=99), life=timedelta(days=9)) == (1, 3)
-    await store.check(StoredKey("letters/0123456789abcdef0123456789abcdef"))
-    await store.check(StoredKey("price list"))
+    key = await store.put(b"one")
+    [content] = store.objects.listed()
+    later = content.modified_at.replace(microsecond=0) + timedelta(days=5)
+    store.write(marker_name(key.name, later), b"")
+    [entry] = group_entries(store.objects.listed())
+    assert (entry.name, entry.size_bytes, entry.unused_since) == (key.name, 3, later)
+    store.objects.delete([entry.name, *entry.markers])
+    assert list(store.objects.listed()) == []
 
 
 async def test_a_server_that_died_is_unavailable(s3: S3Server):

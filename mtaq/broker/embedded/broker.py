@@ -20,6 +20,7 @@ import orjson
 from mtaq.broker.embedded.clock import QueueClock, uptime_s
 from mtaq.broker.embedded.operations import (
     Answer,
+    BodyPage,
     Consume,
     Count,
     Declare,
@@ -27,13 +28,14 @@ from mtaq.broker.embedded.operations import (
     Operation,
     Publish,
     QueueRow,
+    ReadBodies,
     Settle,
     Stop,
     Subscription,
 )
 from mtaq.broker.embedded.properties import encode_properties
 from mtaq.broker.embedded.store import QueueStore, Taken
-from mtaq.broker.embedded.sweep import scan
+from mtaq.broker.embedded.sweep import PAGE, scan
 from mtaq.broker.group_commit import GroupCommit, OnState
 from mtaq.broker.port import NO_HEADERS, Choose
 from mtaq.model.errors import TooLarge
@@ -154,6 +156,19 @@ class EmbeddedBroker:
     ) -> Scanned:
         """As the port says. A message moves in one transaction, so there is never a second one."""
         return await scan(self._engine, queue, choose, to=to or queue, delayed=delayed, most=most)
+
+    async def read_all(self, visit: Callable[[bytes], None]) -> None:
+        """Call *visit* with the body of every message in every queue, including delayed and unacknowledged ones.
+
+        A message that is passed on meanwhile is not missed: its copy is published before the ack, with a higher id.
+        """
+        after: int | None = 0
+        while after is not None:
+            page = await self._engine.ask(ReadBodies(after, PAGE), timeout_s=_TIMEOUT_S)
+            assert isinstance(page, BodyPage)
+            for body in page.bodies:
+                visit(body)
+            after = page.next_after
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, Depth | None]:
         """As the port says."""

@@ -107,6 +107,20 @@ class Look(NamedTuple):
     most: int
 
 
+class ReadBodies(NamedTuple):
+    """Read the messages with an id above ``after``, in any queue and state; the result is a ``BodyPage``."""
+
+    after: int
+    limit: int
+
+
+class BodyPage(NamedTuple):
+    """Message bodies. ``next_after`` continues the listing, and is ``None`` on the last page."""
+
+    bodies: list[bytes]
+    next_after: int | None
+
+
 class Change(NamedTuple):
     """What becomes of a message that moves; ``body`` is ``None`` when it stays as it is."""
 
@@ -137,9 +151,9 @@ class Count(NamedTuple):
     queue: str
 
 
-Answer = bool | int | Sequence[WaitingRow] | Depth | None
+Answer = bool | int | Sequence[WaitingRow] | BodyPage | Depth | None
 
-Operation = Look | Move | Remove | Count | Publish | Settle | Declare | Consume | Stop | Leave
+Operation = Look | ReadBodies | Move | Remove | Count | Publish | Settle | Declare | Consume | Stop | Leave
 
 
 @dataclass(slots=True)
@@ -149,7 +163,7 @@ class Batch:
     size: int
     publishes: list[tuple[int, Publish]] = field(default_factory=list)
     settled: list[Settle] = field(default_factory=list)
-    others: list[tuple[int, Declare | Consume | Stop | Leave | Look | Move | Remove | Count]] = field(
+    others: list[tuple[int, Declare | Consume | Stop | Leave | Look | ReadBodies | Move | Remove | Count]] = field(
         default_factory=list
     )
 

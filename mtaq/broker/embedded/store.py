@@ -34,6 +34,7 @@ from mtaq.broker.embedded.operations import (
     Operation,
     Publish,
     QueueRow,
+    ReadBodies,
     Remove,
     Settle,
     Stop,
@@ -248,6 +249,8 @@ class QueueStore:
                 return tables.depth(connection, queue, self._clock.now())
             case Look() as look:
                 return self._list(connection, look)
+            case ReadBodies(after, limit):
+                return tables.read_bodies(connection, after=after, limit=limit, max_bytes=_LOOK_BYTES)
             case Move() as move:
                 return self._move(connection, move)
             case Remove(ids, delayed):

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 import orjson
 
-from mtaq.broker.embedded.operations import Change, Publish, QueueRow, WaitingRow
+from mtaq.broker.embedded.operations import BodyPage, Change, Publish, QueueRow, WaitingRow
 from mtaq.model.parcel import URGENT, URGENT_TURNS, Depth, QueueSpec
 
 FORMAT_VERSION = 1
@@ -186,6 +186,18 @@ def waiting(
         delay_s = 0.0 if due_at is None else max(0.0, due_at - now)
         found.append(WaitingRow(id_, priority, delay_s, *_content(connection, id_, size)))
     return found
+
+
+def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_bytes: int) -> BodyPage:
+    """Return the next bodies in id order: at most *limit*, and about *max_bytes*."""
+    rows = connection.execute("SELECT id, size_bytes FROM messages WHERE id > ? ORDER BY id LIMIT ?", (after, limit))
+    bodies = []
+    for id_, size in rows.fetchall():
+        bodies.append(_content(connection, id_, size)[1])
+        max_bytes -= size
+        if max_bytes <= 0 or len(bodies) == limit:
+            return BodyPage(bodies, id_)
+    return BodyPage(bodies, None)
 
 
 def move(connection: sqlite3.Connection, changes: Iterable[Change], to: int, *, delayed: bool) -> int:

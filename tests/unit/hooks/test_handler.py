@@ -240,3 +240,19 @@ async def test_handlers_of_aiosmtpd(capsys: pytest.CaptureFixture[str]) -> None:
     assert kept == [("('192.0.2.1', 4711)", "a@example.org", "b@example.net")]
     assert await Talk(Debugging()).data("b@example.net", envelope="") == accept()
     assert "Subject: x" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("command", "argument", "expected"),
+    [
+        ("NOOP", "", (None,)),
+        ("NOOP", "ping", ("ping",)),
+        ("VRFY", "<ada@example.org>", ("ada@example.org",)),
+        ("VRFY", "ada", ("ada",)),
+        ("RSET", "", ()),
+    ],
+)
+async def test_command_arguments_match_aiosmtpd(command: str, argument: str, expected: tuple[Any, ...]) -> None:
+    handler = Noting(**{command: "250 OK"})
+    await Talk(handler).say(command.lower(), argument=argument)
+    assert handler.calls[0][3] == expected

@@ -1,0 +1,192 @@
+"""The queue export format: one JSON line per message, with its AMQP properties and its stored content.
+
+The body is a string, not an object, because delivery recognises duplicates by their exact bytes. Every line is
+self-contained, so an export can be filtered or split.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+import json
+import uuid
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
+from mtaq.broker.port import Broker
+from mtaq.letters.letter import stored_keys
+from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
+from mtaq.model.errors import BadMessage, ContentLost, UnconfirmedPublish
+from mtaq.model.parcel import Parcel, Waiting
+from mtaq.model.stored_key import StoredKey, parse_key
+from mtaq.model.times import format_time, parse_time, utc_now
+from mtaq.store.content import MessageStore
+
+_PUBLISH_TIMEOUT_S = 60.0
+#: These identify a plain message, which can also have a ``body`` property (``8bitmime``).
+_MESSAGE_PROPERTIES = frozenset(("recipient", "envelope", "key", *CONTENT_PROPERTIES))
+_NO_STORE = "its content belongs in a message store, but storage-address is not set"
+
+
+def to_line(waiting: Waiting, origin: str, now: datetime, stored: Mapping[str, bytes]) -> bytes:
+    """Encode a message and its *stored* objects. A message without an ID gets one, so that imports can be repeated."""
+    line: dict[str, Any] = {
+        "from": origin,
+        "id": waiting.publish_id or str(uuid.uuid4()),
+        "correlation-id": waiting.correlation_id,
+        "type": waiting.type,
+        "priority": waiting.priority,
+        "headers": dict(waiting.headers),
+    }
+    if waiting.others:
+        line["amqp"] = base64.b64encode(waiting.others).decode()
+    if waiting.delay_s > 0:
+        line["due"] = format_time(now + timedelta(seconds=waiting.delay_s + 1))  # whole seconds, and never early
+    try:
+        line["body"] = waiting.body.decode()
+    except UnicodeDecodeError:
+        line["body-base64"] = base64.b64encode(waiting.body).decode()
+    if stored:
+        line["stored"] = {name: base64.b64encode(content).decode() for name, content in stored.items()}
+    return json.dumps(line).encode() + b"\n"
+
+
+class ExportedMessage(NamedTuple):
+    """A line that was read.
+
+    Attributes:
+        origin: Which queue it comes from.
+        parcel: What is published.
+        due: When it may be consumed; ``None`` for at once.
+        stored: Message store objects, by name.
+    """
+
+    origin: str
+    parcel: Parcel
+    due: datetime | None
+    stored: Mapping[str, bytes]
+
+
+def read_line(text: bytes) -> ExportedMessage:
+    """
+    Read what ``to_line`` wrote.
+
+    Raises:
+        BadMessage: It is something else, or cut off.
+    """
+    try:
+        line = json.loads(text)
+        if not _MESSAGE_PROPERTIES.isdisjoint(line.keys()):
+            raise BadMessage("a plain message, not a line of mtaq queue export; use mtaq inject")
+        stored = {name: base64.b64decode(data, validate=True) for name, data in line.get("stored", {}).items()}
+        body = base64.b64decode(line["body-base64"]) if "body-base64" in line else line["body"].encode()
+        headers, priority = line.get("headers", {}), line.get("priority", 0)
+        texts = [line.get(name, "") for name in ("from", "id", "correlation-id", "type")]
+        if not all(isinstance(value, str | int) for value in headers.values()):
+            raise ValueError("headers: texts, numbers and booleans are expected")
+        if not all(isinstance(value, str) for value in texts) or not 0 <= int(priority) <= 255:
+            raise ValueError("texts are expected, and a priority from 0 to 255")
+        due = parse_time(line["due"]) if "due" in line else None
+        others = base64.b64decode(line.get("amqp", ""), validate=True)
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
+        problem = f"{type(error).__name__}: {error}"  # its repr() has the whole line
+        raise BadMessage(f"not a whole line of mtaq queue export ({problem[:200]})") from error
+    origin, publish_id, correlation_id, kind = texts
+    parcel = Parcel(
+        body=body, type=kind, correlation_id=correlation_id, publish_id=publish_id or None, priority=int(priority),
+        headers=headers, others=others,
+    )  # fmt: skip
+    return ExportedMessage(origin, parcel, due, stored)
+
+
+def read_stored_content(waiting: Waiting, store: MessageStore | None) -> dict[str, bytes]:
+    """Return the objects that a message refers to, by name. Blocks.
+
+    Raises:
+        StoreError: An object is missing or damaged, or the store is unavailable.
+    """
+    contents = {}
+    for key in _referenced_keys(waiting.body, waiting.type):
+        if store is None:
+            raise ContentLost(_NO_STORE)
+        contents[key.name] = b"".join(store.blocks(key))
+    return contents
+
+
+def restore_stored_content(message: ExportedMessage, store: MessageStore | None) -> None:
+    """Make sure that the store has every object that *message* refers to. Blocks.
+
+    Raises:
+        StoreError: It does not, so the message must not be published.
+    """
+    for key in _referenced_keys(message.parcel.body, message.parcel.type):
+        if store is None:
+            raise ContentLost(_NO_STORE)
+        content = message.stored.get(key.name)
+        if content is None:
+            store.objects.size(key.name)  # raises if the object is missing
+        elif key.sha256:
+            if hashlib.sha256(content).hexdigest() != key.sha256:
+                raise ContentLost(f"the exported content of {key.name} is damaged")
+            store.write(key.name, content)  # even if it exists: this restarts its retention period
+        else:
+            _restore_script_object(key, content, store)
+
+
+def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) -> None:
+    """Write an object that a script named, but never over another one: queued mail may use it."""
+    try:
+        existing = b"".join(store.blocks(key))
+    except ContentLost:
+        store.write(key.name, content)
+        return
+    if existing != content:
+        raise ContentLost(f"the message store already has a different object named {key.name}")
+
+
+def _referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
+    """Return the valid keys of a message's content and attachments, each covering its whole object."""
+    try:
+        properties = json.loads(body) if b'"key"' in body or b"\0" in body else None  # NUL: UTF-16
+    except (ValueError, RecursionError):
+        return []
+    if not isinstance(properties, dict):
+        return []
+    texts = stored_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
+    if is_stored(properties) and isinstance(properties["key"], str):
+        texts.append(properties["key"])
+    keys = []
+    for text in texts:
+        with contextlib.suppress(ValueError):
+            keys.append(parse_key(text)._replace(header_bytes=0))
+    # A result has no ``mime``, so a sender's own ``key`` property looks like a reference there.
+    return [key for key in keys if key.sha256 or message_type not in NON_MAIL_TYPES]
+
+
+def fingerprint(publish_id: str, body: bytes) -> bytes:
+    """Return the digest by which an import recognises a message that is already queued."""
+    return hashlib.blake2b(publish_id.encode(errors="replace") + b"\0" + body, digest_size=16).digest()
+
+
+async def publish_exported(broker: Broker, queue: str, lines: Sequence[ExportedMessage]) -> None:
+    """Publish all, and wait until all are safe."""
+    now = utc_now()
+
+    async def publish(line: ExportedMessage) -> None:
+        delay_s = 0.0 if line.due is None else max(0.0, (line.due - now).total_seconds())
+        try:
+            await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
+        except UnconfirmedPublish:
+            if not delay_s:
+                raise
+            # Of a queue without delays. Delivery looks at the time in the JSON as well.
+            await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S)
+
+    results = await asyncio.gather(*(publish(line) for line in lines), return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result

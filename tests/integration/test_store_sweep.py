@@ -1,0 +1,145 @@
+"""The store sweep, and exports of stored content, on real queues without a running relay."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import uuid
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from subprocess import CompletedProcess
+from typing import Any
+
+import pytest
+
+from mtaq.broker.setup import broker_for, topology
+from mtaq.config.loading import load
+from mtaq.deliver.store_sweep import sweep
+from mtaq.model.errors import BrokerError
+from mtaq.model.parcel import OUTBOX_TYPE, Parcel, QueueSpec
+from mtaq.model.times import format_time, utc_now
+from mtaq.store.content import store_for
+from mtaq.store.folder import prepare_folder
+from tests.support.patience import PATIENCE_S
+from tests.support.queues import Inbox
+from tests.support.verbs import run_verb
+
+RABBITMQ = pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)
+
+
+class Host:
+    """A store and its queues."""
+
+    def __init__(self, directory: Path, address: str) -> None:
+        self.prefix = f"sweep-{uuid.uuid4().hex[:8]}-"
+        self.directory = directory / "store"
+        self.options = [
+            f"--rabbitmq-address={address}",
+            f"--data-directory={directory}",
+            f"--run-directory={directory}",
+            f"--storage-address={self.directory}",
+            f"--storage-queues={self.prefix}review",
+            *(f"--rabbitmq-{role}={self.prefix}{role}" for role in ("inbox", "outbox", "dead")),
+        ]
+        prepare_folder(self.directory, directory / "note")
+        self.settings = load(path=None, environ={}, overrides=self.options)
+        self.broker = broker_for(self.settings, "test")
+        self.store: Any = store_for(self.settings.storage)
+
+    async def key(self) -> str:
+        """Store new content and return its key."""
+        return str(await self.store.put(b"Subject: hi\r\n\r\nbody\r\n", header_bytes=15))
+
+    async def publish(self, queue: str, *, days: int = 0, **properties: Any) -> None:
+        """Publish a message, delayed by *days*."""
+        parcel = Parcel(body=json.dumps(properties).encode(), type=OUTBOX_TYPE)
+        await self.broker.publish(self.prefix + queue, parcel, timeout_s=PATIENCE_S, delay_s=days * 86400)
+
+    async def sweep(self, *days: int) -> int:
+        """Sweep on each of *days* from now, and return the number of deleted objects."""
+        times = [utc_now() + timedelta(days=day) for day in days]
+        return sum([(await sweep(self.store, self.broker, self.settings, now=now)).deleted for now in times])
+
+    async def command(self, command: str, queue: str, *flags: str, stdin: str = "") -> CompletedProcess[str]:
+        """Run ``mtaq queue COMMAND``."""
+        arguments = ("queue", command, self.prefix + queue, *flags, *self.options)
+        return await asyncio.to_thread(run_verb, *arguments, given=stdin.encode())
+
+
+@pytest.fixture
+async def host(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Host]:
+    embedded = getattr(request, "param", "embedded") == "embedded"
+    host = Host(tmp_path, f"embedded://{tmp_path}/queue" if embedded else request.getfixturevalue("rabbitmq").address)
+    await host.broker.start()
+    await host.broker.declare([*topology(host.settings), QueueSpec(name=f"{host.prefix}review")])
+    yield host
+    await host.broker.close()
+    await host.store.close()
+
+
+@pytest.mark.parametrize("host", ["embedded", RABBITMQ], indirect=True)
+async def test_only_old_unreferenced_content_is_deleted(host: Host):
+    await asyncio.gather(*(host.publish("dead", mime="unrelated") for _ in range(260)))  # more than a page
+    for queue in ("inbox", "outbox", "dead", "review"):
+        await host.publish(queue, key=await host.key())
+    await host.publish("outbox", days=90, key=await host.key())
+    await host.publish("outbox", days=90, mime={"attachments": [{"key": await host.key()}]})
+    needed = list(host.store.objects.listed())
+    await host.key()
+    assert await host.sweep(2, 6, 11) == 0
+    assert await host.sweep(14) == 1
+    assert list(host.store.objects.listed()) == needed
+
+
+async def test_the_embedded_queue_shows_unacknowledged_messages(host: Host):
+    await host.publish("inbox", key=await host.key())
+    inbox = Inbox(ack=False)
+    host.broker.consume(f"{host.prefix}inbox", prefetch=1, on_message=inbox)
+    await inbox.wait(1)
+    assert await host.sweep(40, 80) == 0
+
+
+@pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
+async def test_messages_that_rabbitmq_hides_are_protected(host: Host):
+    key = await host.key()
+    await host.publish("inbox", key=key)
+    inbox = Inbox(ack=False)
+    host.broker.consume(f"{host.prefix}inbox", prefetch=1, on_message=inbox)
+    await inbox.wait(1)
+    assert await host.sweep(40, 41) == 0
+    await host.publish("dead", key=key)
+    assert await host.sweep(50) == 0
+    assert len(list(host.store.objects.listed())) == 1  # the marker is gone
+    await host.publish("inbox", received=format_time(utc_now()))
+    with pytest.raises(BrokerError, match="consumer"):
+        await host.sweep(60)
+
+
+async def test_missing_content_fails_export_and_import_but_not_the_other_messages(host: Host):
+    lost = await host.key()
+    host.store.objects.delete([lost[:32]])
+    await host.publish("inbox", key=lost)
+    (host.directory / "a.pdf").write_bytes(b"%PDF")
+    await host.publish("inbox", mime={"attachments": [{"key": "a.pdf"}]})
+    exported = await host.command("export", "inbox")
+    assert (exported.returncode, len(exported.stdout.splitlines())) == (65, 2)
+
+    (host.directory / "a.pdf").write_bytes(b"another file")
+    imported = await host.command("import", "outbox", "--json", stdin=exported.stdout)
+    assert (imported.returncode, json.loads(imported.stdout)["imported"]) == (65, 0)
+
+    (host.directory / "a.pdf").unlink()
+    imported = await host.command("import", "outbox", "--json", stdin=exported.stdout)
+    assert (imported.returncode, json.loads(imported.stdout)["imported"]) == (65, 1)
+    assert "line 1" in imported.stderr
+    assert (host.directory / "a.pdf").read_bytes() == b"%PDF"
+
+
+@pytest.mark.parametrize(
+    "line", ['{"recipient": "a@example.org", "mime": "", "body": "8bitmime"}', '{"body": "", "priority": Infinity}']
+)
+async def test_import_rejects_other_json_by_line_number(host: Host, line: str):
+    imported = await host.command("import", "outbox", "--json", stdin=line)
+    assert (imported.returncode, json.loads(imported.stdout)["imported"]) == (65, 0)
+    assert "line 1" in imported.stderr
