@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import json
 import os
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -39,13 +40,7 @@ class ControlSocket:
         Raises:
             OSError: The socket cannot be made.
         """
-        self._path.unlink(missing_ok=True)
-        before = os.umask(0o177)  # nobody else may connect, from the first moment on
-        try:
-            with short_path(self._path) as path:
-                self._server = await asyncio.start_unix_server(self._serve, path=path, limit=QUESTION_BYTES)
-        finally:
-            os.umask(before)
+        self._server = await start_private_server(self._serve, self._path, limit=QUESTION_BYTES)
 
     async def close(self) -> None:
         """Listen no more."""
@@ -75,6 +70,21 @@ class ControlSocket:
         if not isinstance(question, dict):
             return _encode({"error": "no question in JSON"})
         return _encode(await self._answer(question))
+
+
+async def start_private_server(
+    serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]], path: Path, *, limit: int
+) -> asyncio.Server:
+    """Listen on a Unix socket that only its owner can connect to. The caller removes *path* after closing it."""
+    # Since Python 3.13, closing a server unlinks the path it was bound to, but the short path is invalid by then.
+    options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+    path.unlink(missing_ok=True)  # noqa: ASYNC240 - once, at startup
+    previous_umask = os.umask(0o177)
+    try:
+        with short_path(path) as address:
+            return await asyncio.start_unix_server(serve, path=address, limit=limit, **options)
+    finally:
+        os.umask(previous_umask)
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from typing import Any
 
 import orjson
 
-from mtaq.net.control_socket import short_path
+from mtaq.net.control_socket import short_path, start_private_server
 from mtaq.telemetry.events import EventLog, json_line
 from mtaq.telemetry.tally import Tally
 
@@ -86,13 +86,7 @@ class FrameServer:
         if (other := await _connected(self._path)) is not None:
             other.close()
             raise OSError(f"another console of this instance runs: it answers at {self._path}")
-        self._path.unlink(missing_ok=True)
-        before = os.umask(0o177)  # nobody else may connect, from the first moment on
-        try:
-            with short_path(self._path) as path:
-                self._server = await asyncio.start_unix_server(self._serve, path=path, limit=FRAME_BYTES)
-        finally:
-            os.umask(before)
+        self._server = await start_private_server(self._serve, self._path, limit=FRAME_BYTES)
 
     def close(self) -> None:
         """Listen no more."""
