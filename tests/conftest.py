@@ -45,7 +45,8 @@ FIXTURE_MARKERS = {
 USES_AMQP = re.compile(r"^(from|import) (mtaq\.broker\.rabbitmq|aiormq|aio_pika)", re.MULTILINE)
 
 #: Finds modules that read command lines or memory use, which a forked process inherits from the fork server.
-INSPECTS_PROCESSES = re.compile(r"cmdline|VmRSS|VmHWM|ru_maxrss")
+#: All their tests get a real startup, unless the module marks the ones that need it.
+INSPECTS_PROCESSES = re.compile(r"\A(?!.*real_startup).*(cmdline|VmRSS|VmHWM|ru_maxrss)", re.DOTALL)
 
 
 @pytest.hookimpl(wrapper=True)

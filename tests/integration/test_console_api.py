@@ -6,9 +6,7 @@ import os
 import urllib.request
 from pathlib import Path
 
-import schemathesis
 from hypothesis import HealthCheck, given, settings
-from schemathesis.checks import not_a_server_error
 
 from tests.support.instance import Relay, free_port, wait_until
 
@@ -27,6 +25,9 @@ def _is_ready(url: str) -> bool:
 
 def test_no_request_makes_the_server_fail(tmp_path: Path) -> None:
     """Mistakes are the sender's, and told as such."""
+    import schemathesis  # slow to import, so keep it out of test collection
+    from schemathesis.checks import not_a_server_error
+
     port = free_port()
     relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", www_port=port, smtp_threads=1)
     url = f"http://127.0.0.1:{port}"

@@ -223,6 +223,7 @@ def test_a_module_of_the_operator(start: Callable[..., Relay], tmp_path: Path) -
         relay.cleanup()
 
 
+@pytest.mark.real_startup
 def test_no_secret_of_a_hook_is_shown(start: Callable[..., Relay], tmp_path: Path) -> None:
     """The password of a hook's URL is neither in the log, nor in ``mtaq config show``, nor in a process list."""
     url = f"http://user:hunter2@127.0.0.1:{free_port()}/?key=hunter3"

@@ -93,6 +93,8 @@ class Client:
 def test_a_message_of_50_mb_takes_less_than_five_times_its_size(relay: Relay) -> None:
     """Whatever it consists of, and nothing of it is kept when it has been stored."""
     relay.options["smtp-threads"] = 1
+    # By default glibc adapts this threshold and keeps up to 64 MB of freed memory, depending on how the data arrives.
+    relay.environment["MALLOC_MMAP_THRESHOLD_"] = str(128 * 1024)
     relay.start()
     relay.wait_ready()
     (pid,) = relay.worker_pids("receive")
@@ -103,8 +105,7 @@ def test_a_message_of_50_mb_takes_less_than_five_times_its_size(relay: Relay) ->
         Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak begins anew
         client.send(content, recipients=recipients)
         assert memory_bytes(pid, "VmHWM") - before < 5 * SIZE_BYTES, name
-        # Less than one copy: the allocator keeps some for the next one.
-        wait_until(lambda: memory_bytes(pid, "VmRSS") - before < SIZE_BYTES, f"the memory of {name}", 10)
+        wait_until(lambda: memory_bytes(pid, "VmRSS") - before < SIZE_BYTES / 2, f"the memory of {name}")
     client.close()
 
 

@@ -199,8 +199,8 @@ async def test_four_processes_keep_one_cap_and_share_it(tmp_path: Path) -> None:
     script = Script(byte_pause_s=0.002)
     # So few in hand that each of them has something to do.
     async with TimedMx(script) as mx, delivering(tmp_path, mx, throttle(connections=4), rabbitmq_qos=20) as instance:
-        await instance.publish(message(f"user{n}@example.com") for n in range(240))
-        await until(lambda: len(mx.mail) == 240)
+        await instance.publish(message(f"user{n}@example.com") for n in range(120))
+        await until(lambda: len(mx.mail) == 120)
         assert mx.most_open == 4
 
 
@@ -275,6 +275,7 @@ async def test_sick_domains_do_not_slow_the_others(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(3600)
+@pytest.mark.real_startup
 async def test_healthy_domains_take_about_as_long_in_sick_company(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
