@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from mtaq.broker.address import BrokerAddress
@@ -17,6 +17,7 @@ class BrokerOptions:
     Attributes:
         addresses: Where they are (``mtaq.broker.address.parse_addresses``).
         verify: Check the broker's certificate.
+        management_url: RabbitMQ's management API; ``None`` for its default port.
         exchange: Publish through this direct exchange, the queue's name as routing key; empty = the default exchange.
         declare: Create and verify queues; otherwise only look whether they exist.
         type: Kind of queue declared. The delay ladder is always quorum.
@@ -35,6 +36,7 @@ class BrokerOptions:
 
     addresses: BrokerAddress
     verify: bool = True
+    management_url: str | None = field(default=None, repr=False)
     exchange: str = ""
     declare: bool = True
     type: Literal["quorum", "classic"] = "quorum"

@@ -115,7 +115,8 @@ class Broker(Protocol):
 
         What is published is safe before the message it replaces is given up: who dies in between leaves both, never
         none. What *choose* leaves keeps its place and its time; it may come out a second late, and be marked as
-        redelivered. What comes in meanwhile may be seen or not.
+        redelivered. What comes in meanwhile may be seen or not. On RabbitMQ, a message that has been scanned many
+        times may move to the back of its queue; see ``mtaq.broker.rabbitmq.delivery_limit``.
 
         Args:
             queue: Whose messages.

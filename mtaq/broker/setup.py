@@ -34,6 +34,7 @@ def broker_for(settings: Settings, name: str, *, settle_within_s: float = 0.0) -
         BrokerOptions(
             addresses=parse_addresses(",".join(queues.rabbitmq_address)),
             verify=queues.rabbitmq_verify,
+            management_url=queues.rabbitmq_management,
             exchange=queues.rabbitmq_exchange or "",
             declare=queues.rabbitmq_declare,
             type=queues.rabbitmq_type,

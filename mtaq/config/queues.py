@@ -37,8 +37,8 @@ class QueueOptions:
     rabbitmq_management: str | None = option(
         optional(filter_address), "", secret=mask_urls, words="port 15672, or 15671 with TLS, of `rabbitmq-address`",
         example="https://rabbit1.example.com:15671",
-        doc="`http(s)://host:port` of RabbitMQ's management, which `mtaq doctor` asks for policies that endanger mail. "
-            "User and password are those of `rabbitmq-address`, unless they stand here.")
+        doc="`http(s)://host:port` of RabbitMQ's management API, used to check policies and delivery limits. "
+            "Uses the credentials of `rabbitmq-address` unless the URL has its own.")
     rabbitmq_outbox: str = option(
         queue_name, "outbox", aliases=("rabbitmq-queue",), doc="Queue that delivery consumes.")
     rabbitmq_inbox: str | None = option(

@@ -25,6 +25,7 @@ from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 from tests.support.patience import PATIENCE_S
+from tests.support.queues import parcel
 from tests.support.rabbitmq import RabbitNode, running_node
 
 Symptoms = dict[str, list[dict[str, str]]]
@@ -135,6 +136,22 @@ def test_a_queue_with_other_arguments(tmp_path: Path, rabbitmq: RabbitNode, dns:
     assert "missing queues" in " ".join(symptom["text"] for symptom in examine(relay, 1)["broker"])
 
 
+async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list[bytes]:
+    """Publish two messages, and return what twelve peeks at the head of the queue see."""
+    broker = open_broker(BrokerOptions(addresses=parse_addresses(node.address), management_url=management))
+    await broker.start()
+    seen: list[bytes] = []
+    try:
+        for body in (b"a", b"b"):
+            await broker.publish(queue, parcel(body), timeout_s=PATIENCE_S)
+        for _ in range(12):
+            await broker.scan(queue, lambda message: seen.append(message.body), most=1)
+    finally:
+        await broker.close()
+    assert len(seen) == 12
+    return seen
+
+
 @pytest.fixture
 def managed() -> Iterator[tuple[RabbitNode, str]]:
     """A node of its own, since a policy is held against every queue that there is, and where its plugin listens."""
@@ -174,6 +191,12 @@ def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, 
     for words in ("expires messages after 60 s: policies.inbox", "the operator policy rules deletes queues"):
         wait_until(partial(lambda words: words in said(), words), words)  # each queue applies them in its own time
     assert "rabbitmqctl clear_policy -p / old" in said()
+    node.ctl("set_policy", "old", r"^policies\.outbox\.urgent$", '{"delivery-limit": 2, "overflow": "drop-head"}')
+    wait_until(lambda: "after 2 redeliveries: policies.outbox.urgent" in said(), "the delivery limit")
+    assert "at-least-once dead-lettering: policies.outbox.urgent" in said()
+    # Scans use the same API: they survive a very low limit, and leave the order alone under a high one.
+    assert set(asyncio.run(peek_repeatedly(node, management, "policies.outbox.urgent"))[-4:]) == {b"a", b"b"}
+    assert asyncio.run(peek_repeatedly(node, management, "policies.dead")) == [b"a"] * 12
     relay.options["rabbitmq-management"] = management.replace("//", "//guest:wrong@")
     assert "denied access" in said()
 

@@ -15,6 +15,7 @@ from mtaq.broker.options import BrokerOptions
 from mtaq.broker.port import NO_HEADERS, Choose, Consumer
 from mtaq.broker.rabbitmq.consume import RabbitMQConsumer
 from mtaq.broker.rabbitmq.content import INFLATION
+from mtaq.broker.rabbitmq.delivery_limit import DeliveryLimitGuard
 from mtaq.broker.rabbitmq.fanout import Listening, broadcast
 from mtaq.broker.rabbitmq.ladder import RUNGS, rung_name
 from mtaq.broker.rabbitmq.link import Link
@@ -41,7 +42,8 @@ class RabbitMQBroker:
         self._topology = Topology(self._publishing, options, unit_s=ladder_unit_s)
         self._publisher = Publisher(self._publishing, self._topology, options, unit_s=ladder_unit_s)
         self.publish = self._publisher.publish
-        self._sweeper = Sweeper(self._consuming, self._topology, self._publisher.publish)
+        guard = DeliveryLimitGuard(self._publishing, self._topology, options.addresses, options)
+        self._sweeper = Sweeper(self._consuming, self._topology, self._publisher.publish, guard)
         self._unit_s = ladder_unit_s
         self._urgent = UrgentQueues(Topology(self._consuming, options, unit_s=ladder_unit_s))
         self._consumptions: list[UrgentFirst] = []

@@ -21,8 +21,17 @@ GZIP: Final = "gzip"
 #: A body may inflate to this multiple of the largest body published.
 INFLATION: Final = 4
 
+#: Identifies the scan that republished a message. Hidden from readers, like the headers below.
+RENEWED_BY_HEADER: Final = "x-mtaq-renewed-by"
 #: Headers that the broker adds on the way (dead-lettering, redelivery); they are not the publisher's.
-BROKERS_OWN: Final = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
+BROKERS_OWN: Final = (
+    "x-death",
+    "x-first-death-",
+    "x-last-death-",
+    "x-delivery-count",
+    "x-acquired-count",
+    RENEWED_BY_HEADER,
+)
 
 _HeaderValue = str | int | bool
 

@@ -12,19 +12,24 @@ A held message cannot expire. When it should leave its rung it is given back, an
 are looked through from the highest to the lowest, because messages only move down. Only when more is held than fits is
 something published again with what is left of its delay. Memory: the tags of what is held, and the bodies of what is
 being published.
+
+Every scan counts against the queue's delivery limit; ``delivery_limit`` explains how messages are kept below it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
+import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from mtaq.broker.port import REMOVE, Choose
-from mtaq.broker.rabbitmq.content import GZIP, headers_of, inflate
+from mtaq.broker.rabbitmq.content import GZIP, RENEWED_BY_HEADER, headers_of, inflate
+from mtaq.broker.rabbitmq.delivery_limit import DeliveryLimitGuard, delivery_count
 from mtaq.broker.rabbitmq.frames import Properties
 from mtaq.broker.rabbitmq.holding import LONGEST_IDLE_S, HandedOut, Holder, Leaves
 from mtaq.broker.rabbitmq.ladder import RUNGS, leaves_at, rung_name
@@ -113,7 +118,10 @@ class RabbitMQWaiting(NamedTuple):
 class Sweeper:
     """Looks through queues of one broker."""
 
-    def __init__(self, link: Link, topology: Topology, publish: Callable[..., Awaitable[None]]) -> None:
+    def __init__(
+        self, link: Link, topology: Topology, publish: Callable[..., Awaitable[None]], guard: DeliveryLimitGuard
+    ) -> None:
+        self._guard = guard
         self._link = link
         self._topology = topology
         self._publish = publish
@@ -149,7 +157,21 @@ class Sweeper:
     async def _scan(self, work: ScanOrder, queue: str, rung: int | None, depth: Depth, most: int | None) -> Scanned:
         await self._link.open()
         expected = depth.ready if most is None else min(depth.ready, most)
-        scan = _Scan(work, queue, rung, expected, link=self._link, publish=self._publish)
+        if not expected:
+            return Scanned()
+        if most is not None:
+            self._guard.check_preview_allowed(queue)
+        renewal_count = await self._guard.renewal_count(queue)
+        scan = _Scan(
+            work,
+            queue,
+            rung,
+            expected,
+            link=self._link,
+            publish=self._publish,
+            guard=self._guard,
+            renewal_count=renewal_count,
+        )
         try:
             with translated(f"looking through {queue}"):
                 await scan.run(lambda: self._is_empty(queue))
@@ -187,7 +209,13 @@ class _Scan:
         *,
         link: Link,
         publish: Callable[..., Awaitable[None]],
+        guard: DeliveryLimitGuard,
+        renewal_count: float,
     ) -> None:
+        self._id = uuid.uuid4().hex
+        self._guard = guard
+        self._renewal_count = renewal_count
+        self._renewed = 0
         self._work = work
         self._queue = queue
         self._rung = rung
@@ -225,6 +253,7 @@ class _Scan:
             self._changed.clear()
             for holder in self._holders:
                 holder.settle()
+        await self._stop_if_renewing()
         if self._tasks:
             await asyncio.wait(self._tasks)
         if self._failure is not None:
@@ -233,6 +262,9 @@ class _Scan:
     async def close(self) -> None:
         """Give back what is held: everything that was not acknowledged."""
         self._expected = self._seen  # what still comes is only held
+        with contextlib.suppress(BrokerUnavailable), translated("cancelling a consumer"):
+            await self._stop_if_renewing()
+        self._renewal_count = math.inf  # too late to acknowledge the original
         if self._tasks:  # what is being published is not held any more once that is known, or it would be there twice
             _, unfinished = await asyncio.wait(self._tasks, timeout=PUBLISH_TIMEOUT_S)
             for task in unfinished:
@@ -245,6 +277,11 @@ class _Scan:
                     await holder.stop()
                 for holder in self._holders:
                     await holder.close()
+
+    async def _stop_if_renewing(self) -> None:
+        """Cancel the consumer, or each ack would fetch another message that needs renewing."""
+        if self._renewed and not self._holders[-1].is_closed:
+            await self._holders[-1].stop()
 
     async def _is_over(self, is_empty: Callable[[], Awaitable[bool]]) -> bool:
         if self._failure is not None or self._seen >= self._expected:
@@ -266,7 +303,7 @@ class _Scan:
         channel, wire = await self._link.wired_channel(confirms=False)
         average = self._bytes // max(self._seen, 1)
         fitting = PREFETCH_BYTES // max(average, 1)
-        most = MOST_UNTOUCHED if self._holders and not self._moved else MOST_PREFETCH
+        most = MOST_UNTOUCHED if self._holders and not (self._moved or self._renewed) else MOST_PREFETCH
         prefetch = min(max(fitting, LEAST_PREFETCH), most, self._expected - self._seen)
         is_last = len(self._holders) + 1 >= MOST_CHANNELS
         holder = Holder(channel, wire, prefetch, self._receive, self._changed.set, is_last=is_last)
@@ -280,8 +317,11 @@ class _Scan:
     def _receive(self, holder: Holder, delivery: HandedOut) -> None:
         self._heard_at = self._loop.time()
         leaves = self._leaves_at(delivery)
-        if self._seen >= self._expected or self._failure is not None:
+        if delivery.properties.headers.get(RENEWED_BY_HEADER) == self._id:  # our own copy; the original was seen
             holder.hold(delivery, leaves)
+            return
+        if self._seen >= self._expected or self._failure is not None:
+            self._keep(holder, delivery, leaves)
             return
         self._seen += 1
         self._bytes += len(delivery.body)
@@ -293,11 +333,25 @@ class _Scan:
         elif answer is not None:
             self._begin(self._move(holder, delivery, answer, leaves))
         elif not holder.is_full or len(self._holders) < MOST_CHANNELS:
-            holder.hold(delivery, leaves)
+            self._keep(holder, delivery, leaves)
         else:
             self._begin(self._put_back(holder, delivery, found, leaves))
         if self._seen >= self._expected or holder.is_full:
             self._changed.set()
+
+    def _keep(self, holder: Holder, delivery: HandedOut, leaves: Leaves | None) -> None:
+        """Leave a message in the queue, renewing it if it is approaching the delivery limit."""
+        if delivery_count(delivery.properties) < self._renewal_count:
+            holder.hold(delivery, leaves)
+        else:
+            self._renewed += 1
+            self._begin(self._renew(holder, delivery, leaves))
+
+    async def _renew(self, holder: Holder, delivery: HandedOut, leaves: Leaves | None) -> None:
+        if await self._guard.renew(self._found(delivery, leaves), self._id):
+            holder.ack(delivery.tag)
+        else:
+            holder.hold(delivery, leaves)
 
     def _found(self, delivery: HandedOut, leaves: Leaves | None) -> RabbitMQWaiting:
         body = delivery.body
@@ -329,7 +383,7 @@ class _Scan:
             self._moved += 1
             holder.ack(delivery.tag)
         else:
-            holder.hold(delivery, leaves)
+            self._keep(holder, delivery, leaves)
 
     async def _put_back(
         self, holder: Holder, delivery: HandedOut, found: RabbitMQWaiting, leaves: Leaves | None
