@@ -43,7 +43,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "status": Verb("mtaq.cli.run", "what runs here, and whether it can work; exit status 0 or 69"),
         "doctor": Verb(
             "mtaq.cli.doctor",
-            "what is wrong with this instance and its surroundings, and what to type; exit status 1 when something is",
+            "diagnose this installation and suggest fixes; exits with 1 if a check fails",
         ),
         "health": Verb(
             "mtaq.cli.run", "ask the running instance whether it can work; exit status 0 or 69 (needs metrics-port)"
@@ -74,8 +74,8 @@ GROUPS: dict[str, dict[str, Verb]] = {
         ),
         "check-domain": Verb(
             "mtaq.cli.check_domain",
-            "say whether the records of a domain are right for mail from here, and what to publish; "
-            "1 when one is wrong",
+            "check a sending domain's SPF, DKIM, DMARC and other DNS records; "
+            "exits with 1 if a check fails",
         ),
         "check-message": Verb("mtaq.cli.check_message", "say what the checks find of a message, and why"),
     },

@@ -16,6 +16,7 @@ from expiringdict import ExpiringDict
 
 from mtaq.cli import exits
 from mtaq.cli.main import main
+from mtaq.state.kinds.dkim import Algorithm, generate, record_of
 from tests.support.dns_server import DnsServer, Zones
 from tests.support.guide import blocks, section
 
@@ -44,7 +45,7 @@ def check(tmp_path: Path) -> Check:
             if isinstance(remembered, ExpiringDict):
                 remembered.clear()
 
-    async def run(zones: Zones, *arguments: str) -> int:
+    async def run(zones: Zones, *arguments: str, command: str = "check-domain") -> int:
         async with DnsServer(zones) as server:
             settings = (
                 f"--dns-nameserver={server.host}:{server.port}",
@@ -54,7 +55,7 @@ def check(tmp_path: Path) -> Check:
                 f"--run-directory={tmp_path}/run",
                 "--user=",
             )
-            return await asyncio.to_thread(main, ["check-domain", *arguments, *settings])
+            return await asyncio.to_thread(main, [command, *arguments, *settings])
 
     return run
 
@@ -138,3 +139,43 @@ async def test_the_guide_shows_what_is_printed(check: Check, capsys: pytest.Capt
     await check(zones, *command.split()[2:])
     printed = re.sub(r"id=\d{14}", "id=20261121120000", capsys.readouterr().out)
     assert printed == output
+
+
+@pytest.mark.parametrize("algorithm", ["rsa-sha256", "ed25519-sha256"])
+async def test_stored_keys_are_verified_against_dns(
+    check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: Algorithm
+) -> None:
+    """A wrong published key fails, and so does a broken signer."""
+    pem = generate(algorithm)
+    (tmp_path / "key").write_text(pem)
+    assert await check({}, "add", "example.test", "s1", f"--key={tmp_path}/key", command="dkim") == exits.OK
+
+    async def check_with(published: str) -> int:
+        zones = GOOD | {"s1._domainkey.example.test": {"TXT": [re.findall(".{1,255}", record_of(published))]}}
+        return await check(zones, "example.test", "--ip", "192.0.2.10")
+
+    assert await check_with(pem) == exits.OK
+    assert await check_with(generate(algorithm)) == exits.FAILURE
+    monkeypatch.setattr("mtaq.mailauth.dkim_sign_key.SigningKey.sign", lambda self, digest: bytes(64))
+    assert await check_with(pem) == exits.FAILURE
+
+
+async def test_pool_ips_are_checked(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
+    """Both SPF implementations agree on a record that needs several lookups."""
+    zones = GOOD | {
+        "example.test": {"TXT": ["v=spf1 mx include:spf.example.test -all"], "MX": [[10, "mx.example.test"]]},
+        "spf.example.test": {"TXT": ["v=spf1 a:out.example.test -all"]},
+    }
+    assert await check({}, "add", "bulk", "192.0.2.1", "2001:db8::10", "192.0.2.77", command="pool") == exits.OK
+    await check(zones, "example.test", "--smtp-default-ips=127.0.0.1")
+    problems = [line.split()[-3:] for line in lines_of(capsys.readouterr().out, "SPF") if "result for" in line]
+    assert problems == [["127.0.0.1", "is", "fail"], ["192.0.2.77", "is", "fail"]]
+
+
+async def test_smarthost_gets_an_include(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
+    """Receivers never see our own IPs."""
+    await check({"bare.test": {"A": ["192.0.2.1"]}}, "bare.test", "--smarthost=relay.test")
+    output = capsys.readouterr().out
+    assert "v=spf1 include:" in output
+    assert "ip4:" not in output
+    assert not lines_of(output, "PTR")

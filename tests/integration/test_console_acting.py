@@ -119,7 +119,7 @@ def test_what_cannot_be_sent_again_says_why(relay: Town) -> None:
     relay.send("info@school.example", fields={"x-mq-keepmime": "true"})
     row = wait_until(lambda: relay.ask("messages?query=to:info@school.example&outcome=waiting")["rows"], "the wait")[0]
     code, why = refusal(relay, "messages/again", ids=[row["id"]])
-    assert (code, "not ended" in why) == (409, True)
+    assert (code, "still queued" in why) == (409, True)
     assert refusal(relay, "messages/again", ids=["nobody-knows.1"])[0] == 404
 
 

@@ -18,7 +18,7 @@ from tests.support.queues import PATIENCE_S, fresh_name, fresh_queue, parcel
 from tests.support.rabbitmq import RabbitNode
 from tests.support.verbs import run_verb
 
-pytestmark = pytest.mark.rabbitmq
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.both_brokers]
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from mtaq.telemetry.story import tell
+from mtaq.telemetry.story_words import format_ordinal
 
 ID = "relay1.06eaih8a000020g30g2gc1o814"
 TRACE = "00-517201bc570199d268ecb49624099701-7353bf584d225500-00"
@@ -134,3 +135,9 @@ NAMES = sorted({*ACCEPTED, *DELIVERED, "reason"} - {"shape", "dialogue", "durati
 def test_odd_events_make_no_error(events):
     """Fields may be missing or odd, as in the log of another program."""
     tell(events)
+
+
+def test_ordinals() -> None:
+    """The suffix follows the last digit, except for 11 to 13."""
+    ordinals = " ".join(map(format_ordinal, (2, 4, 11, 13, 21, 22, 23, 112)))
+    assert ordinals == "second 4th 11th 13th 21st 22nd 23rd 112th"

@@ -1,0 +1,107 @@
+"""The SMTP, outbound and policy checks of ``mtaq doctor``."""
+
+from __future__ import annotations
+
+import asyncio
+import smtplib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trustme
+
+from mtaq.cli.logs import history_folder
+from mtaq.config import Settings, load
+from mtaq.diagnostics.finding import ERROR, OK, Severity
+from mtaq.diagnostics.outbound import check_outbound
+from mtaq.diagnostics.rabbitmq_policies import find_unsafe_policies
+from mtaq.diagnostics.smtp import check_ports, check_smarthost
+from tests.support.instance import Relay, free_port
+from tests.support.patience import PATIENCE_S
+
+
+@pytest.fixture(scope="module")
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
+    """A relay with TLS and AUTH whose outbound connections all fail."""
+    directory: Path = tmp_path_factory.mktemp("relay")
+    pem = directory / "relay.pem"
+    trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(pem)
+    relay = Relay(
+        directory, f"embedded://{directory}/queue", smtp_threads=1, smtp_certificate=pem, smtp_key=pem,
+        smtp_secure_port=free_port(), smtp_auth="hardcoded://ann:s3cret", smtp_sink_address="127.0.0.1",
+        smtp_sink_port=free_port(), rabbitmq_inbox="outbox", rabbitmq_outbox="outbox",
+    )  # fmt: skip
+    try:
+        relay.start()
+        relay.wait_ready()
+        yield relay
+    finally:
+        relay.cleanup()
+
+
+def settings_of(relay: Relay, *overrides: str) -> Settings:
+    """Load the relay's configuration."""
+    return load(path=str(relay.configuration), environ={}, overrides=overrides)
+
+
+async def test_own_ports(relay: Relay) -> None:
+    """Both kinds of port are probed up to AUTH."""
+    starttls, implicit = [finding async for finding in check_ports(settings_of(relay))]
+    assert (starttls.severity, implicit.severity) == (OK, OK)
+    assert "EHLO, STARTTLS, AUTH" in starttls.text
+    assert "EHLO, AUTH" in implicit.text
+
+
+@pytest.mark.parametrize(
+    ("password", "security", "severity", "detail"),
+    [
+        ("s3cret", "optional", OK, "STARTTLS, AUTH"),
+        ("s3cret", "verified", ERROR, "certificate"),
+        ("typ0", "required", ERROR, "535"),
+    ],
+)
+async def test_smarthost(relay: Relay, password: str, security: str, severity: Severity, detail: str) -> None:
+    """A wrong password or an untrusted certificate is an error."""
+    settings = settings_of(
+        relay, "--smarthost=127.0.0.1", f"--smarthost-port={relay.port}", "--smarthost-username=ann",
+        f"--smarthost-password={password}", f"--smarthost-security={security}",
+    )  # fmt: skip
+    finding = await check_smarthost(settings, "127.0.0.1")
+    assert finding.severity is severity, finding
+    assert detail in finding.text
+    assert password not in finding.text
+
+
+async def test_blocked_outbound_port(relay: Relay) -> None:
+    """Failed connection attempts in the real history become an error."""
+    settings = settings_of(relay)
+    assert (await anext(check_outbound(settings, history_folder(settings)))).severity is OK
+    with smtplib.SMTP("127.0.0.1", relay.port) as client:
+        client.starttls()
+        client.login("ann", "s3cret")
+        client.sendmail("ann@relay.test", [f"user{n}@example.test" for n in range(6)], "Subject: x\r\n\r\n")
+    async with asyncio.timeout(PATIENCE_S):
+        while (finding := await anext(check_outbound(settings, history_folder(settings)))).severity is not ERROR:
+            await asyncio.sleep(0.1)
+    assert "smarthost" in finding.fix
+
+
+OURS = {"x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "policy", "is_unsafe"),
+    [
+        ("quorum", OURS, {}, False),
+        ("quorum", {}, {}, True),
+        ("quorum", OURS, {"delivery-limit": 20}, True),
+        ("quorum", OURS, {"delivery-limit": -1}, False),
+        ("quorum", OURS, {"max-length": 5}, False),
+        ("quorum", OURS, {"max-length": 5, "overflow": "drop-head"}, True),
+        ("classic", OURS, {"max-length": 5, "overflow": "drop-head"}, False),
+    ],
+)
+def test_policy_precedence(kind: str, arguments: object, policy: object, is_unsafe: bool) -> None:
+    """The lower delivery limit wins; a policy's overflow setting wins only on quorum queues."""
+    queue = {"name": "q", "type": kind, "arguments": arguments, "policy": "p", "effective_policy_definition": policy}
+    assert any(find_unsafe_policies([queue], "/")) is is_unsafe
