@@ -5,6 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from mtaq.config.errors import Findings
+from mtaq.config.reader import PATH_VARIABLE, read_file
+
 _KEY = "MTAQ_RABBITMQ_ADDRESS"
 _STORAGE_KEY = "MTAQ_STORAGE_ADDRESS"
 _DEFAULT = "amqp://guest:guest@localhost/"
@@ -21,12 +24,21 @@ def address_from_environment() -> str:
 
 
 def storage_from_environment() -> str:
-    """Return the address of the message store likewise, from ``MTAQ_STORAGE_ADDRESS``; empty for none.
+    """Return the address of the message store, or an empty string if there is none.
+
+    It comes from ``MTAQ_STORAGE_ADDRESS`` or ``MTAQ_STORAGE_ADDRESS_FILE``, or else from ``storage-address`` in the
+    configuration file that ``MTAQ_CONFIG`` names.
 
     Raises:
-        OSError: The file with it cannot be read.
+        OSError: The file that ``MTAQ_STORAGE_ADDRESS_FILE`` names cannot be read.
     """
-    return _value(_STORAGE_KEY)
+    return _value(_STORAGE_KEY) or _read_config_key("storage-address")
+
+
+def _read_config_key(key: str) -> str:
+    path = os.environ.get(PATH_VARIABLE)
+    assignments = read_file(path, Findings()) if path else []  # the relay reports errors in its file
+    return next((assignment.text for assignment in assignments if assignment.key == key), "")
 
 
 def _value(key: str) -> str:

@@ -27,8 +27,8 @@ _QUOTED = re.compile(r"""\s*(["'])((?:(?!\1).)*)\1\s*(?:\s#.*)?""")
 _PREFIX = "MTAQ_"
 #: Names the configuration file, for the command line.
 PATH_VARIABLE = "MTAQ_CONFIG"
-# Kubernetes (and Docker's links) describe a service called "mtaq" to its neighbours in variables of these names.
-_SERVICE_LINK = re.compile(r"MTAQ_(SERVICE_(HOST|PORT)(_\w+)?|PORT_[0-9]+_(TCP|UDP)\w*)", re.ASCII)
+# Kubernetes (and Docker's links) set these variables for every service named "mtaq" or "mtaq-something".
+_SERVICE_LINK = re.compile(r"\w+_(SERVICE_(HOST|PORT(_\w+)?)|PORT_[0-9]+_(TCP|UDP|SCTP)(_[A-Z]+)?)", re.ASCII)
 
 
 @dataclass(frozen=True)
@@ -136,21 +136,44 @@ def _without_repetitions(entries: Iterable[Assignment], findings: Findings) -> l
 def read_environment(environ: Mapping[str, str], findings: Findings) -> list[Assignment]:
     """Read ``MTAQ_KEY``, ``MTAQ_KEY__port``, and ``MTAQ_KEY_FILE`` that names a file holding the value."""
     entries: list[Assignment] = []
-    for variable in sorted(name for name in environ if name.startswith(_PREFIX)):
-        text = environ[variable].strip()
-        if (
-            variable == PATH_VARIABLE
-            or _SERVICE_LINK.fullmatch(variable)
-            or (variable == "MTAQ_PORT" and "://" in text)
-        ):
-            continue
-        if _is_known(_option_name(variable)) or not variable.endswith("_FILE"):
+    values = {name: text.strip() for name, text in environ.items() if name.startswith(_PREFIX)}
+    values = {name: text for name, text in values.items() if name != PATH_VARIABLE and not _is_service_link(name, text)}
+    values = {name: text for name, text in values.items() if text or not _empty_means_unset(name, values)}
+    for variable, text in sorted(values.items()):
+        if not text or _is_known(_option_name(variable)) or not variable.endswith("_FILE"):
             entries.extend(_entry(_option_name(variable), text, ENVIRONMENT, None, findings, called=variable))
-        elif (plain := variable.removesuffix("_FILE")) in environ:
+        elif (plain := variable.removesuffix("_FILE")) in values:
             findings.error(f"contradicts {plain}; expected one of them", source=ENVIRONMENT, key=variable)
         elif (content := _read_value(variable, text, findings)) is not None:
             entries.extend(_entry(_option_name(plain), content, ENVIRONMENT, None, findings, called=variable))
     return _without_repetitions(entries, findings)
+
+
+def _is_service_link(variable: str, text: str) -> bool:
+    """Recognize a service variable. A service named mtaq-smtp sets ``MTAQ_SMTP_PORT``, so the value matters too."""
+    is_url = variable.endswith("_PORT") and text.startswith(("tcp://", "udp://", "sctp://"))
+    return is_url or _SERVICE_LINK.fullmatch(variable) is not None
+
+
+def _empty_means_unset(variable: str, environ: Mapping[str, str]) -> bool:
+    """Decide whether to ignore an empty variable, which is how Compose passes on an undefined ``${NAME}``.
+
+    It is kept if the empty string is a valid value for its key, or if the key is unknown, so that typos are reported.
+    """
+    name = _option_name(variable)
+    if not _is_known(name):
+        return _is_known(_option_name(variable.removesuffix("_FILE")))
+    if environ.get(f"{variable}_FILE"):
+        return True
+    key = name.partition("@")[0]
+    option = OPTIONS.get(ALIASES.get(key, key))
+    if option is None:
+        return False
+    try:
+        option.parser("")
+    except ValueError:
+        return True
+    return False
 
 
 def _option_name(variable: str) -> str:

@@ -42,7 +42,8 @@ From low to high:
 
 `MTAQ_<KEY>_FILE` names a file that holds the value, as container secrets do.
 An empty value counts as given: `rabbitmq-inbox:` is not the same as no line at all.
-Other variables that start with `MTAQ_` are errors, except those by which Kubernetes describes a service called `mtaq`.
+Other variables that start with `MTAQ_` are errors, except those that Kubernetes sets for services.
+An empty variable sets its key to the empty value if the key allows that, and is ignored otherwise.
 
 ## One port's own values
 

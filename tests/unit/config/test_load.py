@@ -214,20 +214,40 @@ def test_file_named_in_the_environment_is_missing_or_binary(mistakes, tmp_path):
 
 def test_value_and_file_contradict(mistakes):
     """A value and a file for the same key are a contradiction."""
-    assert "contradicts" in mistakes("", {"MTAQ_SMTP_RANGE": "", "MTAQ_SMTP_RANGE_FILE": "/x"})[0]
+    assert "contradicts" in mistakes("", {"MTAQ_SMTP_RANGE": "::1", "MTAQ_SMTP_RANGE_FILE": "/x"})[0]
 
 
-def test_descriptions_of_a_service_called_mtaq_are_not_ours(loaded):
-    """The variables that Kubernetes sets for a service called mtaq are left alone."""
+@pytest.mark.parametrize("service", ["MTAQ", "MTAQ_RABBITMQ", "MTAQ_SMTP", "MTAQ_METRICS", "MTAQ_0_HEADLESS"])
+def test_kubernetes_service_variables_are_ignored(loaded, service):
+    """This includes those that collide with a key, such as MTAQ_SMTP_PORT."""
     links = {
-        "MTAQ_SERVICE_HOST": "10.0.0.1",
-        "MTAQ_SERVICE_PORT_SMTP": "25",
-        "MTAQ_PORT": "tcp://10.0.0.1:25",
-        "MTAQ_PORT_25_TCP": "tcp://10.0.0.1:25",
-        "MTAQ_PORT_25_TCP_ADDR": "10.0.0.1",
+        f"{service}_SERVICE_HOST": "10.0.0.1",
+        f"{service}_SERVICE_PORT": "25",
+        f"{service}_SERVICE_PORT_SMTP": "25",
+        f"{service}_PORT": "tcp://10.0.0.1:25",
+        f"{service}_PORT_25_TCP": "tcp://10.0.0.1:25",
+        f"{service}_PORT_25_TCP_ADDR": "10.0.0.1",
         "OTHER": "x",
     }
     assert loaded("", links).given == {}
+
+
+def test_empty_variables_that_cannot_be_values_are_ignored(loaded, tmp_path):
+    """The configuration file, or the variable's _FILE counterpart, applies instead."""
+    (tmp_path / "name").write_text("relay.example.com")
+    empty = ["MTAQ_SMTP_CONNECTIONS", "MTAQ_SMARTHOST_PORT", "MTAQ_SERVER_ID_FILE", "MTAQ_SMTP_HOSTNAME"]
+    environ = dict.fromkeys(empty, "") | {"MTAQ_SMTP_HOSTNAME_FILE": str(tmp_path / "name"), "MTAQ_SERVER_ID": "one"}
+    settings = loaded("smtp-connections: 7", environ)
+    assert settings.listen.smtp_connections == 7
+    assert settings.reception.smtp_hostname == "relay.example.com"
+    assert settings.process.server_id == "one"
+
+
+@pytest.mark.parametrize("variable", ["MTAQ_SMPT_PORT", "MTAQ_SMPT_PORT_FILE"])
+@pytest.mark.parametrize("value", ["", "25"])
+def test_misspelled_variables_are_reported(mistakes, variable, value):
+    """An empty value does not hide the typo."""
+    assert variable in mistakes("", {variable: value})[0]
 
 
 def test_lone_option_is_true(loaded):
