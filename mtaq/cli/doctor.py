@@ -22,6 +22,7 @@ from mtaq.cli.terminal import plain
 from mtaq.config import Settings
 from mtaq.diagnostics.broker import check_broker
 from mtaq.diagnostics.certificates import check_certificates
+from mtaq.diagnostics.cluster import check_peers
 from mtaq.diagnostics.finding import ERROR, Finding
 from mtaq.diagnostics.host import check_clock, check_disk_space, check_processes
 from mtaq.diagnostics.outbound import check_outbound
@@ -66,6 +67,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
     checks = {
         "instance": check_processes(settings),
         "broker": check_broker(settings),
+        "cluster": check_peers(settings),
         "dns": check_resolver(settings),
         "names": _check_reverse_dns(settings),
         "ports": check_ports(settings),

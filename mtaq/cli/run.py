@@ -1,21 +1,16 @@
-"""``mtaq run``, ``receive``, ``deliver``: one instance in the foreground; ``reload`` and ``health`` talk to it."""
+"""``mtaq run``, ``receive``, ``deliver``: one instance in the foreground."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
-import fcntl
-import json
 import os
 import pwd
 import resource
 import shutil
 import signal
 import sys
-import urllib.error
-import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -28,6 +23,7 @@ from mtaq.config import Settings, with_shared_processors
 from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
+from mtaq.net.run_directory import register_supervisor
 from mtaq.store.folder import prepare_folder
 
 if TYPE_CHECKING:
@@ -51,18 +47,6 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         parser = subparsers.add_parser(verb, help=words, description=words)
         add_settings_arguments(parser)
         parser.set_defaults(func=lambda args, verb=verb: _serve(args, verb))
-    words = "have the running instance read its configuration anew"
-    parser = subparsers.add_parser("reload", help=words, description=words)
-    add_settings_arguments(parser)
-    parser.set_defaults(func=_reload)
-    words = "ask the running instance whether it can work; exit status 0 or 69 (needs metrics-port)"
-    parser = subparsers.add_parser("health", help=words, description=words)
-    add_settings_arguments(parser)
-    parser.set_defaults(func=_health)
-    words = "what runs here, and whether it can work; exit status 0 or 69"
-    parser = subparsers.add_parser("status", help=words, description=words)
-    add_settings_arguments(parser)
-    parser.set_defaults(func=_status)
 
 
 def _serve(args: argparse.Namespace, verb: str) -> int:
@@ -70,7 +54,7 @@ def _serve(args: argparse.Namespace, verb: str) -> int:
         return with_shared_processors(load(args)) if len(ROLES[verb]) > 1 else load(args)
 
     settings = read(load_or_exit)
-    # What follows is heavy to import; `mtaq health` runs every few seconds.
+    # What follows is heavy to import, and many commands import this module.
     from mtaq.net.listeners import bind
 
     roles = ROLES[verb]
@@ -90,8 +74,8 @@ def _serve(args: argparse.Namespace, verb: str) -> int:
             print(*(f"mtaq: {problem}" for problem in problems), sep="\n", file=sys.stderr)
             return exits.NO_PERMISSION
         check_certificates(settings)
-        with pid_file(Path(settings.process.run_directory) / f"{verb}.pid"):
-            return _supervise(settings, partial(read, load_settings), roles, listeners, console)
+        with register_supervisor(Path(settings.process.run_directory), verb) as name:
+            return _supervise(settings, partial(read, load_settings), name, roles, listeners, console)
     except ConfigError as error:
         print(error, file=sys.stderr)
         return exits.CONFIG
@@ -122,12 +106,13 @@ def console_listeners(settings: Settings) -> list[Listener]:
 def _supervise(
     settings: Settings,
     reload: Callable[[], Settings],
+    name: str,
     roles: Sequence[str],
     listeners: list[Listener],
     console: list[Listener],
 ) -> int:
     # Numbers are kept in files that all processes share; the library asks where when it is first imported.
-    folder = Path(settings.process.run_directory) / f"metrics-{'-'.join(roles)}"
+    folder = Path(settings.process.run_directory) / f"metrics-{name}"
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(folder)
@@ -136,6 +121,7 @@ def _supervise(
     return asyncio.run(
         supervise(
             settings,
+            name=name,
             roles=roles,
             listeners=listeners,
             reload=reload,
@@ -202,94 +188,3 @@ def check_certificates(settings: Settings) -> None:
                 tls.load()
             except ConfigError as error:
                 raise ConfigError(str(error), key=f"smtp-certificate@{port}") from error
-
-
-@contextlib.contextmanager
-def pid_file(path: Path) -> Iterator[None]:
-    """
-    Hold *path*, with our process id, while the block lasts.
-
-    Raises:
-        OSError: Another living process holds it.
-    """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise OSError(error.errno, f"another instance runs: it holds {path}") from error
-        os.ftruncate(descriptor, 0)
-        os.write(descriptor, f"{os.getpid()}\n".encode())
-        yield
-        path.unlink(missing_ok=True)
-    finally:
-        os.close(descriptor)
-
-
-def running_instances(run_directory: Path) -> list[int]:
-    """Return the process ids of the supervisors that live in *run_directory*."""
-    found = []
-    for verb in ROLES:
-        with contextlib.suppress(FileNotFoundError, ValueError), (run_directory / f"{verb}.pid").open() as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                found.append(int(file.read()))
-    return found
-
-
-def _reload(args: argparse.Namespace) -> int:
-    settings = load_or_exit(args)  # a broken file is told here, and changes nothing
-    try:
-        return _send_reload(Path(settings.process.run_directory))
-    except PermissionError as error:
-        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
-        return exits.NO_PERMISSION
-
-
-def _send_reload(run_directory: Path) -> int:
-    pids = running_instances(run_directory)
-    if not pids:
-        print(f"mtaq: nothing runs in {run_directory}", file=sys.stderr)
-        return exits.UNAVAILABLE
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGHUP)
-    return exits.OK
-
-
-def _status(args: argparse.Namespace) -> int:
-    settings = load_or_exit(args)
-    pids = running_instances(Path(settings.process.run_directory))
-    if not pids:
-        print(f"nothing runs in {settings.process.run_directory}")
-        return exits.UNAVAILABLE
-    print(f"mtaq runs: process {', '.join(map(str, pids))}")
-    if settings.process.metrics_port is None:
-        print("whether it can work: mtaq doctor, or this verb with metrics-port")
-        return exits.OK
-    return _ask_health(settings)
-
-
-def _health(args: argparse.Namespace) -> int:
-    return _ask_health(load_or_exit(args))
-
-
-def _ask_health(settings: Settings) -> int:
-    address = settings.process.metrics_port
-    if address is None:
-        print("mtaq: health asks metrics-port, which is not set", file=sys.stderr)
-        return exits.CONFIG
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address.host, address.host)  # noqa: S104 - compared, not bound
-    url = f"http://{f'[{host}]' if ':' in host else host}:{address.port}/ready"
-    try:
-        with urllib.request.urlopen(url, timeout=5) as answer:
-            report = json.load(answer)
-    except urllib.error.HTTPError as error:
-        print(error.read().decode("utf-8", "replace"))
-        return exits.UNAVAILABLE
-    except (OSError, ValueError) as error:
-        print(f"mtaq: no answer from {url}: {error}", file=sys.stderr)
-        return exits.UNAVAILABLE
-    print(json.dumps(report))
-    return exits.OK

@@ -13,10 +13,10 @@ from typing import Any
 
 from mtaq.broker.port import Broker
 from mtaq.cli import exits
+from mtaq.cli.instance import supervisors_or_exit
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue import list_queues
 from mtaq.cli.queues import on_queues
-from mtaq.cli.run import ROLES
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.state import add_verb, print_rows
 from mtaq.config import Settings
@@ -68,12 +68,9 @@ def _ask_instance(args: argparse.Namespace, what: str) -> tuple[list[dict[str, A
     folder = Path(load_or_exit(args).process.run_directory)
     rows: list[dict[str, Any]] = []
     heard, problems = False, []
-    for verb in ROLES:
-        path = folder / f"{verb}.sock"
-        if not path.exists():
-            continue
+    for supervisor in supervisors_or_exit(folder):
         try:
-            answer = asyncio.run(ask(path, show=what))
+            answer = asyncio.run(ask(supervisor.socket, show=what))
         except PermissionError as error:
             print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
             sys.exit(exits.NO_PERMISSION)

@@ -15,7 +15,7 @@ import resource
 import secrets
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ from mtaq.net.control_socket import ControlSocket
 from mtaq.net.frames import hand_on
 from mtaq.net.listeners import Listener
 from mtaq.net.monitor import Monitor, WebPage
+from mtaq.net.run_directory import WorkerNumbers
 from mtaq.telemetry import metrics
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import (
@@ -68,6 +69,7 @@ class Worker:
 
     role: str
     number: int
+    is_first: bool = False  # of its role under this supervisor; it runs the periodic tasks
     process: asyncio.subprocess.Process | None = None
     control: Control | None = None
     said: dict[str, Any] = field(default_factory=dict)
@@ -91,7 +93,7 @@ class Supervisor:
         self,
         settings: Settings,
         *,
-        roles: Sequence[str],
+        worker_numbers: Mapping[str, Sequence[int]],
         listeners: Sequence[Listener],
         events: EventLog,
         reload: Callable[[], Settings],
@@ -99,7 +101,7 @@ class Supervisor:
         metrics_folder: str,
         console: Sequence[Listener] = (),
     ) -> None:
-        """Prepare; there is a console when it has listeners."""
+        """Prepare a worker for each role and number in *worker_numbers*, and a console if it has listeners."""
         self._settings = settings
         self._listeners = {"receive": listeners, "console": console}
         self._events = events
@@ -108,6 +110,7 @@ class Supervisor:
         self._metrics_folder = metrics_folder
         self._reloads = 0
         self._before: Settings | None = None  # the last reload
+        self._worker_error = ""  # why a worker rejected the last reload
         self._secret = secrets.token_bytes(32)  # what workers of one role must agree on
         self._queues_ready = False
         self._stopping = asyncio.Event()
@@ -115,7 +118,9 @@ class Supervisor:
         self.status = 0
         self.questions = Questions()
         self.workers = [
-            Worker(role, number) for role in roles for number in range(1, settings.process.smtp_threads + 1)
+            Worker(role, number, is_first=number == numbers[0])
+            for role, numbers in worker_numbers.items()
+            for number in numbers
         ]
         if console:
             self.workers.append(Worker("console", 1))
@@ -161,6 +166,24 @@ class Supervisor:
             ],
         }
 
+    async def handle_request(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Answer a request on the control socket."""
+        if request.get("command") == "status":
+            return self.report()
+        if request.get("command") == "reload":
+            return await self._reload_and_confirm()
+        return await self.questions.answer(request, self.workers)
+
+    async def _reload_and_confirm(self) -> dict[str, Any]:
+        outcome = self._on_reload()
+        if "rejected" in outcome:
+            return outcome
+        # Workers handle messages in order, so one that answers this has applied or rejected the settings.
+        silent = (await self.questions.answer({"show": "connections"}, self.workers))["silent"]
+        if self._worker_error:
+            return {"rejected": self._worker_error}
+        return {"error": f"the reload is not yet confirmed by {', '.join(silent)}"} if silent else outcome
+
     # Signals.
 
     def _on_stop(self) -> None:
@@ -168,21 +191,25 @@ class Supervisor:
             self._force.set()
         self._stopping.set()
 
-    def _on_reload(self) -> None:
+    def _on_reload(self) -> dict[str, Any]:
+        """Read the configuration and pass it to the workers; return the reply for ``mtaq reload``."""
         try:
             new = self._reload()
         except ConfigErrors as errors:
-            self._events.write(CONFIG_REFUSED, error=str(errors))
-            return
+            return self._reject_reload(str(errors))
         changes, merged = changed_keys(self._settings, new), merge_live(self._settings, new)
         try:
             check_merged(merged)
         except ConfigErrors as errors:
-            self._events.write(CONFIG_REFUSED, error=f"needs a restart: {errors}")
-            return
-        self._before = self._settings
+            return self._reject_reload(f"needs a restart: {errors}")
+        self._before, self._worker_error = self._settings, ""
         self._use(merged)
         self._events.write(CONFIG_LOADED, changed=", ".join(changes.live), needs_restart=", ".join(changes.restart))
+        return {"needs_restart": changes.restart}
+
+    def _reject_reload(self, error: str) -> dict[str, Any]:
+        self._events.write(CONFIG_REFUSED, error=error)
+        return {"rejected": error}
 
     def _use(self, settings: Settings) -> None:
         self._settings = settings
@@ -304,6 +331,7 @@ class Supervisor:
             settings=self._settings.to_raw(),
             listeners=list(handed_down.items()),
             number=worker.number,
+            is_first=worker.is_first,
             secret=self._secret.hex(),
             queues="ready" if self._queues_ready else "",
         )
@@ -315,6 +343,7 @@ class Supervisor:
         assert worker.control is not None
         while (said := await worker.control.receive()) is not None:
             if "refused" in said:
+                self._worker_error = said["error"]
                 self._take_back(said["refused"])
             elif "answer" in said:
                 self.questions.answered(worker, said)
@@ -328,6 +357,7 @@ class Supervisor:
 async def supervise(
     settings: Settings,
     *,
+    name: str,
     roles: Sequence[str],
     listeners: Sequence[Listener],
     reload: Callable[[], Settings],
@@ -335,15 +365,17 @@ async def supervise(
     console: Sequence[Listener] = (),
 ) -> int:
     """
-    Run one instance in the foreground; return its exit status.
+    Run the supervisor that is registered as *name* in the foreground; return its exit status.
 
     Raises:
         OSError: A log or ``metrics-port`` cannot be opened.
     """
     events = open_log(settings, clock=utc_now)
+    run_directory = Path(settings.process.run_directory)
+    registries = {role: WorkerNumbers(run_directory, role) for role in roles}
     supervisor = Supervisor(
         settings,
-        roles=roles,
+        worker_numbers={role: registries[role].reserve(settings.process.smtp_threads) for role in roles},
         listeners=listeners,
         events=events,
         reload=reload,
@@ -352,21 +384,19 @@ async def supervise(
         console=console,
     )
     monitor = open_monitor(settings, supervisor, metrics_folder)
-    verb = "run" if len(roles) > 1 else {"receive": "receive", "deliver": "deliver"}[roles[0]]
-    socket = ControlSocket(
-        Path(settings.process.run_directory) / f"{verb}.sock",
-        lambda question: supervisor.questions.answer(question, supervisor.workers),
-    )
+    socket = ControlSocket(run_directory / f"{name}.sock", supervisor.handle_request)
     await socket.start()
     events.write(SERVICE_STARTED, role="+".join(roles), pid=os.getpid(), version=__version__)
     for warning in warnings(settings, roles):
         events.write(CONFIG_LOADED, warnings=warning)
-    numbers = asyncio.create_task(hand_on(events, Path(settings.process.run_directory), verb))
+    numbers = asyncio.create_task(hand_on(events, run_directory, name))
     try:
         return await supervisor.run()
     finally:
         numbers.cancel()
         await socket.close()
+        for registry in registries.values():
+            registry.close()
         if monitor is not None:
             monitor.close()
 
@@ -399,6 +429,6 @@ def open_monitor(settings: Settings, supervisor: Supervisor, metrics_folder: str
         {
             "/live": lambda: WebPage(200, "text/plain; charset=utf-8", b"alive\n"),
             "/ready": ready,
-            "/metrics": lambda: WebPage(200, metrics.CONTENT_TYPE, metrics.render(metrics_folder)),
+            "/metrics": lambda: WebPage(200, metrics.CONTENT_TYPE, metrics.render([metrics_folder])),
         },
     )

@@ -37,16 +37,17 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "receive": Verb("mtaq.cli.run", "only receive: SMTP to the inbox queue"),
         "deliver": Verb("mtaq.cli.run", "only deliver: the outbox queue to mail hosts"),
         "console": Verb("mtaq.cli.console", "only the web console, of an instance that runs without one"),
-        "reload": Verb("mtaq.cli.run", "have the running instance read its configuration anew"),
+        "reload": Verb("mtaq.cli.instance", "have the running instance read its configuration anew"),
     },
     "Look, and find mail": {
-        "status": Verb("mtaq.cli.run", "what runs here, and whether it can work; exit status 0 or 69"),
+        "status": Verb("mtaq.cli.instance", "what runs here, and whether it can work; exit status 0 or 69"),
         "doctor": Verb(
             "mtaq.cli.doctor",
             "diagnose this installation and suggest fixes; exits with 1 if a check fails",
         ),
         "health": Verb(
-            "mtaq.cli.run", "ask the running instance whether it can work; exit status 0 or 69 (needs metrics-port)"
+            "mtaq.cli.instance",
+            "ask the running instance whether it can work; exit status 0 or 69 (needs metrics-port)"
         ),
         "show": Verb("mtaq.cli.show", "what the running instance is doing now"),
         "trace": Verb("mtaq.cli.trace", "the whole story of a message; exit status 1 when nothing is known of it"),

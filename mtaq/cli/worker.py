@@ -72,7 +72,9 @@ async def work(role: str, fd: int) -> None:
 
         await obey_as_console(control, settings, first, events, stop)
         return
+    first.setdefault("is_first", first["number"] == 1)  # an older supervisor may still be running after an upgrade
     history = keep_history(events, settings, f"{role}-{first['number']}", clock=utc_now)
+    gc.disable()  # the imports create many objects and no garbage
     part = build(role, settings, first, events)
     await part.start()
     collect_rarely()
@@ -80,14 +82,16 @@ async def work(role: str, fd: int) -> None:
         asyncio.create_task(obey(control, part, settings, first, events, stop)),
         asyncio.create_task(watch(control, part, events)),
     ]
+    for task in tasks:
+        task.add_done_callback(lambda task: stop.set() if failed(task, events) else None)
+    if first["is_first"]:
+        tasks.append(asyncio.create_task(watch_peers(part, settings, events, role)))
     numbers = asyncio.create_task(
         hand_on(
             events, Path(settings.process.run_directory), f"{role} {first['number']}",
             lambda: {"broker": part.broker_state.value},
         )
     )  # fmt: skip
-    for task in tasks:
-        task.add_done_callback(lambda task: stop.set() if failed(task, events) else None)
     await stop.wait()
     numbers.cancel()
     for task in tasks:
@@ -104,6 +108,7 @@ def collect_rarely() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000, 10, 10)
+    gc.enable()
 
 
 def build(role: str, settings: Settings, first: dict[str, Any], events: EventLog) -> Reception | Delivery:
@@ -111,7 +116,7 @@ def build(role: str, settings: Settings, first: dict[str, Any], events: EventLog
     if role == "deliver":
         from mtaq.deliver.main import Delivery
 
-        return Delivery(settings, events, number=first["number"])
+        return Delivery(settings, events, number=first["number"], is_first=first["is_first"])
     from mtaq.receive.main import Reception
 
     listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in first["listeners"]]
@@ -134,26 +139,19 @@ async def obey(
                 control.send(answer=said["id"], rows=list(part.show(said["ask"])))
             if "settings" in said and said is not first:
                 merged = merge_live(settings, Settings.from_raw(said["settings"]))
-                if reload(part, merged, events):
-                    settings = merged
+                try:
+                    part.reload(merged)
+                except ConfigError as error:  # a file that the settings name is unusable; nothing has changed
+                    events.write(CONFIG_REFUSED, error=str(error))
+                    control.send(refused=said["reload"], error=str(error))
                 else:
-                    control.send(refused=said["reload"])
+                    settings = merged
+                    events.set_level(settings.log.log_level)
             said = await control.receive()
         stop.set()
     finally:
         if opening is not None:
             opening.cancel()
-
-
-def reload(part: Reception | Delivery, settings: Settings, events: EventLog) -> bool:
-    """Use *settings*; when they cannot be used, because of a file that they name, say so and go on as before."""
-    try:
-        part.reload(settings)
-    except ConfigError as error:
-        events.write(CONFIG_REFUSED, error=str(error))
-        return False
-    events.set_level(settings.log.log_level)
-    return True
 
 
 def failed(task: asyncio.Task[None], events: EventLog) -> bool:
@@ -186,6 +184,18 @@ async def watch(control: Control, part: Reception | Delivery, events: EventLog) 
                 )
             last = state
         await asyncio.sleep(WATCH_S)
+
+
+async def watch_peers(part: Reception | Delivery, settings: Settings, events: EventLog, role: str) -> None:
+    """Once the service is up, look for processes that use another database or store."""
+    from mtaq.state.peers import PeerWatch
+
+    while part.broker_state is not BrokerState.UP:  # noqa: ASYNC110 - the state has no event to wait for
+        await asyncio.sleep(WATCH_S)
+    try:
+        await PeerWatch(settings, part.broker, events, role).run()
+    except Exception as error:  # the top of a task that mail does not depend on
+        events.bug(error)
 
 
 if __name__ == "__main__":

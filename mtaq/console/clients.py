@@ -14,12 +14,11 @@ from mtaq.console.known import Known
 from mtaq.console.words import begin
 from mtaq.model.times import utc_now
 from mtaq.net.control_socket import ask
+from mtaq.net.run_directory import find_supervisors
 from mtaq.state.kinds.block import Block, BlockList
 
 #: Most that one page shows of each.
 MOST = 200
-#: The verbs that receive mail: each has a socket of its name.
-_RECEIVERS = ("run", "receive")
 
 
 async def list_clients(known: Known) -> ClientList:
@@ -55,14 +54,16 @@ def _block(blocks: BlockList, client: str) -> str | None:
 
 async def _sessions(folder: Path) -> list[OpenSession] | None:
     rows: list[dict[str, Any]] | None = None
-    for verb in _RECEIVERS:
-        path = folder / f"{verb}.sock"
-        if path.exists():
-            try:
-                answer = await ask(path, show="connections")
-            except (OSError, TimeoutError):
-                continue
-            rows = [*(rows or ()), *answer.get("rows", ())]
+    try:
+        receivers = [supervisor for supervisor in find_supervisors(folder) if supervisor.command != "deliver"]
+    except PermissionError:
+        return None
+    for supervisor in receivers:
+        try:
+            answer = await ask(supervisor.socket, show="connections")
+        except OSError:
+            continue
+        rows = [*(rows or ()), *answer.get("rows", ())]
     return None if rows is None else _open(rows)
 
 

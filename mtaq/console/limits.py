@@ -56,7 +56,7 @@ class Gauges:
         folder = Path(settings.process.run_directory)
         self.inode = (folder / SLOTS).stat().st_ino  # made by those who carry mail, never here
         self.slots = slots_for(settings, "out")
-        self.meters = Meters(folder, processes=1) if Meters.are_in(folder) else None
+        self.meters = Meters(folder, Path(settings.process.data_directory)) if Meters.are_in(folder) else None
         self._listen = settings.listen
 
     def close(self) -> None:

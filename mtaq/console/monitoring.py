@@ -12,6 +12,7 @@ from fastapi.responses import PlainTextResponse
 
 from mtaq.console.known import Known
 from mtaq.console.queue_watch import waiting
+from mtaq.net.run_directory import find_supervisors
 from mtaq.telemetry import metrics
 from mtaq.telemetry.metrics import Measure
 
@@ -46,9 +47,9 @@ def measures(known: Known, concerns: dict[str, float], now: int) -> Iterator[Mea
         yield Measure(name, help, label, values[name])
 
 
-def folders_of(run_directory: Path) -> list[Path]:
+def folders_of(run_directory: Path) -> list[str]:
     """Return where the processes that run here count."""
-    return sorted(path for path in run_directory.glob("metrics-*") if path.is_dir())
+    return [str(run_directory / f"metrics-{supervisor.name}") for supervisor in find_supervisors(run_directory)]
 
 
 router = APIRouter()
@@ -59,10 +60,7 @@ async def all_metrics(request: Request) -> Response:
     """Numbers for Prometheus, of all processes of this host, its queues and sites."""
     measured = request.app.state.console.measures()
     folders = folders_of(Path(request.app.state.console.settings_now.process.run_directory))
-    texts = []
-    for number, folder in enumerate(folders):
-        texts.append(await asyncio.to_thread(metrics.render, str(folder), measured if number == 0 else ()))
-    return Response(b"".join(texts), media_type=metrics.CONTENT_TYPE)
+    return Response(await asyncio.to_thread(metrics.render, folders, measured), media_type=metrics.CONTENT_TYPE)
 
 
 @router.get("/live")

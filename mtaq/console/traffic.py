@@ -14,6 +14,7 @@ from mtaq.console.refusals import Refusals
 from mtaq.console.rings import Counts
 from mtaq.console.timeline import Timeline
 from mtaq.net.frames import Frame
+from mtaq.net.run_directory import SUPERVISOR_NAME
 from mtaq.telemetry.tally import REFUSALS
 
 K = TypeVar("K")
@@ -57,7 +58,6 @@ MOST_SOURCES = 2000
 MOST_OTHERS = 5000
 
 #: What supervisors are called, after the verbs that start them.
-_SUPERVISORS = ("run", "receive", "deliver")
 
 #: A process that says nothing for so long is silent; one that is silent for long is forgotten.
 SILENT_S = 5
@@ -156,7 +156,7 @@ class Traffic:
             self.since = at
             self.gaps[-1][1] = at
         before = self.processes.get((node, name))
-        if name in _SUPERVISORS and before is not None and before.pid != int(frame["pid"]):
+        if SUPERVISOR_NAME.fullmatch(name) and before is not None and before.pid != int(frame["pid"]):
             self.timeline.restarted(at, node)
         self.processes[node, name] = Process(node, name, int(frame["pid"]), at, frame.get("broker"))
         whole = [0] * len(NAMES)

@@ -71,7 +71,7 @@ class Limiter:
     def take_daily(self) -> bool:
         """Count one message of today's; false when as many have gone as may."""
         daily = self.daily
-        return daily is None or self.meters.tallies.take(daily.counter, limit=daily.messages, now=self.meters.now())
+        return daily is None or self.meters.tallies.take(daily.counter, limit=daily.messages)
 
     @property
     def day_is_full(self) -> bool:

@@ -50,7 +50,8 @@ SETTLE_WITHIN_S = 0.02
 class Delivery:
     """One delivery worker."""
 
-    def __init__(self, settings: Settings, events: EventLog, *, number: int) -> None:
+    def __init__(self, settings: Settings, events: EventLog, *, number: int, is_first: bool = True) -> None:
+        """Prepare worker *number*. The first worker of each supervisor also runs the periodic tasks."""
         self._settings = settings
         self._events = events
         self._broker = broker_for(settings, f"deliver {number}", settle_within_s=SETTLE_WITHIN_S)
@@ -66,9 +67,10 @@ class Delivery:
         self._store = store_for(settings.storage)
         self._keys = IdempotencyKeys(folder.with_name("idempotency"))
         self._slots = slots_for(settings, "out")
-        self._meters = Meters(Path(settings.process.run_directory), processes=settings.process.smtp_threads)
+        self._meters = Meters(Path(settings.process.run_directory), Path(settings.process.data_directory))
         self._service: DeliveryService | None = None
         self._number = number
+        self._is_first = is_first
         self._tls: TlsParts | None = None
         self._sweeps: AutomaticSweeps | None = None
         self._store_sweeping: asyncio.Task[None] | None = None
@@ -109,6 +111,7 @@ class Delivery:
             events=self._events,
             hostname=self._ehlo_name(None),
             number=self._number,
+            is_first=self._is_first,
             control=self._state.control,
         )
         tools = Tools(
@@ -156,7 +159,7 @@ class Delivery:
         self._service, self._tls = service, tls
         self._sweeps = self._automatic_sweeps()
         self._sweeps.start()
-        if self._store is not None and settings.storage.storage_policy != "none" and self._number == 1:
+        if self._store is not None and settings.storage.storage_policy != "none" and self._is_first:
             self._store_sweeping = asyncio.create_task(sweep_store(self._store, self._broker, settings, self._events))
 
     def _may_tell(self, properties: Mapping[str, Any]) -> bool:

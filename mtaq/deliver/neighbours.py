@@ -91,7 +91,7 @@ def _identity(path: Path) -> bytes:
     """Return the name of the journal beside *path*, made by the first process."""
     with contextlib.suppress(FileNotFoundError):
         return path.read_bytes()
-    draft = path.with_name(f"{path.name}.{os.getpid()}")
+    draft = path.with_name(f"{path.name}.{uuid.uuid4().hex}")  # process IDs repeat across containers
     draft.write_bytes(uuid.uuid4().hex.encode())
     with contextlib.suppress(FileExistsError):
         os.link(draft, path)

@@ -51,13 +51,14 @@ class TlsParts:
         events: EventLog,
         hostname: str,
         number: int,
+        is_first: bool,
         control: LiveControl,
     ) -> None:
         self._control = control
         self._settings = settings
         self._events = events
         self._hostname = hostname
-        self._is_first = number == 1
+        self._is_first = is_first
         self._tasks: list[asyncio.Task[None]] = []
         self._reports = self._reports_for(resolver, queues, number)
         self._sts = self._sts_for(resolver)

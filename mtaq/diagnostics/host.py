@@ -13,6 +13,7 @@ from mtaq.diagnostics.directories import find_directory_problems, nearest_existi
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.model.times import utc_now
 from mtaq.net.control_socket import ask
+from mtaq.net.run_directory import RunningSupervisor, find_supervisors
 
 #: adjtimex(2) returns this when the clock is not synchronised.
 _TIME_ERROR = 5
@@ -24,21 +25,27 @@ async def check_processes(settings: Settings) -> AsyncIterator[Finding]:
     for problem in find_directory_problems(settings):
         yield Finding(ERROR, problem, "mtaq config show run-directory")
     running = []
-    for command in ("run", "receive", "deliver"):
-        try:
-            status = await ask(directory / f"{command}.sock", show="connections")
-        except PermissionError:
-            yield Finding(WARNING, f"{directory} belongs to another user", "sudo mtaq doctor")
-            return
-        except OSError:
-            continue  # no socket, or a stale one left by a killed process
-        running.append(f"`mtaq {command}`")
-        for process in status.get("silent", ()):
-            yield Finding(ERROR, f"{process} is not responding", "mtaq status")
+    try:
+        for supervisor in find_supervisors(directory):
+            running.append(f"`mtaq {supervisor.command}`")
+            for process in await _find_unresponsive(supervisor):
+                yield Finding(ERROR, f"{process} is not responding", "mtaq status")
+    except PermissionError:
+        yield Finding(WARNING, f"{directory} belongs to another user", "sudo mtaq doctor")
+        return
     if running:
         yield Finding(OK, f"{' and '.join(running)} {'is' if len(running) == 1 else 'are'} running")
     else:
         yield Finding(WARNING, f"mtaq is not running (no control socket in {directory})", "mtaq run")
+
+
+async def _find_unresponsive(supervisor: RunningSupervisor) -> list[str]:
+    try:
+        return list((await ask(supervisor.socket, show="connections")).get("silent", ()))
+    except PermissionError:
+        raise
+    except OSError:
+        return [f"the supervisor {supervisor.name}"]
 
 
 async def check_disk_space(settings: Settings) -> AsyncIterator[Finding]:

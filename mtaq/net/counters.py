@@ -12,8 +12,11 @@ begun anew. One table per file in a process, see ``mtaq.net.shared_file``.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import os
 import struct
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -246,10 +249,11 @@ class CountTable:
 
 
 class TallyTable:
-    """How many there were for each key, for ever: a new one begins with a new key.
+    """A running total for each key. Unlike the other tables, it survives a reboot.
 
     Args:
-        path: A file of its own in the run directory; made if missing.
+        path: A file of its own in the data directory; created if missing.
+        legacy_path: Where older releases kept the table. A new table starts with those counts.
 
     Raises:
         OSError: It cannot be opened for writing, or there is no room for it.
@@ -257,17 +261,23 @@ class TallyTable:
 
     _COUNT = struct.Struct("<Q")
 
-    def __init__(self, path: Path, *, boot: bytes | None = None) -> None:
-        self._table = _Table(path, b"tally\0\0\1", self._COUNT.size, boot or boot_id())
+    def __init__(self, path: Path, *, legacy_path: Path | None = None) -> None:
+        kind, any_boot = b"tally\0\0\1", b""
+        if legacy_path is not None and legacy_path.exists() and not path.exists():
+            with tempfile.NamedTemporaryFile(dir=path.parent) as copy, contextlib.suppress(FileExistsError):
+                copy.write(_HEADER.pack(kind, any_boot) + legacy_path.read_bytes()[_HEADER.size :])
+                copy.flush()
+                os.link(copy.name, path)  # fails if another worker was faster
+        self._table = _Table(path, kind, self._COUNT.size, any_boot)
 
-    def take(self, key: bytes, *, limit: int, now: float) -> bool:
+    def take(self, key: bytes, *, limit: int) -> bool:
         """Count one more for *key*, if there were fewer than *limit*; were there?"""
 
         def work(old: bytes) -> tuple[bytes, bool]:
             count = self._COUNT.unpack(old)[0]
             return (old, False) if count >= limit else (self._COUNT.pack(count + 1), True)
 
-        return self._table.change(key, now, work)
+        return self._table.change(key, time.time(), work)  # by uptime, keys from before a reboot would look newest
 
     def count(self, key: bytes) -> int:
         """Return how many there were."""

@@ -7,6 +7,7 @@ write (https://sqlite.org/wal.html#walresetbug).
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
+from mtaq.net.counters import boot_id
 
 #: Longest wait for a connection, for a lock, and for the answer to one statement.
 CONNECT_TIMEOUT_S = 5
@@ -61,6 +63,30 @@ def open_engine(address: str) -> Engine:
     """
     path = sqlite_path(address)
     return _postgresql(address) if path is None else _sqlite(path)
+
+
+def read_database_id(address: str) -> str:
+    """Return an ID that is the same for all processes using this database, whatever path or host name they use.
+
+    It is derived from the database's location, so a copied SQLite file has its own. Empty if it cannot be read.
+
+    Raises:
+        ConfigError: As for ``open_engine``.
+    """
+    path, engine = sqlite_path(address), open_engine(address)
+    try:
+        if path is not None:
+            status = path.stat()
+            location = repr((boot_id(), status.st_dev, status.st_ino))
+        else:
+            query = "SELECT system_identifier, current_database(), current_schema() FROM pg_control_system()"
+            with engine.connect() as connection:
+                location = repr(tuple(connection.exec_driver_sql(query).one()))
+    except (SQLAlchemyError, OSError):
+        return ""
+    finally:
+        engine.dispose()
+    return hashlib.sha256(location.encode()).hexdigest()[:16]
 
 
 def _sqlite(path: Path) -> Engine:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram, generate_latest, multiprocess
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import GaugeMetricFamily, Metric
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """What ``render`` returns."""
@@ -92,11 +92,20 @@ class _Measured:
             yield family
 
 
-def render(folder: str | None = None, measures: Iterable[Measure] = ()) -> bytes:
-    """Return all numbers in Prometheus's text format: of every process that counts into *folder*, or of this one."""
-    if folder is None:
+class _ProcessTotals:
+    def __init__(self, folders: Sequence[str]) -> None:
+        self._folders = folders
+
+    def collect(self) -> Iterator[Metric]:
+        files = [str(path) for folder in self._folders for path in Path(folder).glob("*.db")]
+        yield from multiprocess.MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]  # has no types
+
+
+def render(folders: Sequence[str] | None = None, measures: Iterable[Measure] = ()) -> bytes:
+    """Return the metrics in Prometheus's text format: summed over the processes in *folders*, or of this process."""
+    if folders is None:
         return generate_latest(REGISTRY)
     registry = CollectorRegistry()
-    multiprocess.MultiProcessCollector(registry, folder)  # type: ignore[no-untyped-call]  # published without types
+    registry.register(_ProcessTotals(folders))
     registry.register(_Measured(measures))
     return generate_latest(registry)

@@ -46,6 +46,7 @@ class Fields(TypedDict, total=False):
     message_id: Annotated[str | None, "identity in the queues; the same in reception, attempts and results"]
     messages: Annotated[int | None, "number of messages"]
     mx_host: Annotated[str | None, "name of the host that was tried"]
+    mismatch: Annotated[str | None, "configuration keys that lead to different places"]
     needs_restart: Annotated[str | None, "keys whose new value waits for a restart"]
     network: Annotated[str | None, "addresses that may not connect, in CIDR notation"]
     next_attempt_at: Annotated[datetime | None, "when it is tried again"]
@@ -53,6 +54,7 @@ class Fields(TypedDict, total=False):
     outcome: Annotated[str | None, "delivered, deferred or failed"]
     pattern: Annotated[str | None, "which entry of the runtime state"]
     peer_ip: Annotated[str | None, "the client's address"]
+    peer_node: Annotated[str | None, "the `server-id` of another mtaq process"]
     peer_port: Annotated[int | None, "the client's port"]
     pid: Annotated[int | None, "process id"]
     point: Annotated[str | None, "where the code was asked: sender, recipient, message or pipeline"]
@@ -390,6 +392,12 @@ CONFIG_LOADED = Event(
     INFO,
     "A configuration took effect; what needs a restart is named.",
     "changed needs_restart warnings",
+)
+CLUSTER_MISMATCH = Event(
+    "cluster.mismatch",
+    WARNING,
+    "Another process uses the same queues but a different rule database or message store; `mismatch` says which.",
+    "peer_node role mismatch",
 )
 CERTIFICATE_RENEWED = Event(
     "certificate.renewed", INFO, "A certificate or its key changed on disk; new sessions have the new one.", "file"

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from mtaq.net import counters
 from mtaq.net.counters import SETS, WAYS, CountTable, RateTable, TallyTable
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -172,8 +173,20 @@ def test_turns_are_reserved_one_behind_the_other(path: Path) -> None:
 
 
 def test_a_tally_counts_to_its_limit_and_no_further(path: Path) -> None:
-    """It does not forget with time."""
-    tally = TallyTable(path, boot=BOOT)
-    assert [tally.take(b"day 1", limit=2, now=NOW + day * 86400) for day in range(3)] == [True, True, False]
+    """Each key has its own total."""
+    tally = TallyTable(path)
+    assert [tally.take(b"day 1", limit=2) for _ in range(3)] == [True, True, False]
     assert (tally.count(b"day 1"), tally.count(b"day 2")) == (2, 0)
     tally.close()
+
+
+def test_a_tally_survives_an_upgrade_and_a_reboot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The table of an older release, which carries a boot ID, is imported only once."""
+    legacy = counters._Table(tmp_path / "old", b"tally\0\0\1", 8, BOOT)
+    legacy.change(b"today", NOW, lambda _: ((4).to_bytes(8, "little"), None))
+    legacy.close()
+    for has_room in (True, False):
+        tally = TallyTable(tmp_path / "new", legacy_path=tmp_path / "old")
+        assert tally.take(b"today", limit=5) is has_room
+        tally.close()
+        monkeypatch.setattr(counters, "boot_id", lambda: b"another boot")

@@ -13,6 +13,6 @@ from mtaq.deliver.meters import Meters
 def new_meters(now: Callable[[], float] | None = None, *, processes: int = 1) -> Meters:
     """Return empty meters, by the event loop's clock unless *now* is given."""
     with tempfile.TemporaryDirectory() as folder:  # what is mapped stays
-        meters = Meters(Path(folder), processes=processes)
+        meters = Meters(Path(folder), Path(folder), min_processes=processes)
     meters.now = now or asyncio.get_running_loop().time
     return meters

@@ -10,9 +10,9 @@ import pytest
 
 from mtaq.cli import exits, main
 from mtaq.cli.main import VERBS, build_full_parser
-from mtaq.cli.run import pid_file
 from mtaq.cli.state import misses_instance
 from mtaq.config import load
+from mtaq.net.run_directory import register_supervisor
 from mtaq.version import __version__
 
 
@@ -137,7 +137,7 @@ def test_a_change_without_configuration_names_its_folder():
 
 def test_status_promises_no_more_than_it_knows(capsys, tmp_path):
     """Without ``metrics-port`` it sees processes alone, and says who sees more."""
-    with pid_file(tmp_path / "run.pid"):
+    with register_supervisor(tmp_path, "run"):
         assert main.main(["status", f"--run-directory={tmp_path}"]) == exits.OK
     assert "mtaq doctor" in capsys.readouterr().out
 

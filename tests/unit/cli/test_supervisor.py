@@ -16,6 +16,8 @@ from mtaq.config import Settings
 from mtaq.telemetry.events import EventLog
 from tests.unit.receive.fakes import event_log, settings
 
+pytestmark = pytest.mark.real_startup
+
 
 async def no_queues(_settings: Settings, _events: EventLog) -> None:
     """Nothing to prepare."""
@@ -27,7 +29,7 @@ async def test_a_worker_that_cannot_be_forked_is_tried_again(monkeypatch: pytest
     events, lines = event_log()
     descriptors = len(os.listdir("/proc/self/fd"))
     supervisor = Supervisor(
-        settings(smtp_threads="1"), roles=("receive",), listeners=[], events=events, reload=settings,
+        settings(), worker_numbers={"receive": [1]}, listeners=[], events=events, reload=settings,
         prepare_queues=no_queues, metrics_folder=str(tmp_path),
     )  # fmt: skip
     running = asyncio.create_task(supervisor.run())
@@ -49,7 +51,7 @@ async def test_a_python_that_the_user_may_not_run(
     monkeypatch.setattr(sys, "executable", str(program))
     events, _ = event_log()
     supervisor = Supervisor(
-        settings(smtp_threads="1"), roles=("receive",), listeners=[], events=events, reload=settings,
+        settings(), worker_numbers={"receive": [1]}, listeners=[], events=events, reload=settings,
         prepare_queues=no_queues, metrics_folder=str(tmp_path),
     )  # fmt: skip
     assert await supervisor.run() == exits.NO_PERMISSION
@@ -63,7 +65,7 @@ async def test_a_python_that_may_not_be_run_for_a_while(monkeypatch: pytest.Monk
     monkeypatch.setattr(sys, "executable", str(program))
     events, lines = event_log()
     supervisor = Supervisor(
-        settings(smtp_threads="2"), roles=("receive",), listeners=[], events=events, reload=settings,
+        settings(), worker_numbers={"receive": [1, 2]}, listeners=[], events=events, reload=settings,
         prepare_queues=no_queues, metrics_folder=str(tmp_path),
     )  # fmt: skip
     supervisor.workers[0].process = await asyncio.create_subprocess_exec("true")

@@ -40,12 +40,12 @@ def test_processes_of_an_instance_are_added_up(tmp_path):
         )
         for _ in range(2)
     ]
-    text = metrics.render(folder).decode()
+    text = metrics.render([folder]).decode()
     assert 'mtaq_test_total{code="250"} 4.0' in text
     assert "mtaq_test_open 6.0" in text
     assert 'mtaq_test_seconds_bucket{le="0.5"} 2.0' in text
     metrics.forget_process(folder, pids[0])
-    text = metrics.render(folder).decode()
+    text = metrics.render([folder]).decode()
     assert 'mtaq_test_total{code="250"} 4.0' in text
     assert "mtaq_test_open 3.0" in text
 

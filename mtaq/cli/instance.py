@@ -1,0 +1,132 @@
+"""``mtaq reload``, ``status`` and ``health``: commands that talk to the running instance."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from mtaq.cli import exits
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.verbs import VERBS
+from mtaq.config import Settings
+from mtaq.net.control_socket import TIMEOUT_S, ask
+from mtaq.net.run_directory import RunningSupervisor, find_supervisors
+
+_CONNECT_RETRY_S = 0.1
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Add the commands."""
+    for name, function in (("reload", _reload), ("health", _health), ("status", _status)):
+        parser = subparsers.add_parser(name, help=VERBS[name].words, description=VERBS[name].words)
+        add_settings_arguments(parser)
+        parser.set_defaults(func=function)
+
+
+def supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:
+    """Return the live supervisors, or exit with status 77 if they belong to another user."""
+    try:
+        return find_supervisors(run_directory)
+    except PermissionError as error:
+        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
+        sys.exit(exits.NO_PERMISSION)
+
+
+def _send_command(supervisor: RunningSupervisor, command: str) -> dict[str, Any]:
+    """Send a command, waiting for the socket of a supervisor that is still starting."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            return asyncio.run(ask(supervisor.socket, command=command))
+        except (FileNotFoundError, ConnectionRefusedError):
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(_CONNECT_RETRY_S)
+
+
+def _reload(args: argparse.Namespace) -> int:
+    run_directory = Path(load_or_exit(args).process.run_directory)  # an invalid file stops here and changes nothing
+    supervisors = supervisors_or_exit(run_directory)
+    if not supervisors:
+        print(f"mtaq: nothing runs in {run_directory}", file=sys.stderr)
+        return exits.UNAVAILABLE
+    return max(map(_reload_supervisor, supervisors))
+
+
+def _reload_supervisor(supervisor: RunningSupervisor) -> int:
+    name = supervisor.name
+    try:
+        reply = _send_command(supervisor, "reload")
+        if reply.get("error", "").startswith("expected show"):  # an older release, not restarted since the upgrade
+            os.kill(supervisor.pid, signal.SIGHUP)
+            return exits.OK
+    except OSError as error:
+        print(f"mtaq: cannot reload {name}: {error.strerror or error}", file=sys.stderr)
+        return exits.NO_PERMISSION if isinstance(error, PermissionError) else exits.UNAVAILABLE
+    if "rejected" in reply:
+        print(f"mtaq: {name} keeps its previous configuration: {reply['rejected']}", file=sys.stderr)
+        return exits.CONFIG
+    if "error" in reply:
+        print(f"mtaq: {name}: {reply['error']}", file=sys.stderr)
+        return exits.TEMPORARY
+    if reply["needs_restart"]:
+        print(f"warning: {name} needs a restart to apply {', '.join(reply['needs_restart'])}", file=sys.stderr)
+    return exits.OK
+
+
+def _status(args: argparse.Namespace) -> int:
+    settings = load_or_exit(args)
+    supervisors = supervisors_or_exit(Path(settings.process.run_directory))
+    if not supervisors:
+        print(f"nothing runs in {settings.process.run_directory}")
+        return exits.UNAVAILABLE
+    print(f"mtaq runs: process {', '.join(str(supervisor.pid) for supervisor in supervisors)}")
+    if settings.process.metrics_port is None:
+        print("for its health, run mtaq doctor or set metrics-port")
+        return exits.OK
+    try:
+        reports = [_send_command(supervisor, "status") for supervisor in supervisors]
+    except PermissionError:  # only the owner may use the control socket
+        return _query_ready(settings)
+    except OSError as error:
+        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
+        return exits.UNAVAILABLE
+    if any("error" in report for report in reports):  # an older release
+        return _query_ready(settings)
+    ready = all(report["ready"] for report in reports)
+    print(json.dumps({"ready": ready, "workers": [worker for report in reports for worker in report["workers"]]}))
+    return exits.OK if ready else exits.UNAVAILABLE
+
+
+def _health(args: argparse.Namespace) -> int:
+    return _query_ready(load_or_exit(args))
+
+
+def _query_ready(settings: Settings) -> int:
+    address = settings.process.metrics_port
+    if address is None:
+        print("mtaq: health asks metrics-port, which is not set", file=sys.stderr)
+        return exits.CONFIG
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address.host, address.host)  # noqa: S104 - compared, not bound
+    url = f"http://{f'[{host}]' if ':' in host else host}:{address.port}/ready"
+    try:
+        with urllib.request.urlopen(url, timeout=5) as answer:
+            report = json.load(answer)
+    except urllib.error.HTTPError as error:
+        print(error.read().decode("utf-8", "replace"))
+        return exits.UNAVAILABLE
+    except (OSError, ValueError) as error:
+        print(f"mtaq: no answer from {url}: {error}", file=sys.stderr)
+        return exits.UNAVAILABLE
+    print(json.dumps(report))
+    return exits.OK

@@ -1,0 +1,69 @@
+"""Processes that share queues but not a rule database or message store are reported."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from tests.support.postgresql import PostgresServer
+
+from mtaq.config import load
+from mtaq.diagnostics.cluster import check_peers
+from mtaq.diagnostics.finding import ERROR, OK, Finding
+from mtaq.state.engine import read_database_id
+from mtaq.state.peers import Peer
+from tests.support.instance import Relay, wait_until
+
+
+async def diagnose(relay: Relay) -> list[Finding]:
+    settings = load(path=str(relay.configuration), environ={}, overrides=())
+    return [finding async for finding in check_peers(settings)]
+
+
+@pytest.mark.parametrize("broker", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def test_separate_volumes_are_reported(broker: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """Both the log and doctor name the other process and what differs."""
+    address = f"embedded://{tmp_path}/queue" if broker == "embedded" else request.getfixturevalue("rabbitmq").address
+    names = {
+        key: uuid.uuid4().hex for key in ("rabbitmq_inbox", "rabbitmq_outbox", "rabbitmq_dead", "cluster_exchange")
+    }
+    with ExitStack() as stack:
+
+        def start(role: str, host: str) -> Relay:
+            directory = tmp_path / host
+            directory.mkdir()
+            relay = Relay(
+                directory, address, verb=role, server_id=host, storage_address=f"dir://{directory}/store", **names
+            )
+            stack.callback(relay.cleanup)
+            relay.start()
+            relay.wait_ready()
+            return relay
+
+        first = start("run", "one")
+        wait_until(lambda: [finding.severity for finding in asyncio.run(diagnose(first))] == [OK], "a clean report")
+        assert not first.events("cluster.mismatch")
+
+        second = start("deliver", "two")
+        event = wait_until(lambda: second.events("cluster.mismatch"), "the warning")[0]
+        assert (event["peer_node"], event["mismatch"]) == ("one", "database-address, storage-address")
+        errors = wait_until(lambda: [one for one in asyncio.run(diagnose(first)) if one.severity is ERROR], "errors")
+        assert ["deliver on two" in error.text for error in errors] == [True, True]
+
+
+def test_independent_relays_and_unknown_ids_are_no_mismatch() -> None:
+    """Relays with their own queues may share a broker, and an outage proves nothing."""
+    own = Peer("one", "deliver", "inbox", "outbox", database="a", store="a")
+    assert own.mismatched_keys(own._replace(store="b")) == ["storage-address"]
+    assert own.mismatched_keys(own._replace(store="b", inbox="in2", outbox="out2")) == []
+    assert own.mismatched_keys(own._replace(database="")) == []
+
+
+def test_postgresql_id_does_not_depend_on_the_address(postgresql: PostgresServer) -> None:
+    """Two addresses of one database give one ID, and another database gives another."""
+    address, other = postgresql.create_database(), postgresql.create_database()
+    assert read_database_id(address) == read_database_id(address.replace("postgresql:", "postgres:"))
+    assert read_database_id(address) != read_database_id(other)
