@@ -1,4 +1,4 @@
-# The image: Python, the locked dependencies, the compiled program. What builds and installs stays in the first stage.
+# The image contains Python, the locked dependencies and mtaq. Build tools stay in the first stage.
 FROM python:3.12 AS build
 WORKDIR /src
 COPY requirements/compile.txt requirements/runtime.txt requirements/
@@ -10,7 +10,9 @@ RUN python -m venv --without-pip /opt/mtaq \
 COPY pyproject.toml README.md LICENSE ./
 COPY scripts/compiling.py scripts/constructors.py scripts/
 COPY mtaq/ mtaq/
-RUN HATCH_BUILD_HOOKS_ENABLE=1 /build/bin/pip wheel \
+# --build-arg COMPILE=0 skips mypyc: a much faster build, and a slower relay.
+ARG COMPILE=1
+RUN HATCH_BUILD_HOOKS_ENABLE=$COMPILE /build/bin/pip wheel \
     --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist . \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check --no-deps --no-index dist/*.whl
@@ -19,11 +21,12 @@ FROM python:3.12-slim
 LABEL org.opencontainers.image.title="mtaq" \
       org.opencontainers.image.description="The open mail relay whose queues are RabbitMQ queues" \
       org.opencontainers.image.licenses="Apache-2.0"
+# The directories are writable by group 0, so that the image also runs under an arbitrary uid, as on OpenShift.
 RUN groupadd --gid 10001 mtaq \
  && useradd --uid 10001 --gid mtaq --no-create-home --home-dir /var/lib/mtaq --shell /usr/sbin/nologin mtaq \
- && install -d -o mtaq -g mtaq -m 0750 /var/lib/mtaq /run/mtaq
+ && install -d -o mtaq -g 0 -m 0770 /var/lib/mtaq /run/mtaq
 COPY --from=build /opt/mtaq /opt/mtaq
-COPY docker/mtaq.conf /etc/mtaq/mtaq.conf
+COPY docker/image.conf /etc/mtaq/mtaq.conf
 COPY scripts/inbox_to_outbox.py scripts/inbox_to_maildir.py /usr/local/share/mtaq/
 ENV PATH=/opt/mtaq/bin:$PATH
 USER 10001:10001

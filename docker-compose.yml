@@ -1,7 +1,7 @@
-# RabbitMQ, reception, delivery and an example consumer, each in its own container: docker compose up
+# One relay: RabbitMQ, the SMTP server, your consumer script, delivery and the web console. See docs/guide/docker.md.
 #
-# Reachable from this machine only, and with passwords that are good for trying out: docs/guide/docker.md says what to
-# change for more. With docker/compose.trial.yml on top, nothing leaves for the Internet.
+# Settings go in docker/mtaq.conf and the script is docker/consumer.py. All ports are published on this host only.
+# Add docker/compose.trial.yml to keep mail from reaching the Internet.
 name: mtaq
 
 x-mtaq: &mtaq
@@ -9,22 +9,39 @@ x-mtaq: &mtaq
   image: mtaq
   pull_policy: build
   restart: unless-stopped
-  # Programs of operators (smtp-hook, smtp-auth) leave children behind when they are killed: somebody has to collect them.
+  # Reaps the orphans that a killed smtp-hook or smtp-auth program leaves behind.
   init: true
-  # mtaq gives transactions under way 30 s before it ends.
+  # mtaq waits up to 30 s for transactions in progress.
   stop_grace_period: 60s
   read_only: true
-  tmpfs:
-    - /tmp
-    - /run/mtaq:uid=10001,gid=10001,mode=0750
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   secrets: [rabbitmq-address]
+  environment:
+    - MTAQ_CONFIG=/etc/mtaq/mtaq.conf
+    - MTAQ_RABBITMQ_ADDRESS_FILE=/run/secrets/rabbitmq-address
+    - MTAQ_METRICS_PORT=0.0.0.0:9100
+    # No source IP mapping on a bridge network, where each container has its own address. See docker/compose.host.yml.
+    - MTAQ_SMTP_MAPPABLE_IPS=
+    # These override docker/mtaq.conf only if they are set.
+    - MTAQ_SMTP_HOSTNAME${SMTP_HOSTNAME:+=}${SMTP_HOSTNAME:-}
+    - MTAQ_SMTP_RANGE${SMTP_RANGE:+=}${SMTP_RANGE:-}
+  volumes:
+    # A directory, because a mounted file goes stale when an editor replaces it.
+    - ./docker:/etc/mtaq:ro,z
+    - deliver:/var/lib/mtaq
+    - run:/run/mtaq
+  depends_on:
+    setup:
+      condition: service_completed_successfully
+    rabbitmq:
+      condition: service_healthy
 
 services:
   rabbitmq:
     image: rabbitmq:4.3-management
-    # The node's name contains it, and the node's data belong to that name.
+    # RabbitMQ stores its data under this name. With another one it starts without its queues.
     hostname: rabbitmq
     restart: unless-stopped
     stop_grace_period: 60s
@@ -34,56 +51,62 @@ services:
         target: /etc/rabbitmq/conf.d/90-user.conf
     ports: ["127.0.0.1:15672:15672"]
     healthcheck:
-      test: ["CMD", "rabbitmq-diagnostics", "-q", "check_port_connectivity"]
+      # Run as root, the check could create an Erlang cookie that the server cannot read.
+      test: ["CMD", "setpriv", "--reuid=rabbitmq", "--regid=rabbitmq", "--keep-groups",
+             "rabbitmq-diagnostics", "-q", "check_port_connectivity"]
       interval: 10s
       timeout: 20s
       retries: 6
       start_period: 60s
 
+  # Creates the console password and imports the receive volume of an older release, then exits.
+  setup:
+    <<: *mtaq
+    entrypoint: ["python", "-m", "mtaq.cli.prepare_volume", "/var/lib/mtaq", "/mnt/receive"]
+    restart: "no"
+    volumes: ["deliver:/var/lib/mtaq", "receive:/mnt/receive:ro"]
+    depends_on: {}
+    healthcheck:
+      disable: true
+
   receive:
     <<: *mtaq
     command: ["receive"]
-    environment:
-      MTAQ_RABBITMQ_ADDRESS_FILE: /run/secrets/rabbitmq-address
-      MTAQ_SMTP_HOSTNAME: ${SMTP_HOSTNAME:-relay.example.org}
-      # Clients on this machine appear under the address of Docker's bridge.
-      MTAQ_SMTP_RANGE: ${SMTP_RANGE:-127.0.0.0/8;10.0.0.0/8;172.16.0.0/12;192.168.0.0/16}
-      MTAQ_METRICS_PORT: 0.0.0.0:9100
     ports: ["${SMTP_PUBLISH:-127.0.0.1:2525}:2525"]
-    volumes: ["receive:/var/lib/mtaq"]
-    depends_on:
-      rabbitmq:
-        condition: service_healthy
 
   deliver:
     <<: *mtaq
     command: ["deliver"]
-    environment:
-      MTAQ_RABBITMQ_ADDRESS_FILE: /run/secrets/rabbitmq-address
-      MTAQ_SMTP_HOSTNAME: ${SMTP_HOSTNAME:-relay.example.org}
-      MTAQ_METRICS_PORT: 0.0.0.0:9100
-    volumes: ["deliver:/var/lib/mtaq"]
-    depends_on:
-      rabbitmq:
-        condition: service_healthy
 
-  # Passes every message from the inbox to the outbox; put your own in its place.
   consumer:
     <<: *mtaq
-    entrypoint: ["python", "/usr/local/share/mtaq/inbox_to_outbox.py"]
-    environment:
-      MTAQ_RABBITMQ_ADDRESS_FILE: /run/secrets/rabbitmq-address
-    # mtaq health, the image's own check, asks about receive and deliver.
+    entrypoint: ["python", "/etc/mtaq/consumer.py"]
+    # The image's health check only applies to receive and deliver.
     healthcheck:
       disable: true
     depends_on:
       receive:
         condition: service_healthy
 
+  console:
+    <<: *mtaq
+    command: ["console"]
+    ports: ["127.0.0.1:8485:8485"]
+    healthcheck:
+      test: ["CMD", "python", "-c", "import socket; socket.socket(socket.AF_UNIX).connect('/run/mtaq/console.sock')"]
+
 volumes:
   rabbitmq:
-  receive:
+  # The data of all mtaq services. It keeps the name it had in older releases, so that upgrades find it.
   deliver:
+  # Only read when upgrading.
+  receive:
+  # Sockets, locks and rate counters.
+  run:
+    driver_opts:
+      type: tmpfs
+      device: tmpfs
+      o: uid=10001,gid=0,mode=0770
 
 secrets:
   rabbitmq-address:

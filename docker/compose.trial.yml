@@ -1,12 +1,19 @@
-# On top of docker-compose.yml, for trying out: everything goes to a sink, and results wait in a queue of that name.
+# For trying mtaq out: all mail goes to a test server, and delivery results are kept in the queue "results".
 #
 #   docker compose -f docker-compose.yml -f docker/compose.trial.yml up
+x-trial: &trial
+  environment:
+    MTAQ_SMTP_SINK_ADDRESS: sink
+    MTAQ_SMTP_SINK_PORT: "2526"
+    MTAQ_RABBITMQ_RESULTS: results
+    # With a results queue, bounces are off by default.
+    MTAQ_RABBITMQ_DSN: outbox
+
 services:
-  deliver:
-    environment:
-      MTAQ_SMTP_SINK_ADDRESS: sink
-      MTAQ_SMTP_SINK_PORT: "2526"
-      MTAQ_RABBITMQ_RESULTS: results
+  receive: *trial
+  deliver: *trial
+  consumer: *trial
+  console: *trial
 
   sink:
     build: .

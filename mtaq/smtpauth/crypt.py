@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import hmac
 import re
+import secrets
 from collections.abc import Callable
 from functools import cache
 
@@ -58,12 +59,28 @@ def fits(password: str, hash_text: str) -> bool:
     """
     if not is_usable(hash_text):
         return False
+    computed = _crypt(password, hash_text)
+    return computed is not None and hmac.compare_digest(computed, hash_text.encode("ascii"))
+
+
+def hash_password(password: str) -> str:
+    """Return a salted SHA-512 crypt hash.
+
+    Raises:
+        OSError: This system cannot compute one.
+    """
+    hash_text = (_crypt(password, f"$6${secrets.token_hex(8)}$") or b"").decode("ascii")
+    if not is_usable(hash_text):
+        raise OSError("this system's libcrypt does not support SHA-512")
+    return hash_text
+
+
+def _crypt(password: str, setting: str) -> bytes | None:
     data = ctypes.create_string_buffer(_DATA_BYTES)
     try:
-        computed = _crypt_r()(password.encode(), hash_text.encode("ascii"), data)
+        return _crypt_r()(password.encode(), setting.encode("ascii"), data)
     finally:
         ctypes.memset(data, 0, _DATA_BYTES)  # some implementations leave the password there
-    return computed is not None and hmac.compare_digest(computed, hash_text.encode("ascii"))
 
 
 @cache

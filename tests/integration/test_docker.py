@@ -1,4 +1,4 @@
-"""The image and the compose files, as far as they can be tried without a container engine."""
+"""The image and the compose files, as far as they can be checked without a container engine."""
 
 from __future__ import annotations
 
@@ -17,27 +17,29 @@ from typing import Any
 import pytest
 
 from mtaq.cli.main import build_full_parser
+from mtaq.config import Settings
 from mtaq.config import load as load_settings
 from tests.support import compose
 from tests.support.instance import Program, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 
 ROOT = Path(__file__).resolve().parents[2]
-IMAGE_CONFIGURATION = ROOT / "docker" / "mtaq.conf"
-BASE = compose.load(ROOT / "docker-compose.yml")
-TRIAL = compose.merge(BASE, compose.load(ROOT / "docker" / "compose.trial.yml"))
-OURS = [(name, file) for file in (BASE, TRIAL) for name in file["services"] if name != "rabbitmq"]
-PROGRAMS = [(name, file) for name, file in OURS if "entrypoint" not in file["services"][name]]
+IMAGE_CONFIGURATION = ROOT / "docker" / "image.conf"
+COMPOSE_FILE = ROOT / "docker-compose.yml"
+BASE = compose.load(COMPOSE_FILE)
+TRIAL = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.trial.yml")
+HOST = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.host.yml")
+RELAY_SERVICES = ("receive", "deliver", "consumer", "console")
 UID = 10001
 
-services = pytest.mark.parametrize(("name", "file"), OURS, ids=[name for name, _ in OURS])
-programs = pytest.mark.parametrize(("name", "file"), PROGRAMS, ids=[name for name, _ in PROGRAMS])
+projects = pytest.mark.parametrize("project", [BASE, TRIAL, HOST], ids=["base", "trial", "host"])
 
 
-def environment_of(file: dict[str, Any], name: str) -> dict[str, str]:
-    """What a service has in its environment, its secrets where they lie in the repository."""
-    secrets = {f"/run/secrets/{secret}": str(ROOT / row["file"]) for secret, row in file["secrets"].items()}
-    return {key: secrets.get(value, value) for key, value in file["services"][name].get("environment", {}).items()}
+def settings_of(project: dict[str, Any], name: str) -> Settings:
+    """Load the configuration that a service sees."""
+    secrets = {f"/run/secrets/{secret}": str(ROOT / row["file"]) for secret, row in project["secrets"].items()}
+    environment = {key: secrets.get(value, value) for key, value in project["services"][name]["environment"].items()}
+    return load_settings(path=str(ROOT / "docker" / "mtaq.conf"), environ=environment, overrides=())
 
 
 def clean_environment(**more: str) -> dict[str, str]:
@@ -54,56 +56,52 @@ def mtaq(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str
 # The compose files.
 
 
-@programs
-def test_environment_is_a_configuration_without_mistakes(name: str, file: dict[str, Any]) -> None:
-    """What compose sets, on top of the image's own file, is right and warns of nothing."""
-    checked = mtaq("config", "check", "--config", str(IMAGE_CONFIGURATION), **environment_of(file, name))
-    assert (checked.returncode, checked.stderr) == (0, "")
+@projects
+def test_services_share_their_configuration_and_volumes(project: dict[str, Any]) -> None:
+    """Only the metrics port may differ, and nothing causes a warning."""
+    expected = dict(settings_of(project, "receive").given) | {"metrics-port": None}
+    for name in RELAY_SERVICES:
+        settings = settings_of(project, name)
+        assert settings.warnings == ()
+        assert dict(settings.given) | {"metrics-port": None} == expected
+        assert project["services"][name]["volumes"] == project["services"]["receive"]["volumes"]
 
 
-@programs
-def test_commands_are_verbs(name: str, file: dict[str, Any]) -> None:
-    """Every command is one that mtaq understands."""
-    build_full_parser().parse_args(file["services"][name]["command"])
+def test_smtp_variables_override_the_file_only_when_set() -> None:
+    """SMTP_HOSTNAME, SMTP_RANGE and SMTP_PUBLISH work as they did in older releases."""
+    project = compose.load(COMPOSE_FILE, SMTP_HOSTNAME="mx.example.net", SMTP_RANGE="192.0.2.0/24", SMTP_PUBLISH="25")
+    options = settings_of(project, "receive").reception
+    assert options.smtp_hostname == "mx.example.net"
+    assert options.smtp_range.contains("192.0.2.1")
+    assert not options.smtp_range.contains("172.17.0.1")
+    assert project["services"]["receive"]["ports"] == ["25:2525"]
+    assert "mtaq.conf" in settings_of(BASE, "receive").origins["smtp-hostname"]
 
 
-@services
-def test_what_a_service_names_is_there(name: str, file: dict[str, Any]) -> None:
-    """Secrets, their files, volumes and the services waited for exist; whoever is waited for has a health check."""
-    service = file["services"][name]
-    for secret in service.get("secrets", []):
-        assert (ROOT / file["secrets"][secret]["file"]).is_file()
-    for volume in service.get("volumes", []):
-        assert volume.partition(":")[0] in file["volumes"]
+def test_source_ips_are_mapped_only_with_host_networking() -> None:
+    """On the host's network, the console and the metrics stay on loopback, each on its own port."""
+    assert not settings_of(BASE, "receive").reception.smtp_mappable_ips.contains("172.18.0.2")
+    assert settings_of(HOST, "receive").reception.smtp_mappable_ips.contains("192.0.2.10")
+    assert {HOST["services"][name]["network_mode"] for name in RELAY_SERVICES} == {"host"}
+    metrics = {settings_of(HOST, name).process.metrics_port for name in ("receive", "deliver")}
+    assert [address.host for address in metrics] == ["127.0.0.1"] * 2
+    assert settings_of(HOST, "console").console.listen_ip == "127.0.0.1"
+
+
+@pytest.mark.parametrize("name", [name for name in TRIAL["services"] if name != "rabbitmq"])
+def test_service_definitions(name: str) -> None:
+    """A service refers only to things that exist, has no privileges, and gets enough time to stop."""
+    service = TRIAL["services"][name]
+    if "command" in service:
+        build_full_parser().parse_args(service["command"])
+    for source in [volume.partition(":")[0] for volume in service.get("volumes", [])]:
+        assert source in TRIAL["volumes"] or (ROOT / source).is_dir()
     for other, wait in service.get("depends_on", {}).items():
-        assert wait["condition"] == "service_healthy"
-        assert file["services"][other].get("healthcheck") != {"disable": True}
-
-
-@services
-def test_services_run_with_no_more_than_they_need(name: str, file: dict[str, Any]) -> None:
-    """No capability, no writable image, and more time to stop than mtaq takes at most (35 s) where mail is handled."""
-    service = file["services"][name]
-    assert service["cap_drop"] == ["ALL"]
-    assert service["read_only"] is True
+        has_health_check = TRIAL["services"][other].get("healthcheck") != {"disable": True}
+        assert wait["condition"] == ("service_healthy" if has_health_check else "service_completed_successfully")
+    assert (service["cap_drop"], service["read_only"]) == (["ALL"], True)
     if name != "sink":
-        assert service["stop_grace_period"] == "60s"
-        assert any(f"uid={UID}" in folder for folder in service["tmpfs"] if folder.startswith("/run/mtaq"))
-
-
-@programs
-def test_orphans_are_collected(name: str, file: dict[str, Any]) -> None:
-    """An init process is there for what killed programs of operators leave behind: mtaq collects its children only."""
-    assert name == "sink" or file["services"][name]["init"] is True
-
-
-def test_consumer_script_is_in_the_image() -> None:
-    """The consumer's command is a script that the Dockerfile copies there."""
-    command, path = BASE["services"]["consumer"]["entrypoint"]
-    assert command == "python"
-    (copied,) = [line for line in instructions()[1] if line.startswith("COPY scripts/")]
-    *sources, folder = copied.split()[1:]
-    assert path in [f"{folder}{Path(source).name}" for source in sources]
+        assert (service["stop_grace_period"], service["init"]) == ("60s", True)
 
 
 def test_broker_has_the_user_that_the_address_names() -> None:
@@ -114,9 +112,10 @@ def test_broker_has_the_user_that_the_address_names() -> None:
     assert BASE["services"]["rabbitmq"]["hostname"] == "rabbitmq"
 
 
-def test_mail_can_be_sent_from_this_machine_only() -> None:
+@projects
+def test_mail_can_be_sent_from_this_machine_only(project: dict[str, Any]) -> None:
     """As it is shipped, no port of the host is open to others."""
-    for service in TRIAL["services"].values():
+    for service in project["services"].values():
         for port in service.get("ports", []):
             assert port.startswith("127.0.0.1:")
 
@@ -177,6 +176,7 @@ def run_step(command: str, scratch: Path) -> None:
     environment = clean_environment(
         PATH=f"{scratch}/bin:/usr/bin:/bin", PIP_RETRIES="1", PIP_TIMEOUT="20", PYTHONDONTWRITEBYTECODE=""
     ) | {"CFLAGS": "-O0", "PYTHONPATH": ""}  # half the time to compile
+    environment |= dict(line.removeprefix("ARG ").split("=") for line in instructions()[0] if line.startswith("ARG "))
     done = subprocess.run(
         ["/bin/sh", "-euc", re.sub(r"(?<=\s)/(?=(?:build|opt)\b)", f"{scratch}/", f" {command}")],
         cwd=scratch / "src", env=environment, capture_output=True, text=True, timeout=1500,
@@ -187,6 +187,7 @@ def run_step(command: str, scratch: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_build_steps_give_a_working_program(scratch: Path) -> None:
     """The commands of the build stage, run by hand, install the lock and the program, for every user to run."""

@@ -8,7 +8,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.support.postgresql import PostgresServer
 
 from mtaq.config import load
 from mtaq.diagnostics.cluster import check_peers
@@ -16,6 +15,7 @@ from mtaq.diagnostics.finding import ERROR, OK, Finding
 from mtaq.state.engine import read_database_id
 from mtaq.state.peers import Peer
 from tests.support.instance import Relay, wait_until
+from tests.support.postgresql import PostgresServer
 
 
 async def diagnose(relay: Relay) -> list[Finding]:

@@ -1,0 +1,105 @@
+"""Merges the data directory of an ``mtaq receive`` into that of an ``mtaq deliver``.
+
+The source is only read, and an interrupted merge can be repeated. If both have a rule with the same ID, the one that
+was in effect wins.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import quote
+
+from sqlalchemy import insert, inspect, select, text
+
+from mtaq.model.times import utc_now
+from mtaq.state import tables
+from mtaq.state.database import Database
+from mtaq.state.kinds import KINDS
+from mtaq.state.suppression_store import SuppressionStore
+
+_DATABASE = "mtaq.db"
+_SQLITE_SUFFIXES = ("journal", "wal", "shm")
+#: Rule types that only the SMTP server applies.
+_INBOUND_RULES = ("local_addresses", "blocks")
+_BATCH_SIZE = 2000
+
+
+def merge_data_directory(source: Path, target: Path) -> list[str]:
+    """Copy rules, history, stored messages and other files from *source*; return a report for the operator.
+
+    Raises:
+        OSError: A file cannot be copied.
+        MtaqError: One of the databases cannot be used.
+    """
+    report: list[str] = []
+    if (source / _DATABASE).exists():
+        with tempfile.TemporaryDirectory(dir=target) as scratch:
+            for path in source.glob(f"{_DATABASE}*"):  # opening a database may recover or migrate it, so use a copy
+                shutil.copy(path, scratch)
+            with closing(_open_database(Path(scratch))) as old, closing(_open_database(target)) as new:
+                report += _merge_rules(old, new)
+                report.append(f"imported suppressions: {_merge_suppressions(old, new)}")
+                _merge_change_log(old, new)
+    report.append(f"imported files: {_copy_missing_files(source, target)}")
+    return report
+
+
+def _open_database(directory: Path) -> Database:
+    database = Database(f"sqlite://{quote(str(directory.absolute() / _DATABASE))}")
+    database.open()
+    return database
+
+
+def _merge_rules(old: Database, new: Database) -> Iterator[str]:
+    now = utc_now()
+    for kind in KINDS:
+        rules = {rule.id: rule for rule in old.entries(kind) if not rule.is_over(now)}
+        for rule in new.entries(kind):
+            if kind not in _INBOUND_RULES and rule.id in rules and not rule.is_over(now):
+                del rules[rule.id]
+                yield f"{kind}: {rule.id} is in both databases; kept the version of deliver"
+        if rules:
+            new.put(rules.values(), now=now)
+            yield f"imported {kind}: {len(rules)}"
+
+
+def _merge_suppressions(old: Database, new: Database) -> int:
+    now, store, count = utc_now(), SuppressionStore(new), 0
+    suppressions = SuppressionStore(old).all(now)
+    while batch := list(itertools.islice(suppressions, _BATCH_SIZE)):
+        existing = {(one.pattern, one.sender_domain, one.tag) for one in store.there(batch, now, store.version())}
+        count += store.put((one for one in batch if (one.pattern, one.sender_domain, one.tag) not in existing), now=now)
+    return count
+
+
+def _merge_change_log(old: Database, new: Database) -> None:
+    with old.connected() as reader, new.connected(writes=True) as writer:
+        if inspect(reader).has_table(tables.change_log.name):
+            writer.execute(text(tables.CREATE_CHANGE_LOG))
+            for row in reader.execute(select(tables.change_log)).mappings():
+                writer.execute(insert(tables.change_log).prefix_with("OR IGNORE"), dict(row))
+
+
+def _copy_missing_files(source: Path, target: Path) -> int:
+    count = 0
+    for path in sorted(source.rglob("*"), reverse=True):  # a SQLite journal sorts before its database
+        copy = target / path.relative_to(source)
+        database, _, suffix = str(copy).rpartition("-")
+        is_foreign_journal = suffix in _SQLITE_SUFFIXES and Path(database).is_file()
+        if path.is_dir():
+            copy.mkdir(parents=True, exist_ok=True)
+        elif path.is_file() and not copy.exists() and not is_foreign_journal:
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            temporary = target / ".importing"
+            shutil.copy2(path, temporary)
+            with temporary.open("rb") as file:
+                os.fsync(file)
+            temporary.replace(copy)
+            count += 1
+    return count
