@@ -93,17 +93,17 @@ def test_who_waits_is_told_when_the_relay_stops(relay: FrontDoor) -> None:
 
 
 def test_who_speaks_while_it_should_wait_is_refused(relay: FrontDoor) -> None:
-    """It is told 554 5.5.1 before the delay is over, and closed; the log has each of them, and ten block the client."""
-    for number in range(1, 11):
+    """Each early talker gets 554 5.5.1 and is logged, but health probes from this host never get it blocked."""
+    for number in range(1, 21):
         with Wire(relay.mx, begin=EARLY) as client:
             assert client.greeting.startswith("554 5.5.1")
             assert client.reply() == ""
         wait_until(lambda wanted=number: len(relay.events("session.closed")) == wanted, "the session's end")
     refused = relay.events("session.refused")
     assert {(event["reply_code"], event["enhanced_code"]) for event in refused} == {(554, "5.5.1")}
-    [block] = wait_until(lambda: relay.events("block.added"), "the client to be blocked")
-    assert block["network"] == "127.0.0.1/32"
-    assert Wire(relay.submission).greeting.startswith("554 5.7.1")
+    with Wire(relay.mx) as client:
+        assert client.greeting.startswith("220")
+    assert relay.events("block.added") == []
 
 
 def test_who_has_spoken_when_it_is_accepted_is_refused_without_a_delay(relay: FrontDoor) -> None:

@@ -230,7 +230,7 @@ async def test_failures_to_suppression(relay: ScriptQueues, tmp_path: Path) -> N
 
     def suppressed() -> list[str]:
         lines = subprocess.run(verb, cwd=PROJECT, capture_output=True, text=True, check=True).stdout.splitlines()
-        return [line.rpartition(",20")[0] for line in lines[1:]]
+        return [line.rpartition(",20")[0].removeprefix("'") for line in lines[1:]]  # the export escapes formulas
 
     people = ["ann@gone.example", "--json@gone.example", "eve@gone.example"]
     others = [failure("*@good.example"), failure("bob@good.example", "policy"), failure("full@good.example", "quota")]
