@@ -72,18 +72,6 @@ ZONES = {"example.com": {"MX": [[10, "mx.example.com"]]}, "mx.example.com": {"A"
 #: The rows share their RabbitMQ queues, because declaring them takes seconds.
 PREFIX = f"conservation-{uuid.uuid4().hex[:8]}"
 QUEUES = {role: f"{PREFIX}-{role}" for role in ("inbox", "outbox", "results", "dead")}
-HOOKS = r"""
-class python:
-    def message(self, message):
-        message.content = b"X-Hook: python\r\n" + message.content
-
-class aiosmtpd:
-    async def handle_DATA(self, server, session, envelope):
-        if not envelope.content.endswith(b"The end\r\n"):
-            return "554 the handler got no body"
-        envelope.content = b"X-Hook: aiosmtpd\r\n" + envelope.content
-        return "250 OK"
-"""
 
 
 def body_of(number: int) -> bytes:
@@ -106,16 +94,13 @@ class Scenario:
         if row["store"]:
             options |= {"storage_address": self.storage, "storage_threshold": "10KB"}
         if row["hook"]:
-            (directory / "conservation_hooks.py").write_text(HOOKS)
-            options["smtp_hook"] = f"python://conservation_hooks:{row['hook']}"
+            options["smtp_hook"] = f"python://tests.support.conservation_hooks:{row['hook'].title()}Hook"
         if row["smarthost"]:
             options |= {"smarthost": "127.0.0.1", "smarthost_port": mx.port}
         else:
             options |= {"delivery_port": mx.port, "delivery_allow_private": "true"}
         roles = ("receive", "deliver") if row["split"] else ("run",)
         self.processes = [Relay(directory, address, verb=role, name=role, **options) for role in roles]
-        for process in self.processes:
-            process.environment["PYTHONPATH"] = str(directory)
 
     def start(self) -> None:
         """Start the relay's processes."""

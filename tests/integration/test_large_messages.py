@@ -210,7 +210,7 @@ class BucketThatGoes:
         self.go, self.come = self._server.kill, self._server.start
 
 
-@pytest.fixture(params=[FolderThatGoes, BucketThatGoes])
+@pytest.fixture(params=[FolderThatGoes, pytest.param(BucketThatGoes, marks=pytest.mark.peers)])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FolderThatGoes | BucketThatGoes]:
     """Each kind of store."""
     there = request.param(tmp_path)
