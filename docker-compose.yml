@@ -51,9 +51,8 @@ services:
         target: /etc/rabbitmq/conf.d/90-user.conf
     ports: ["127.0.0.1:15672:15672"]
     healthcheck:
-      # Run as root, the check could create an Erlang cookie that the server cannot read.
-      test: ["CMD", "setpriv", "--reuid=rabbitmq", "--regid=rabbitmq", "--keep-groups",
-             "rabbitmq-diagnostics", "-q", "check_port_connectivity"]
+      # Wait for the server to create the Erlang cookie. The check runs as root, and would create an unreadable one.
+      test: test -s /var/lib/rabbitmq/.erlang.cookie && rabbitmq-diagnostics -q check_port_connectivity
       interval: 10s
       timeout: 20s
       retries: 6
