@@ -16,7 +16,7 @@ from mtaq.broker.setup import is_embedded, topology
 from mtaq.config import Settings
 from mtaq.deliver.requeue import AGAIN, WaitingMail
 from mtaq.model.errors import BrokerError, StoreError
-from mtaq.model.parcel import Waiting
+from mtaq.model.parcel import RESULT_TYPE, Waiting
 from mtaq.model.times import parse_time, utc_now
 from mtaq.store.content import MessageStore
 from mtaq.store.lifetime import Retention, group_entries, marker_name, referenced_names
@@ -95,15 +95,16 @@ async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, vis
 
 
 async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]) -> tuple[int, datetime | None]:
-    """Visit the ready messages of *queue*; return their number, and when the first of them was received."""
+    """Visit the ready messages of *queue*; return their number, and when the oldest mail was received."""
     received: datetime | None = None
 
     def read(waiting: Waiting) -> None:
         nonlocal received
         visit(waiting.body)
-        if received is None:
+        if waiting.type != RESULT_TYPE:  # a fresh result can be about old mail
             with suppress(ValueError):
-                received = parse_time(str(WaitingMail(waiting).properties.get("received")))
+                received_at = parse_time(str(WaitingMail(waiting).properties.get("received")))
+                received = min(received or received_at, received_at)
 
     scanned = await broker.scan(queue, read, again=AGAIN)
     return scanned.seen, received

@@ -76,7 +76,7 @@ QUEUES = {role: f"{PREFIX}-{role}" for role in ("inbox", "outbox", "results", "d
 
 def body_of(number: int) -> bytes:
     """Return the body of a mail. Large ones exceed a socket read, so that they are streamed to the store."""
-    lines = 1 if MAILS[number]["content"] == "small" else 4000
+    lines = {"small": 1, "lf": 200, "large": 4000}[MAILS[number]["content"]]
     return b".\r\nMail %d for {$name}\r\n.\r\n" % number + (b".." + b"x" * 70 + b"\r\n") * lines + b"The end\r\n"
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
 
+import aio_pika
 import pytest
 
 from mtaq.broker.setup import broker_for, topology
@@ -111,9 +112,21 @@ async def test_messages_that_rabbitmq_hides_are_protected(host: Host):
     await host.publish("dead", key=key)
     assert await host.sweep(50) == 0
     assert len(list(host.store.objects.listed())) == 1  # the marker is gone
+    await host.publish("inbox", received=format_time(utc_now() + timedelta(days=60)))
     await host.publish("inbox", received=format_time(utc_now()))
     with pytest.raises(BrokerError, match="consumer"):
         await host.sweep(60)
+
+
+@pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
+async def test_sweeps_do_not_exhaust_a_delivery_limit(host: Host):
+    async with await aio_pika.connect(host.settings.queues.rabbitmq_address[0]) as connection:
+        channel = await connection.channel()
+        await channel.queue_delete(f"{host.prefix}review")
+        arguments: Any = {"x-queue-type": "quorum", "x-delivery-limit": 20}
+        await channel.declare_queue(f"{host.prefix}review", durable=True, arguments=arguments)
+    await host.publish("review", key=await host.key())
+    assert await host.sweep(*range(10, 260, 10)) == 0
 
 
 async def test_missing_content_fails_export_and_import_but_not_the_other_messages(host: Host):
