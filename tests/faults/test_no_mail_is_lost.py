@@ -200,7 +200,7 @@ async def test_content_in_the_message_store_survives_kills(tmp_path: Path, kind:
     faults = ["--reply", "rcpt=451 later", "--percent", "50"]
     with running(tmp_path, kind, script=True, faults=faults, **options) as path:
         check(path, await load_while(path, ["receive", "deliver"] * max(1, ROUNDS // 2)))
-        assert len(list((tmp_path / "store").rglob("*~of~1"))) >= 50
+        assert len(list((tmp_path / "store").glob("??/*"))) >= 50
         assert not [line for line in path.relay.events("delivery.failed") if line["state"] == "storage"]
         assert not path.relay.events("bug")
 
