@@ -1,1 +1,1 @@
-"""The command line: one file per group of verbs."""
+"""The command-line interface, with one module per group of commands."""

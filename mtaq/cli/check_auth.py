@@ -1,8 +1,7 @@
-"""``mtaq check-auth``: may this user log in, and what does each form of ``smtp-auth`` say?
+"""``mtaq check-auth``: test a login against each ``smtp-auth`` backend.
 
-Asks the forms themselves and in their order, as a session does, but remembers nothing and counts no failures. The
-password comes from the terminal or from standard input, never from the command line, which everybody on this host can
-read.
+Backends are queried in order, as in an SMTP session, but nothing is cached and failures are not counted. The password
+is read from the terminal or standard input, because other users can see the command line.
 """
 
 from __future__ import annotations
@@ -38,13 +37,13 @@ _STATUS = {
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``check-auth``."""
-    words = "try a login with the forms of smtp-auth; exit status 0 accepted, 77 refused, 75 nobody could say"
+    """Register the ``check-auth`` command."""
+    words = "test an SMTP AUTH login; exit status 0 accepted, 77 rejected, 75 backend unavailable"
     parser = subparsers.add_parser("check-auth", help=words, description=words)
     parser.set_defaults(func=_check_auth)
-    parser.add_argument("user", metavar="USER", help="name to log in with; the password is asked for")
-    parser.add_argument("--port", metavar="N", help="use what smtp-auth is on this port (what it is on no port alone)")
-    parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input, one line")
+    parser.add_argument("user", metavar="USER", help="the username; you are prompted for the password")
+    parser.add_argument("--port", metavar="N", help="use this port's smtp-auth instead of the global setting")
+    parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input")
     add_settings_arguments(parser)
 
 
@@ -59,7 +58,11 @@ def _check_auth(args: argparse.Namespace) -> int:
         return print_error("check-auth", _nobody(settings, port), exits.CONFIG)
     password = _read_line() if args.password_stdin else getpass.getpass("Password: ")
     if not may_be_asked(args.user, password):
-        return print_error("check-auth", "refused: empty, too long, or with control characters", exits.NO_PERMISSION)
+        return print_error(
+            "check-auth",
+            "refused: the username or password is empty, too long, or contains control characters",
+            exits.NO_PERMISSION,
+        )
     return _STATUS[run_in_loop(_ask(logins, args.user, password))]
 
 
@@ -71,7 +74,7 @@ def _read_line() -> str:
 def _nobody(settings: Settings, port: int | None) -> str:
     elsewhere = [str(number) for number, options in sorted(settings.ports.items()) if options.smtp_auth]
     if port is None and elsewhere:
-        return f"smtp-auth is set for some ports only; say --port {' or '.join(elsewhere)}"
+        return f"smtp-auth is set for some ports only; use --port {' or '.join(elsewhere)}"
     return "smtp-auth is not set" + (f" for port {port}" if port is not None else "")
 
 
@@ -96,4 +99,4 @@ async def _ask(logins: Sequence[Login], user: str, password: str) -> LoginVerdic
 
 
 def _ignore(_form: str, _reason: str) -> None:
-    """What could not be asked is printed anyway."""
+    """Ignore backend outages, which are printed with the verdicts anyway."""

@@ -1,8 +1,7 @@
-"""``mtaq check-message``: what would the checks of reception say of this message, and why?
+"""``mtaq check-message``: run the inbound checks on a message file and explain the results.
 
-Runs them all, as for a message from the client and with the envelope named, with the resolver and spam filter that are
-configured. Changes nothing. Exit status 0 whatever the verdicts; 65 when the file is no message, 66 when it cannot be
-read.
+All checks run for the given client and envelope, using the configured resolver and spam filter. The exit status is 0
+regardless of the verdicts, 65 if the file is not a message, and 66 if it cannot be read.
 """
 
 from __future__ import annotations
@@ -41,27 +40,27 @@ _LINE_END = re.compile(rb"\r?\n")
 
 
 class _NoMessage(ValueError):
-    """The file holds no message; the text says why."""
+    """The file does not contain a usable message."""
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``check-message``."""
-    words = "say what the checks find of a message, and why"
+    """Register the ``check-message`` command."""
+    words = "run the inbound checks (SPF, DKIM, DMARC, spam) on a message file"
     parser = subparsers.add_parser("check-message", help=words, description=words)
     parser.set_defaults(func=_check_message)
     add = parser.add_argument
     add("file", metavar="FILE", help="the message; - for standard input")
-    add("--ip", required=True, metavar="IP", type=argument(parse_ip), help="the client's address")
-    add("--helo", required=True, metavar="NAME", help="what the client calls itself")
+    add("--ip", required=True, metavar="IP", type=argument(parse_ip), help="the client's IP address")
+    add("--helo", required=True, metavar="NAME", help="the client's HELO name")
     add(
         "--from",
         required=True,
         metavar="ADDRESS",
         dest="sender",
         type=argument(_sender),
-        help="reverse-path; <> is none",
+        help="the envelope sender; <> for the null sender",
     )
-    add("--port", metavar="N", type=argument(integer(1, 65_535)), help="with the options of this port")
+    add("--port", metavar="N", type=argument(integer(1, 65_535)), help="use the settings of this port")
     add("--json", action="store_true", help="print JSON")
     add_settings_arguments(parser)
 
@@ -98,12 +97,11 @@ def _check_message(args: argparse.Namespace) -> int:
 
 
 def _content(file: str, max_bytes: int) -> bytes:
-    """
-    Return the message in *file* with the line ends of SMTP.
+    """Read the message in *file* and convert its line endings to CRLF.
 
     Raises:
-        OSError: It cannot be read.
-        _NoMessage: It has no header section, or is larger than any message that is accepted.
+        OSError: The file cannot be read.
+        _InvalidMessage: The message has no headers or exceeds *max_bytes*.
     """
     if file == "-":
         text = sys.stdin.buffer.read(max_bytes + 1)
@@ -113,7 +111,7 @@ def _content(file: str, max_bytes: int) -> bytes:
     if len(text) > max_bytes:
         raise _NoMessage(f"larger than smtp-maxsize, {max_bytes} bytes")
     if next(fields(text), None) is None:
-        raise _NoMessage("no message: it has no header field")
+        raise _NoMessage("not a message: it has no headers")
     return _LINE_END.sub(b"\r\n", text)
 
 
@@ -138,7 +136,7 @@ def _print(checks: Sequence[dict[str, Any]], reply: str | None) -> None:
 
 
 def _shown(value: Any) -> str:
-    """Return *value* on one line. What others say may hold what steers a terminal."""
+    """Format *value* on one line. It is untrusted, so terminal control characters are replaced."""
     if isinstance(value, dict):
         return ", ".join(f"{name} {_shown(one)}" for name, one in value.items())
     if isinstance(value, list):

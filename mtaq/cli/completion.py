@@ -1,6 +1,6 @@
-"""What makes bash, zsh and fish complete verbs and options: scripts that hold all words, so that no key starts mtaq.
+"""Shell completion scripts for bash, zsh and fish. They are static, so completing never starts mtaq.
 
-Written to ``mtaq/share`` by ``scripts/generate``; ``mtaq completion`` prints them.
+``scripts/generate`` writes them to ``mtaq/share``, and ``mtaq completion`` prints them.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from mtaq.cli.main import build_full_parser
 from mtaq.config.table import OPTIONS
 
 WITH_KEYS = ("run", "receive", "deliver", "config check", "config show")
-"""Where configuration keys are completed as well. Every verb takes them; there they are what one types."""
+"""The commands for which configuration keys are completed too. Others accept them but rarely need them."""
 
 
 class Word(NamedTuple):
-    """What can come next, with a line about it or none."""
+    """A completion candidate with an optional description."""
 
     text: str
     about: str = ""
 
 
 def words_after() -> dict[str, list[Word]]:
-    """Return what can follow each verb, by the verbs typed so far: ``""``, ``pool``, ``pool add``."""
+    """Return the candidates for each command prefix, such as ``""``, ``pool`` and ``pool add``."""
     return dict(_words("", build_full_parser()))
 
 

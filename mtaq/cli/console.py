@@ -1,4 +1,4 @@
-"""``mtaq console``: the web console by itself, in the foreground; and as a process that the supervisor keeps."""
+"""``mtaq console``: run the web console, either standalone or as a supervised worker."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from mtaq.telemetry.events import EventLog
 if TYPE_CHECKING:
     from mtaq.net.listeners import Listener
 
-#: Where it listens when `www-port` does not say so.
+#: Used when `www-port` is not set.
 PORT = 8485
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
-    words = "only the web console, of an instance that runs without one"
+    """Register the ``console`` command."""
+    words = "run only the web console"
     parser = subparsers.add_parser("console", help=words, description=words)
     add_settings_arguments(parser)
     parser.set_defaults(func=_console)
@@ -74,7 +74,7 @@ async def _serve(settings: Settings, listeners: list[Listener]) -> None:
 async def obey(
     control: Control, settings: Settings, first: dict[str, Any], events: EventLog, stop: asyncio.Event
 ) -> None:
-    """Be the console of an instance, until its supervisor says so or is gone."""
+    """Run the console as a worker until the supervisor stops it or exits."""
     from mtaq.console.main import WebConsole
     from mtaq.net.listeners import Listener
 

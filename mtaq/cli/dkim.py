@@ -1,4 +1,4 @@
-"""``mtaq dkim generate``, ``record`` and ``reveal``: keys made here, and the records to publish for them."""
+"""``mtaq dkim generate``, ``record`` and ``reveal``: create DKIM keys and print their DNS records."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ _ALGORITHMS: dict[str, Algorithm] = {"rsa": "rsa-sha256", "ed25519": "ed25519-sh
 
 
 def add_verbs(verbs: Subparsers[argparse.ArgumentParser], kind: Kind) -> None:
-    """Add them below ``dkim``."""
-    words = "make a key, sign with it, and print the record to publish"
+    """Register the additional ``dkim`` subcommands."""
+    words = "generate a DKIM key, start signing with it, and print the DNS record to publish"
     making = add_verb(verbs, "generate", lambda args: _generate(args, kind), words)
     making.add_argument("--algorithm", choices=_ALGORITHMS, default="rsa", help="RSA with 2048 bits, or Ed25519")
     add_arguments(making, arguments_of(DkimKey))
     for name, say, words in (
-        ("record", _say_record, "print the record to publish for a key; exit status 1 without it"),
-        ("reveal", _say_key, "print a private key; exit status 1 without it"),
+        ("record", _say_record, "print the DNS record for a key; exit status 1 if the key is not found"),
+        ("reveal", _say_key, "print a private key; exit status 1 if it is not found"),
     ):
         asking = add_verb(verbs, name, partial(_ask, kind=kind, say=say), words)
-        asking.add_argument("id", metavar="ID", help="as the list has it")
+        asking.add_argument("id", metavar="ID", help="the key ID, as shown by `mtaq dkim list`")
 
 
 def _generate(args: argparse.Namespace, kind: Kind) -> int:
     facts = key_facts(generate(_ALGORITHMS[args.algorithm]))
     (key,) = made(argparse.Namespace(**{**vars(args), **facts}), kind)
     if any(there.id == key.id for there in entries_of(args, kind)):
-        refuse("dkim", f"there is a key {key.id}; expected another selector, or that it is removed first")
+        refuse("dkim", f"the key {key.id} already exists; choose another selector or remove it first")
     change(args, lambda database: database.put([key], now=utc_now()))
     _say_record(key, as_json=args.json)
     return exits.OK

@@ -1,6 +1,6 @@
-"""The verbs of entries, one for each kind: ``throttle``, ``pause``, ``local`` …, as ``mtaq.state.kinds`` declares them.
+"""The rule commands (``throttle``, ``pause``, ``local`` and so on), generated from ``mtaq.state.kinds``.
 
-All kinds have ``add``, ``list`` and ``remove``. Kinds whose entries have ids have ``show``, and some have ``test``.
+Every rule type has ``add``, ``list`` and ``remove``. Types with rule IDs also have ``show``, and some have ``test``.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from mtaq.state.entry import Argument, Entry, Kind, Row, arguments_of, restore_s
 from mtaq.state.kinds import KINDS
 from mtaq.state.rows import to_json
 
-#: What is never printed with an entry.
+#: Fields that are never printed.
 _SECRETS = frozenset({"pem"})
 _NAMES = {"expires_at": "expires", "created_at": "added", "starts_at": "starts", "starts_on": "starts"}
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb of each kind."""
+    """Register a command for each rule type."""
     for kind in KINDS.values():
         words = VERBS[kind.verb].words if kind.verb in VERBS else kind.adding
-        verbs = subparsers.add_parser(kind.verb, help=words).add_subparsers(metavar="VERB", required=True)
+        verbs = subparsers.add_parser(kind.verb, help=words).add_subparsers(metavar="COMMAND", required=True)
         _add_verbs(verbs, kind)
         if kind.more:
             import_module(kind.more).add_verbs(verbs, kind)
@@ -46,24 +46,24 @@ def _add_verbs(verbs: Subparsers[argparse.ArgumentParser], kind: Kind) -> None:
     add_arguments(adding, arguments)
     add_arguments(adding, kind.arguments)
     add_arguments(adding, {name: each for name, each in about.items() if name not in kind.without})
-    add_verb(verbs, "list", lambda args: _list(args, kind), "print all entries that have not ended")
-    words = "remove entries; exit status 1 when one was not there"
+    add_verb(verbs, "list", lambda args: _list(args, kind), "list all active rules")
+    words = "remove rules; exit status 1 if any is not found"
     removing = add_verb(verbs, "remove", lambda args: _remove(args, kind), words)
     if kind.each:
         each = arguments[kind.each]
         add_arguments(removing, {kind.each: Argument(each.flags, {**each.how, "nargs": "+"})})
         add_arguments(removing, {name: arguments[name] for name in kind.named_by if name != kind.each})
     else:
-        removing.add_argument("ids", nargs="+", metavar=kind.id, help="as the list has it")
-        words = "print all of one entry; exit status 1 without it"
+        removing.add_argument("ids", nargs="+", metavar=kind.id, help="as shown by the list command")
+        words = "show a rule in full; exit status 1 if it is not found"
         showing = add_verb(verbs, "show", lambda args: _show(args, kind), words)
-        showing.add_argument("id", metavar=kind.id, help="as the list has it")
+        showing.add_argument("id", metavar=kind.id, help="as shown by the list command")
     if kind.test is not None:
         add_arguments(add_verb(verbs, "test", lambda args: _test(args, kind), kind.test.words), kind.test.arguments)
 
 
 def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argument]) -> None:
-    """Add arguments; what is not typed is not in the result, so that the entry's own defaults hold."""
+    """Add *arguments* to *parser*. Omitted options stay out of the namespace, so the rule's defaults apply."""
     for name, (flags, how) in arguments.items():
         checked = {**how, "type": argument(how["type"])} if "type" in how else how
         if flags:
@@ -73,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argum
 
 
 def made(args: argparse.Namespace, kind: Kind) -> list[Any]:
-    """Return the entries that were typed; a mistake in them ends the program."""
+    """Build rules from the command line, or exit if they are invalid."""
     values, now = vars(args), utc_now()
     typed = values.get(kind.each)
     several = [{**values, kind.each: each} for each in dict.fromkeys(typed)] if isinstance(typed, list) else [values]
@@ -108,7 +108,7 @@ def _add(args: argparse.Namespace, kind: Kind) -> int:
 
 
 def entries_of(args: argparse.Namespace, kind: Kind) -> list[Any]:
-    """Return the entries of a kind that have not ended, in their order."""
+    """Return the unexpired rules of a type in display order."""
     now = utc_now()
     entries = ask(args, lambda database: database.entries(kind.name))
     return sorted((entry for entry in entries if not entry.is_over(now)), key=kind.order)
@@ -120,7 +120,7 @@ def _list(args: argparse.Namespace, kind: Kind) -> int:
 
 
 def _print(found: Sequence[Any], kind: Kind, nothing: str, *, as_json: bool) -> None:
-    """Print entries, or rows, as JSON or as a table."""
+    """Print rules or rows as JSON or as a table."""
     if as_json and found and isinstance(found[0], Entry) and not kind.each:
         print(json.dumps([shown(entry) for entry in found], indent=2))
     else:
@@ -139,7 +139,7 @@ def _show(args: argparse.Namespace, kind: Kind) -> int:
 
 
 def found(args: argparse.Namespace, kind: Kind) -> Any:
-    """Return the entry whose id was typed; ``None``, and say so, when there is none."""
+    """Return the rule with the ID in *args*, or print an error and return ``None``."""
     entry = next((entry for entry in entries_of(args, kind) if entry.id == args.id), None)
     if entry is None:
         print(f"mtaq: there is no {kind.one} {args.id}", file=sys.stderr)
@@ -164,14 +164,14 @@ def _remove(args: argparse.Namespace, kind: Kind) -> int:
 
 
 def take_out(args: argparse.Namespace, kind: Kind, names: Mapping[str, str]) -> int:
-    """Remove the entries with these ids, and say which were there; those that were not by their names."""
+    """Remove rules, print the outcome and return the exit status. *names* maps rule IDs to display names."""
     removed = change(args, lambda database: database.remove(kind.name, names, now=utc_now()))
     missing = [name for id, name in names.items() if id not in removed]
     return print_done([names[id] if kind.each else id for id in removed], missing, verb="removed", as_json=args.json)
 
 
 def _test(args: argparse.Namespace, kind: Kind) -> int:
-    assert kind.test is not None, "those without have no such verb"
+    assert kind.test is not None, "the test command is only registered for types that define it"
     _, contents = ask(args, lambda database: database.read())
     answer = kind.test.answer(live_of(contents, utc_now), vars(args))
     if isinstance(answer, Mapping) and (answer or args.json):
@@ -182,16 +182,16 @@ def _test(args: argparse.Namespace, kind: Kind) -> int:
 
 
 def shown(entry: Entry) -> dict[str, Any]:
-    """Return an entry as it is printed in JSON: all but secrets; first the id, last what all entries have."""
+    """Return a rule as JSON output, without secrets. The ID comes first and the common fields last."""
     said = {name: value for name, value in to_json(entry, complete=True).items() if name not in _SECRETS}
     common = {each.name: said.pop(each.name) for each in fields(Entry)}
-    # The names in properties are the operator's.
+    # Property names are user-defined and must not be renamed.
     properties = {"properties": mask_properties(said.pop("properties"))} if "properties" in said else {}
     return _dashed({"id": common.pop("id")} | said | common) | properties
 
 
 def _dashed(found: dict[str, Any]) -> dict[str, Any]:
-    """Return *found* with the names of its properties as JSON has them everywhere."""
+    """Convert field names to their hyphenated JSON names, recursively."""
     return {
         _NAMES.get(name, name.replace("_", "-")): _dashed(value) if isinstance(value, dict) else value
         for name, value in found.items()

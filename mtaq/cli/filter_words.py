@@ -1,4 +1,4 @@
-"""What ``mtaq trace`` and ``mtaq tail`` share: filter words on the command line, where ``-`` before one hides."""
+"""Command-line search terms for ``mtaq trace`` and ``mtaq tail``. A leading ``-`` negates a term."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.state import Verb, add_verb, refuse
 from mtaq.telemetry.query import WORDS, Query, QueryError, parse_query
 
-#: Options whose value is a word of its own.
+#: Options whose value is a separate argument.
 _WITH_VALUE = ("--config", "--log")
 
 
 def add_filter_verb(
     subparsers: Subparsers[argparse.ArgumentParser], name: str, func: Verb, words: str
 ) -> argparse.ArgumentParser:
-    """Add a verb that takes settings, ``--json`` and filter words."""
+    """Register a command that accepts settings, ``--json`` and search terms."""
     return add_verb(subparsers, name, func, words, rewrite=words_last)
 
 
 def words_last(arguments: Sequence[str]) -> list[str]:
-    """Return *arguments* with the options first: ``-site:google`` is none, whatever the library thinks."""
+    """Move search terms after ``--``, so that argparse does not mistake ``-site:google`` for an option."""
     options: list[str] = []
     words: list[str] = []
     rest = iter(arguments)
@@ -40,7 +40,7 @@ def words_last(arguments: Sequence[str]) -> list[str]:
 
 
 def query_of(verb: str, words: Sequence[str], *, now: datetime) -> Query:
-    """Understand the filter words of *verb*; a mistake ends the program and says what to write instead."""
+    """Parse search terms, or exit with a usage error."""
     try:
         return parse_query(" ".join(_quoted(word) for word in words), now=now)
     except QueryError as error:
@@ -48,9 +48,9 @@ def query_of(verb: str, words: Sequence[str], *, now: datetime) -> Query:
 
 
 def _quoted(word: str) -> str:
-    """Give a word its quotes again that the shell has taken: ``"two words"``, ``tag:"two words"``.
+    """Restore the quotes that the shell removed from ``"two words"`` or ``tag:"two words"``.
 
-    Several filter words may be one argument, too.
+    An argument that contains several terms is returned unchanged.
     """
     if '"' in word or " " not in word or re.search(rf"\s-?({'|'.join(WORDS)}):", word):
         return word

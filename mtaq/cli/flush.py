@@ -1,4 +1,4 @@
-"""``mtaq flush``: mail that waits in the delay queues is attempted now."""
+"""``mtaq flush``: retry deferred messages immediately."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from mtaq.state.values import parse_ip, parse_scope_domain, parse_site
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
-    parser = add_verb(
-        subparsers, "flush", _flush, "attempt now what waits for a later attempt; limits and pauses hold as ever"
-    )
+    """Register the ``flush`` command."""
+    parser = add_verb(subparsers, "flush", _flush, "retry deferred messages now; throttles and pauses still apply")
     parser.add_argument(
         "site", nargs="?", metavar="SITE", type=argument(parse_site),
-        help="a site, one of its mail hosts, or *.example.com for all mail hosts below",
+        help="a site name, one of its MX hosts, or an MX wildcard such as *.example.com",
     )  # fmt: skip
     parser.add_argument(
         "--domain", metavar="DOMAIN", type=argument(parse_scope_domain),
-        help="recipients in this domain; *.example.com for all below it",
+        help="only this recipient domain; *.example.com matches all subdomains",
     )  # fmt: skip
-    parser.add_argument("--source", metavar="IP", type=argument(parse_ip), help="what was to leave from this address")
     parser.add_argument(
-        "--id", dest="ids", metavar="ID", action="append", default=[], help="this message-id; may be repeated"
+        "--source", metavar="IP", type=argument(parse_ip), help=("only messages assigned to this source IP")
+    )
+    parser.add_argument(
+        "--id", dest="ids", metavar="ID", action="append", default=[], help="only this message ID; may be repeated"
     )
     parser.add_argument(
         "--cause", dest="causes", action="append", choices=CAUSES, default=[],
-        help="what waits for this reason; may be repeated; without it everything but scheduled",
+        help="only messages delayed for this reason; may be repeated; default: all except scheduled",
     )  # fmt: skip
     parser.add_argument("--all", action="store_true", help="everything")
 
@@ -50,7 +50,7 @@ def _flush(args: argparse.Namespace) -> int:
         from mtaq.admin.flush import flush_deferred
 
         return await flush_deferred(
-            broker, settings, wanted, on_wait=lambda: print("waiting for another sweep to end", file=sys.stderr)
+            broker, settings, wanted, on_wait=lambda: print("waiting for another sweep to finish", file=sys.stderr)
         )
 
     began_s = time.monotonic()
@@ -60,12 +60,12 @@ def _flush(args: argparse.Namespace) -> int:
     else:
         print(f"flushed {swept.moved} of {swept.seen} waiting messages in {time.monotonic() - began_s:.1f} s")
     if swept.refused:
-        print(f"mtaq: the outbox refused {swept.refused} messages; they wait on", file=sys.stderr)
+        print(f"mtaq: the outbox rejected {swept.refused} messages; they remain deferred", file=sys.stderr)
     return exits.TEMPORARY if swept.refused else exits.OK
 
 
 def _deed(args: argparse.Namespace) -> str:
-    """Return what was asked for as it is typed."""
+    """Reconstruct the command line for the audit log."""
     named = {"--domain": [args.domain], "--source": [args.source], "--id": args.ids, "--cause": args.causes}
     options = [f"{name} {value}" for name, values in named.items() for value in values if value]
     return " ".join(["mtaq flush", *([args.site] if args.site else ()), *options, *(["--all"] if args.all else ())])
@@ -74,7 +74,7 @@ def _deed(args: argparse.Namespace) -> str:
 def _wanted(args: argparse.Namespace) -> Wanted:
     conditions: Sequence[object] = (args.site, args.domain, args.source, args.ids, args.causes)
     if args.all == any(conditions):
-        refuse("flush", "expected what to flush, or --all")
+        refuse("flush", "specify what to flush, or use --all")
     return Wanted(
         site=args.site,
         domain=args.domain,

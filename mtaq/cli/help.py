@@ -1,4 +1,4 @@
-"""``mtaq help`` and ``mtaq completion``: what there is to type."""
+"""``mtaq help`` and ``mtaq completion``: list commands and print shell completion scripts."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from mtaq.cli.verbs import GROUPS, VERBS
 SHELLS = ("bash", "zsh", "fish")
 
 _HEAD = """\
-usage: mtaq [--config PATH] VERB ...
-       mtaq help VERB
+usage: mtaq [--config PATH] COMMAND ...
+       mtaq help COMMAND
 
-The open mail relay whose queues are RabbitMQ queues.
+An open-source mail relay that uses RabbitMQ for its queues.
 """
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add both verbs."""
+    """Register the ``help`` and ``completion`` commands."""
     words = VERBS["help"].words
     parser = subparsers.add_parser("help", help=words, description=words)
-    parser.add_argument("verbs", metavar="VERB", nargs="*", help="a verb, and one of its own verbs")
+    parser.add_argument("verbs", metavar="COMMAND", nargs="*", help="a command, optionally followed by a subcommand")
     parser.set_defaults(func=_help)
     words = VERBS["completion"].words
     parser = subparsers.add_parser("completion", help=words, description=words)
@@ -35,7 +35,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def overview() -> str:
-    """Return the list of all verbs, as wide as the terminal."""
+    """Return the list of commands, wrapped to the terminal width."""
     width = min(shutil.get_terminal_size().columns, 120)
     column = max(map(len, VERBS)) + 4
     lines = [_HEAD]

@@ -1,6 +1,6 @@
-"""``mtaq init``: from installed to ready to start, by files that people would otherwise copy from a page.
+"""``mtaq init``: create the configuration, systemd units and directories for a new installation.
 
-Nothing that is there is changed: a second run only adds what is missing. Users are made by the administrator.
+Existing files are never changed, so a second run only adds missing ones. The administrator must create the system user.
 """
 
 from __future__ import annotations
@@ -27,29 +27,34 @@ LINKS = (
     "share/zsh/site-functions/_mtaq",
     "share/fish/vendor_completions.d/mtaq.fish",
 )
-"""What the wheel puts below its environment → the same below /usr/local, where shells and ``man`` look for it."""
+"""Files in the virtual environment that are linked into /usr/local, where shells and ``man`` find them."""
 
 _OWN_PLACES = {"/var/lib/mtaq/queue": "/queue", "/var/lib/mtaq": "/data", "/var/log/mtaq": "", "/run/mtaq": "/run"}
-"""Where the configuration says things are → where they are below a folder of one's own."""
+"""Maps system paths in the configuration template to subdirectories of a local installation."""
 
 _NEXT = """
-Who may send through it is smtp-range in {configuration}. Then:
-
+Set smtp-range in {configuration} to the clients that may relay. Then run:
     {mtaq} config check
     {start}"""
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``init``."""
-    words = "write a first configuration, a systemd unit and folders; overwrites nothing"
+    """Register the ``init`` command."""
+    words = "create an initial configuration, a systemd unit and directories; never overwrites files"
     parser = subparsers.add_parser("init", help=words, description=words)
     add = parser.add_argument
     add(
-        "folder", metavar="FOLDER", nargs="?", type=Path,
-        help="put everything into this folder, for a relay of your own on port 2525 (the system's places, as root)",
+        "folder", metavar="DIRECTORY", nargs="?", type=Path,
+        help="set up a self-contained relay on port 2525 in this directory; default: system-wide (requires root)",
     )  # fmt: skip
-    add("--script", action="store_true", help="add a script between inbox and outbox, and its unit")
-    add("--root", metavar="FOLDER", type=Path, default=Path("/"), help="write below this folder, as for an image")
+    add("--script", action="store_true", help="also create a consumer script and its systemd unit")
+    add(
+        "--root",
+        metavar="DIRECTORY",
+        type=Path,
+        default=Path("/"),
+        help=("install under this root directory, e.g. for an image"),
+    )
     parser.set_defaults(func=_init)
 
 
@@ -64,12 +69,12 @@ def _init(args: argparse.Namespace) -> int:
 def _system(root: Path, script: bool) -> int:
     inside = root == Path("/")
     if inside and os.geteuid() != 0:
-        print("mtaq: the system's places are root's; for a relay of your own: mtaq init FOLDER", file=sys.stderr)
+        print("mtaq: a system-wide setup requires root; for a local one, run: mtaq init DIRECTORY", file=sys.stderr)
         return exits.NO_PERMISSION
     owner = _owner(root)
     if owner is None:
         print(
-            f"mtaq: there is no user {USER}; make it first:\n    useradd --system --user-group --no-create-home "
+            f"mtaq: there is no user {USER}; create it first:\n    useradd --system --user-group --no-create-home "
             f"--home-dir /var/lib/mtaq --shell /usr/sbin/nologin {USER}",
             file=sys.stderr,
         )
@@ -78,7 +83,7 @@ def _system(root: Path, script: bool) -> int:
     for name in ("var/lib/mtaq", "var/log/mtaq"):
         _make_folder(root / name, 0o750, owner)
     _make_folder(etc / "mtaq", 0o755)
-    # Passwords will stand in it: the user reads it, and nobody else.
+    # The file will contain passwords, so only root and the service user may read it.
     _write(etc / "mtaq" / "mtaq.conf", _configuration(script=script), 0o640, owner)
     _write(etc / "systemd" / "system" / "mtaq.service", _unit("mtaq.service", program))
     _write(etc / "logrotate.d" / "mtaq", _shared("mtaq.logrotate"))
@@ -97,7 +102,10 @@ def _system(root: Path, script: bool) -> int:
 
 def _own(folder: Path, *, script: bool) -> int:
     if re.search(r"[\s#,]", str(folder)):
-        print("mtaq: a folder without blanks, commas and # is expected, as its name stands in keys", file=sys.stderr)
+        print(
+            "mtaq: the directory path is used in the configuration and must not contain spaces, commas or #",
+            file=sys.stderr,
+        )
         return exits.USAGE
     text = _configuration(script=script).replace("smtp-port: 25\n", "smtp-port: 2525\n").replace("user: mtaq\n", "")
     for place, name in _OWN_PLACES.items():
@@ -117,7 +125,7 @@ def _own(folder: Path, *, script: bool) -> int:
 
 
 def _owner(root: Path) -> tuple[int, int] | None:
-    """Return user and group of the instance, those of *root*'s own list of users; ``None`` without them."""
+    """Return the UID and GID of the service user on the system at *root*, or ``None`` if there is no such user."""
     if root == Path("/"):
         try:
             entry = pwd.getpwnam(USER)
@@ -135,7 +143,7 @@ def _listed(path: Path) -> Iterator[tuple[int, int]]:
 
 
 def _program() -> Path:
-    """Return the path of this program as it was called: a link to the version in use stays one."""
+    """Return the path that mtaq was invoked by, without resolving symlinks to a specific version."""
     called = Path(sys.argv[0]).absolute()
     return (
         called if called.name == "mtaq" and os.access(called, os.X_OK) else Path(sysconfig.get_path("scripts"), "mtaq")

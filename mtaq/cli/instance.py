@@ -58,7 +58,7 @@ def _reload(args: argparse.Namespace) -> int:
     run_directory = Path(load_or_exit(args).process.run_directory)  # an invalid file stops here and changes nothing
     supervisors = supervisors_or_exit(run_directory)
     if not supervisors:
-        print(f"mtaq: nothing runs in {run_directory}", file=sys.stderr)
+        print(f"mtaq: no instance is running in {run_directory}", file=sys.stderr)
         return exits.UNAVAILABLE
     return max(map(_reload_supervisor, supervisors))
 
@@ -88,9 +88,9 @@ def _status(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
     supervisors = supervisors_or_exit(Path(settings.process.run_directory))
     if not supervisors:
-        print(f"nothing runs in {settings.process.run_directory}")
+        print(f"no instance is running in {settings.process.run_directory}")
         return exits.UNAVAILABLE
-    print(f"mtaq runs: process {', '.join(str(supervisor.pid) for supervisor in supervisors)}")
+    print(f"mtaq is running: process {', '.join(str(supervisor.pid) for supervisor in supervisors)}")
     if settings.process.metrics_port is None:
         print("for its health, run mtaq doctor or set metrics-port")
         return exits.OK
@@ -115,7 +115,7 @@ def _health(args: argparse.Namespace) -> int:
 def _query_ready(settings: Settings) -> int:
     address = settings.process.metrics_port
     if address is None:
-        print("mtaq: health asks metrics-port, which is not set", file=sys.stderr)
+        print("mtaq: health requires metrics-port, which is not set", file=sys.stderr)
         return exits.CONFIG
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address.host, address.host)  # noqa: S104 - compared, not bound
     url = f"http://{f'[{host}]' if ':' in host else host}:{address.port}/ready"
@@ -126,7 +126,7 @@ def _query_ready(settings: Settings) -> int:
         print(error.read().decode("utf-8", "replace"))
         return exits.UNAVAILABLE
     except (OSError, ValueError) as error:
-        print(f"mtaq: no answer from {url}: {error}", file=sys.stderr)
+        print(f"mtaq: no response from {url}: {error}", file=sys.stderr)
         return exits.UNAVAILABLE
     print(json.dumps(report))
     return exits.OK

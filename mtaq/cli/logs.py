@@ -1,4 +1,4 @@
-"""The application log of a process, and its part of the history of messages, from its settings."""
+"""Set up a process's application log and message history from the settings."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ from mtaq.telemetry.libraries import adopt_libraries
 
 
 def open_log(settings: Settings, *, clock: Callable[[], datetime]) -> EventLog:
-    """
-    Open the log that *settings* describe; what libraries say goes there as well.
+    """Open the configured application log and route library logging to it.
 
     Raises:
-        OSError: A file cannot be opened.
+        OSError: A log file cannot be opened.
     """
     sink = open_sink(settings.log.application_log, log_format=settings.log.log_format)
     events = EventLog(sink, node=settings.process.server_id, clock=clock, level=settings.log.log_level)
@@ -29,12 +28,12 @@ def open_log(settings: Settings, *, clock: Callable[[], datetime]) -> EventLog:
 
 
 def history_folder(settings: Settings) -> Path:
-    """Return where the history of messages is."""
+    """Return the directory of the message history."""
     return Path(settings.process.data_directory) / "history"
 
 
 def keep_history(events: EventLog, settings: Settings, process: str, *, clock: Callable[[], datetime]) -> History:
-    """Have *events* of messages written to the history as well, as *process*, until it is closed."""
+    """Start recording message events in the history under the name *process*. The caller must close it."""
     options = settings.log
     limits = HistoryLimits(
         options.history_size,

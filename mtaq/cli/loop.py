@@ -1,4 +1,4 @@
-"""The event loop: uvloop where it is installed, else asyncio's own."""
+"""Event loop selection: uvloop if it is installed, otherwise the standard asyncio loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def run_in_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run *work* to its end and return what it returns."""
+    """Run *coroutine* to completion and return its result."""
     try:
         import uvloop
     except ImportError:

@@ -1,6 +1,6 @@
-"""``mtaq``: find the verb, run it, turn its end into an exit status.
+"""The ``mtaq`` entry point: dispatch to a command and return its exit status.
 
-A module is imported only when its verb is asked for, so that ``mtaq help`` and a mistyped verb are answered at once.
+Command modules are imported on demand, so that ``mtaq help`` and usage errors respond instantly.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ CALLED_AS: dict[str, tuple[str, ...]] = {
     "mailq": ("send", "-bp"),
     "newaliases": ("send", "-bi"),
 }
-"""The names under which other programs call a mail system, for links to ``mtaq`` → the arguments that go first."""
+"""The arguments to prepend when mtaq is invoked through a symlink with one of these names."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run ``mtaq`` with *argv*, by default the process's own, and return its exit status."""
+    """Run ``mtaq`` with *argv* (default: ``sys.argv``) and return the exit status."""
     arguments = list(argv) if argv is not None else [*CALLED_AS.get(Path(sys.argv[0]).name, ()), *sys.argv[1:]]
     try:
         return _run(arguments)
@@ -36,7 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return exits.INTERRUPTED
     except BrokenPipeError:
-        # Whoever read our output has seen enough; nothing may fail when the interpreter flushes what is left.
+        # The reader closed the pipe. Redirect stdout so that the interpreter's final flush cannot fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return exits.OK
 
@@ -47,7 +47,7 @@ def _run(arguments: list[str]) -> int:
     if verb in ("-h", "--help"):
         arguments = ["help"]
     elif verb and not verb.startswith("-") and verb not in VERBS:
-        build_parser(()).error(f"no verb {verb!r}{did_you_mean(verb, VERBS)} (`mtaq help` lists them)")
+        build_parser(()).error(f"unknown command {verb!r}{did_you_mean(verb, VERBS)} (see `mtaq help`)")
     parser = build_parser([VERBS[arguments[0]].module] if arguments and arguments[0] in VERBS else ())
     args, rest = parser.parse_known_args(arguments)
     if rest and not (getattr(args, "takes_overrides", False) and all(_is_override(argument) for argument in rest)):
@@ -59,17 +59,17 @@ def _run(arguments: list[str]) -> int:
 
 
 def build_parser(modules: Iterable[str]) -> Parser:
-    """Return the parser of ``mtaq`` with the verbs of some modules."""
-    parser = Parser(prog="mtaq", usage="mtaq [--config PATH] VERB ...; `mtaq help` lists the verbs")
+    """Build the top-level parser with the commands defined in *modules*."""
+    parser = Parser(prog="mtaq", usage="mtaq [--config PATH] COMMAND ...; `mtaq help` lists the commands")
     parser.add_argument("--version", action="version", version=f"mtaq {__version__}")
-    subparsers = parser.add_subparsers(metavar="VERB", required=True, prog="mtaq")
+    subparsers = parser.add_subparsers(metavar="COMMAND", required=True, prog="mtaq")
     for module in modules:
         import_module(module).add_parser(subparsers)
     return parser
 
 
 def build_full_parser() -> Parser:
-    """Return the parser with every verb, for the reference."""
+    """Build the parser with every command, for generating documentation."""
     return build_parser(dict.fromkeys(verb.module for verb in VERBS.values()))
 
 
@@ -78,7 +78,7 @@ def _is_override(argument: str) -> bool:
 
 
 def _name_only(argument: str) -> str:
-    # What stands behind the sign may be a password.
+    # The value may be a password.
     return argument.partition("=")[0]
 
 

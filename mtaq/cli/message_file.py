@@ -1,4 +1,4 @@
-"""Files with one message as JSON, as people and their editors save them."""
+"""Read a JSON message from a file, in any Unicode encoding that an editor may have used."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from pathlib import Path
 from mtaq.cli import exits
 from mtaq.model.table import encoding_of
 
-#: Largest file.
 _MOST_BYTES = 256 * 1024 * 1024
 
 
 def read_message(file: str, verb: str) -> bytes:
-    """Return the JSON in *file*, ``-`` for standard input, in UTF-8; what cannot be read ends the program."""
+    """Return the content of *file* (``-`` for standard input) as UTF-8, or exit if it cannot be read."""
     try:
         if file == "-":
             body = sys.stdin.buffer.read(_MOST_BYTES + 1)

@@ -1,6 +1,6 @@
-"""What the supervisor is asked over the control socket, and how it asks its workers: in turn, bounded, and merged.
+"""Forward control socket queries to the workers and merge their replies.
 
-A worker that gives no answer in time is left out, and the answer says so.
+Workers that do not reply in time are omitted and listed in the response.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from mtaq.cli.supervisor import Worker
 
-#: What may be asked for.
+#: The supported values of a request's ``show`` field.
 KINDS = ("sites", "connections")
 ANSWER_S = 5.0
 
 
 class Questions:
-    """Questions under way."""
+    """Tracks the queries that are waiting for a worker's reply."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
         self._open: dict[tuple[str, int, int], asyncio.Future[list[dict[str, Any]]]] = {}
 
     async def answer(self, question: dict[str, Any], workers: Sequence[Worker]) -> dict[str, Any]:
-        """Return the rows of all workers, each with the process that it came from."""
+        """Query all mail workers and return their rows, each labelled with its process."""
         kind = question.get("show")
         if kind not in KINDS:
             return {"error": f"expected show to be one of {', '.join(KINDS)}"}
@@ -44,7 +44,7 @@ class Questions:
         return {"rows": rows, "silent": silent}
 
     async def _ask(self, worker: Worker, kind: str, number: int) -> list[dict[str, Any]] | None:
-        assert worker.control is not None, "only those are asked that can hear"
+        assert worker.control is not None, "only connected workers are queried"
         key = (worker.role, worker.number, number)
         future: asyncio.Future[list[dict[str, Any]]] = asyncio.get_running_loop().create_future()
         self._open[key] = future
@@ -58,13 +58,13 @@ class Questions:
             del self._open[key]
 
     def answered(self, worker: Worker, said: dict[str, Any]) -> None:
-        """Take what a worker said."""
+        """Complete the pending query that *message* replies to."""
         future = self._open.get((worker.role, worker.number, said["answer"]))
         if future is not None and not future.done():
             future.set_result(said["rows"])
 
     def gone(self, worker: Worker) -> None:
-        """A worker ended: it will not answer."""
+        """Fail the pending queries of a worker that has exited."""
         for (role, number, _), future in self._open.items():
             if (role, number) == (worker.role, worker.number) and not future.done():
-                future.set_exception(ConnectionError("the worker ended"))
+                future.set_exception(ConnectionError("the worker exited"))

@@ -1,4 +1,4 @@
-"""``mtaq queue`` and ``mtaq inject``: looking at waiting messages, and putting something there by hand."""
+"""``mtaq queue`` and ``mtaq inject``: inspect queued messages and submit messages manually."""
 
 from __future__ import annotations
 
@@ -24,30 +24,30 @@ from mtaq.model.errors import BadMessage
 from mtaq.model.masking import mask_invalid_json, mask_properties
 from mtaq.model.parcel import Depth, Waiting
 
-#: Lines of a text that are shown.
+#: Lines of body text shown without --content.
 _SHOWN_LINES = 8
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``queue`` with its verbs, and ``inject``."""
+    """Register ``queue``, its subcommands, and ``inject``."""
     parser = subparsers.add_parser("queue", help=VERBS["queue"].words)
-    verbs = parser.add_subparsers(metavar="VERB", required=True)
-    add_verb(verbs, "list", list_queues, "print how many messages wait in each queue")
-    peeking = add_verb(verbs, "peek", _peek, "print the oldest messages of a queue, which stay where they are")
+    verbs = parser.add_subparsers(metavar="COMMAND", required=True)
+    add_verb(verbs, "list", list_queues, "show the number of messages in each queue")
+    peeking = add_verb(verbs, "peek", _peek, "show the oldest messages in a queue without removing them")
     peeking.add_argument("queue", metavar="QUEUE")
-    peeking.add_argument("--limit", metavar="N", type=argument(parse_limit), default=10, help="so many; 10 without it")
-    peeking.add_argument("--delayed", action="store_true", help="those in its delay queues, the longest waits first")
+    peeking.add_argument(
+        "--limit", metavar="N", type=argument(parse_limit), default=10, help=("number of messages; default: 10")
+    )
+    peeking.add_argument("--delayed", action="store_true", help="show delayed messages instead, longest delay first")
     peeking.add_argument("--content", action="store_true", help="show the whole content; credentials stay masked")
     queue_move.add_parsers(verbs)
     queue_file.add_parsers(verbs)
-    injecting = add_verb(
-        subparsers, "inject", _inject, "put a message into the outbox: JSON as its consumers expect it"
-    )
-    injecting.add_argument("files", nargs="+", metavar="FILE", help="one JSON object each; - is standard input")
+    injecting = add_verb(subparsers, "inject", _inject, "submit JSON messages to the outbox")
+    injecting.add_argument("files", nargs="+", metavar="FILE", help="one JSON message per file; - reads standard input")
 
 
 def list_queues(args: argparse.Namespace) -> int:
-    """Print how many messages wait in each queue, and how many in which delay queue."""
+    """Print the number of messages in each queue and its delay queues."""
     rows = on_queues(args, _depths)
     if args.json:
         print(json.dumps(rows, indent=2))
@@ -57,7 +57,7 @@ def list_queues(args: argparse.Namespace) -> int:
 
 
 async def _depths(settings: Settings, broker: Broker) -> list[dict[str, Any]]:
-    """Return a row for each queue of the settings."""
+    """Return a row for each configured queue."""
     from mtaq.broker.setup import topology
 
     found = await broker.depths([spec.name for spec in topology(settings)])
@@ -103,7 +103,7 @@ def _peek(args: argparse.Namespace) -> int:
 
 
 def describe(waiting: Waiting, *, whole: bool) -> str:
-    """Return *waiting* as some lines of text; *whole* has all of the message's text shown."""
+    """Format a queued message for the terminal. The body is truncated unless *full* is true."""
     found = preview_message(waiting)
     lines = [plain(found.subject) or "(no subject)"]
     lines += [f"  {name:9} {plain(value)}" for name, value in found.facts.items()]

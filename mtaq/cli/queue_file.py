@@ -35,18 +35,17 @@ from mtaq.model.parcel import Waiting
 from mtaq.model.times import utc_now
 from mtaq.store.content import MessageStore, store_for
 
-#: Published at once: lines of so many bytes together, and at least one.
+#: Approximate size of each published batch, which has at least one line.
 _BATCH_BYTES = 1 << 20
-#: Longest line.
 _MOST_BYTES = 1 << 30
 
 
 def add_parsers(verbs: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add both verbs."""
-    exporting = add_verb(verbs, "export", _export, "write all messages of a queue as JSON lines; they stay there")
+    """Register the ``export`` and ``import`` subcommands."""
+    exporting = add_verb(verbs, "export", _export, "write all messages in a queue as JSON Lines, without removing them")
     exporting.add_argument("queue", metavar="QUEUE")
     exporting.add_argument("--no-store", action="store_true", help="leave out content that is in the message store")
-    importing = add_verb(verbs, "import", _import, "put exported messages from standard input into a queue, each once")
+    importing = add_verb(verbs, "import", _import, "import exported messages from standard input, skipping duplicates")
     importing.add_argument("queue", metavar="QUEUE")
     importing.add_argument("--no-store", action="store_true", help="do not restore or check stored content")
 
@@ -123,7 +122,7 @@ def _export(args: argparse.Namespace) -> int:
         if failure is not None:
             raise failure
         out.flush()
-        with contextlib.suppress(OSError):  # of a pipe or a terminal
+        with contextlib.suppress(OSError):  # pipes and terminals cannot be synced
             os.fsync(out.fileno())  # the queue may be purged next
         return progress.count
 
@@ -147,18 +146,20 @@ def _import(args: argparse.Namespace) -> int:
             numbered, mistake = {}, None
             for text in texts:
                 number += 1
-                if not text.strip():  # editors leave one at the end
+                if not text.strip():  # editors may add a trailing blank line
                     continue
                 try:
                     line = read_line(text)
                     if args.queue == settings.queues.rabbitmq_outbox and line.parcel.type in NON_MAIL_TYPES:
-                        raise BadMessage("a result or a report, which the outbox would send as mail")
+                        raise BadMessage(
+                            "results and reports cannot be imported into the outbox, which would send them as mail"
+                        )
                 except BadMessage as error:
                     mistake = f"line {number}: {error}"
                     break
                 numbered[number] = line
             if is_pipe and any(line.origin == origin for line in numbered.values()):
-                return "this is an export of the same queue, which holds its messages: save it in a file first"
+                return "cannot pipe an export into the same queue; save it to a file first"
             if first:
                 first = False
                 await scan_all(
@@ -183,7 +184,7 @@ def _import(args: argparse.Namespace) -> int:
     except BaseException:
         progress.end()
         print(
-            f"mtaq: stopped after {progress.count} messages; import the same again, and only the rest is added",
+            f"mtaq: stopped after {progress.count} messages; repeat the import to add the rest",
             file=sys.stderr,
         )
         raise
@@ -191,7 +192,7 @@ def _import(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps({"imported": progress.count, "there-already": known}))
     else:
-        print(f"imported {progress.count} messages" + (f"; {known} were there already" if known else ""))
+        print(f"imported {progress.count} messages" + (f"; {known} were already in the queue" if known else ""))
     if mistake is None:
         return exits.DATA if content.failures else exits.OK
     print(f"mtaq queue import: {mistake}", file=sys.stderr)

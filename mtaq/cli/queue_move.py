@@ -1,4 +1,4 @@
-"""``mtaq queue move`` and ``purge``: all messages of a queue, or those that match, delayed ones too."""
+"""``mtaq queue move`` and ``purge``: move or delete queued messages, including delayed ones."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from mtaq.model.parcel import Parcel, Scanned, Waiting, copied, is_part_of
 
 
 def add_parsers(verbs: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add both verbs."""
-    moving = add_verb(verbs, "move", _move, "move the messages of a queue to another; what was delayed is due at once")
-    moving.add_argument("queue", metavar="QUEUE", help="where they are")
-    moving.add_argument("to", metavar="QUEUE", help="where they go; it must exist")
+    """Register the ``move`` and ``purge`` subcommands."""
+    moving = add_verb(verbs, "move", _move, "move messages to another queue; delayed messages become due immediately")
+    moving.add_argument("queue", metavar="QUEUE", help="the source queue")
+    moving.add_argument("to", metavar="QUEUE", help="the destination queue, which must exist")
     add_selection(moving)
-    moving.add_argument("--dry-run", action="store_true", help="only count")
-    purging = add_verb(verbs, "purge", _purge, "delete the messages of a queue for good, after a question")
+    moving.add_argument("--dry-run", action="store_true", help="count the messages without moving them")
+    purging = add_verb(verbs, "purge", _purge, "permanently delete messages from a queue, after confirmation")
     purging.add_argument("queue", metavar="QUEUE")
     add_selection(purging)
-    purging.add_argument("--yes", action="store_true", help="do not ask")
+    purging.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _move(args: argparse.Namespace) -> int:
     if args.queue == args.to or is_part_of(args.to, args.queue) or is_part_of(args.queue, args.to):
-        refuse("queue move", f"{args.queue} and {args.to} are one queue")
+        refuse("queue move", f"{args.queue} and {args.to} are the same queue")
     selection = Selection(args)
 
     async def work(settings: Settings, broker: Broker) -> Scanned:
-        await waiting_in(broker, args.to)  # a misspelt name shows before anything is begun
-        progress = ProgressBar("looked at", await waiting_in(broker, args.queue))
+        await waiting_in(broker, args.to)  # fail early if the queue does not exist
+        progress = ProgressBar("scanned", await waiting_in(broker, args.queue))
 
         def choose(waiting: Waiting) -> Parcel | None:
             progress.add(1)
@@ -60,28 +60,28 @@ def _move(args: argparse.Namespace) -> int:
         words = "would move" if args.dry_run else "moved"
         print(f"{words} {count} of {done.seen} messages from {args.queue} to {args.to}")
     if done.refused:
-        print(f"mtaq: {args.to} refused {done.refused} messages; they stay where they were", file=sys.stderr)
+        print(f"mtaq: {args.to} rejected {done.refused} messages; they were not moved", file=sys.stderr)
     return exits.TEMPORARY if done.refused else exits.OK
 
 
 def _as_it_is(waiting: Waiting) -> Parcel:
-    """Return *waiting* to be published elsewhere, marked as one of which there may be two after a crash."""
+    """Copy *message* and mark it as redelivered, since a crash during the move could duplicate it."""
     return copied(waiting, {**waiting.headers, REDELIVERED_HEADER: True})
 
 
 def _purge(args: argparse.Namespace) -> int:
     if not args.yes:
         if not sys.stdin.isatty():
-            refuse("queue purge", "nobody can be asked here; --yes deletes without a question")
+            refuse("queue purge", "cannot ask for confirmation without a terminal; use --yes")
         count = on_queues(args, lambda _, broker: _count(args, broker))
-        print(f"Delete {count} messages of {args.queue} for good? [y/N] ", end="", file=sys.stderr, flush=True)
+        print(f"Delete {count} messages from {args.queue} permanently? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             print("nothing was deleted", file=sys.stderr)
             return exits.FAILURE
     selection = Selection(args)
 
     async def work(_: Settings, broker: Broker) -> Scanned:
-        progress = ProgressBar("looked at", await waiting_in(broker, args.queue))
+        progress = ProgressBar("scanned", await waiting_in(broker, args.queue))
 
         def choose(waiting: Waiting) -> Removal | None:
             progress.add(1)
@@ -96,7 +96,7 @@ def _purge(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps({"looked-at": done.seen, "deleted": done.moved}))
     else:
-        print(f"deleted {done.moved} of {done.seen} messages of {args.queue}")
+        print(f"deleted {done.moved} of {done.seen} messages from {args.queue}")
     return exits.OK
 
 

@@ -1,4 +1,4 @@
-"""What the verbs about queues share: a connection to the broker, what its failures end with, whole queues."""
+"""Helpers for the queue commands: broker connection, error handling, full scans and progress bars."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from mtaq.model.parcel import Scanned
 
 T = TypeVar("T")
 
-#: A scan of the delays leaves out what comes into the queue by itself within this time: the two lowest rungs.
+#: Scans skip the two shortest delay queues, whose messages reach the main queue within this time.
 _SOON_S, _SOON_RUNGS = 4.0, 2
 
 
 def on_queues(args: argparse.Namespace, work: Callable[[Settings, Broker], Awaitable[T]], *, deed: str = "") -> T:
-    """Do *work* on the broker of the settings; a failure ends the program with its status.
+    """Run *work* with a connection to the configured broker. On failure, exit with the matching status.
 
     Args:
-        deed: What that does, as a command, to be noted with who did it; empty for what changes nothing.
+        audit_command: The command to record in the audit log; empty for read-only operations.
     """
     settings = load_or_exit(args)
     try:
@@ -48,7 +48,7 @@ def on_queues(args: argparse.Namespace, work: Callable[[Settings, Broker], Await
     except BrokerError as error:
         print(f"mtaq: {error}", file=sys.stderr)
         sys.exit(exits.UNAVAILABLE if isinstance(error, BrokerUnavailable) else exits.CANNOT_CREATE)
-    except BrokenPipeError:  # whoever reads what is printed has seen enough
+    except BrokenPipeError:  # handled by main()
         raise
     except OSError as error:
         print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
@@ -56,7 +56,7 @@ def on_queues(args: argparse.Namespace, work: Callable[[Settings, Broker], Await
 
 
 def as_user(settings: Settings) -> None:
-    """Become the instance's user, so that no file comes to be that it cannot write."""
+    """If running as root, switch to the service user so that the instance can write any files created."""
     if os.geteuid() == 0:
         make_folders(settings)
         become_user(settings.process.user)
@@ -68,10 +68,10 @@ async def _do(settings: Settings, work: Callable[[Settings, Broker], Awaitable[T
 
 
 async def waiting_in(broker: Broker, queue: str) -> int:
-    """Return how many messages wait in *queue*, delayed ones included.
+    """Return the number of messages in *queue*, including delayed ones.
 
     Raises:
-        UnconfirmedPublish: There is no such queue.
+        UnconfirmedPublish: The queue does not exist.
     """
     depth = (await broker.depths([queue]))[queue]
     if depth is None:
@@ -80,7 +80,7 @@ async def waiting_in(broker: Broker, queue: str) -> int:
 
 
 async def scan_all(broker: Broker, queue: str, choose: Choose, *, to: str | None = None) -> Scanned:
-    """As ``Broker.scan``, for the delayed messages and then for the others: what is due meanwhile is not missed."""
+    """Scan delayed messages first and ready ones second, so that none is missed by becoming due in between."""
     total = Scanned()
     depth = (await broker.depths([queue]))[queue]
     if depth is not None and depth.delayed:
@@ -91,14 +91,14 @@ async def scan_all(broker: Broker, queue: str, choose: Choose, *, to: str | None
 
 
 class ProgressBar:
-    """A bar on a terminal, and nothing elsewhere.
+    """A progress bar, drawn only if standard error is a terminal.
 
     Attributes:
-        count: How many messages are done.
+        count: The number of messages processed.
     """
 
     def __init__(self, words: str, total: int) -> None:
-        """Begin; *total* is 0 when nobody knows it."""
+        """Create a progress bar. *total* is 0 if unknown."""
         self.count = 0
         self._words = words
         self._total = total
@@ -106,13 +106,13 @@ class ProgressBar:
         self._shown_at = 0.0
 
     def add(self, count: int) -> None:
-        """So many more are done."""
+        """Advance by *count* messages."""
         self.count += count
         if self._is_shown and time.monotonic() - self._shown_at > 0.2:
             self._show()
 
     def end(self) -> None:
-        """Leave the last state on the screen."""
+        """Draw the final state and end the line."""
         if self._is_shown and self.count:
             self._show()
             print(file=sys.stderr)

@@ -1,6 +1,6 @@
-"""``mtaq render``: what would delivery make of this message? Sends nothing.
+"""``mtaq render``: build a message as delivery would, without sending it.
 
-Exit status 65 when it cannot be made, 66 when the file cannot be read, 69 when the message store does not answer.
+The exit status is 65 if rendering fails, 66 if the file cannot be read, and 69 if the message store is unavailable.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from mtaq.telemetry.events import EventLog, open_sink
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``render``."""
-    words = "show the message that a template and its data make, as a file to open in a mail program"
+    """Register the ``render`` command."""
+    words = "render a templated message as an .eml file without sending it"
     parser = subparsers.add_parser("render", help=words, description=words)
     parser.set_defaults(func=_render)
-    parser.add_argument("file", metavar="FILE", help="JSON as for the outbox; - for standard input")
-    parser.add_argument("-o", "--output", metavar="FILE.eml", help="write it there, not to standard output")
+    parser.add_argument("file", metavar="FILE", help="an outbox message in JSON; - reads standard input")
+    parser.add_argument("-o", "--output", metavar="FILE.eml", help="write to this file instead of standard output")
     add_settings_arguments(parser)
 
 
@@ -59,12 +59,12 @@ def _render(args: argparse.Namespace) -> int:
     except (BadMessage, HostFailure) as error:
         return print_error("render", f"{args.file}: {error}", exits.DATA)
     except NotYet:
-        return print_error("render", "the message store does not answer: mtaq store check", exits.UNAVAILABLE)
+        return print_error("render", "the message store is unavailable; run: mtaq store check", exits.UNAVAILABLE)
     return exits.OK
 
 
 async def _with_stored(message: OutboxMessage, settings: Settings) -> bytes:
-    """Return the content of a message of which a part is in the message store."""
+    """Return the full content of a message that refers to the message store."""
     store = store_for(settings.storage)
     events = EventLog(open_sink(["stderr"]), node=settings.process.server_id, clock=utc_now, level="error")
     try:

@@ -1,4 +1,4 @@
-"""``mtaq requeue``: messages that were moved aside go back to the queue that they came from."""
+"""``mtaq requeue``: return dead letters to their original queue."""
 
 from __future__ import annotations
 
@@ -22,32 +22,33 @@ Matches = Callable[[WaitingMail], bool]
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
+    """Register the ``requeue`` command."""
     parser = add_verb(
         subparsers,
         "requeue",
         _requeue,
-        "move dead letters back to the outbox, or to the script that refused them",
+        "move dead letters back to the outbox, or to the script that rejected them",
     )
-    parser.add_argument("--from", dest="source", metavar="QUEUE", help="another queue; without it rabbitmq-dead")
+    parser.add_argument("--from", dest="source", metavar="QUEUE", help="the queue to read; default: rabbitmq-dead")
     add_selection(parser)
-    parser.add_argument("--dry-run", action="store_true", help="only count")
+    parser.add_argument("--dry-run", action="store_true", help="count the messages without moving them")
 
 
 def add_selection(parser: argparse.ArgumentParser) -> None:
-    """Add what ``Selection`` reads."""
-    parser.add_argument("--limit", metavar="N", type=argument(parse_limit), help="no more than so many")
+    """Add the ``--limit`` and ``--match`` options that ``Selection`` reads."""
+    parser.add_argument("--limit", metavar="N", type=argument(parse_limit), help="process at most N messages")
     parser.add_argument(
         "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[], type=argument(parse_match),
-        help="only messages with this property, or header like reason; NAME=*TEXT* for a part of it; may be repeated",
+        help="only messages with this property or queue header, e.g. reason; NAME=*TEXT* matches a substring; may "
+             "be repeated",
     )  # fmt: skip
 
 
 class Selection:
-    """Which messages ``--match`` and ``--limit`` mean.
+    """Selects messages according to ``--match`` and ``--limit``.
 
     Attributes:
-        count: How many were taken so far.
+        count: The number of messages selected so far.
     """
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -56,12 +57,12 @@ class Selection:
         self._limit: int | None = args.limit
 
     def __str__(self) -> str:
-        """Return what was asked for, for a note on who did it."""
+        """Return the options as text for the audit log."""
         some = " --match …" if self._matches else ""
         return some if self._limit is None else f"{some} --limit {self._limit}"
 
     def takes(self, waiting: Waiting) -> bool:
-        """Is *waiting* meant? It is counted then."""
+        """Return whether *message* is selected, and if so count it toward the limit."""
         if self.count == self._limit:
             return False
         mail = WaitingMail(waiting)
@@ -72,25 +73,25 @@ class Selection:
 
 
 def parse_limit(text: str) -> int:
-    """Read how many.
+    """Parse the value of ``--limit``.
 
     Raises:
-        ValueError: It is no number, or 0.
+        ValueError: *text* is not a positive integer.
     """
     if not text.isdecimal() or int(text) < 1:
-        raise ValueError(f"{text!r} is no number; expected 1 or more")
+        raise ValueError(f"{text!r} is not a valid limit; expected 1 or more")
     return int(text)
 
 
 def parse_match(text: str) -> Matches:
-    """Read a condition.
+    """Parse a ``NAME=VALUE`` condition into a predicate.
 
     Raises:
-        ValueError: It is none.
+        ValueError: *text* does not have that form.
     """
     name, sign, value = text.partition("=")
     if not sign or not name:
-        raise ValueError(f"{text!r} is no condition; expected name=value")
+        raise ValueError(f"{text!r} is not a valid condition; expected name=value")
     is_part = len(value) > 1 and value.startswith("*") and value.endswith("*")
 
     def matches(mail: WaitingMail) -> bool:
@@ -122,5 +123,5 @@ def _requeue(args: argparse.Namespace) -> int:
     else:
         print(f"{'would requeue' if args.dry_run else 'requeued'} {done} of {moved.seen} messages")
     if moved.refused:
-        print(f"mtaq: their queue refused {moved.refused} messages; they stay where they were", file=sys.stderr)
+        print(f"mtaq: the destination queue rejected {moved.refused} messages; they were not moved", file=sys.stderr)
     return exits.TEMPORARY if moved.refused else exits.OK

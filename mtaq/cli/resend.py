@@ -1,4 +1,4 @@
-"""``mtaq resend``: a message that has ended goes out once more, if its content was kept."""
+"""``mtaq resend``: send a delivered or failed message again, if its content was retained."""
 
 from __future__ import annotations
 
@@ -18,19 +18,21 @@ from mtaq.config import Settings
 from mtaq.telemetry.lookup import find_stories
 from mtaq.telemetry.query import Query, Term
 
-#: Recipients of one transaction whose stories are read.
+#: Maximum number of recipients to look up per transaction.
 MOST_STORIES = 1000
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
+    """Register the ``resend`` command."""
     parser = add_verb(subparsers, "resend", _resend, VERBS["resend"].words)
-    parser.add_argument("ids", metavar="ID", nargs="+", help="as the 250 said it, with the number of the recipient")
-    parser.add_argument("--dry-run", action="store_true", help="only say what would be sent")
+    parser.add_argument(
+        "ids", metavar="ID", nargs="+", help=("the ID from the 250 reply, followed by the recipient number")
+    )
+    parser.add_argument("--dry-run", action="store_true", help="show what would be sent, without sending")
 
 
 def _is_on_its_way(settings: Settings, id: str) -> bool:
-    """Does the history say that it has not ended?"""
+    """Return whether the history shows the message as still queued or deferred."""
     found = find_stories(history_folder(settings), Query((Term("id", id.lower()),)), most=MOST_STORIES).stories
     return any(story.outcome in ("deferred", "waiting") for story in found if story.message_id == id)
 
@@ -44,12 +46,12 @@ def _resend(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps([{"id": each.id, "new-id": each.new_id, "note": each.note} for each in done], indent=2))
     else:
-        verb = "would be sent" if args.dry_run else "is sent"
+        verb = "would be sent" if args.dry_run else "will be sent"
         for each in done:
             if each.new_id:
                 note = f" ({each.note})" if each.note else ""
                 name = f" as {each.new_id}" if each.new_id != each.id and not args.dry_run else ""
                 print(f"{each.id} {verb} again{name}{note}")
             else:
-                print(f"mtaq resend: {each.id} is not sent: {each.note}", file=sys.stderr)
+                print(f"mtaq resend: {each.id} was not sent: {each.note}", file=sys.stderr)
     return exits.OK if all(each.new_id for each in done) else exits.FAILURE

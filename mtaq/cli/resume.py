@@ -1,4 +1,4 @@
-"""``mtaq resume``: the end of pauses."""
+"""``mtaq resume``: remove delivery pauses."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from mtaq.state.kinds.pause import CONDITIONS
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
+    """Register the ``resume`` command."""
     parser = add_verb(subparsers, "resume", _resume, VERBS["resume"].words)
-    parser.add_argument("ids", nargs="*", metavar="ID", help="as mtaq pause list has it")
+    parser.add_argument("ids", nargs="*", metavar="ID", help="a pause ID, as shown by `mtaq pause list`")
     add_arguments(parser, CONDITIONS)
-    parser.add_argument("--all", action="store_true", default=argparse.SUPPRESS, help="end all pauses")
+    parser.add_argument("--all", action="store_true", default=argparse.SUPPRESS, help="remove all pauses")
 
 
 def _resume(args: argparse.Namespace) -> int:
     kind, is_all, has_conditions = KINDS["pauses"], "all" in args, any(name in args for name in CONDITIONS)
     if [is_all, bool(args.ids), has_conditions].count(True) != 1:
-        refuse("resume", "expected ids of pauses, or what was paused, or --all")
+        refuse("resume", "specify exactly one of: pause IDs, the conditions of a pause, or --all")
     ids = args.ids
     if has_conditions:
         (own,) = made(args, kind)
@@ -35,6 +35,6 @@ def _resume(args: argparse.Namespace) -> int:
     elif is_all:
         ids = [pause.id for pause in entries_of(args, kind)]
     if not ids:
-        print("mtaq: nothing was paused with these conditions", file=sys.stderr)
+        print("mtaq: no pause matches these conditions", file=sys.stderr)
         return exits.FAILURE
     return take_out(args, kind, {id: f"pause {id}" for id in ids})

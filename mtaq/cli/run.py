@@ -1,4 +1,4 @@
-"""``mtaq run``, ``receive``, ``deliver``: one instance in the foreground."""
+"""``mtaq run``, ``receive`` and ``deliver``: run an instance in the foreground."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ if TYPE_CHECKING:
 
 CONSOLE_MISSING = describe_missing_extra("console")
 
-#: What each verb runs.
+#: The worker roles that each command starts.
 ROLES = {"run": ("receive", "deliver"), "receive": ("receive",), "deliver": ("deliver",)}
 
 WORDS = {
     "run": "receive and deliver mail until stopped",
-    "receive": "only receive: SMTP to the inbox queue",
-    "deliver": "only deliver: the outbox queue to mail hosts",
+    "receive": "run only the inbound SMTP server",
+    "deliver": "run only outbound delivery",
 }
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verbs."""
+    """Register the commands that run and control an instance."""
     for verb, words in WORDS.items():
         parser = subparsers.add_parser(verb, help=words, description=words)
         add_settings_arguments(parser)
@@ -54,11 +54,11 @@ def _serve(args: argparse.Namespace, verb: str) -> int:
         return with_shared_processors(load(args)) if len(ROLES[verb]) > 1 else load(args)
 
     settings = read(load_or_exit)
-    # What follows is heavy to import, and many commands import this module.
+    # Imported late because it is slow, and many commands import this module.
     from mtaq.net.listeners import bind
 
     roles = ROLES[verb]
-    # They wait until the supervisor can obey them: an exception in the middle of an import would end in a crash.
+    # Block signals until the supervisor can handle them; an exception during an import could crash the process.
     signal.pthread_sigmask(signal.SIG_BLOCK, exits.SIGNALS)
     try:
         raise_descriptor_limit()
@@ -85,7 +85,7 @@ def _serve(args: argparse.Namespace, verb: str) -> int:
 
 
 def console_listeners(settings: Settings) -> list[Listener]:
-    """Take the ports of the web console; when there are none to have, say so, and mail goes on without a console."""
+    """Open the web console's ports. On failure, print a warning and continue without the console."""
     from mtaq.net.listeners import listen
 
     console = settings.console
@@ -99,7 +99,7 @@ def console_listeners(settings: Settings) -> list[Listener]:
             each for port, is_secure in wanted for each in listen([console.listen_ip], [port], implicit_tls=is_secure)
         ]
     except OSError as error:
-        print(f"warning: www-port: {exits.explain(error)}; there is no console", file=sys.stderr)
+        print(f"warning: www-port: {exits.explain(error)}; the console is disabled", file=sys.stderr)
         return []
 
 
@@ -111,7 +111,7 @@ def _supervise(
     listeners: list[Listener],
     console: list[Listener],
 ) -> int:
-    # Numbers are kept in files that all processes share; the library asks where when it is first imported.
+    # Processes share metrics through files. prometheus_client reads this variable when it is first imported.
     folder = Path(settings.process.run_directory) / f"metrics-{name}"
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
@@ -132,13 +132,13 @@ def _supervise(
 
 
 def raise_descriptor_limit() -> None:
-    """Take as many file descriptors as we may have: each connection needs one, and 1024 are soon gone."""
+    """Raise the open file limit to the hard limit; the usual 1024 allows too few connections."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def make_folders(settings: Settings) -> None:
-    """Make data and run directory, and that of the message store; they belong to the user we become."""
+    """Create the data, run and message store directories, owned by the service user."""
     owner = pwd.getpwnam(settings.process.user) if settings.process.user else None
     data, store = settings.process.data_directory, settings.storage.storage_address
     places = [("data-directory", data), ("run-directory", settings.process.run_directory)]
@@ -154,11 +154,11 @@ def make_folders(settings: Settings) -> None:
             if owner is not None and os.geteuid() == 0 and folder.exists():
                 os.chown(folder, owner.pw_uid, owner.pw_gid)
         except OSError as error:
-            raise OSError(error.errno, f"{key}: cannot make {folder}: {error.strerror}") from error
+            raise OSError(error.errno, f"{key}: cannot create {folder}: {error.strerror}") from error
 
 
 def become_user(name: str | None) -> None:
-    """Give up root for *name*, groups included."""
+    """Drop root privileges and switch to user *name* and that user's groups."""
     if name is None:
         return
     user = pwd.getpwnam(name)
@@ -173,11 +173,10 @@ def become_user(name: str | None) -> None:
 
 
 def check_certificates(settings: Settings) -> None:
-    """
-    Read every certificate and key as the user we are now.
+    """Check that the current user can load every TLS certificate and key.
 
     Raises:
-        ConfigError: One cannot be used.
+        ConfigError: A certificate or key is unusable.
     """
     from mtaq.net.certificates import tls_options
 

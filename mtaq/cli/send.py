@@ -1,8 +1,8 @@
-"""``mtaq send``: hand a message from standard input to the relay, as sendmail does.
+"""``mtaq send``: a sendmail-compatible command that submits a message from standard input.
 
-Speaks SMTP to the server and stores nothing itself: what the server did not take is the caller's still, and the exit
-status says so (sysexits): 0 taken for all, 65 a bad address or message, 67 a recipient refused for good, 69 refused for
-good, 75 try again, 64 and 78 wrong usage and configuration.
+It submits over SMTP and has no queue of its own, so the caller remains responsible for mail that the server did not
+accept. Exit statuses follow sysexits: 0 accepted for all recipients, 64 usage error, 65 invalid address or message, 67
+recipient rejected permanently, 69 message rejected permanently, 75 temporary failure, 78 configuration error.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ from mtaq.smtp.dsn import RecipientDsn, encode_xtext, parse_envid, parse_notify,
 
 NO_USER = 67  # EX_NOUSER
 
-#: The relay opens its ports when its queues are ready. Longer than this no web page should wait for its mail.
+#: How long to wait for a restarting relay to open its ports. Kept short because a web request may be waiting.
 RESTART_S = 5.0
 
-_NOBODY = "no recipients: name them, or say -t", exits.USAGE
-_NOBODY_IN_FIELDS = "no recipients: neither To, Cc and Bcc of the message nor the command line name any", exits.DATA
+_NOBODY = "no recipients: list them on the command line, or use -t", exits.USAGE
+_NOBODY_IN_FIELDS = "no recipients in the To, Cc or Bcc headers or on the command line", exits.DATA
 
-#: What ``-b`` chooses: m and a send a message, s speaks SMTP, v asks about recipients, p and i are for other verbs.
+#: Modes of ``-b``: m and a send, s speaks SMTP, v verifies recipients, p is mailq and i is newaliases.
 _MODES = frozenset("masvpi")
-#: What ``-q`` may choose, as options of ``mtaq flush``.
+#: Maps ``-q`` selectors to options of ``mtaq flush``.
 _FLUSHED = {"I": "--id", "R": "--domain"}
 
 _no_part_of_names = re.compile(r"[^\w.+-]+")
@@ -59,37 +59,48 @@ _is_host_name = re.compile(r"[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*").fullmatch
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``send``."""
-    words = "hand a message from standard input to the relay, as sendmail does"
+    """Register the ``send`` command."""
+    words = "submit a message from standard input (sendmail-compatible)"
     parser = subparsers.add_parser("send", help=words, description=words, rewrite=spelled_out)
     parser.set_defaults(func=_send)
     add = parser.add_argument
-    add("recipients", metavar="RECIPIENT", nargs="*", help="addresses to send to; without a domain, users of this host")
-    add("-f", "-r", metavar="ADDRESS", dest="sender", help="reverse-path; <> for none (user@host)")
-    add("-F", metavar="NAME", dest="full_name", help="the sender's name, for a message without From")
-    add("-t", action="store_true", dest="from_fields", help="send to those in To, Cc and Bcc too; Bcc is removed")
+    add("recipients", metavar="RECIPIENT", nargs="*", help="recipient addresses; the domain defaults to this host")
+    add(
+        "-f",
+        "-r",
+        metavar="ADDRESS",
+        dest="sender",
+        help=("envelope sender; <> for the null sender; default: user@host"),
+    )
+    add("-F", metavar="NAME", dest="full_name", help="the sender's full name, used if there is no From header")
+    add("-t", action="store_true", dest="from_fields", help="also send to the To, Cc and Bcc addresses; removes Bcc")
     add("-i", "-oi", action="store_true", dest="ignore_dots", help="a line with a lone dot does not end the message")
-    add("-N", metavar="WHEN", dest="notify", help="notices wanted: never, or some of success,failure,delay")
-    add("-R", metavar="full|hdrs", dest="ret", help="how much of the message a notice returns")
-    add("-V", metavar="ID", dest="envid", help="the sender's own name for the message, for notices")
-    add("-v", action="store_true", dest="verbose", help="name the server, and print its replies")
+    add("-N", metavar="WHEN", dest="notify", help="when to send DSNs: never, or any of success,failure,delay")
+    add("-R", metavar="full|hdrs", dest="ret", help="whether DSNs include the full message or only its headers")
+    add("-V", metavar="ID", dest="envid", help="the envelope ID to include in DSNs")
+    add("-v", action="store_true", dest="verbose", help="print the server's address and replies")
     add("-b", metavar="MODE", dest="mode", default="m",
-        help="m sends a message; s speaks SMTP on standard input; v asks whether the recipients are taken; "
-             "p lists the queues; i does nothing, as there are no aliases")  # fmt: skip
-    add("-q", metavar="WHAT", dest="flush", help="attempt waiting mail now: all, -qIID a message, -qRDOMAIN a domain")
+        help=(
+            "m sends a message; s speaks SMTP on standard input; v verifies recipients; p lists the queues; i "
+            "does nothing (mtaq has no aliases)"
+        ))  # fmt: skip
+    add(
+        "-q",
+        metavar="WHAT",
+        dest="flush",
+        help=("retry deferred mail now: -q for all, -qIID for a message, -qRDOMAIN for a domain"),
+    )
     add("--as-sendmail", action="store_true",
-        help="what the program does when it is called as sendmail: see docs/guide/sending.md")  # fmt: skip
-    add("--server", metavar="HOST[:PORT]", help="send to this server (the relay on this host, as configured)")
+        help="behave as if invoked as sendmail; see docs/guide/sending.md")  # fmt: skip
+    add("--server", metavar="HOST[:PORT]", help="the server to submit to; default: the local relay")
     add_settings_arguments(parser)
-    parser.epilog = f"Other options of sendmail are taken and ignored. {parser.epilog}"
+    parser.epilog = f"Other sendmail options are accepted and ignored. {parser.epilog}"
 
 
 def _send(args: argparse.Namespace) -> int:
     if args.mode not in _MODES:
-        return print_error(
-            "send", f"-b{args.mode}: not a mode of this program; `mtaq run` starts the relay", exits.USAGE
-        )
-    if args.mode == "i":  # newaliases: there are none
+        return print_error("send", f"-b{args.mode}: unsupported mode; `mtaq run` starts the relay", exits.USAGE)
+    if args.mode == "i":  # newaliases: mtaq has no alias database
         return exits.OK
     if args.mode == "p" or args.flush is not None:
         return _look_after_queues(args)
@@ -108,7 +119,7 @@ def _send(args: argparse.Namespace) -> int:
     if not message.forward_paths:
         return print_error("send", *(_NOBODY_IN_FIELDS if args.from_fields else _NOBODY))
     if args.verbose:
-        print_error("send", f"{server.host}:{server.port} is the server")
+        print_error("send", f"connecting to {server.host}:{server.port}")
     if args.mode == "v":
         return _verify(message, server, hostname)
     dsn = tuple(asked.pop("dsn", ()) * len(message.forward_paths))
@@ -126,10 +137,10 @@ def _send(args: argparse.Namespace) -> int:
 
 
 def _message(args: argparse.Namespace, hostname: str) -> Transaction:
-    """Read the message, and say from whom to whom it goes.
+    """Read the message and determine its envelope.
 
     Raises:
-        ValueError: An address is none, or what was read is no message.
+        ValueError: An address or the message is invalid.
     """
     author = parse_address(_user(), hostname)
     reverse_path = _reverse_path(args.sender, author, hostname)
@@ -149,7 +160,7 @@ def _message(args: argparse.Namespace, hostname: str) -> Transaction:
 
 
 def _asked_of_notices(args: argparse.Namespace) -> dict[str, Any]:
-    """Return what ``-N``, ``-R`` and ``-V`` ask for, as attributes of a ``Transaction``."""
+    """Convert ``-N``, ``-R`` and ``-V`` to ``Transaction`` attributes."""
     asked: dict[str, Any] = {}
     if args.notify is not None:
         asked["dsn"] = [RecipientDsn(parse_notify(args.notify.encode()))]
@@ -161,14 +172,14 @@ def _asked_of_notices(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _look_after_queues(args: argparse.Namespace) -> int:
-    """Do what other verbs do under the names that sendmail has for it."""
+    """Run the mtaq command that corresponds to sendmail's ``-bp`` or ``-q``."""
     if args.mode == "p":
         verb = ["show", "queues"]
     elif args.flush[:1] in _FLUSHED and args.flush[1:]:
         verb = ["flush", f"{_FLUSHED[args.flush[0]]}={args.flush[1:]}"]
     elif args.flush in ("", "f", "ff"):
         verb = ["flush", "--all"]
-    elif args.flush[:1] in "p0123456789":  # every so often, which the relay does by itself
+    elif args.flush[:1] in "p0123456789":  # periodic queue runs, which the relay does anyway
         return exits.OK
     else:
         return print_error("send", f"-q{args.flush}: expected -q, -qIID or -qRDOMAIN", exits.USAGE)
@@ -176,7 +187,7 @@ def _look_after_queues(args: argparse.Namespace) -> int:
 
 
 def _verify(message: Transaction, server: Server, hostname: str) -> int:
-    """Print what the server says to each recipient."""
+    """Print the server's RCPT reply for each recipient."""
     try:
         answers = asyncio.run(ask(message, server.host, server.port, hostname))
     except (OSError, RemoteProtocolError) as error:
@@ -194,8 +205,8 @@ def _reverse_path(text: str | None, author: Address, hostname: str) -> Address |
 
 def _user() -> str:
     try:
-        return _no_part_of_names.sub("_", getpass.getuser())  # COMPANY\\ann is a user too
-    except (KeyError, OSError):  # a user id without a name, as containers have
+        return _no_part_of_names.sub("_", getpass.getuser())  # e.g. COMPANY\ann
+    except (KeyError, OSError):  # a UID without a passwd entry, common in containers
         return "nobody"
 
 
@@ -205,14 +216,14 @@ def _hostname() -> str:
 
 
 def _report(outcome: SendOutcome, *, quiet: bool = False) -> int:
-    """Say who has the message and who has not, and return the exit status; *quiet* keeps success to itself."""
+    """Print the outcome for each recipient and return the exit status. With *quiet*, print only failures."""
     for reply in () if quiet else outcome.replies:
         print(*(f"{reply.status or ''} {line}".strip() for line in reply.lines), sep="\n")
     for recipient, reply in outcome.refused.items():
         print_error("send", f"{recipient}: {reply}")
     for recipient in outcome.doubtful:
-        print_error("send", f"{recipient}: may have the message: {outcome.reason}")
-    if outcome.accepted or outcome.doubtful:  # so that nobody is sent it again
+        print_error("send", f"{recipient}: may have received the message: {outcome.reason}")
+    if outcome.accepted or outcome.doubtful:  # list them, so that a retry can avoid duplicates
         for recipient in outcome.waiting:
             print_error("send", f"{recipient}: not sent: {outcome.reason}")
     elif outcome.waiting:

@@ -1,4 +1,4 @@
-"""SMTP on standard input and output, as ``sendmail -bs`` speaks it: a line to the relay, which answers."""
+"""``sendmail -bs``: proxy an SMTP session between standard input and output and the relay."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from mtaq.cli.send_session import explain
 from mtaq.net.connect import TcpStream, connect_by_name
 
 CONNECT_TIMEOUT_S = 30.0
-#: RFC 5321 §4.5.3.2.6: the longest that any answer may take.
+#: The longest reply timeout in SMTP (RFC 5321 §4.5.3.2.6).
 ANSWER_TIMEOUT_S = 600.0
 _BLOCK_BYTES = 65_536
 
 
 async def converse(host: str, port: int) -> int:
-    """Carry what is said on standard input to the server, and its answers back, until it hangs up."""
+    """Forward standard input to the server and its replies to standard output, until it disconnects."""
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             stream = await connect_by_name(host, port)
@@ -27,7 +27,7 @@ async def converse(host: str, port: int) -> int:
         print(f"mtaq send: {host}:{port}: {explain(error)}", file=sys.stderr)
         return exits.TEMPORARY
     loop = asyncio.get_running_loop()
-    # A daemon: nobody can end a read of standard input, which may last longer than the connection.
+    # A daemon thread, because a read from standard input cannot be cancelled and may outlast the connection.
     threading.Thread(target=_carry, args=(stream, loop), daemon=True).start()
     try:
         while data := await stream.read(loop.time() + ANSWER_TIMEOUT_S):
@@ -41,7 +41,7 @@ async def converse(host: str, port: int) -> int:
 
 
 def _carry(stream: TcpStream, loop: asyncio.AbstractEventLoop) -> None:
-    """Send what comes on standard input, and take leave at its end."""
+    """Forward standard input to the server and send QUIT at end of file."""
 
     async def send(data: bytes) -> None:
         stream.write(data)
@@ -51,7 +51,7 @@ def _carry(stream: TcpStream, loop: asyncio.AbstractEventLoop) -> None:
         while data := os.read(sys.stdin.fileno(), _BLOCK_BYTES):
             asyncio.run_coroutine_threadsafe(send(data), loop).result()
         asyncio.run_coroutine_threadsafe(send(b"QUIT\r\n"), loop).result()
-    except (OSError, RuntimeError):  # the server has hung up, which the reader of its answers reports
+    except (OSError, RuntimeError):  # the server disconnected; the reply loop reports it
         return
 
 

@@ -1,6 +1,6 @@
-"""What ``mtaq send`` makes of the text it reads: a whole message with CRLF line ends, and who gets it.
+"""Turn the input of ``mtaq send`` into a complete message with CRLF line endings, and parse its recipients.
 
-Pure; raises ``ValueError`` with words for whoever called the program.
+Invalid input raises ``ValueError`` with a message for the user.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from mtaq.smtp.grammar import parse_mailbox
 
 _LINE_END = re.compile(rb"\r\n|\r|\n")
 _LONE_DOT = re.compile(rb"(?:\A|(?<=\n))\.\r\n")
-#: As many fields as stand at the top. What follows without an empty line is the body of somebody in a hurry.
+#: The leading header fields. Anything after them is the body, even if the blank line is missing.
 _LEADING_FIELDS = re.compile(rb"(?>(?:[!-9;-~]++[ \t]*+:[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z))*)")
-#: Fields that messages have and the first lines of a report have not, unlike "Error: disk full".
+#: Well-known header names, to tell real headers from body text such as "Error: disk full".
 _USUAL_FIELD = re.compile(
     rb"(?im)^(?:resent-.*|x-.*|content-.*|from|sender|reply-to|to|cc|bcc|subject|date|message-id|mime-version"
     rb"|received|return-path|in-reply-to|references|auto-submitted|precedence|list-.*)[ \t]*:"
 )
-#: What stands above the header section in files that hold more than the message: empty lines, and mbox's separator.
+#: Blank lines and mbox separators before the headers.
 _ABOVE_HEADER = re.compile(rb"(?>(?:[ \t]*\r\n|>*From [^\n]*\n)+)")
-#: The separator itself, with the date that it always has, needs no header section behind it to be known.
+#: An mbox separator with its date, which is recognizable even if no headers follow.
 _SEPARATOR = re.compile(rb">*From [^\n]*\b(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)\b[^\n]* \d\d:\d\d[^\n]*\n")
 _ADDRESS_FIELD = re.compile(
     rb"(?im)^((?:resent-)?(?:from|sender|reply-to|to|cc|bcc)[ \t]*:)([^\n]*+(?:\n[ \t][^\n]*+)*+)"
@@ -43,17 +43,16 @@ _is_phrase = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~ -]*").fullmatch
 
 
 def read_message(source: BinaryIO, *, dot_ends: bool) -> bytes:
-    """
-    Read a message to its end and return it with CRLF line ends, the last one included.
+    """Read a message and return it with every line ending in CRLF.
 
-    UTF-16 becomes UTF-8. A byte order mark goes, and so does what is no part of the message above its header section.
+    UTF-16 is converted to UTF-8. A byte order mark and any preamble before the headers are removed.
 
     Args:
-        dot_ends: A line with nothing but a dot ends it too.
+        stop_at_dot: Whether a line with a single dot ends the message.
     """
     text = b"".join(iter(lambda: _line_but_dot(source), b"")) if dot_ends else source.read()
     content = _LINE_END.sub(b"\r\n", in_utf8(text))
-    if dot_ends and (dot := _LONE_DOT.search(content)) is not None:  # in UTF-16, or between lines that end in CR
+    if dot_ends and (dot := _LONE_DOT.search(content)) is not None:  # missed above in UTF-16 or with CR line endings
         content = content[: dot.start()]
     content = content if not content or content.endswith(b"\r\n") else content + b"\r\n"
     return _from_header(content)
@@ -65,7 +64,7 @@ def _line_but_dot(source: BinaryIO) -> bytes:
 
 
 def _from_header(content: bytes) -> bytes:
-    """Return *content* from its header section on; without one, from the top."""
+    """Remove blank lines and mbox separators that precede the headers."""
     above = _ABOVE_HEADER.match(content)
     if above is not None and _has_usual_field(content, above.end()):
         return content[above.end() :]
@@ -79,12 +78,12 @@ def _has_usual_field(content: bytes, start: int) -> bool:
 
 
 def complete(content: bytes, *, author: Address, hostname: str, now: datetime, full_name: str | None = None) -> bytes:
-    """Return *content* with an end of its header section, and with the fields that every message must have.
+    """Add missing or empty required headers (RFC 5322 §3.6) and the blank line before the body.
 
     Args:
-        author: For ``From``, when there is none or it is empty (RFC 5322 §3.6).
-        hostname: For ``Message-ID``, likewise.
-        full_name: The author's, for ``From``.
+        author: The default ``From`` address.
+        hostname: The domain of a generated ``Message-ID``.
+        full_name: The display name for a generated ``From``.
     """
     end = _leading_fields_end(content)
     if not content.startswith(b"\r\n", end):
@@ -110,7 +109,7 @@ def _mailbox(address: Address, name: str | None) -> str:
 
 
 def _leading_fields_end(content: bytes) -> int:
-    """Return where the fields at the top end; a report whose first line has a colon has none."""
+    """Return the offset at which the headers end, or 0 if the first lines only resemble headers."""
     match = _LEADING_FIELDS.match(content)
     if match is None or not (content.startswith(b"\r\n", match.end()) or _USUAL_FIELD.search(match[0])):
         return 0
@@ -118,7 +117,7 @@ def _leading_fields_end(content: bytes) -> int:
 
 
 def qualify(content: bytes, hostname: str) -> bytes:
-    """Return *content* with the host behind each name without a domain in From, To and the like: it is a user here."""
+    """Append *hostname* to addresses without a domain in From, To and the other address headers."""
     end = header_end(content)
 
     def edit(field: re.Match[bytes]) -> bytes:
@@ -129,7 +128,7 @@ def qualify(content: bytes, hostname: str) -> bytes:
 
 def _qualified(value: str, hostname: str) -> str:
     pieces: list[str] = []
-    mailbox: list[int] = []  # its pieces, without blanks and comments
+    mailbox: list[int] = []  # token indexes, excluding whitespace and comments
     depth = 0
     for match in ADDRESS_TOKEN.finditer(value + ","):
         kind = match.lastgroup
@@ -155,14 +154,13 @@ def without_bcc(content: bytes) -> bytes:
 
 
 def listed(text: str, *, always: bool) -> list[str]:
-    """
-    Return the recipients in one argument, which separates them by commas.
+    """Split a comma-separated recipient argument.
 
     Args:
-        always: Names without a domain may be among them. Else a comma may belong to a name, as in ``a,b@example.org``.
+        allow_unqualified: Whether items may lack a domain. If not, ``a,b@example.org`` is treated as one address.
 
     Raises:
-        ValueError: A quote or a comment is not closed.
+        ValueError: A quote or comment is not closed.
     """
     if "," not in text:
         return [text]
@@ -171,15 +169,14 @@ def listed(text: str, *, always: bool) -> list[str]:
 
 
 def parse_address(text: str, hostname: str) -> Address:
-    """
-    Read an address as people write it: with or without a display name; without a domain it is one of *hostname*.
+    """Parse an address with an optional display name. The domain defaults to *hostname*.
 
     Raises:
-        ValueError: It is none.
+        ValueError: The address is invalid.
     """
     written = text.strip()
     if not written.isprintable():
-        raise ValueError(f"{text!r} is not an address: it holds control characters")
+        raise ValueError(f"{text!r} is not an address: it contains control characters")
     if "<" in written:
         found = addresses_in(written)
         if len(found) != 1:

@@ -1,7 +1,7 @@
-"""Where ``mtaq send`` delivers to: the server it is given, or the relay on this host.
+"""Determine the server that ``mtaq send`` submits to: the one given, or the local relay.
 
-Of the configuration only the keys that say where the relay listens are read. Whoever calls sendmail may not be allowed
-to read the relay's keys and passwords, and a file that is missing is the relay's trouble, not that of cron's mail.
+Only the listening address is read from the configuration. Callers such as cron may not be allowed to read the relay's
+keys and passwords, and problems with those files must not stop their mail.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - compared with, not bound
 
 
 class Server(NamedTuple):
-    """Where to connect to.
+    """The address of an SMTP server.
 
     Attributes:
-        host: Name or address.
-        port: Of plain SMTP.
-        doubt: Why it may be the wrong one, in words for whoever cannot reach it.
+        host: A hostname or IP address.
+        port: A port without implicit TLS.
+        hint: Why the address may be wrong; shown if the connection fails.
     """
 
     host: str
@@ -33,25 +33,24 @@ class Server(NamedTuple):
 
 
 def server_of(args: argparse.Namespace) -> Server:
-    """
-    Return the server that the command line leads to; a configuration with mistakes ends the program with 78.
+    """Return the server from the command line or configuration. Exit with 78 if the configuration is invalid.
 
     Raises:
-        ValueError: It leads to none.
+        ValueError: No server can be determined.
     """
     if args.server is not None:
         return _given(args.server)
     path, doubt = args.config, ""
     if path is None and _is_private(DEFAULT_PATH):
         path = os.devnull
-        doubt = f"{DEFAULT_PATH} cannot be read by this user, so it may listen elsewhere; say --server"
+        doubt = f"{DEFAULT_PATH} cannot be read by this user, so the relay may be listening elsewhere; use --server"
     try:
         listen = load_some(("smtp-ip", "smtp-port"), path=path, environ=os.environ, overrides=args.overrides).listen
     except ConfigErrors as errors:
         print(errors, file=sys.stderr)
         sys.exit(exits.CONFIG)
     if not listen.smtp_port:
-        raise ValueError("the configuration has no smtp-port; say --server")
+        raise ValueError("the configuration has no smtp-port; use --server")
     host = listen.smtp_ip[0] if listen.smtp_ip and listen.smtp_ip[0] not in _WILDCARDS else "127.0.0.1"
     return Server(host, listen.smtp_port[0], doubt)
 
@@ -61,12 +60,12 @@ def _given(text: str) -> Server:
     if not colon or text.endswith("]") or (":" in host and not host.startswith("[")):
         host, port = text, "25"
     if not host:
-        raise ValueError(f"--server {text!r}: HOST[:PORT] is expected")
+        raise ValueError(f"--server {text!r}: expected HOST[:PORT]")
     return Server(host.removeprefix("[").removesuffix("]"), integer(1, 65_535)(port))
 
 
 def _is_private(path: str) -> bool:
-    """Is there a file that we may not read? Also when its folder says no more than that."""
+    """Return whether the permissions of *path* or its directory prevent reading it."""
     try:
         with open(path, "rb"):
             return False

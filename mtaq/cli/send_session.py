@@ -1,8 +1,8 @@
-"""Hands one message to a server for any number of recipients, in as many transactions as the server wants.
+"""Submit one message for any number of recipients, split into as many transactions as the server requires.
 
-All on one connection, unless the server ends it: another follows as long as the last one brought the list on. Of every
-recipient ``SendOutcome`` says what became of them, also when the server dies or the user interrupts. Nobody is offered
-again to whom the message may have gone.
+If the server closes the connection, a new one is opened as long as the previous one made progress. ``SendOutcome``
+tracks every recipient, even if the server crashes or the user interrupts. A recipient who may already have the message
+is never retried.
 """
 
 from __future__ import annotations
@@ -24,34 +24,34 @@ from mtaq.smtp.client_session import ClientSession, HostReply, wants_fewer, want
 
 CONNECT_TIMEOUT_S = 30.0
 _LOOK_AGAIN_S = 0.2
-#: RFC 5321 §4.5.3.2: the longest that the answer to a command, and to the whole content, may take.
+#: Reply timeouts for a command and for the message data (RFC 5321 §4.5.3.2).
 COMMAND_TIMEOUT_S = 300.0
 CONTENT_TIMEOUT_S = 600.0
-#: Taking leave is a courtesy.
+#: The reply to QUIT is not worth a long wait.
 QUIT_TIMEOUT_S = 5.0
-#: Where a server once had enough, the next transaction has no more than twice as many, and this many at least: it may
-#: have been a full mailbox that it meant.
+#: After a "too many recipients" reply, the next batch is at most twice the accepted size, but not below this, because
+#: the reply may really have meant a full mailbox.
 FEWEST_NEXT = 1_000
 
-#: A server that stores a copy for each recipient, as mtaq does, has to do so before it answers. So large messages go to
-#: fewer at a time: so many octets in all, but not to fewer than every server takes (RFC 5321 §4.5.3.1.8), so that
-#: sending the content again costs little beside delivering it.
+#: A server that stores a copy per recipient, as mtaq does, must write them all before replying. Batches are therefore
+#: limited by total size, but not below the 100 recipients that every server must accept (RFC 5321 §4.5.3.1.8), which
+#: keeps the cost of retransmitting the content small.
 COPIES_BYTES = 64 * 1024 * 1024
 FEWEST_TAKEN = 100
 
 
 @dataclass(slots=True)
 class SendOutcome:
-    """What became of every recipient.
+    """The outcome of a submission for every recipient.
 
     Attributes:
-        waiting: Nothing was sent to them; ``reason`` says why.
-        accepted: How many the server took the message for.
-        replies: What it said each time.
-        refused: Recipients it refused one by one, with the reply.
-        doubtful: They may have the message: all of it was sent, and the answer never came.
-        refusal: The reply that ended it for all who wait.
-        failure: What ended it without a reply.
+        pending: Recipients to whom nothing was sent; ``reason`` explains why.
+        accepted: The number of accepted recipients.
+        replies: The final reply of each successful transaction.
+        rejected: Individually rejected recipients and their replies.
+        unconfirmed: Recipients for whom the whole message was sent but no reply arrived.
+        rejection: The reply that rejected all pending recipients.
+        failure: The error that ended the submission without a reply.
     """
 
     waiting: Sequence[Address]
@@ -64,7 +64,7 @@ class SendOutcome:
 
     @property
     def is_refused(self) -> bool:
-        """Is another connection of no use? 421 ends only the one it comes on."""
+        """Whether reconnecting is pointless. A 421 reply only ends the current connection."""
         return self.refusal is not None and self.refusal.code != 421
 
     @property
@@ -74,29 +74,29 @@ class SendOutcome:
 
 
 def explain(error: OSError | RemoteProtocolError) -> str:
-    """Return why a server could not be spoken to, in words for whoever sends."""
+    """Describe a connection or protocol error for the user."""
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "timed out"
     if isinstance(error, ConnectionRefusedError):
-        return "connection refused; is the relay running, and on this port?"
+        return "connection refused; is the relay running on this port?"
     return str(error)
 
 
 class Submission:
-    """One message on its way to a server.
+    """The submission of one message to a server.
 
     Attributes:
-        outcome: Holds at any time.
+        outcome: The current outcome, valid even after an interruption.
     """
 
     def __init__(self, message: Transaction) -> None:
-        """Send *message* to its forward-paths, of which there may be more than a transaction takes."""
+        """Prepare to send *message*, which may have more recipients than one transaction allows."""
         self.outcome = SendOutcome(message.forward_paths)
         self._message = replace(message, forward_paths=())
-        self._most = len(message.forward_paths)  # in one transaction
+        self._most = len(message.forward_paths)  # recipients per transaction
 
     async def run(self, host: str, port: int, hostname: str, *, starts_within_s: float = 0) -> None:
-        """Offer it to the server at *host*, to which we are *hostname*; a server that starts may need some seconds."""
+        """Submit the message with *hostname* as the EHLO name, retrying refused connections for *startup_wait_s*."""
         patient_until = time.monotonic() + starts_within_s
         outcome = self.outcome
         while outcome.waiting:
@@ -115,7 +115,7 @@ class Submission:
                 return
 
     async def _offer(self, connection: _Connection) -> None:
-        """Make one transaction after the other, until nobody waits or the server has enough."""
+        """Run transactions until no recipients are pending or the server accepts no more."""
         outcome, session = self.outcome, connection.session
         outcome.refusal = connection.refusal or objection(self._message, session.extensions)
         if outcome.refusal is not None:
@@ -135,7 +135,7 @@ class Submission:
                 self._settle(session, batch)
 
     def _leave_out_untellable(self, session: ClientSession) -> None:
-        """Refuse addresses that this server has no words for (RFC 6531), so that the others get the message."""
+        """Reject non-ASCII recipients if the server lacks SMTPUTF8 (RFC 6531), so that the rest can be sent."""
         refused = {}
         for recipient in self.outcome.waiting:
             if not recipient.is_ascii:
@@ -147,10 +147,10 @@ class Submission:
             self.outcome.waiting = [each for each in self.outcome.waiting if each not in refused]
 
     def _settle(self, session: ClientSession, batch: Sequence[Address]) -> None:
-        """Note what was answered for each of *batch*, and how many there may be in the next."""
+        """Record the reply for each recipient in *batch* and adjust the batch size."""
         outcome = self.outcome
         again: list[Address] = []
-        last: HostReply | None = None  # to those that were not refused one by one
+        last: HostReply | None = None  # the reply for recipients not rejected individually
         taken = full_at = 0
         for number, (recipient, answer) in enumerate(zip(batch, session.replies, strict=True)):
             if answer is None and session.step.state == "message":
@@ -174,7 +174,7 @@ class Submission:
             outcome.replies.append(last.reply)
             if full_at:
                 self._most = min(self._most, max(2 * full_at, FEWEST_NEXT))
-        elif full_at and (last is None or last.state != "message"):  # some take nothing from who named too many
+        elif full_at and (last is None or last.state != "message"):  # some servers then reject the whole transaction
             self._most = full_at
         elif last is not None and wants_fewer(last.reply) and len(batch) > 1:
             self._most = len(batch) // 2
@@ -183,12 +183,11 @@ class Submission:
 
 
 async def ask(message: Transaction, host: str, port: int, hostname: str) -> dict[Address, Reply]:
-    """
-    Return what the server says to each recipient of *message*, of which nothing is sent.
+    """Return the server's reply for each recipient of *message*, without sending the content.
 
     Raises:
-        OSError: No connection, or no answer in time.
-        RemoteProtocolError: What answers does not speak SMTP.
+        OSError: The connection failed or timed out.
+        RemoteProtocolError: The server does not speak SMTP.
     """
     connection = _Connection(hostname)
     try:
@@ -207,11 +206,11 @@ async def ask(message: Transaction, host: str, port: int, hostname: str) -> dict
 
 
 class _Connection:
-    """Carries a ``ClientSession``.
+    """The network connection for a ``ClientSession``.
 
     Attributes:
-        session: What is said on it.
-        refusal: Why no transaction can be made.
+        session: The SMTP state machine.
+        rejection: The reply with which the server rejected the session, if any.
     """
 
     def __init__(self, hostname: str) -> None:
@@ -220,14 +219,13 @@ class _Connection:
         self._stream: TcpStream | None = None
 
     async def open(self, host: str, port: int, *, patient_until: float = 0) -> None:
-        """
-        Connect and introduce ourselves, inside TLS where that is offered, whatever the certificate.
+        """Connect, send EHLO, and use STARTTLS if offered, without verifying the certificate.
 
-        While nobody listens this tries again until *patient_until*, a time of ``time.monotonic``.
+        Refused connections are retried until *retry_until*, a ``time.monotonic`` value.
 
         Raises:
-            OSError: No connection; so below.
-            RemoteProtocolError: What answers does not speak SMTP; so below.
+            OSError: The connection failed. The other methods raise this too.
+            RemoteProtocolError: The server does not speak SMTP. The other methods raise this too.
         """
         session = self.session
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -253,7 +251,7 @@ class _Connection:
             self.refusal = session.refusal.reply
 
     async def exchange(self) -> None:
-        """Say what there is to say and take the answers, until none is due."""
+        """Send pending data and read replies until none is outstanding."""
         session, stream = self.session, self._stream
         assert stream is not None
         while True:
@@ -263,9 +261,9 @@ class _Connection:
                     async with asyncio.timeout(CONTENT_TIMEOUT_S):
                         await stream.drain()
                 except ConnectionError:
-                    break  # what the server said before it closed is read first
+                    break  # read any reply that the server sent before closing
                 if session.sending_content and stream.arrival().done():
-                    break  # it has heard enough
+                    break  # the server replied early
             if not session.awaited:
                 return
             wait_s = CONTENT_TIMEOUT_S if session.step.phase == "dot" else COMMAND_TIMEOUT_S
@@ -281,7 +279,7 @@ class _Connection:
         return data
 
     async def ask(self, command: bytes) -> Reply:
-        """Say one command that is not the session's, and return the answer."""
+        """Send one command, bypassing the state machine, and return the reply."""
         assert self._stream is not None
         self._stream.write(command)
         parser, until = ReplyParser(), asyncio.get_running_loop().time() + COMMAND_TIMEOUT_S
@@ -290,7 +288,7 @@ class _Connection:
         return replies[0]
 
     async def quit(self) -> None:
-        """Take leave, if the server still listens."""
+        """Send QUIT unless the session is already closing."""
         if self.session.closing:
             return
         self.session.quit()
@@ -299,6 +297,6 @@ class _Connection:
                 await self.exchange()
 
     def close(self) -> None:
-        """Close now."""
+        """Close the connection immediately."""
         if self._stream is not None:
             self._stream.abort()

@@ -1,33 +1,32 @@
-"""The options of sendmail, in the many ways in which programs write them, as ``mtaq send`` reads them.
+"""Translate a sendmail command line into arguments for ``mtaq send``.
 
-Letters may stand together (``-ti``), values behind their letter or apart, recipients anywhere, and ``--`` ends the
-options, as getopt has it. Taken is what Sendmail, Postfix, Exim, OpenSMTPD, sSMTP and msmtp take. Options without a
-meaning here are left out. Pure.
+As with getopt, flags may be combined (``-ti``), values may be attached or separate, recipients may appear anywhere, and
+``--`` ends the options. The options of Sendmail, Postfix, Exim, OpenSMTPD, sSMTP and msmtp are accepted; those that do
+not apply to mtaq are dropped.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-#: Letters with a value, and those that have one only if it stands behind them: -q, -q30m.
+#: Options that require a value, and options whose value is optional and must be attached (-q, -q30m).
 _VALUED = frozenset("ABCDFLMNOPRVXabefhopr")
 _MAYBE_VALUED = frozenset("EJdq")
-#: Letters without a value.
+#: Options without a value.
 _FLAGS = frozenset("46GITUcgimnstv")
-#: What has a meaning here; -r is from before -f, -I from before -bi.
+#: The options that mtaq implements. -r and -I are legacy forms of -f and -bi.
 _READ = {letter: f"-{letter}" for letter in "FNRVbfqitv"} | {"r": "-f", "I": "-b=i"}
-#: Long options whose value may stand apart.
+#: Long options whose value may be a separate argument.
 _LONG_VALUED = frozenset(("--server", "--config"))
 
 
 def spelled_out(arguments: Sequence[str]) -> list[str]:
-    """
-    Return *arguments* with each option by itself, its value behind it, and all recipients at the end.
+    """Return *arguments* with combined options split, values attached, and all recipients at the end.
 
     Raises:
-        ValueError: An option that no sendmail has, or one without its value.
+        ValueError: An option is unknown or lacks its value.
     """
-    if list(arguments) == ["-h"]:  # in company it has a number: the hops that a message has made
+    if list(arguments) == ["-h"]:  # with other arguments, -h is sendmail's hop count
         return ["--help"]
     options: list[str] = []
     recipients: list[str] = []

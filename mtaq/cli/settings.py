@@ -1,6 +1,6 @@
-"""How verbs get their settings: ``--config PATH`` and ``--key=value`` for every option.
+"""Load the settings for a command from ``--config PATH`` and ``--key=value`` overrides.
 
-A configuration with mistakes never gets further than here: all of them go to standard error, exit status 78.
+If the configuration is invalid, all errors are printed to standard error and the exit status is 78.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from collections.abc import Sequence
 from mtaq.cli import exits
 from mtaq.config import DEFAULT_PATH, PATH_VARIABLE, ConfigErrors, Settings, load
 
-EVERY_KEY = "Every configuration key is an option as well: --key=value, or --key alone for true."
+EVERY_KEY = "Any configuration key can be passed as an option: --key=value, or just --key for true."
 
 
 def add_settings_arguments(parser: argparse.ArgumentParser) -> None:
-    """Let a verb take ``--config`` and ``--key=value``; ``main`` collects the latter in ``args.overrides``."""
+    """Accept ``--config`` and ``--key=value``. ``main`` collects the latter in ``args.overrides``."""
     parser.add_argument(
         "--config",
         metavar="PATH",
         default=os.environ.get(PATH_VARIABLE) or None,
-        help=f"configuration file; without it that of {PATH_VARIABLE}, or {DEFAULT_PATH}, which need not exist",
+        help=f"configuration file; default: ${PATH_VARIABLE}, or {DEFAULT_PATH} if it exists",
     )
     parser.set_defaults(takes_overrides=True, overrides=())
     parser.epilog = EVERY_KEY
 
 
 def load_settings(args: argparse.Namespace) -> Settings:
-    """Load what the operator gave.
+    """Load the settings from the configuration file, the environment and the command line.
 
     Raises:
-        ConfigErrors: Every mistake in it.
+        ConfigErrors: The configuration is invalid.
     """
     return load(path=args.config, environ=os.environ, overrides=args.overrides)
 
 
 def load_or_exit(args: argparse.Namespace) -> Settings:
-    """Load what the operator gave and print its warnings; mistakes are printed, and the program ends with 78."""
+    """Load the settings and print any warnings. On errors, print them and exit with status 78."""
     try:
         settings = load_settings(args)
     except ConfigErrors as errors:

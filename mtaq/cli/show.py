@@ -1,4 +1,4 @@
-"""``mtaq show``: what the running instance is doing now."""
+"""``mtaq show``: display the live state of the running instance."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ from mtaq.deliver.requeue import WaitingMail
 from mtaq.model.parcel import Waiting
 from mtaq.net.control_socket import ask
 
-#: Sums over the processes; of the rest any process's word is as good.
+#: Columns that are summed across processes. The others are the same in every process.
 _SUMS = ("ready", "connections", "opening", "idle", "messages-per-minute")
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb with its objects."""
-    parser = subparsers.add_parser("show", help="what the running instance is doing now")
+    """Register ``show`` and its subcommands."""
+    parser = subparsers.add_parser("show", help="show current queues, destination sites and connections")
     verbs = parser.add_subparsers(metavar="WHAT", required=True)
-    add_verb(verbs, "queues", list_queues, "how many messages wait in each queue, and in which delay queue")
-    sites = add_verb(verbs, "sites", _sites, "what goes where: ready messages, connections, rates and limits")
+    add_verb(verbs, "queues", list_queues, "show the number of messages in each queue and delay queue")
+    sites = add_verb(verbs, "sites", _sites, "show ready messages, connections, rates and limits for each destination")
     sites.add_argument(
         "--parked",
         action="store_true",
-        help="count the messages in the delay queues as well, by the reason why they wait",
+        help="also count the messages in the delay queues, by cause",
     )
-    add_verb(verbs, "connections", _connections, "open connections, from clients and to mail hosts")
+    add_verb(verbs, "connections", _connections, "show open inbound and outbound connections")
 
 
 def _connections(args: argparse.Namespace) -> int:
@@ -64,7 +64,7 @@ def _sites(args: argparse.Namespace) -> int:
 
 
 def _ask_instance(args: argparse.Namespace, what: str) -> tuple[list[dict[str, Any]], int]:
-    """Ask every supervisor of the instance; without any the program ends."""
+    """Query every supervisor and return the rows and an exit status. Exit if none is running."""
     folder = Path(load_or_exit(args).process.run_directory)
     rows: list[dict[str, Any]] = []
     heard, problems = False, []
@@ -79,17 +79,17 @@ def _ask_instance(args: argparse.Namespace, what: str) -> tuple[list[dict[str, A
             continue
         heard = True
         rows += answer.get("rows", ())
-        problems += [f"{process} gives no answer" for process in answer.get("silent", ())]
+        problems += [f"{process} is not responding" for process in answer.get("silent", ())]
     for problem in problems:
         print(f"mtaq: {problem}", file=sys.stderr)
     if not heard:
-        print(f"mtaq: nothing runs in {folder}", file=sys.stderr)
+        print(f"mtaq: no instance is running in {folder}", file=sys.stderr)
         sys.exit(exits.UNAVAILABLE)
     return rows, exits.TEMPORARY if problems else exits.OK
 
 
 async def _parked(settings: Settings, broker: Broker) -> Mapping[str, Counter[str]]:
-    """Count what waits, by site (or domain, while that is not known) and cause."""
+    """Count delayed messages by site (or by domain, if the site is unknown) and cause."""
     found: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
     def look(waiting: Waiting) -> None:
@@ -101,7 +101,7 @@ async def _parked(settings: Settings, broker: Broker) -> Mapping[str, Counter[st
 
 
 def _merged(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counter[str]]) -> list[dict[str, Any]]:
-    """Return one row for each site and source; what waits stands with the first row of its site."""
+    """Return one row per site and source IP. Parked counts appear in each site's first row."""
     merged: dict[tuple[str, str], dict[str, Any]] = {}
     offline = [row for row in rows if "offline" in row]
     for row in rows:
@@ -129,7 +129,7 @@ def _merged(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counter[str]]) 
 
 
 def _table(rows: Sequence[Mapping[str, str]], nothing: str) -> None:
-    """Print rows of one kind after those of another: a table each."""
+    """Print a separate table for each distinct set of columns."""
     kinds: dict[tuple[str, ...], list[Mapping[str, str]]] = {}
     for row in rows:
         kinds.setdefault(tuple(row), []).append(row)

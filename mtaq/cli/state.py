@@ -1,8 +1,8 @@
-"""What the verbs of the runtime state share: a bounded way to the database, and how entries are printed.
+"""Helpers shared by commands: registration, rule database access with timeouts, and table output.
 
-A verb writes to the database itself and then hints to the running processes, when the broker can be reached at once;
-they find the change by looking as well, so a hint that fails is not worth a word. Root becomes ``user`` first, so that
-no file comes to be that the instance cannot write.
+Commands write to the database directly, then notify the running processes through the broker. Those also poll, so a
+failed notification is ignored. When run as root, a command first switches to ``user`` so that the instance can write
+any files it creates.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ Verb = Callable[[argparse.Namespace], int]
 def add_verb(
     verbs: Subparsers[argparse.ArgumentParser], name: str, func: Verb, words: str, **how: Any
 ) -> argparse.ArgumentParser:
-    """Add a verb that takes settings and ``--json``; *words* say what it does, *how* is for its ``Parser``."""
+    """Register a command that accepts settings and ``--json``. *parser_options* are passed to its ``Parser``."""
     parser = verbs.add_parser(name, help=words, description=words, **how)
     parser.add_argument("--json", action="store_true", help="print JSON")
     add_settings_arguments(parser)
@@ -55,7 +55,7 @@ def add_verb(
 
 
 def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
-    """Let a parser of values check an argument; its words become the usage error."""
+    """Wrap *parse* as an argparse type, so that its ``ValueError`` message becomes the usage error."""
 
     def check(text: str) -> T:
         try:
@@ -67,17 +67,17 @@ def argument(parse: Callable[[str], T]) -> Callable[[str], T]:
 
 
 def ask(args: argparse.Namespace, work: Callable[[Database], T], *, timeout_s: float = _DATABASE_TIMEOUT_S) -> T:
-    """Do *work*, which only reads, on the database of the settings; a failure ends the program with its status."""
+    """Run the read-only *work* on the rule database. On failure, exit with the matching status."""
     return _run(load_or_exit(args), work, hint=False, timeout_s=timeout_s)
 
 
 def read_state(settings: Settings, work: Callable[[Database], T]) -> T:
-    """Do *work*, which only reads, for a verb that has its settings already; otherwise as ``ask``."""
+    """Like ``query_database``, for a command that has already loaded its settings."""
     return _run(settings, work, hint=False)
 
 
 def read_if_there(settings: Settings, work: Callable[[Database], T]) -> T | None:
-    """Do *work*, which only reads; ``None`` when there is no database yet, or it cannot be read now."""
+    """Run the read-only *work*, or return ``None`` if the database is missing or unavailable."""
     if settings.state.database_address is None and not Path(settings.process.data_directory, "mtaq.db").exists():
         return None
     from mtaq.state.database import StateUnavailable
@@ -91,7 +91,7 @@ def read_if_there(settings: Settings, work: Callable[[Database], T]) -> T | None
 
 
 def change(args: argparse.Namespace, work: Callable[[Database], T], *, timeout_s: float = _DATABASE_TIMEOUT_S) -> T:
-    """Do *work*, which changes something, and hint to the running processes; otherwise as ``ask``."""
+    """Like ``query_database``, but audit the changes and notify the running processes."""
     settings = load_or_exit(args)
     if (doubt := misses_instance(settings)) is not None:
         print(f"warning: {doubt}", file=sys.stderr)
@@ -99,15 +99,15 @@ def change(args: argparse.Namespace, work: Callable[[Database], T], *, timeout_s
 
 
 def misses_instance(settings: Settings) -> str | None:
-    """Return why a change by *settings* reaches no instance: without any key nobody may connect to one."""
+    """Return a warning if no setting was given, since the change then probably targets the wrong database."""
     if settings.given:
         return None
-    return f"no configuration was found, so this changes {settings.process.data_directory}; name yours by --config"
+    return f"no configuration was found, so this changes {settings.process.data_directory}; specify one with --config"
 
 
 def author_here() -> Author:
-    """Return who types; somebody who became root by ``sudo`` is still who they were."""
-    from mtaq.state.change_log import Author  # takes half a second, and most verbs do without
+    """Return the current user for the audit log; under ``sudo``, the user who invoked it."""
+    from mtaq.state.change_log import Author  # slow to import, and most commands don't need it
 
     try:
         name = pwd.getpwuid(os.getuid()).pw_name
@@ -117,17 +117,17 @@ def author_here() -> Author:
 
 
 def note_deed(settings: Settings, author: Author, what: str) -> None:
-    """Note what was done with messages; it is done, whether it can be noted or not."""
+    """Record a completed queue operation in the audit log. A failure only prints a warning."""
     from mtaq.state.database import StateUnavailable
 
     try:
         asyncio.run(_do(settings, lambda database: database.note_deed(what), timeout_s=_NOTE_TIMEOUT_S, author=author))
     except (ConfigError, StateUnavailable, TimeoutError, OSError) as error:
-        print(f"mtaq: it is not noted who did this: {error}", file=sys.stderr)
+        print(f"mtaq: cannot write the audit log: {error}", file=sys.stderr)
 
 
 def _run(settings: Settings, work: Callable[[Database], T], *, hint: bool, timeout_s: float = _DATABASE_TIMEOUT_S) -> T:
-    from mtaq.state.database import StateUnavailable  # takes half a second, and most verbs do without
+    from mtaq.state.database import StateUnavailable  # slow to import, and most commands don't need it
     from mtaq.state.store import TooManyEntries
 
     author = author_here() if hint else None
@@ -145,8 +145,8 @@ def _run(settings: Settings, work: Callable[[Database], T], *, hint: bool, timeo
     except TooManyEntries as error:
         _fail(error, exits.CANNOT_CREATE)
     except TimeoutError:
-        _fail(f"the database did not answer within {timeout_s:g} s", exits.UNAVAILABLE)
-    except BrokenPipeError:  # whoever reads what is printed has seen enough
+        _fail(f"the database did not respond within {timeout_s:g} s", exits.UNAVAILABLE)
+    except BrokenPipeError:  # handled by main()
         raise
     except OSError as error:
         _fail(exits.explain(error), exits.of_os_error(error))
@@ -176,14 +176,14 @@ async def _do(
 
 
 async def _hint(settings: Settings, exchange: str) -> None:
-    from mtaq.broker import BrokerOptions, open_broker  # what only reads does without
+    from mtaq.broker import BrokerOptions, open_broker  # read-only commands don't need it
     from mtaq.broker.address import EmbeddedAddress, parse_addresses
 
     queues = settings.queues
     addresses = parse_addresses(",".join(queues.rabbitmq_address))
     if isinstance(addresses, EmbeddedAddress):
         return
-    logging.getLogger().addHandler(logging.NullHandler())  # that the broker is away is no business of this verb
+    logging.getLogger().addHandler(logging.NullHandler())  # a broker outage is harmless here
     options = BrokerOptions(
         addresses=addresses, verify=queues.rabbitmq_verify, declare=queues.rabbitmq_declare, name="mtaq command line"
     )
@@ -196,13 +196,13 @@ async def _hint(settings: Settings, exchange: str) -> None:
 
 
 def refuse(verb: str, mistake: object) -> NoReturn:
-    """End the program, saying that its arguments are wrong."""
+    """Print a usage error and exit with status 64."""
     print(f"mtaq {verb}: {mistake}", file=sys.stderr)
     sys.exit(exits.USAGE)
 
 
 def print_rows(rows: Sequence[Row], *, as_json: bool, nothing: str) -> None:
-    """Print entries as JSON, or as a table; *nothing* is said when there are none."""
+    """Print *rows* as JSON or as a table. An empty table prints *empty_text* instead."""
     if as_json:
         print(json.dumps([{name: _json(value) for name, value in row.items()} for row in rows], indent=2))
     elif rows:
@@ -215,7 +215,7 @@ def print_rows(rows: Sequence[Row], *, as_json: bool, nothing: str) -> None:
 
 
 def print_done(done: Sequence[str], missing: Sequence[str], *, verb: str, as_json: bool) -> int:
-    """Say what was removed and what was not there; return the exit status."""
+    """Print the removed and the missing items, and return the exit status."""
     if as_json:
         print(json.dumps({verb: done, "missing": missing}, indent=2))
     else:

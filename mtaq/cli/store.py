@@ -1,6 +1,6 @@
-"""``mtaq store``: the message store, from which large content comes (``storage-address``).
+"""``mtaq store``: manage the message store (``storage-address``), which holds large messages.
 
-Exit status 66 when there is no such content, 69 when the store does not answer.
+The exit status is 66 if the content is not found and 69 if the store is unavailable.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _TEST = b"mtaq store check\r\n"
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``store`` and its verbs."""
-    words = "the message store, where large content is"
+    """Register ``store`` and its subcommands."""
+    words = "check, clean up and read the message store"
     verbs = subparsers.add_parser("store", help=words, description=words).add_subparsers(
-        required=True, metavar="VERB", title="verbs"
+        required=True, metavar="COMMAND", title="commands"
     )
-    add_verb(verbs, "check", _check, "write, read and delete a test object, and count what is there")
+    add_verb(verbs, "check", _check, "write, read and delete a test object, and count the stored objects")
     add_verb(verbs, "sweep", _sweep, "delete old content that no queued message refers to (also runs daily)")
-    getting = add_verb(verbs, "get", _get, "write the content that a message has under its key to standard output")
-    getting.add_argument("key", metavar="KEY", help="the property key of the message; mtaq queue peek shows it")
+    getting = add_verb(verbs, "get", _get, "write the content stored under a key to standard output")
+    getting.add_argument("key", metavar="KEY", help="the message's key property, as shown by `mtaq queue peek`")
 
 
 def _check(args: argparse.Namespace) -> int:
@@ -48,12 +48,12 @@ def _check(args: argparse.Namespace) -> int:
         is_right = objects.read(name, 0, len(_TEST)) == _TEST
         objects.delete([name])
         if not is_right:
-            raise ContentLost("the message store does not return what it was given")
+            raise ContentLost("the message store returned different data than was written")
         sizes = [each.size_bytes for each in objects.listed() if "~" not in each.name]
         return len(sizes), sum(sizes), store.read_id()
 
     count, size_bytes, store_id = _on_store(args, work)
-    summary = f"works; {count} contents, {size_bytes} bytes; store ID {store_id}"
+    summary = f"OK: {count} objects, {size_bytes} bytes; store ID {store_id}"
     _say(args, {"contents": count, "size-bytes": size_bytes, "id": store_id}, summary)
     return exits.OK
 
@@ -67,7 +67,7 @@ def _sweep(args: argparse.Namespace) -> int:
         return run_in_loop(with_queues())
 
     result = _on_store(args, work)
-    summary = f"deleted {result.deleted} contents, {result.size_bytes} bytes"
+    summary = f"deleted {result.deleted} objects, {result.size_bytes} bytes"
     if result.pending:
         summary += f"; {result.pending} more will be deleted if they stay unreferenced for storage-ttl"
     _say(args, {"deleted": result.deleted, "size-bytes": result.size_bytes, "pending": result.pending}, summary)
@@ -88,14 +88,14 @@ def _say(args: argparse.Namespace, found: dict[str, int | str], words: str) -> N
 
 
 def _on_store(args: argparse.Namespace, work: Callable[[Settings, MessageStore], T]) -> T:
-    """Do *work* on the store of the settings; a failure ends the program with its status."""
+    """Run *work* on the configured message store. On failure, exit with the matching status."""
     settings = load_or_exit(args)
     status = exits.UNAVAILABLE
     try:
         as_user(settings)
         store = store_for(settings.storage)
         if store is None:
-            raise ConfigError("there is no message store; set it first", key="storage-address")
+            raise ConfigError("no message store is configured", key="storage-address")
         return work(settings, store)
     except ConfigError as error:
         problem, status = str(error), exits.CONFIG

@@ -1,7 +1,7 @@
-"""One instance: binds the ports, becomes the configured user, starts the workers and starts them again when they die.
+"""The supervisor, which starts the worker processes and restarts them when they exit.
 
-The supervisor carries no mail. It owns what must outlive a worker: the listening sockets, the settings, the topology of
-the broker, the numbers for ``/metrics``. A worker that is killed loses nothing but the sessions it had.
+It handles no mail itself. It owns everything that must outlive a worker: the listening sockets, the settings, the
+broker topology and the ``/metrics`` data. Killing a worker loses only its open sessions.
 """
 
 from __future__ import annotations
@@ -45,31 +45,31 @@ from mtaq.telemetry.vocabulary import (
 )
 from mtaq.version import __version__
 
-#: Wait before a dead worker is started again; doubled while it dies young, up to the last.
+#: The restart delay doubles, up to the maximum, while a worker keeps exiting soon after it starts.
 RESTART_FIRST_S = 0.2
 RESTART_LAST_S = 30.0
 YOUNG_S = 10.0
 
-#: Files of a worker that are no connections: broker, logs, the loop.
+#: File descriptors that a worker needs for the broker, logs and event loop.
 SPARE_DESCRIPTORS = 100
 
-#: How a worker ends whom a restart would not help.
+#: Worker exit statuses that a restart cannot fix.
 FINAL = (exits.CONFIG, exits.NO_PERMISSION)
 
-#: Roles that carry mail; of the others nothing is noticed when they die.
+#: The roles that handle mail. Other workers do not affect readiness.
 MAIL = ("receive", "deliver")
 
-#: Workers have 30 s for their transactions; then they are killed.
+#: Workers get 30 s to finish their transactions and are killed after this time.
 STOP_S = 35.0
 
 
 @dataclass
 class Worker:
-    """One worker process and what it last said of itself."""
+    """A worker process and its last reported status."""
 
     role: str
     number: int
-    is_first: bool = False  # of its role under this supervisor; it runs the periodic tasks
+    is_first: bool = False  # the first worker of each role runs the periodic tasks
     process: asyncio.subprocess.Process | None = None
     control: Control | None = None
     said: dict[str, Any] = field(default_factory=dict)
@@ -77,17 +77,17 @@ class Worker:
 
     @property
     def ready(self) -> bool:
-        """Does it run, and does its broker answer?"""
+        """Whether the worker is running and its broker is available."""
         return bool(self.said.get("ready"))
 
     @property
     def carries_mail(self) -> bool:
-        """Does the instance need it?"""
+        """Whether the worker receives or delivers mail."""
         return self.role in MAIL
 
 
 class Supervisor:
-    """Runs the workers of some roles until told to stop."""
+    """Runs the workers for a set of roles until it is stopped."""
 
     def __init__(
         self,
@@ -109,9 +109,9 @@ class Supervisor:
         self._prepare_queues = prepare_queues
         self._metrics_folder = metrics_folder
         self._reloads = 0
-        self._before: Settings | None = None  # the last reload
+        self._before: Settings | None = None  # for rolling back the last reload
         self._worker_error = ""  # why a worker rejected the last reload
-        self._secret = secrets.token_bytes(32)  # what workers of one role must agree on
+        self._secret = secrets.token_bytes(32)  # shared by all workers
         self._queues_ready = False
         self._stopping = asyncio.Event()
         self._force = asyncio.Event()
@@ -131,13 +131,13 @@ class Supervisor:
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._on_stop)
         loop.add_signal_handler(signal.SIGHUP, self._on_reload)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, exits.SIGNALS)  # those that came while we started are heard now
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, exits.SIGNALS)  # deliver any signals that arrived during startup
         keepers = [asyncio.create_task(self._keep(worker)) for worker in self.workers]
         preparing = asyncio.create_task(self._prepare())
         await self._stopping.wait()
         preparing.cancel()
         for listener in itertools.chain(*self._listeners.values()):
-            listener.sock.close()  # whoever connects now is refused at once, and not left waiting
+            listener.sock.close()  # refuse new connections instead of leaving them waiting
         self._events.write(SERVICE_STOPPING, role="run", pid=os.getpid())
         for worker in self.workers:
             self._signal(worker, signal.SIGTERM)
@@ -147,11 +147,11 @@ class Supervisor:
 
     @property
     def ready(self) -> bool:
-        """Are all workers up that carry mail, and their broker as well?"""
+        """Whether all mail workers are running and connected to the broker."""
         return not self._stopping.is_set() and all(worker.ready for worker in self.workers if worker.carries_mail)
 
     def report(self) -> dict[str, Any]:
-        """Return what ``/ready`` shows."""
+        """Return the response body of ``/ready``."""
         return {
             "ready": self.ready,
             "workers": [
@@ -220,7 +220,7 @@ class Supervisor:
                 worker.control.send(settings=settings.to_raw(), reload=self._reloads)
 
     def _take_back(self, reload: int) -> None:
-        """A worker cannot use what the *reload*-th brought: all go on as before, those too that are started later."""
+        """Restore the previous settings for all workers after one of them rejected reload number *reload*."""
         if reload == self._reloads and self._before is not None:
             before, self._before = self._before, None
             self._use(before)
@@ -241,17 +241,17 @@ class Supervisor:
                 self._signal(worker, signal.SIGKILL)
         await asyncio.gather(*keepers)
 
-    # The queues.
+    # Queue setup.
 
     async def _prepare(self) -> None:
-        """Declare what is missing, as long as it takes; workers take mail only afterwards."""
+        """Declare missing queues, waiting indefinitely for the broker. Workers accept mail only afterwards."""
         try:
             await self._prepare_queues(self._settings, self._events)
         except (TopologyMismatch, ConfigError) as error:
             print(f"mtaq: {error}", file=sys.stderr)
             self._give_up(exits.CONFIG)
             return
-        except Exception as error:  # the top of a task: what cannot be prepared must not look like waiting
+        except Exception as error:  # exit rather than appear to wait forever
             self._events.bug(error)
             self._give_up(exits.SOFTWARE)
             return
@@ -272,12 +272,12 @@ class Supervisor:
             started_at = loop.time()
             try:
                 process = await self._start(worker)
-            except OSError as error:  # no memory, no descriptors: there may be some later
+            except OSError as error:  # memory or file descriptors may become available again
                 if isinstance(error, PermissionError) and all(other.process is None for other in self.workers):
                     user = self._settings.process.user or os.getuid()
                     print(
-                        f"mtaq: the user {user} may not run {sys.executable}: install Python and mtaq where every user "
-                        "may read them, not in a home directory",
+                        f"mtaq: the user {user} may not run {sys.executable}: install Python and mtaq in a "
+                        "world-readable location, not in a home directory",
                         file=sys.stderr,
                     )
                     self._give_up(exits.NO_PERMISSION)
@@ -297,7 +297,7 @@ class Supervisor:
             metrics.forget_process(self._metrics_folder, process.pid)
             if self._stopping.is_set():
                 return
-            if status in FINAL and worker.carries_mail:  # the worker has said why; starting it again would not help
+            if status in FINAL and worker.carries_mail:  # the worker printed the error; a restart would not help
                 self._give_up(status)
                 return
             young = loop.time() - started_at < YOUNG_S
@@ -319,7 +319,7 @@ class Supervisor:
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "mtaq.cli.worker", worker.role, str(theirs),
                 pass_fds=[theirs, *handed_down], stdin=asyncio.subprocess.DEVNULL,
-                process_group=0,  # Ctrl-C is for us alone, also while a worker is not ready for signals
+                process_group=0,  # keep Ctrl-C from workers, which may not handle signals yet
             )  # fmt: skip
         except OSError:
             os.close(ours)
@@ -402,11 +402,11 @@ async def supervise(
 
 
 def warnings(settings: Settings, roles: Sequence[str]) -> Iterator[str]:
-    """Yield what the operator should know of this start."""
+    """Yield warnings about the configuration, to be logged at startup."""
     if "receive" not in roles:
         return
     if settings.queues.rabbitmq_inbox is None:
-        which = "received mail" if settings.queues.rabbitmq_local is None else "mail for other than local addresses"
+        which = "received mail" if settings.queues.rabbitmq_local is None else "mail for non-local addresses"
         yield f"rabbitmq-inbox is empty: {which} is discarded"
     descriptors, connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0], settings.listen.smtp_connections
     if descriptors != resource.RLIM_INFINITY and descriptors < connections + SPARE_DESCRIPTORS:
@@ -414,7 +414,7 @@ def warnings(settings: Settings, roles: Sequence[str]) -> Iterator[str]:
 
 
 def open_monitor(settings: Settings, supervisor: Supervisor, metrics_folder: str) -> Monitor | None:
-    """Open ``metrics-port``, when there is one."""
+    """Start the HTTP server on ``metrics-port``, if configured."""
     address = settings.process.metrics_port
     if address is None:
         return None

@@ -1,7 +1,7 @@
-"""``mtaq suppress``: who gets nothing?
+"""``mtaq suppress``: manage the suppression list.
 
-There may be millions of entries, so they are read, printed and imported piece by piece. A file is a table with one
-entry a line, of which only the pattern must be there; a list of addresses is such a file.
+The list may have millions of entries, so imports and exports are streamed. Files have one entry per line, and only the
+pattern column is required.
 """
 
 from __future__ import annotations
@@ -41,26 +41,32 @@ _ABOUT = {name: arguments_of(Suppression)[name] for name in ("reason", "expires_
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``suppress`` and its verbs."""
+    """Register ``suppress`` and its subcommands."""
     parser = subparsers.add_parser("suppress", help=VERBS["suppress"].words)
-    verbs = parser.add_subparsers(metavar="VERB", required=True)
-    adding = add_verb(verbs, "add", _add, "send nothing to these recipients; an entry that is there is replaced")
+    verbs = parser.add_subparsers(metavar="COMMAND", required=True)
+    adding = add_verb(verbs, "add", _add, "stop sending to these recipients; replaces existing entries for them")
     add_arguments(adding, _CONDITIONS | _ABOUT)
-    removing = add_verb(verbs, "remove", _remove, "send to them again; exit status 1 when an entry was not there")
+    removing = add_verb(verbs, "remove", _remove, "remove suppressions; exit status 1 if any is not found")
     add_arguments(removing, _CONDITIONS)
-    listing = add_verb(verbs, "list", _list, "print entries that have not ended, by their patterns")
-    listing.add_argument("--limit", metavar="N", type=int, default=1000, help="at most so many; default: 1000")
-    showing = add_verb(verbs, "show", _show, "print the entries that hold an address; exit status 1 without any")
-    showing.add_argument("address", metavar="ADDRESS", type=argument(parse_address), help="as in RCPT")
-    words = "add the entries of a file; wrong lines are reported and left out, and make the exit status 65"
+    listing = add_verb(verbs, "list", _list, "list active suppressions, sorted by pattern")
+    listing.add_argument(
+        "--limit", metavar="N", type=int, default=1000, help=("maximum number of entries; default: 1000")
+    )
+    showing = add_verb(
+        verbs, "show", _show, "show the suppressions that match an address; exit status 1 if there are none"
+    )
+    showing.add_argument("address", metavar="ADDRESS", type=argument(parse_address), help="a recipient address")
+    words = "import suppressions from a file; invalid lines are reported and skipped, with exit status 65"
     importing = add_verb(verbs, "import", _import, words)
-    importing.add_argument("file", metavar="FILE", help=f"lines of CSV: {','.join(NAMES)}; - is standard input")
+    importing.add_argument(
+        "file", metavar="FILE", help=(f"a CSV file with the columns {','.join(NAMES)}; - reads standard input")
+    )
     importing.add_argument(
         "--encoding", metavar="NAME", type=argument(_encoding),
-        help="of a file that is neither UTF-8 nor UTF-16, such as cp1252",
+        help="the file's encoding, such as cp1252, if it is not UTF-8 or UTF-16",
     )  # fmt: skip
     add_arguments(importing, _ABOUT)
-    add_verb(verbs, "export", _export, "print all entries as import reads them")
+    add_verb(verbs, "export", _export, "export all suppressions in the import format")
 
 
 def _encoding(text: str) -> str:
@@ -98,7 +104,7 @@ def _remove(args: argparse.Namespace) -> int:
 def _list(args: argparse.Namespace) -> int:
     most = max(0, args.limit)
     found = ask(args, lambda database: list(islice(SuppressionStore(database).all(utc_now()), most)))
-    print_rows([_row(entry) for entry in found], as_json=args.json, nothing="nobody is suppressed")
+    print_rows([_row(entry) for entry in found], as_json=args.json, nothing="the suppression list is empty")
     return exits.OK
 
 
@@ -126,7 +132,7 @@ def _import(args: argparse.Namespace) -> int:
         def add(database: Database) -> int:
             return SuppressionStore(database).put(lines.entries(), now=now, on_stored=progress.tell)
 
-        before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # stopped by others is interrupted, too
+        before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # treat SIGTERM like Ctrl-C
         try:
             imported = change(args, add, timeout_s=_TIMEOUT_S)
         except TableError as error:
@@ -142,7 +148,7 @@ def _import(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps({"imported": imported, "wrong": lines.wrong}, indent=2))
     else:
-        print(f"imported {imported}" + (f", {lines.wrong} lines were wrong" if lines.wrong else ""))
+        print(f"imported {imported}" + (f", {lines.wrong} lines were invalid" if lines.wrong else ""))
     return exits.DATA if lines.wrong else exits.OK
 
 
@@ -152,7 +158,7 @@ def _standard_input() -> BinaryIO:
 
 
 class _Progress:
-    """Says from time to time how many entries are stored: soon on a terminal, elsewhere when it takes long."""
+    """Reports import progress, frequently on a terminal and rarely otherwise."""
 
     def __init__(self) -> None:
         self._stored = 0
@@ -160,38 +166,38 @@ class _Progress:
         self._told_at = time.monotonic()
 
     def tell(self, stored: int) -> None:
-        """Take note that so many are stored."""
+        """Update the number of stored entries, and print it if the interval has elapsed."""
         self._stored = stored
         if time.monotonic() - self._told_at >= self._every_s:
             self._told_at = time.monotonic()
             print(f"mtaq suppress: {stored} stored so far", file=sys.stderr, flush=True)
 
     def stop(self) -> None:
-        """Say what an import that did not end has left."""
+        """Print how far an interrupted import got."""
         print(
-            f"mtaq suppress: stopped; the first {self._stored} entries are stored. "
-            "Import the whole file again to have all: what is there is replaced",
+            f"mtaq suppress: stopped; the first {self._stored} entries are stored. Import the whole file again to "
+            "finish; existing entries are replaced",
             file=sys.stderr,
         )
 
 
 class _Mistakes:
-    """Prints what is wrong in a file, as far as anybody reads it."""
+    """Prints the first errors in an imported file."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._told = 0
 
     def tell(self, line: int, mistake: str) -> None:
-        """Print a mistake, unless there were many."""
+        """Print an error, unless the limit has been reached."""
         if self._told < _MOST_MISTAKES_TOLD:
             self._told += 1
             print(f"{self._name}:{line}: {mistake}", file=sys.stderr)
 
     def tell_rest(self, lines: SuppressionFile) -> None:
-        """Say how many mistakes were not told one by one, and how the file was read where that is not plain."""
+        """Print the number of unreported errors and any notes on how the file was interpreted."""
         if lines.wrong > self._told:
-            print(f"{self._name}: {lines.wrong - self._told} more lines are wrong", file=sys.stderr)
+            print(f"{self._name}: {lines.wrong - self._told} more lines are invalid", file=sys.stderr)
         for note in lines.notes:
             print(f"{self._name}: {note}", file=sys.stderr)
 
@@ -205,7 +211,7 @@ def _export(args: argparse.Namespace) -> int:
 
 
 def _print_all(entries: Iterable[Suppression], *, as_json: bool) -> None:
-    """Print entries as CSV, or as a JSON object each line."""
+    """Print suppressions as CSV or JSON Lines."""
     if not as_json:
         sys.stdout.writelines(export_suppressions(entries))
         return

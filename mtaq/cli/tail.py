@@ -1,7 +1,7 @@
-"""``mtaq tail``: what happens to messages, live, as far as filter words let it through.
+"""``mtaq tail``: follow message events live, optionally filtered.
 
-Reads the history, so it costs the relay nothing, and works as root or as the instance's user whatever the application
-log is. What comes faster than anybody reads is counted and not shown.
+It reads the history files, so it adds no load to the relay and works with any application log setting. It must run as
+root or as the service user. Events beyond a readable rate are counted instead of shown.
 """
 
 from __future__ import annotations
@@ -24,23 +24,27 @@ from mtaq.telemetry.history_files import Follower
 from mtaq.telemetry.query import Query
 
 READ_EVERY_S = 0.5
-#: Most lines that are shown at a time, and how many of the past begin the list.
+#: Maximum lines shown per poll, and the number of past events shown at startup.
 MOST_LINES = 100
 PAST_LINES = 10
 _LONGEST = 400
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
-    parser = add_filter_verb(subparsers, "tail", _tail, "what happens to messages, live; filter words choose some")
-    parser.add_argument("words", metavar="WORD", nargs="*", help="such as event:deferred site:example -to:ann@")
+    """Register the ``tail`` command."""
+    parser = add_filter_verb(subparsers, "tail", _tail, "follow message events live, optionally filtered")
+    parser.add_argument(
+        "words", metavar="WORD", nargs="*", help=("search terms, such as event:deferred site:example -to:ann@")
+    )
 
 
 def _tail(args: argparse.Namespace) -> int:
     query = query_of("tail", args.words, now=utc_now())
     settings = load_or_exit(args)
     if not settings.log.history_size:
-        print("mtaq tail: nothing is kept, as history-size is 0; the application log has the events", file=sys.stderr)
+        print(
+            "mtaq tail: the history is disabled (history-size is 0); see the application log instead", file=sys.stderr
+        )
         return exits.UNAVAILABLE
     follower = Follower(history_folder(settings), is_past_wanted=True)
     show = _show_json if args.json else _show
@@ -49,11 +53,11 @@ def _tail(args: argparse.Namespace) -> int:
         time.sleep(READ_EVERY_S)
         left_out = _some(follower.read(), query, show, most=MOST_LINES)
         if left_out:
-            print(f"mtaq: {left_out} more are not shown; another word makes them fewer", file=sys.stderr)
+            print(f"mtaq: {left_out} more are not shown; add a search term to narrow the output", file=sys.stderr)
 
 
 def _some(records: list[Record], query: Query, show: Callable[[Record], None], *, most: int) -> int:
-    """Show the newest *most* of those that *query* means; return how many were left out."""
+    """Show the newest *limit* records that match *query*, and return the number omitted."""
     chosen = [record for record in records if query.matches(record)]
     for record in chosen[-most:]:
         show(record)
@@ -70,7 +74,7 @@ def _show(record: Record) -> None:
 
 
 def line_of(record: Record) -> str:
-    """Return an event as a line: when, what, for whom, by which way, and what was said."""
+    """Format an event as one line: time, event, addresses, host and reply."""
     at = str(record.get("at", "")).partition("T")[2][:12]
     what = str(record.get("event", "")).removeprefix("delivery.").removeprefix("message.")
     who = f"{record.get('reverse_path') or '<>'} to {record.get('forward_path') or '?'}"

@@ -14,7 +14,7 @@ def print_error(command: str, problem: object, status: int = exits.OK) -> int:
 
 
 def plain(text: str) -> str:
-    """Return *text* on one line, without what a terminal would obey, marks that turn the direction of text included."""
+    """Return *text* on one line, with control and bidirectional formatting characters replaced."""
     return "".join(
         each if each.isprintable() else " " if each.isspace() else "\N{REPLACEMENT CHARACTER}" for each in text
     )

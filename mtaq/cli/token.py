@@ -1,4 +1,4 @@
-"""``mtaq token make``: a token for the API of the web console, printed once."""
+"""``mtaq token make``: generate an API token and print it once."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from mtaq.state.kinds.token import ApiToken, digest_of_token, new_token
 
 
 def add_verbs(verbs: Subparsers[argparse.ArgumentParser], kind: Kind) -> None:
-    """Add it below ``token``."""
-    words = "make a token for a program and print it, once; it takes the place of the one with its name"
+    """Register the ``token make`` subcommand."""
+    words = "generate an API token and print it once; replaces any token with the same name"
     making = add_verb(verbs, "make", lambda args: _make(args, kind), words)
     add_arguments(making, {name: each for name, each in arguments_of(ApiToken).items() if name != "sha256"})
 

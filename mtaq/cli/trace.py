@@ -1,4 +1,4 @@
-"""``mtaq trace``: the whole story of a message, and a sentence for whoever asks for it."""
+"""``mtaq trace``: show the history of a message and a reply for the customer."""
 
 from __future__ import annotations
 
@@ -40,24 +40,26 @@ MOST_STORIES = 20
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the verb."""
+    """Register the ``trace`` command."""
     parser = add_filter_verb(
-        subparsers, "trace", _trace, "the whole story of a message; exit status 1 when nothing is known of it"
+        subparsers, "trace", _trace, "show the full history of a message; exit status 1 if it is not found"
     )
-    parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="whose mail, or which; and other filter words")
-    parser.add_argument("--queues", action="store_true", help="look for it in the outbox's queues as well, all of them")
-    parser.add_argument("--log", dest="logs", metavar="FILE", action="append", default=[], help="a log file more")
+    parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, a message ID or other search terms")
+    parser.add_argument("--queues", action="store_true", help="also scan the outbox, delay and dead-letter queues")
+    parser.add_argument(
+        "--log", dest="logs", metavar="FILE", action="append", default=[], help=("also search this log file")
+    )
 
 
 def _trace(args: argparse.Namespace) -> int:
     query = query_of("trace", args.words, now=utc_now())
     settings = load_or_exit(args)
     if not query.terms:
-        print("mtaq trace: expected an address or an id", file=sys.stderr)
+        print("mtaq trace: expected an address or a message ID", file=sys.stderr)
         return exits.USAGE
     folder = history_folder(settings)
     found = find_stories(folder, query, most=MOST_STORIES)
-    if not found.stories:  # it may have come this second
+    if not found.stories:  # a very recent event may not have been written yet
         time.sleep(1.2 * WRITE_EVERY_S)
         found = find_stories(folder, query, most=MOST_STORIES)
     stories, lines = list(found.stories), [{"file": str(folder), **record} for record in found.records]
@@ -75,13 +77,13 @@ def _trace(args: argparse.Namespace) -> int:
         answer = {"stories": told, "lines": lines, "waits": waits, "suppressed": suppressed}
         print(json.dumps(answer, indent=2, ensure_ascii=False, default=datetime.isoformat))
     else:
-        notes = [f"{each['message-id']} for {each['recipient']} waits in {_where(each)}" for each in waits]
+        notes = [f"{each['message-id']} for {each['recipient']} is waiting in {_where(each)}" for each in waits]
         print_stories(stories, [*notes, *(f"{name} is on the suppression list" for name in suppressed)])
         if found.is_cut:
-            print("mtaq: there may be more, and older messages; add a word such as since:2d", file=sys.stderr)
+            print("mtaq: there may be older matches; narrow the search with a term such as since:2d", file=sys.stderr)
         if not stories and not waits:
             looked = ", ".join(map(str, [folder, *paths]))
-            print(plain(f"mtaq: nothing is known of {' '.join(args.words)} (looked at {looked})"), file=sys.stderr)
+            print(plain(f"mtaq: no messages found for {' '.join(args.words)} (searched {looked})"), file=sys.stderr)
     return exits.OK if stories or waits else exits.FAILURE
 
 
@@ -91,12 +93,12 @@ def _as_json(story: Story) -> dict[str, Any]:
 
 
 def log_files(settings: Settings) -> list[Path]:
-    """Return the log files of the settings."""
+    """Return the paths of the configured log files."""
     return [Path(target) for target in settings.log.application_log if target.startswith("/")]
 
 
 def _in_logs(paths: Sequence[Path], query: Query) -> list[Record]:
-    """Find the newest messages that *query* means in log files, and all lines about them."""
+    """Return all log records of the newest messages that match *query*."""
     hits = search(paths, needles(query), query.matches)
     _, ids = newest_messages([line.record for line in hits.lines], MOST_STORIES)
     found = search(paths, ids) if ids else hits
@@ -107,7 +109,7 @@ def _in_logs(paths: Sequence[Path], query: Query) -> list[Record]:
 
 
 async def _waits(settings: Settings, broker: Broker, query: Query) -> list[dict[str, Any]]:
-    """Look for messages in the outbox, its delay queues and the queue of dead letters."""
+    """Find matching messages in the outbox, its delay queues and the dead-letter queue."""
     outbox, dead = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
     found: list[dict[str, Any]] = []
     texts = [text.encode() for text in needles(query)]
@@ -146,7 +148,7 @@ def _where(wait: dict[str, Any]) -> str:
 
 
 def _is_suppressed(settings: Settings, recipient: str) -> bool:
-    """Is there an entry that holds it, whatever sender and tag that is about?"""
+    """Return whether any suppression matches *recipient*, regardless of sender and tag."""
     try:
         address = plain_text(parse_mailbox(recipient, strict=False, smtputf8=True))
     except ValueError:

@@ -1,7 +1,7 @@
-"""Finding a message in log files: the named ones, and what rotation made of them (``.1``, ``.2.gz`` …).
+"""Search log files and their rotated copies (``.1``, ``.2.gz`` and so on) for a message.
 
-Reads lines, never a whole file, the newest file first, and stops at its bounds. Only lines in JSON can be found; a file
-that cannot be read is told and left out.
+Files are streamed, newest first, until a limit is reached. Only JSON lines can match. Unreadable files are reported and
+skipped.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-#: Most that is read of all files together, uncompressed; longest line; most lines found.
+#: Search limits. The total counts uncompressed bytes across all files.
 MOST_BYTES = 4 * 1024**3
 MOST_LINE_BYTES = 1024 * 1024
 MOST_FOUND = 1000
@@ -21,18 +21,18 @@ MOST_ROTATED = 60
 
 
 class Line(NamedTuple):
-    """A line that is about the message."""
+    """A matching log record and the file that it came from."""
 
     file: str
     record: dict[str, Any]
 
 
 class Searched(NamedTuple):
-    """What a search came to.
+    """The result of a log search.
 
     Attributes:
-        lines: In the order of their times.
-        problems: Files that could not be read, or not to the end; one sentence each.
+        lines: The matches in chronological order.
+        problems: A message for each file that could not be read completely.
     """
 
     lines: list[Line]
@@ -40,7 +40,7 @@ class Searched(NamedTuple):
 
 
 def rotated(path: Path) -> list[Path]:
-    """Return *path* and what rotation made of it, the newest first."""
+    """Return *path* and its rotated copies, newest first."""
     names = f"{path.name}.*"
     found = [each for each in path.parent.glob(names) if each.is_file()] if path.parent.is_dir() else []
     found.sort(key=lambda each: each.stat().st_mtime, reverse=True)
@@ -50,9 +50,9 @@ def rotated(path: Path) -> list[Path]:
 def search(
     paths: Sequence[Path], texts: Sequence[str], is_wanted: Callable[[dict[str, Any]], bool] | None = None
 ) -> Searched:
-    """Find every line with one of *texts*, in any case, that *is_wanted*.
+    """Find the lines that contain one of *texts*, ignoring case, and satisfy *predicate*.
 
-    Without that, *texts* are ids of messages or transactions, and each line is about one of them.
+    Without a predicate, *texts* are message or transaction IDs, and a line must belong to one of them.
     """
     needles = [_transaction(text).lower().encode() for text in texts]
     lines: list[Line] = []
@@ -72,14 +72,14 @@ def search(
         except (OSError, EOFError, zlib.error) as error:
             problems.append(f"{path}: {error}")
         if left < 0 or len(lines) >= MOST_FOUND:
-            problems.append(f"{path}: not read to the end; older lines were not looked at")
+            problems.append(f"{path}: not read to the end; older lines were not searched")
             break
     lines.sort(key=lambda line: str(line.record.get("at", "")))
     return Searched(lines, problems)
 
 
 def is_about(record: dict[str, Any], ids: Sequence[str]) -> bool:
-    """Is a line about one of *ids*? Reception names the transaction, delivery each recipient's message."""
+    """Return whether *record* belongs to one of *ids*. Inbound events carry only the transaction ID."""
     named = record.get("message_id")
     if not isinstance(named, str) or not named:
         return False
@@ -87,7 +87,7 @@ def is_about(record: dict[str, Any], ids: Sequence[str]) -> bool:
 
 
 def _transaction(id: str) -> str:
-    """Return the id of the transaction that a message came with; *id* itself when it has no number."""
+    """Return *id* without its recipient number suffix, if it has one."""
     before, _, number = id.rpartition(".")
     return before if before and number.isdecimal() else id
 

@@ -1,6 +1,6 @@
-"""Stories on a terminal: one in full, of several a line each before the newest.
+"""Terminal output for message traces: a summary line for each, then the newest in full.
 
-The last line is the sentence to copy.
+The last line is the reply for the customer.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ _INDENT = 14
 
 
 def print_stories(stories: Sequence[Story], notes: Sequence[str]) -> None:
-    """Print *stories*, the newest in full, and *notes* on how things are now."""
+    """Print *traces*, the newest in full, with *notes* about the current state."""
     for line in lines_of_stories(stories, notes):
         print(plain(line))
 
 
 def lines_of_stories(stories: Sequence[Story], notes: Sequence[str]) -> Iterator[str]:
-    """Yield the lines of ``print_stories``."""
+    """Yield the lines that ``print_traces`` prints."""
     if len(stories) > 1:
         for story in stories:
             yield _row(story)
@@ -46,7 +46,7 @@ def _row(story: Story) -> str:
 
 
 def _whole(story: Story) -> Iterator[str]:
-    yield story.subject or "(no subject is known)"
+    yield story.subject or "(subject unknown)"
     yield f"from {story.sender or '<>'} to {story.recipient or '?'}  {story.message_id}".rstrip()
     yield story.headline
     yield ""

@@ -1,6 +1,6 @@
-"""What ``mtaq config check`` says of the files of users that ``smtp-auth`` names.
+"""Validation of ``smtp-auth`` user files for ``mtaq config check``.
 
-A start does not look at them: a file may be filled while mtaq runs, and it is read again then.
+They are not checked at startup, because users can be added while mtaq is running.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _MOST_TOLD = 20
 
 
 def check_users_files(settings: Settings) -> bool:
-    """Print how many can log in by each file, and the lines that let nobody in; can somebody by each?"""
+    """Print each file's user count and invalid lines. Return whether every file has a usable entry."""
     options = [settings.reception, *settings.ports.values()]
     logins = (login for each in options for login in each.smtp_auth)
     paths = dict.fromkeys(login.path for login in logins if isinstance(login, FileLogin))
@@ -32,9 +32,9 @@ def _check(path: str) -> bool:
     for number, reason in found.unusable[:_MOST_TOLD]:
         print(f"warning: {path}:{number}: {reason}", file=sys.stderr)
     if (more := len(found.unusable) - _MOST_TOLD) > 0:
-        print(f"warning: {path}: {more} more lines let nobody in", file=sys.stderr)
+        print(f"warning: {path}: {more} more lines are invalid", file=sys.stderr)
     if not found.usable:
-        print(f"smtp-auth: nobody can log in by {path}; expected lines of user:hash", file=sys.stderr)
+        print(f"smtp-auth: no valid users in {path}; expected lines of user:hash", file=sys.stderr)
         return False
     print(f"{path}: {found.usable} {'user' if found.usable == 1 else 'users'} can log in")
     return True

@@ -1,7 +1,7 @@
-"""Which verbs there are: the module of each, and what it does in a line.
+"""The table of top-level commands, with the module and summary of each.
 
-``mtaq help`` is printed from here, so that nobody waits for the import of every verb; a test compares these lines with
-those of the parsers.
+``mtaq help`` uses this table to avoid importing every command. A test checks that the summaries match those of the
+parsers.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 
 class Verb(NamedTuple):
-    """A verb of the first level."""
+    """A top-level command."""
 
-    module: str  #: its ``add_parser(subparsers)`` adds the verb, and maybe others
+    module: str  #: its ``add_parser(subparsers)`` registers the command
     words: str
 
 
 def _of_entries() -> dict[str, Verb]:
-    """Return the verbs of entries: one for each file of a kind, whose first line says what it is about."""
+    """Return a command for each rule type module, summarized by the first line of its docstring."""
     found = {}
     for path in sorted((Path(__file__).parent.parent / "state" / "kinds").glob("[!_]*.py")):
         with path.open(encoding="utf-8") as file:
@@ -31,68 +31,72 @@ _ENTRIES = _of_entries()
 
 GROUPS: dict[str, dict[str, Verb]] = {
     "Set up and run": {
-        "init": Verb("mtaq.cli.init", "write a first configuration, a systemd unit and folders; overwrites nothing"),
+        "init": Verb("mtaq.cli.init",
+            "create an initial configuration, a systemd unit and directories; never overwrites files"),
         "config": Verb("mtaq.cli.config", "check, show and document the configuration"),
         "run": Verb("mtaq.cli.run", "receive and deliver mail until stopped"),
-        "receive": Verb("mtaq.cli.run", "only receive: SMTP to the inbox queue"),
-        "deliver": Verb("mtaq.cli.run", "only deliver: the outbox queue to mail hosts"),
-        "console": Verb("mtaq.cli.console", "only the web console, of an instance that runs without one"),
-        "reload": Verb("mtaq.cli.instance", "have the running instance read its configuration anew"),
+        "receive": Verb("mtaq.cli.run", "run only the inbound SMTP server"),
+        "deliver": Verb("mtaq.cli.run", "run only outbound delivery"),
+        "console": Verb("mtaq.cli.console", "run only the web console"),
+        "reload": Verb("mtaq.cli.instance", "reload the configuration of the running instance"),
     },
-    "Look, and find mail": {
-        "status": Verb("mtaq.cli.instance", "what runs here, and whether it can work; exit status 0 or 69"),
+    "Monitoring and queues": {
+        "status": Verb("mtaq.cli.instance", "show whether mtaq is running and ready; exit status 0 or 69"),
         "doctor": Verb(
             "mtaq.cli.doctor",
             "diagnose this installation and suggest fixes; exits with 1 if a check fails",
         ),
         "health": Verb(
             "mtaq.cli.instance",
-            "ask the running instance whether it can work; exit status 0 or 69 (needs metrics-port)"
+            "check that the running instance is ready; exit status 0 or 69 (requires metrics-port)"
         ),
-        "show": Verb("mtaq.cli.show", "what the running instance is doing now"),
-        "trace": Verb("mtaq.cli.trace", "the whole story of a message; exit status 1 when nothing is known of it"),
-        "tail": Verb("mtaq.cli.tail", "what happens to messages, live; filter words choose some"),
-        "queue": Verb("mtaq.cli.queue", "the queues and the messages in them"),
-        "store": Verb("mtaq.cli.store", "the message store, where large content is"),
-        "inject": Verb("mtaq.cli.queue", "put a message into the outbox: JSON as its consumers expect it"),
+        "show": Verb("mtaq.cli.show", "show current queues, destination sites and connections"),
+        "trace": Verb("mtaq.cli.trace", "show the full history of a message; exit status 1 if it is not found"),
+        "tail": Verb("mtaq.cli.tail", "follow message events live, optionally filtered"),
+        "queue": Verb("mtaq.cli.queue", "list, inspect, move, purge, export and import queued messages"),
+        "store": Verb("mtaq.cli.store", "check, clean up and read the message store"),
+        "inject": Verb("mtaq.cli.queue", "submit JSON messages to the outbox"),
         "flush": Verb(
-            "mtaq.cli.flush", "attempt now what waits for a later attempt; limits and pauses hold as ever"
+            "mtaq.cli.flush", "retry deferred messages now; throttles and pauses still apply"
         ),
-        "requeue": Verb("mtaq.cli.requeue", "move dead letters back to the outbox, or to the script that refused them"),
-        "resend": Verb("mtaq.cli.resend", "send messages that have ended once more, if their content was kept"),
+        "requeue": Verb("mtaq.cli.requeue",
+            "move dead letters back to the outbox, or to the script that rejected them"),
+        "resend": Verb("mtaq.cli.resend", "resend delivered or failed messages, if their content was retained"),
     },
-    "Try it": {
-        "send": Verb("mtaq.cli.send", "hand a message from standard input to the relay, as sendmail does"),
+    "Sending and testing": {
+        "send": Verb("mtaq.cli.send", "submit a message from standard input (sendmail-compatible)"),
         "render": Verb(
-            "mtaq.cli.render", "show the message that a template and its data make, as a file to open in a mail program"
+            "mtaq.cli.render", "render a templated message as an .eml file without sending it"
         ),
         "sink": Verb(
             "mtaq.sink.main", "a mail host for tests: takes every message, keeps it or not, misbehaves on request"
         ),
         "check-auth": Verb(
             "mtaq.cli.check_auth",
-            "try a login with the forms of smtp-auth; exit status 0 accepted, 77 refused, 75 nobody could say",
+            "test an SMTP AUTH login; exit status 0 accepted, 77 rejected, 75 backend unavailable",
         ),
         "check-domain": Verb(
             "mtaq.cli.check_domain",
             "check a sending domain's SPF, DKIM, DMARC and other DNS records; "
             "exits with 1 if a check fails",
         ),
-        "check-message": Verb("mtaq.cli.check_message", "say what the checks find of a message, and why"),
+        "check-message": Verb("mtaq.cli.check_message",
+            "run the inbound checks (SPF, DKIM, DMARC, spam) on a message file"),
     },
-    "Reception, while it runs": {name: _ENTRIES.pop(name) for name in ("local", "block")},
-    "Delivery, while it runs": {
+    "Inbound rules": {name: _ENTRIES.pop(name) for name in ("local", "block")},
+    "Delivery rules": {
         **{name: _ENTRIES.pop(name) for name in ("source", "pool", "warm-up", "throttle", "pause")},
-        "resume": Verb("mtaq.cli.resume", "end pauses: by their ids, or by what was paused; exit status 1 without any"),
-        "suppress": Verb("mtaq.cli.suppress", "the suppression list: who gets nothing"),
+        "resume": Verb("mtaq.cli.resume",
+            "resume paused delivery, by pause ID or conditions; exit status 1 if no pause matches"),
+        "suppress": Verb("mtaq.cli.suppress", "manage the suppression list"),
         **_ENTRIES,
     },
     "Help": {
-        "help": Verb("mtaq.cli.help", "this list, or what a verb takes: mtaq help pool add"),
-        "completion": Verb("mtaq.cli.help", "print what makes bash, zsh or fish complete verbs and options"),
+        "help": Verb("mtaq.cli.help", "show this list, or help for a command: mtaq help pool add"),
+        "completion": Verb("mtaq.cli.help", "print a completion script for bash, zsh or fish"),
         "version": Verb("mtaq.cli.version", "print the version of mtaq, Python and the event loop"),
     },
 }  # fmt: skip
-"""Heading → its verbs, in the order in which a newcomer needs them."""
+"""Commands by help heading, in the order that a new user needs them."""
 
 VERBS: dict[str, Verb] = {name: verb for group in GROUPS.values() for name, verb in group.items()}

@@ -1,4 +1,4 @@
-"""``mtaq version``: what is installed, for reports of what went wrong."""
+"""``mtaq version``: print version details for bug reports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.version import __version__
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``version``."""
+    """Register the ``version`` command."""
     words = "print the version of mtaq, Python and the event loop"
     subparsers.add_parser("version", help=words, description=words).set_defaults(func=_version)
 
@@ -25,7 +25,7 @@ def _version(_args: argparse.Namespace) -> int:
 
 
 def is_compiled() -> bool:
-    """Is this the compiled build (docs/develop/compiled.md)?"""
+    """Return whether this is the mypyc-compiled build (see docs/develop/compiled.md)."""
     return find_spec("mtaq.hot_path__mypyc") is not None
 
 

@@ -1,10 +1,10 @@
-"""One worker process: ``python -m mtaq.cli.worker ROLE FD``, started by the supervisor and by nobody else.
+"""The entry point of a worker process. Only the supervisor starts it, with the arguments ``ROLE FD``.
 
-Learns everything else over FD (``mtaq.net.control``), and tells it how the broker is. SIGTERM, or a supervisor that is
-gone, stops it in order.
+The worker receives its settings over the control channel on FD and reports the broker's state there. It shuts down
+gracefully on SIGTERM or when the supervisor exits.
 
-The services are imported inside ``main``: metrics open their files when they are declared, and what the system refuses
-then ends in a sentence and an exit status like anything else that it refuses.
+Services are imported lazily because declaring metrics opens files, and ``main`` must be able to turn those errors into
+a message and an exit status.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ WATCH_S = 0.25
 
 
 def main() -> int:
-    """Run until told to stop; return the exit status."""
+    """Run until stopped and return the exit status."""
     role, fd = sys.argv[1], int(sys.argv[2])
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor decides
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor handles these
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         run_in_loop(work(role, fd))
-    except ConfigError as error:  # what a restart does not mend, such as files of a newer version
+    except ConfigError as error:  # a restart cannot fix this, e.g. data from a newer version
         print(f"mtaq: {error}", file=sys.stderr)
         return exits.CONFIG
-    except BrokerError as error:  # the journal's disk is full, say; there may be room when we are started again
+    except BrokerError as error:  # may be temporary, e.g. the journal's disk is full
         print(f"mtaq: {error}", file=sys.stderr)
         return exits.UNAVAILABLE
     except OSError as error:
@@ -56,7 +56,7 @@ def main() -> int:
 
 
 async def work(role: str, fd: int) -> None:
-    """Be a worker of *role*: ``receive`` or ``deliver``."""
+    """Run the service for *role*: ``receive``, ``deliver`` or ``console``."""
     from mtaq.model.times import utc_now
 
     stop = asyncio.Event()
@@ -104,7 +104,7 @@ async def work(role: str, fd: int) -> None:
 
 
 def collect_rarely() -> None:
-    """Look for garbage that refers to itself every 10,000 objects instead of 700, and never among what is here now."""
+    """Freeze the objects created at startup and raise the collection threshold from 700 to 10,000."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000, 10, 10)
@@ -112,7 +112,7 @@ def collect_rarely() -> None:
 
 
 def build(role: str, settings: Settings, first: dict[str, Any], events: EventLog) -> Reception | Delivery:
-    """Build the services of *role* from the supervisor's first words."""
+    """Build the service for *role* from the supervisor's startup message."""
     if role == "deliver":
         from mtaq.deliver.main import Delivery
 
@@ -127,7 +127,7 @@ async def obey(
     control: Control, part: Reception | Delivery, settings: Settings, first: dict[str, Any], events: EventLog,
     stop: asyncio.Event,
 ) -> None:  # fmt: skip
-    """Do what the supervisor says, until it is gone."""
+    """Handle messages from the supervisor until the control channel closes."""
     said: dict[str, Any] | None = first
     opening: asyncio.Task[None] | None = None
     try:
@@ -155,9 +155,9 @@ async def obey(
 
 
 def failed(task: asyncio.Task[None], events: EventLog) -> bool:
-    """Log why *task* failed, if it did: the supervisor starts us again."""
+    """Log the exception of *task*, if any, and return whether it failed."""
     error = None if task.cancelled() else task.exception()
-    if isinstance(error, OSError):  # a port that another program has taken meanwhile
+    if isinstance(error, OSError):  # e.g. another program has taken the port
         print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
     elif error is not None:
         events.bug(error)
@@ -165,7 +165,7 @@ def failed(task: asyncio.Task[None], events: EventLog) -> bool:
 
 
 async def watch(control: Control, part: Reception | Delivery, events: EventLog) -> None:
-    """Tell supervisor and log when the broker comes and goes."""
+    """Report changes of the broker's state to the supervisor and the log."""
     from mtaq.broker.health import Outage
 
     last: BrokerState | None = None
@@ -180,7 +180,7 @@ async def watch(control: Control, part: Reception | Delivery, events: EventLog) 
                 outage.began(part.broker, part.broker.trouble)
             elif last is BrokerState.UP and state is BrokerState.SILENT:
                 outage.began(
-                    part.broker, "it confirms nothing: a cluster without its majority, or a host that stands still"
+                    part.broker, "no publisher confirms: the cluster may have lost its quorum, or the host may be hung"
                 )
             last = state
         await asyncio.sleep(WATCH_S)
@@ -194,7 +194,7 @@ async def watch_peers(part: Reception | Delivery, settings: Settings, events: Ev
         await asyncio.sleep(WATCH_S)
     try:
         await PeerWatch(settings, part.broker, events, role).run()
-    except Exception as error:  # the top of a task that mail does not depend on
+    except Exception as error:  # a failure here must not affect mail
         events.bug(error)
 
 

@@ -1,1 +1,1 @@
-"""The web console and its REST API, in a process of their own. The relay never imports this."""
+"""The web console and REST API, which run in their own process. Mail workers never import this package."""

@@ -1,7 +1,7 @@
-"""Who comes in: the headers of every answer, requests from other sites, logins, tokens and what each may do.
+"""Middleware for security headers, CSRF protection, authentication and authorization.
 
-Nothing behind this has to look again. Without a login the console listens on this machine alone, and then a page of
-another site must not reach it under a name of its own (DNS rebinding).
+Route handlers rely on these checks and do not repeat them. With authentication disabled, the console listens only on
+loopback and checks the Host header to prevent DNS rebinding.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-"""Subjects, HELO names and replies are written by strangers: nothing on a page may run but our own files."""
+"""Subjects, HELO names and replies are untrusted, so pages may run only the console's own scripts."""
 
 _is_endless = re.compile(r"/api/v1/(live|tail)").fullmatch
 _is_this_machine = re.compile(r"(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?").fullmatch
 
 Tokens = Callable[[], dict[str, ApiToken]]
-"""Digest → token, of those that have not ended."""
+"""Returns the unexpired API tokens by digest."""
 
 
 class Access:
-    """The way to *app*."""
+    """ASGI middleware that checks every request before passing it to *app*."""
 
     def __init__(self, app: ASGIApp, options: ConsoleOptions, sessions: Sessions, tokens: Tokens) -> None:
         self._app = app
@@ -54,7 +54,7 @@ class Access:
         self._tokens = tokens
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request, or hand it on."""
+        """Reject the request or pass it to the application."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -66,7 +66,7 @@ class Access:
                     headers.setdefault(name, value)
             await send(message)
 
-        if scope["method"] == "HEAD" and not _is_endless(scope["path"]):  # the server leaves out the content
+        if scope["method"] == "HEAD" and not _is_endless(scope["path"]):  # the server omits the body
             scope = {**scope, "method": "GET"}
         refusal = self._refusal(scope)
         # Event streams outlive this check, so they repeat it.
@@ -74,16 +74,16 @@ class Access:
         await (refusal or self._app)(scope, receive, send_on)
 
     def _refusal(self, scope: Scope) -> ASGIApp | None:
-        """Return what is answered to who may not come in; else note who asks."""
+        """Return an error response if the request is not allowed; otherwise set the current viewer."""
         headers, method, path = Headers(scope=scope), str(scope["method"]), str(scope["path"])
         if not self._options.needs_login and not _is_this_machine(headers.get("host", "")):
-            return problem(421, "Without a login the console is for this machine alone. Open it as localhost.")
+            return problem(421, "Authentication is disabled, so the console is only available as localhost.")
         if method not in SAFE and _is_from_elsewhere(headers):
-            return problem(403, "This came from a page of another site. Do it in the console itself.")
+            return problem(403, "Cross-site requests are not allowed. Perform this action in the console.")
         if "authorization" in headers:
             found = self._program(headers["authorization"])
             if found is None:
-                return problem(401, "The token is not known, or has ended.", headers={"WWW-Authenticate": "Bearer"})
+                return problem(401, "The token is invalid or has expired.", headers={"WWW-Authenticate": "Bearer"})
         else:
             found = self._person(headers) if self._options.needs_login else ANYBODY
         if found is None:
@@ -92,12 +92,12 @@ class Access:
         if found.domains is not None and not is_for_domains(path):
             if path == "/":
                 return RedirectResponse("/messages", status_code=303)
-            return problem(403, f"{found.name} sees the mail of {', '.join(found.domains)} only.")
+            return problem(403, f"{found.name} can only access mail for {', '.join(found.domains)}.")
         needed = scope_for(method, path)
         if needed not in found.scopes and not is_open(path):
             if found.is_program:
-                return problem(403, f"Needs the scope {needed}.")
-            return problem(403, f"Needs the role {'operate' if needed == 'send' else needed}.")
+                return problem(403, f"Requires the scope {needed}.")
+            return problem(403, f"Requires the role {'operate' if needed == 'send' else needed}.")
         return None
 
     def _program(self, authorization: str) -> Viewer | None:
@@ -112,13 +112,13 @@ class Access:
 
 
 def person(user: str, options: ConsoleOptions) -> Viewer | None:
-    """Return what *user*, who has logged in, may do; ``None`` for nothing."""
+    """Return the permissions of an authenticated *user*, or ``None`` if the user has no role."""
     rule = options.role_of(user)
     return None if rule is None else Viewer(user, SCOPES_OF[rule.role], rule.domains or None)
 
 
 def _is_from_elsewhere(headers: Headers) -> bool:
-    """Did the page of another site send this? Browsers say where a request comes from."""
+    """Return whether the Origin or Sec-Fetch-Site header indicates a cross-site request."""
     origin = headers.get("origin")
     if headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
         return True

@@ -1,4 +1,4 @@
-"""What people and programs do with mail: put a message into the outbox, requeue dead letters, try waiting mail now."""
+"""Queue operations for the console and API: inject, requeue dead letters and retry deferred mail."""
 
 from __future__ import annotations
 
@@ -19,22 +19,21 @@ from mtaq.model.parcel import BrokerState, Waiting
 
 
 def connected(known: Known) -> None:
-    """Fail at once while the broker is away.
+    """Fail fast if the broker is not connected.
 
     Raises:
-        BrokerUnavailable: It is.
+        BrokerUnavailable: The broker is down.
     """
     if known.queues.broker.state is not BrokerState.UP:
-        raise BrokerUnavailable(f"{known.broker_name()} does not answer: {known.queues.trouble or 'it is away'}")
+        raise BrokerUnavailable(f"{known.broker_name()} is unavailable: {known.queues.trouble or 'not connected'}")
 
 
 async def inject(known: Known, message: dict[str, object], key: str, *, dry_run: bool) -> Effect:
-    """
-    Put *message* into the outbox; one with the same caller, *key* and recipient is sent once.
+    """Publish *message* to the outbox. Messages with the same caller, *key* and recipient are sent once.
 
     Raises:
-        FieldError: Delivery would not understand it.
-        BrokerError: It is not stored.
+        FieldError: The message is invalid.
+        BrokerError: The message could not be queued.
     """
     caller = viewer.get()
     is_restricted = "inject" not in caller.scopes
@@ -58,12 +57,12 @@ async def inject(known: Known, message: dict[str, object], key: str, *, dry_run:
     if not dry_run:
         connected(known)
         await inject_message(known.queues.broker, known.settings, injection)
-    text = f"A message to {injection.recipient} {'would go into' if dry_run else 'is in'} {outbox}."
+    text = f"A message to {injection.recipient} {'would be' if dry_run else 'was'} queued in {outbox}."
     return Effect(sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run, ids=[injection.message_id])
 
 
 async def requeue(known: Known, reason: str, limit: int | None, *, dry_run: bool) -> Effect:
-    """Requeue dead letters, those with *reason* or all, at most *limit*."""
+    """Requeue up to *limit* dead letters, optionally only those with *reason*."""
     connected(known)
     taken = 0
 
@@ -81,20 +80,20 @@ async def requeue(known: Known, reason: str, limit: int | None, *, dry_run: bool
     text = f"{begin(number, 'dead letter')} {verb} back to the queue {'it' if number == 1 else 'they'} came from."
     sentences = [Chip(text=text)]
     if done.refused:
-        text = f"{begin(done.refused, 'message')} stayed: the queue did not take them."
+        text = f"{begin(done.refused, 'message')} could not be moved: the destination queue rejected the publish."
         sentences.append(Chip(text=text, tone="lost"))
     match = f" --match 'reason={reason}'" if reason else ""
     return Effect(sentences=sentences, command=f"mtaq requeue{match}", done=not dry_run, ids=[])
 
 
 async def flush(known: Known, *, site: str, ids: list[str], dry_run: bool) -> Effect:
-    """Attempt now what waits for a later attempt, of a site or with these ids; limits and pauses hold as ever."""
+    """Retry the deferred messages for *site* or with *ids*. Throttles and pauses still apply."""
     if bool(site) == bool(ids):
-        raise FieldError("site", "Say which site, or which ids.")
+        raise FieldError("site", "Specify either a site or message IDs.")
     connected(known)
     selection = Wanted(site=site or None, ids=frozenset(ids))
     number = (await flush_deferred(known.queues.broker, known.settings, selection, dry_run=dry_run)).moved
     verb = "would be" if dry_run else "is" if number == 1 else "are"
-    text = f"{begin(number, 'message')} {verb} attempted now."
+    text = f"{begin(number, 'message')} {verb} queued for immediate retry."
     command = f"mtaq flush {site}" if site else "mtaq flush " + " ".join(f"--id {id}" for id in ids)
     return Effect(sentences=[Chip(text=text)], command=command, done=not dry_run, ids=ids)

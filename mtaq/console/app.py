@@ -1,4 +1,4 @@
-"""The web application: pages for people, the API for programs; who comes in is ``access``'s work."""
+"""The ASGI application: HTML pages and the REST API, behind the access middleware."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ STATIC = Path(__file__).parent / "static"
 
 
 def make_app(console: Console, events: EventLog) -> ASGIApp:
-    """Return the application; what is asked goes to ``request.app.state.console``.
+    """Build the application. Handlers reach *console* as ``request.app.state.console``.
 
     Raises:
-        OSError: The key of the sessions cannot be read.
+        OSError: The session signing key cannot be read.
     """
     app = FastAPI(title="mtaq", version=__version__, docs_url=None, redoc_url=None, openapi_url="/api/v1/openapi.json")
     app.state.console = console

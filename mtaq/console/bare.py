@@ -1,4 +1,4 @@
-"""Pages without a menu: for people who are not let in yet, and for what could not be done."""
+"""Pages without the menu: the login form and error pages."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ _TEMPLATES = Environment(loader=PackageLoader("mtaq.console"), autoescape=True)
 def bare_page(
     template: str, status: int = 200, headers: Mapping[str, str] | None = None, /, **values: str
 ) -> HTMLResponse:
-    """Return the page that *template* makes of *values*."""
+    """Render *template* with *values* as an HTML response."""
     text = _TEMPLATES.get_template(template).render(values)
     return HTMLResponse(text, status_code=status, headers=dict(headers or {}))

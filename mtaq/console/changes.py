@@ -1,4 +1,4 @@
-"""Who did what: changes of entries are noted where they are made, what is done with queues is noted here."""
+"""Read the audit log and record queue operations in it. The database records rule changes itself."""
 
 from __future__ import annotations
 
@@ -21,34 +21,36 @@ ANSWER_S = 10.0
 
 
 class Changes:
-    """What is noted in the database at *address*."""
+    """The audit log in the database at *address*."""
 
     def __init__(self, address: str) -> None:
         self._address = address
 
     async def list(self, cursor: str = "") -> ChangeList:
-        """Return the newest changes, or those after *cursor*, the ``next`` of the page before.
+        """Return a page of records, newest first. *cursor* is the previous page's ``next``.
 
         Raises:
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
+            StateUnavailable: The database is unreachable.
+            TimeoutError: The query timed out.
         """
         found = await self._do(lambda database: database.noted(below=cursor, most=PAGE + 1))
         rows = [_row(change) for change in found[:PAGE]]
-        text = "Nobody has changed anything yet."
+        text = "The audit log is empty."
         if rows:
             text = f"The last change was made on {rows[0].at.day} {rows[0].at:%B at %H:%M} UTC."
         following = found[PAGE - 1].id if len(found) > PAGE else None
         return ChangeList(headline=Headline(text=text), rows=rows, next=following)
 
     async def note(self, effect: Effect) -> Effect:
-        """Note who did what *effect* says, if it was done, and return the effect; what is done stays so."""
+        """Record a completed operation and return *effect*, with a warning added if recording failed."""
         if not effect.done:
             return effect
         try:
             await self._do(lambda database: database.note_deed(effect.command))
         except (StateUnavailable, TimeoutError):
-            missing = Chip(text="It is not noted who did it, because the database does not answer.", tone="later")
+            missing = Chip(
+                text=("This was not recorded in the audit log because the database is unavailable."), tone="later"
+            )
             return effect.model_copy(update={"sentences": [*effect.sentences, missing]})
         return effect
 
@@ -63,7 +65,7 @@ class Changes:
 
 
 def _row(change: NotedChange) -> ChangeRow:
-    """Return a change in words."""
+    """Format an audit record for display."""
     what = change.what
     if change.before is not None or change.after is not None:
         verb = "Added" if change.before is None else "Removed" if change.after is None else "Changed"

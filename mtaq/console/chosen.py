@@ -1,16 +1,16 @@
-"""Which messages somebody means: single ones, or all that a query finds."""
+"""The selection of messages for a bulk action."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-#: Messages that are meant at once.
+#: Maximum number of messages per action.
 MOST_CHOSEN = 500
 
 
 class Chosen(NamedTuple):
-    """Messages: those with *ids*, or else those that *query* finds with *outcome*."""
+    """The messages with *ids*, or else those that match *query* and *outcome*."""
 
     ids: Sequence[str] = ()
     query: str = ""

@@ -1,4 +1,4 @@
-"""Who is connected to this instance, asked of its processes, and who was turned away."""
+"""Connected and recently rejected SMTP clients."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from mtaq.net.control_socket import ask
 from mtaq.net.run_directory import find_supervisors
 from mtaq.state.kinds.block import Block, BlockList
 
-#: Most that one page shows of each.
+#: Maximum rows in each list.
 MOST = 200
 
 
 async def list_clients(known: Known) -> ClientList:
-    """Return who is connected, and who was turned away in the last hour."""
+    """Return the open sessions and the clients rejected in the last hour."""
     sessions = await _sessions(Path(known.settings.process.run_directory))
     refused = known.traffic.refusals.since(int(time.time()))
     blocks = BlockList(entry for entry in known.entries.get("blocks", ()) if isinstance(entry, Block))
     times = sum(each.number for each in refused)
     if sessions is None:
-        text = "The relay does not say who is connected."
+        text = "The relay is not responding, so connected clients are unknown."
     else:
         text = f"{begin(len(sessions), 'client is', 'clients are')} connected."
-    more = f"{begin(times, 'session was', 'sessions were')} refused in the last hour." if times else ""
+    more = f"{begin(times, 'session was', 'sessions were')} rejected in the last hour." if times else ""
     return ClientList(
         headline=Headline(text=text, more=more),
         sessions=None if sessions is None else sessions[:MOST],

@@ -1,7 +1,7 @@
-"""Several instances on one broker as one: consoles hand the frames of their processes on to each other.
+"""Share statistics between the consoles of instances that use the same broker.
 
-Once a second, over an exchange of their own beside ``cluster-exchange``. An instance is heard through its console, so
-each needs one. What is lost on the way is missing in the numbers, and an instance that says nothing is silent.
+Each console broadcasts its processes' counter frames once a second, on an exchange named after ``cluster-exchange``. An
+instance is therefore only visible if it runs a console. Lost frames are not retransmitted.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ TELL_TIMEOUT_S = 5.0
 
 
 class Cluster:
-    """The way to the other consoles."""
+    """Exchanges counter frames with the other consoles."""
 
     def __init__(self, broker: Broker, exchange: str, node: str, take: Callable[[Frame], None]) -> None:
-        """*take* gets the frames of other instances than *node*, ours."""
+        """Initialize for the local instance *node*. *on_frame* receives the frames of other instances."""
         self._broker = broker
         self._exchange = exchange
         self._node = node
@@ -33,11 +33,11 @@ class Cluster:
         self._frames: list[Frame] = []
 
     def heard(self, frame: Frame) -> None:
-        """A process of ours said something."""
+        """Queue a local process's frame for the next broadcast."""
         self._frames.append(frame)
 
     async def run(self) -> None:
-        """Tell and hear, for as long as this runs."""
+        """Send and receive frames until cancelled."""
         while self._broker.state is not BrokerState.UP:
             self._frames.clear()
             await asyncio.sleep(TELL_EVERY_S)
@@ -46,7 +46,7 @@ class Cluster:
             await asyncio.sleep(TELL_EVERY_S)
             frames, self._frames = self._frames, []
             if frames:
-                with contextlib.suppress(BrokerError):  # numbers: others come in a second
+                with contextlib.suppress(BrokerError):  # statistics are best effort
                     await self._broker.broadcast(self._exchange, orjson.dumps(frames), timeout_s=TELL_TIMEOUT_S)
 
     def _hear(self, body: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The one object that pages and API ask. Each question has a method here; the work is in the file of its subject."""
+"""The facade that pages and API routes call. Its methods delegate to the module for each topic."""
 
 from __future__ import annotations
 
@@ -84,24 +84,24 @@ from mtaq.telemetry.story import Step
 T = TypeVar("T")
 
 LOOK_EVERY_S = 2.0
-#: Dead letters are read again after so long.
+#: How long the summary of dead letters is cached.
 DEAD_EVERY_S = 30.0
 ANSWER_S = 10.0
 TELL_S = 1.0
-#: Kinds of entries that are read every time they change.
+#: The rule types that are kept in memory and reloaded when they change.
 _AT_HAND = ("sources", "pools", "blocks", "tokens", "dkim_keys", *timeline.KINDS)
 
 
 class Console:
-    """Answers what people and programs ask.
+    """The data and operations behind the console pages and the API.
 
     Attributes:
         settings_now: The configuration.
-        changes: Who did what.
-        identity: How others see us.
-        mail: What can be done with messages.
-        suppressed: Who gets nothing.
-        uploads: Files that people are about to import.
+        changes: The audit log.
+        identity: The status of DKIM keys, certificates and source IPs.
+        mail: Resend and suppress actions for messages.
+        suppressed: The suppression list.
+        uploads: Uploaded suppression files awaiting confirmation.
     """
 
     def __init__(self, settings: Settings, events: EventLog) -> None:
@@ -139,10 +139,10 @@ class Console:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Begin to listen to the relay.
+        """Start collecting statistics from the relay.
 
         Raises:
-            OSError: Another console does.
+            OSError: Another console is already running for this instance.
         """
         self._rings.restore()
         await self._frames.start()
@@ -157,7 +157,7 @@ class Console:
         self._cluster.heard(frame)
 
     async def stop(self) -> None:
-        """Listen no more."""
+        """Stop the background tasks and save the statistics."""
         self._frames.close()
         for task in self._tasks:
             task.cancel()
@@ -166,19 +166,19 @@ class Console:
         await asyncio.to_thread(self._known.history.close)
 
     async def _look(self) -> None:
-        """Find what needs a look, again and again."""
+        """Refresh the rules and evaluate alerts periodically."""
         while True:
             try:
                 with contextlib.suppress(StateUnavailable, TimeoutError):
                     await self._read_entries()
                 await asyncio.to_thread(self._known.ends.look, time.time())
                 self._concerns.look(self._known, time.time())
-            except Exception as error:  # the top of a task: the next look may work
+            except Exception as error:  # keep the task alive; the next refresh may succeed
                 self._events.bug(error)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _read_entries(self) -> None:
-        """Keep at hand what every page needs; only what changed is read."""
+        """Reload the cached rule types that have changed."""
         self._versions, changed = await self._entries.read_changed(_AT_HAND, self._versions)
         self._read |= changed
         now = utc_now()
@@ -188,13 +188,13 @@ class Console:
         self._known.traffic.timeline.compare(self._known.entries, now.timestamp())
 
     def tokens(self) -> dict[str, ApiToken]:
-        """Return the tokens that have not ended, by their digests; a new one is known within two seconds."""
+        """Return the unexpired API tokens by digest. New tokens appear within two seconds."""
         now = utc_now()
         entries = self._known.entries.get("tokens", ())
         return {token.sha256: token for token in entries if isinstance(token, ApiToken) and not token.is_over(now)}
 
     def measures(self) -> list[Measure]:
-        """Return what no process counts, for Prometheus."""
+        """Return the Prometheus metrics that the console computes itself."""
         now = time.time()
         rules: dict[str, float] = {}
         for concern in self._concerns.shown(now):
@@ -203,12 +203,12 @@ class Console:
         return list(measures(self._known, rules, int(now)))
 
     def is_ready(self, now: int) -> bool:
-        """Do the processes that carry mail say something, and that their broker works?"""
+        """Return whether mail workers are reporting and all of them are connected to the broker."""
         workers = self._known.workers(now)
         return bool(workers) and all(process.broker == "up" for process in workers)
 
     def live(self) -> AsyncIterator[bytes]:
-        """Yield the answer of ``now`` once a second, as server-sent events."""
+        """Yield the dashboard once a second, as server-sent events."""
 
         async def make() -> bytes:
             return news((await self.now()).model_dump_json())
@@ -216,23 +216,23 @@ class Console:
         return self._live.follow("now", make)
 
     def tail(self, query: str = "") -> AsyncIterator[bytes]:
-        """Yield the events of each second that *query* means, as server-sent events; errors come with the first."""
+        """Yield matching events once a second, as server-sent events. Errors are raised on the first iteration."""
         return self._live.tail(query, viewer.get().domains)
 
     async def frame(self) -> Frame:
-        """Return what stands around every page."""
+        """Return the status and user information shown on every page."""
         return answer_frame(self._known, self._concerns.shown(time.time()), viewer.get(), int(time.time()))
 
     async def now(self, span: Span = "hour") -> Now:
-        """Return whether mail moves, and what needs a look; *span* is that of the rates."""
+        """Return the dashboard, with rates for the period *span*."""
         return answer_now(self._known, self._concerns.shown(time.time()), int(time.time()), span)
 
     async def sites(self, cursor: str | None = None) -> SiteList:
-        """Return a page of all sites, those with the most waiting messages first."""
+        """Return a page of sites, ordered by the number of waiting messages."""
         return list_sites(self._known, int(time.time()), cursor)
 
     async def site(self, site: str, span: Span = "hour") -> SiteAnswer | None:
-        """Return what holds mail to *site*; ``None`` for one that had no mail. *span* is that of the rates."""
+        """Return details of *site* with rates for *span*, or ``None`` if it has had no mail."""
         now, limits, warm_ups = int(time.time()), [], {}
         pauses: Sequence[EntryRow] = ()
         with contextlib.suppress(StateUnavailable, TimeoutError):
@@ -248,11 +248,11 @@ class Console:
         return answer_site(self._known, site, limits, warm_ups, now, span, pauses)
 
     async def replies(self, site: str) -> list[ReplyGroup]:
-        """Return what *site* answered in the last hour, the commonest first."""
+        """Return the site's SMTP replies in the last hour, most frequent first."""
         return list_replies(self._known, site)
 
     async def queues(self) -> QueueList:
-        """Return where messages pile up."""
+        """Return queue depths, the retry schedule and dead-letter reasons."""
         read_at, groups = self._dead
         if time.monotonic() - read_at >= DEAD_EVERY_S:
             with contextlib.suppress(BrokerError, TimeoutError):
@@ -262,15 +262,15 @@ class Console:
         return answer_queues(self._known, groups, int(time.time()))
 
     async def queue(self, name: str, *, delayed: bool = False, limit: int = 10) -> QueueMessages | None:
-        """Return the first messages of a queue, for those who may operate with their text; see ``read_queue``."""
+        """Preview the first messages in a queue. Content requires the ``operate`` scope; see ``read_queue``."""
         whole = "operate" in viewer.get().scopes
         return await read_queue(self._known, name, delayed=delayed, limit=limit, whole=whole)
 
     async def messages(self, query: str = "", *, outcome: str = "all", cursor: str | None = None) -> MessageList:
-        """Return what became of the messages that *query* finds.
+        """Search the message history.
 
         Raises:
-            QueryError: A word in it means nothing.
+            QueryError: The query is invalid.
         """
         domains, now = viewer.get().domains, utc_now()
         return await self._ask(
@@ -278,12 +278,12 @@ class Console:
         )
 
     async def message(self, id: str) -> MessageStory | None:
-        """Return everything that is known of the message *id*; ``None`` when that is nothing."""
+        """Return the trace of message *id*, or ``None`` if it is not found."""
         found = await self._story(id)
         return None if found is None else found[0]
 
     async def dialogue(self, id: str, attempt: int) -> Dialogue | None:
-        """Return what was said in one attempt, word for word; ``None`` when there was no such attempt."""
+        """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
         found = await self._story(id)
         return None if found is None else dialogue_of(id, attempt, found[1])
 
@@ -293,7 +293,7 @@ class Console:
         return await self._ask(lambda index: find_story(index, folder, id, domains, now))
 
     async def report(self, kind: str) -> ReportAnswer:
-        """Return a report, a name of ``REPORTS``."""
+        """Build the report named *kind*, a key of ``REPORTS``."""
         now = utc_now()
         return await self._ask(lambda index: REPORTS[kind](index, now))
 
@@ -306,7 +306,7 @@ class Console:
         return await aside(at_once, timeout_s=ANSWER_S)
 
     def settings(self) -> SettingList:
-        """Return every key, its value and where it came from."""
+        """Return all configuration keys with their values and origins."""
         return list_settings(self.settings_now)
 
     async def inject(self, message: dict[str, object], key: str = "", *, dry_run: bool = False) -> Effect:
@@ -314,25 +314,25 @@ class Console:
         return await inject(self._known, message, key, dry_run=dry_run)
 
     async def requeue(self, reason: str = "", limit: int | None = None, *, dry_run: bool = False) -> Effect:
-        """Send dead letters back to the queue that they came from."""
+        """Return dead letters to their original queue."""
         effect = await requeue(self._known, reason, limit, dry_run=dry_run)
         if not dry_run:
             self._dead = -DEAD_EVERY_S, []
         return await self.changes.note(effect)
 
     async def flush(self, *, site: str = "", ids: Sequence[str] = (), dry_run: bool = False) -> Effect:
-        """Attempt now what waits for a later attempt."""
+        """Retry deferred messages now."""
         return await self.changes.note(await flush(self._known, site=site, ids=list(ids), dry_run=dry_run))
 
     async def add_entry(self, kind: str, texts: Mapping[str, str], *, dry_run: bool = False) -> Effect:
-        """Add an entry, or say what that would do; *texts* are the arguments of its verb, by name.
+        """Add a rule or preview its effect. *texts* holds the unparsed arguments by name.
 
         Raises:
-            FieldError: One of them is wrong.
-            StateUnavailable: The database does not answer.
+            FieldError: An argument is invalid.
+            StateUnavailable: The database is unreachable.
         """
         about, token = KINDS[kind], None
-        if kind == "tokens":  # made here, and said once
+        if kind == "tokens":  # the secret is generated here and returned only once
             token = new_token()
             texts = {**texts, "sha256": digest_of_token(token)}
         typed = read_arguments(arguments(about), texts, about.each)
@@ -358,20 +358,20 @@ class Console:
         )
 
     async def keys(self) -> Sequence[DkimKey]:
-        """Return the keys that sign, secrets included, by their names."""
+        """Return the DKIM keys, including private keys, sorted by ID."""
         found = (await self._entries.read("dkim_keys"))["dkim_keys"]
         return sorted((key for key in found if isinstance(key, DkimKey)), key=lambda key: key.id)
 
     async def clients(self) -> ClientList:
-        """Return who is connected, and who was turned away."""
+        """Return connected and recently rejected SMTP clients."""
         return await list_clients(self._known)
 
     def mail_concerned(self, kind: str, entry: Entry) -> list[Chip]:
-        """Return how much mail an entry would be about, as sentences."""
+        """Describe how much mail a rule would affect."""
         return mail_concerned(self._known, KINDS[kind], entry, int(time.time()))
 
     async def remove_entry(self, kind: str, id: str, *, dry_run: bool = False) -> Effect | None:
-        """Remove an entry, or say that it would be; ``None`` when it is not there."""
+        """Remove a rule or preview its removal. Return ``None`` if it does not exist."""
         about = KINDS[kind]
         entry = next((each for each in (await self._entries.read(kind))[kind] if each.id == id), None)
         if entry is None:
@@ -380,7 +380,7 @@ class Console:
             await self._entries.change(kind, remove=[id])
             await self._told()
         one = about.one or about.verb.replace("-", " ")
-        text = f"The {one} {'would be' if dry_run else 'is'} removed, everywhere within two seconds."
+        text = f"The {one} {'would be' if dry_run else 'was'} removed. Changes take effect within two seconds."
         return Effect(
             sentences=[Chip(text=text)],
             command=f"mtaq {about.verb} remove {id}",
@@ -390,25 +390,25 @@ class Console:
         )
 
     async def test_entry(self, kind: str, texts: Mapping[str, str]) -> list[dict[str, Any]]:
-        """Return what the tester of a kind answers.
+        """Run the test command of a rule type and return its rows.
 
         Raises:
-            FieldError: Something that was typed is wrong.
+            FieldError: An argument is invalid.
         """
         about = KINDS[kind]
-        assert about.test is not None, "only those are asked that have one"
+        assert about.test is not None, "only called for rule types that have a test"
         typed = read_arguments(about.test.arguments, texts)
         if typed.mistakes:
             raise FieldError(*next(iter(typed.mistakes.items())))
         return [dict(row) for row in await self._entries.test(kind, typed.values)]
 
     async def _told(self) -> None:
-        """Let the running processes look at once; they find a change by themselves as well."""
+        """Notify the workers of a rule change. They also poll, so failures are ignored."""
         exchange = self.settings_now.state.cluster_exchange
         if exchange is not None:
             with contextlib.suppress(BrokerError, TimeoutError):
                 await self._known.queues.broker.broadcast(exchange, b"changed", timeout_s=TELL_S)
 
     async def entries(self, kind: str) -> EntryList:
-        """Return the entries of a kind, a name of ``mtaq.state.kinds.KINDS``."""
+        """Return the rules of type *kind*, a key of ``RULE_TYPES``."""
         return await self._entries.list(kind)

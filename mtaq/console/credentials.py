@@ -1,4 +1,4 @@
-"""What ``www-auth`` currently says about a user, so that a session can end when that changes."""
+"""Fingerprint a user's ``www-auth`` credentials, so that sessions end when they change."""
 
 from __future__ import annotations
 

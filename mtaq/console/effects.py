@@ -1,4 +1,4 @@
-"""What a change of entries does, said before it is done: whom it concerns, how soon, and when it ends."""
+"""Preview the effect of a rule: which mail it affects, when it applies and when it expires."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from mtaq.deliver.requeue import names_site
 from mtaq.state.entry import Entry, Kind
 from mtaq.state.scopes import Scope
 
-#: A change is in force everywhere within this time.
+#: Rule changes reach all processes within this time.
 SOON_S = 2
 
 
 def effects_of(known: Known, kind: Kind, entry: Entry, now: int) -> list[Chip]:
-    """Return what adding *entry* does."""
+    """Describe the effect of adding *rule*."""
     there = any(each.id == entry.id for each in known.entries.get(kind.name, ()))
-    name = kind.one or "entry"
-    said = [Chip(text=f"It takes the place of the {name} that is about the same." if there else f"It is a new {name}.")]
+    name = kind.one or "rule"
+    said = [Chip(text=f"Replaces the existing {name} with the same conditions." if there else f"Adds a new {name}.")]
     said += mail_concerned(known, kind, entry, now)
     if entry.expires_at is not None:
-        said.append(Chip(text=f"It ends by itself at {entry.expires_at:%H:%M on %d %B} UTC."))
+        said.append(Chip(text=f"Expires at {entry.expires_at:%H:%M on %d %B} UTC."))
     elif "expires_at" not in kind.without:
-        said.append(Chip(text="It holds until somebody removes it."))
+        said.append(Chip(text="Never expires."))
     return said
 
 
 def mail_concerned(known: Known, kind: Kind, entry: Entry, now: int) -> list[Chip]:
-    """Return how much mail *entry* is about, when it is about some way."""
+    """Describe how much mail *rule* affects, if it has a scope."""
     scope: Any = getattr(entry, "scope", None)
     return [_traffic(known, kind, scope, now)] if isinstance(scope, Scope) else []
 
 
 def _traffic(known: Known, kind: Kind, scope: Scope, now: int) -> Chip:
-    """Return how much mail goes where an entry is about."""
+    """Describe the current traffic within *scope*."""
     stops = kind.name == "pauses"
     if scope.domain is not None or scope.pool is not None:
-        return Chip(text=f"It is in force within {SOON_S} s.", tone="held" if stops else "plain")
+        return Chip(text=f"Takes effect within {SOON_S} s.", tone="held" if stops else "plain")
     sites = [site for site in known.traffic.sites() if scope.site is None or names_site(scope.site, site)]
     number = waiting = 0
     for site in sites:
@@ -46,7 +46,7 @@ def _traffic(known: Known, kind: Kind, scope: Scope, now: int) -> Chip:
         number += 0 if counts is None else counts.total("delivered", now, 60)
         there = known.history.digest.sites.get(site)
         waiting += 0 if there is None else there.total
-    mail = f"{count(number, 'message')} a minute"
+    mail = f"{count(number, 'message')} per minute"
     if stops:
-        return Chip(text=f"{mail} stop within {SOON_S} s, and {waiting:,} that wait go on waiting.", tone="held")
-    return Chip(text=f"It concerns {mail}, within {SOON_S} s.")
+        return Chip(text=f"Stops {mail} within {SOON_S} s and holds {waiting:,} already queued.", tone="held")
+    return Chip(text=f"Affects {mail} within {SOON_S} s.")

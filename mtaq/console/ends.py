@@ -1,4 +1,4 @@
-"""What ends soon, unless somebody does something: certificates, and room on the disk."""
+"""Monitor certificate expiry and free disk space."""
 
 from __future__ import annotations
 
@@ -8,19 +8,18 @@ from collections import deque
 from mtaq.config import Settings
 from mtaq.diagnostics.certificates import CertificateInfo, read_certificates
 
-#: How often it is looked, and how long free space is remembered for its trend.
+#: The sampling interval, and how long free-space samples are retained.
 LOOK_EVERY_S, REMEMBERED_S = 300.0, 6 * 3600.0
-#: A trend of less than that says nothing.
+#: Shorter trends are too noisy to extrapolate.
 TREND_S = 1800.0
 
 
 class EndingSoon:
-    """Looks now and then; blocks for some milliseconds.
+    """Periodically checks certificates and disk space. A check blocks for a few milliseconds.
 
     Attributes:
-        certificates: Those of our listeners.
-        disk_full_s: In how many seconds the disk of the data directory is full, as its last hours went; ``None`` when
-            it does not fill.
+        certificates: The listeners' TLS certificates.
+        disk_full_s: Estimated seconds until the data directory's disk is full, or ``None`` if usage is not growing.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -30,7 +29,7 @@ class EndingSoon:
         self._free: deque[tuple[float, int]] = deque(maxlen=int(REMEMBERED_S / LOOK_EVERY_S))
 
     def look(self, now: float) -> None:
-        """Look again, if it is time for that."""
+        """Take a new sample if one is due."""
         if self._free and now - self._free[-1][0] < LOOK_EVERY_S:
             return
         disk = os.statvfs(self._settings.process.data_directory)
@@ -40,7 +39,7 @@ class EndingSoon:
 
 
 def seconds_until_full(free: deque[tuple[float, int]]) -> float | None:
-    """Return when a disk is full whose *free* bytes went like this: time → bytes, the oldest first."""
+    """Extrapolate when the disk will be full from (time, free bytes) samples, oldest first."""
     (began, before), (now, left) = free[0], free[-1]
     if now - began < TREND_S or left >= before:
         return None

@@ -1,4 +1,4 @@
-"""Operators' entries of every kind, as ``mtaq.state.kinds`` declares them: a new kind needs nothing here."""
+"""List, change and test rules of any type. New types in ``mtaq.state.kinds`` need no code here."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from mtaq.state.scopes import Way
 T = TypeVar("T")
 
 Contents = dict[str, list[Any]]
-"""Kind → its entries."""
+"""Rules by the name of their type."""
 
-#: Longest wait for the database.
+#: Database timeout.
 ANSWER_S = 10.0
 
-#: What is never shown of an entry.
+#: Rule fields that are never displayed.
 SECRETS = frozenset({"pem", "sha256"})
 
 
 class EntryChange(NamedTuple):
-    """A change of entries, as ``Entries.change`` takes it."""
+    """The arguments of one ``RuleService.change`` call."""
 
     kind: str
     put: tuple[Entry, ...]
@@ -42,18 +42,16 @@ class EntryChange(NamedTuple):
 
 
 class Entries:
-    """The entries in the database at *address*."""
+    """Access to the rule database at *address*.
+
+    All methods raise ``StateUnavailable`` or ``TimeoutError`` if the database is unreachable.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = address
 
     async def list(self, kind: str) -> EntryList:
-        """Return the entries of a kind that have not ended.
-
-        Raises:
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
-        """
+        """Return the unexpired rules of one type, formatted for display."""
         now, about = utc_now(), KINDS[kind]
         found = await self._do(lambda database: database.entries(kind))
         entries = sorted((entry for entry in found if not entry.is_over(now)), key=about.order)
@@ -67,34 +65,17 @@ class Entries:
         )
 
     async def read(self, *kinds: str) -> Mapping[str, Sequence[Entry]]:
-        """Return the entries of some kinds that have not ended.
-
-        Raises:
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
-        """
+        """Return the unexpired rules of the given types."""
         now = utc_now()
         _, contents = await self._do(lambda database: database.read(kinds))
         return {kind: [entry for entry in entries if not entry.is_over(now)] for kind, entries in contents.items()}
 
     async def read_changed(self, kinds: Sequence[str], known: Versions | None) -> tuple[Versions, Contents]:
-        """Return the counters of the database and the entries of those *kinds* whose counter is not *known*.
-
-        Ended ones are among them.
-
-        Raises:
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
-        """
+        """Return the version counters and the rules, expired or not, of types changed since *known_versions*."""
         return await self._do(lambda database: database.read(kinds, known=known))
 
     async def pauses_of(self, site: str) -> Sequence[EntryRow]:
-        """Return the pauses that hold everything for a site, whoever sends it.
-
-        Raises:
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
-        """
+        """Return the pauses that apply to all mail for *site*, regardless of sender."""
         live = live_of(await self.read("pauses"), utc_now)
         if "pauses" not in live.tables:
             return []
@@ -102,13 +83,11 @@ class Entries:
         return [entry_row(KINDS["pauses"], pause) for pause in live.holding("pauses", way)]
 
     async def change(self, kind: str, put: Sequence[Entry] = (), remove: Sequence[str] = ()) -> EntryChange:
-        """Put entries, each in place of the one with its id, then remove others; return what undoes it.
+        """Add or replace the rules in *put*, delete those in *remove*, and return the inverse update.
 
         Raises:
-            TooManyEntries: Nothing was changed.
+            TooManyRules: Nothing was changed.
             ValueError: A masked password cannot be restored; nothing was changed.
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
         """
         changed = {*remove, *(entry.id for entry in put)}
 
@@ -127,14 +106,9 @@ class Entries:
         return await self._do(work)
 
     async def test(self, kind: str, values: Mapping[str, Any]) -> Sequence[Row]:
-        """Return what the tester of a kind answers to *values*, as rows.
-
-        Raises:
-            StateUnavailable: The database does not answer.
-            TimeoutError: Nor does it say so.
-        """
+        """Run the test command of a rule type on *values* and return its rows."""
         about = KINDS[kind]
-        assert about.test is not None, "the caller knows who has one"
+        assert about.test is not None, "only called for rule types that have a test"
         _, contents = await self._do(lambda database: database.read())
         answer = about.test.answer(live_of(contents, utc_now), values)
         found = [answer] if isinstance(answer, Mapping) else list(answer)
@@ -154,17 +128,17 @@ def _headline(kind: Kind, number: int) -> str:
     if not number:
         return f"{kind.nothing[0].upper()}{kind.nothing[1:]}."
     many = f"{kind.one}s" if kind.one else kind.name.replace("_", " ")
-    return f"{begin(number, kind.one or 'entry', many)} {'is' if number == 1 else 'are'} in force."
+    return f"{begin(number, kind.one or 'rule', many)} {'is' if number == 1 else 'are'} active."
 
 
 def make_entry(kind: Kind, values: Mapping[str, Any]) -> Any:
-    """Make an entry of what was typed: argument → value.
+    """Build a rule from parsed form values.
 
-    The command line names a file for the key of DKIM. Here it is the key itself, since nobody may have files of this
-    host read from elsewhere; without one a key is made.
+    Unlike on the command line, a DKIM ``key`` is the PEM text, because remote users must not be able to read local
+    files. If it is omitted, a key is generated.
 
     Raises:
-        ValueError: It makes no sense together.
+        ValueError: The combination of values is invalid.
     """
     if kind.name == "dkim_keys":
         given = dict(values)
@@ -174,7 +148,7 @@ def make_entry(kind: Kind, values: Mapping[str, Any]) -> Any:
 
 
 def entry_row(kind: Kind, entry: Any) -> EntryRow:
-    """Return *entry* as a list shows it."""
+    """Format *rule* as a row of a listing."""
     columns: dict[str, str | bool | datetime | None] = dict(kind.row(entry))
     said = {name: value for name, value in _flat(to_json(entry)).items() if name not in SECRETS}
     if "properties" in said:
@@ -186,7 +160,7 @@ def entry_row(kind: Kind, entry: Any) -> EntryRow:
 
 
 def _flat(said: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of the parts beside those of the entry, as they are typed."""
+    """Flatten nested fields to match the names of the command-line arguments."""
     found: dict[str, Any] = {}
     for name, value in said.items():
         found |= _flat(value) if isinstance(value, dict) and name != "properties" else {name: value}
@@ -194,7 +168,7 @@ def _flat(said: dict[str, Any]) -> dict[str, Any]:
 
 
 def fields_of(kind: Kind) -> list[EntryField]:
-    """Return what a new entry of *kind* takes, those that every entry has last."""
+    """Return the input fields of a rule type, with the common fields last."""
     arguments = arguments_of(kind.entry)
     about = {name: arguments.pop(name) for name in arguments_of(Entry)}
     wanted = arguments | dict(kind.arguments) | {name: each for name, each in about.items() if name not in kind.without}

@@ -1,4 +1,4 @@
-"""The fate of a message in words: for its row in a list, and to copy for people outside."""
+"""Describe a message's delivery status, for listings and for the customer reply."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _OUTCOMES: Any = STATES
 
 
 def message_row(row: sqlite3.Row, now: datetime) -> MessageRow:
-    """Return a row of the index in words."""
+    """Convert a row of the message index to its response model."""
     state, last = row["state"], datetime.fromtimestamp(row["last"], UTC)
     held = state == WAITING and row["cause"] not in ("retry", "script", "")
     is_quiet = row["cause"] in ("script", REPEATED)
@@ -33,32 +33,32 @@ def message_row(row: sqlite3.Row, now: datetime) -> MessageRow:
 
 
 def _answer(row: sqlite3.Row, now: datetime) -> str:
-    """Return in a few words who answered what."""
+    """Return a short description of the delivery status."""
     said = row["answer"] or ""
     match row["state"]:
         case 1:
-            return f"Accepted by {row['host'] or row['site_name'] or 'its mail host'}"
+            return f"Accepted by {row['host'] or row['site_name'] or 'the remote server'}"
         case 2 if row["cause"] == "dropped":
-            return "Dropped by your own code"
+            return "Dropped by a hook"
         case 2 if row["cause"] == REPEATED:
-            return "It had come before, and was not sent twice"
+            return "Duplicate, not sent twice"
         case 2 if row["cause"] == "dead":
-            return f"A dead letter: {said}"
+            return f"Dead letter: {said}"
         case 2:
-            return f"Refused: {said}" if row["host"] else f"Not delivered: {said}"
+            return f"Rejected: {said}" if row["host"] else f"Not delivered: {said}"
         case 3:
-            return f"Refused at our door: {said}"
+            return f"Rejected by mtaq: {said}"
     if row["cause"] == "script":
-        return "With your script"
+        return "Waiting for your script"
     next_at = None if row["next_at"] is None else datetime.fromtimestamp(row["next_at"], UTC)
-    again = "" if next_at is None else f", tried again at {clock(next_at, now=now)}"
+    again = "" if next_at is None else f", next retry at {clock(next_at, now=now)}"
     if row["cause"] == "retry":
         return f"Deferred: {said}{again}"
-    return f"Held by us: {CAUSES.get(row['cause'], (row['cause'] or 'it waits', ''))[0].lower()}{again}"
+    return f"Held: {CAUSES.get(row['cause'], (row['cause'] or 'queued', ''))[0].lower()}{again}"
 
 
 def _fate(row: sqlite3.Row, last: datetime) -> Fate:
-    """Return a row as the story of the message has it, so that both say the same."""
+    """Convert a row to the summary that traces use, so that both give the same customer reply."""
     state, cause = row["state"], row["cause"]
     outcome = {DELIVERED: "delivered", FAILED: "failed", REFUSED: "refused"}.get(state, "held")
     if state == FAILED and cause in ("dropped", "dead", REPEATED):

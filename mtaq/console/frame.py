@@ -1,4 +1,4 @@
-"""What stands around every page: who answers, and the numbers beside the entries of the menu."""
+"""The cluster status and menu badges shown on every page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PAGES = {"deferred": "sites", "failed": "sites", "dead": "queues", "inbox": "qu
 
 
 def answer_frame(known: Known, concerns: Sequence[Concern], viewer: Viewer, now: int) -> Frame:
-    """Return the frame for *viewer*."""
+    """Return the page frame for *viewer*."""
     instances = [
         InstanceState(
             name=node, processes=len(processes),
@@ -34,15 +34,15 @@ def answer_frame(known: Known, concerns: Sequence[Concern], viewer: Viewer, now:
 def _summary(instances: Sequence[InstanceState], *, is_well: bool) -> tuple[str, Tone]:
     heard = [each for each in instances if not each.silent]
     if not heard:
-        return "the relay is silent", "lost"
+        return "the relay is not responding", "lost"
     if len(heard) < len(instances):
-        return f"{len(heard)} of {len(instances)} hosts answer", "later"
+        return f"{len(heard)} of {len(instances)} hosts responding", "later"
     processes = count(sum(each.processes for each in heard), "process", "processes")
-    return f"{count(len(heard), 'host')}, {processes}{', all well' if is_well else ''}", "gone"
+    return f"{count(len(heard), 'host')}, {processes}{', healthy' if is_well else ''}", "gone"
 
 
 def _badges(concerns: Sequence[Concern]) -> dict[str, Chip]:
-    """Return a number for each page on which something needs a look."""
+    """Return a badge for each page that has alerts."""
     found: dict[str, list[Concern]] = {}
     for concern in concerns:
         page = _PAGES.get(concern.rule.partition(" ")[0])

@@ -1,7 +1,7 @@
-"""Reads what the relay adds to the history of messages, in a thread: into the index, the replies and the live tail.
+"""A background thread that feeds the message history into the index, reply statistics and live tail.
 
-It goes on where it stopped, so a console that was away knows what happened meanwhile. Pieces are small, so that neither
-memory nor the pages notice a long history.
+File positions are saved, so the console catches up after downtime. Files are read in small chunks to limit memory use
+and keep pages responsive.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ READ_EVERY_S = 1.0
 DIGEST_EVERY_S = 5.0
 CLEAN_EVERY_S = 60.0
 WEEK_EVERY_S = 600.0
-#: Events older than this are no news for the tail and the replies.
+#: Older events are not passed to the live tail or the reply statistics.
 NEWS_S = 30.0
-#: The least that the index may take, and its part of what the history may.
+#: The index's size limit is this fraction of history-size, but at least the minimum.
 _LEAST_BYTES, _PART = 16 << 20, 0.5
 
 Records = Sequence[Mapping[str, Any]]
 
 
 class HistoryReader:
-    """Keeps up with the history in *folder*.
+    """Follows the history files in *directory*.
 
     Attributes:
-        digest: What the index says as a whole, some seconds old at most.
-        replies: What sites answer.
-        usual_failures: Site → share of the attempts of its last week that failed; only sites where some did.
-        is_behind: Is there more to read than was read at the last time?
+        digest: Aggregate statistics from the index, refreshed every few seconds.
+        replies: Recent SMTP replies by site.
+        baseline_failure_rates: Last week's failure rate for each site that had failures.
+        is_behind: Whether unread data remained after the last read.
     """
 
     def __init__(
         self, folder: Path, index: Path, *, size_bytes: int, age: timedelta, on_news: Callable[[Records], None]
     ) -> None:
-        """*on_news* gets new events, in the thread."""
+        """Initialize. *on_events* is called with recent events from the reader thread."""
         self.digest = MailDigest()
         self.replies = Replies()
         self.usual_failures: Mapping[str, float] = {}
@@ -61,11 +61,11 @@ class HistoryReader:
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
 
     def start(self) -> None:
-        """Begin to read."""
+        """Start the reader thread."""
         self._thread.start()
 
     def close(self) -> None:
-        """Stop."""
+        """Stop the reader thread."""
         self._ending.set()
         self._thread.join(timeout=5)
 
@@ -77,7 +77,7 @@ class HistoryReader:
                     self._read(index)
                 finally:
                     index.close()
-            except (sqlite3.Error, OSError):  # a full disk, say, or an index that somebody removed
+            except (sqlite3.Error, OSError):  # e.g. the disk is full or the index was deleted
                 self._ending.wait(CLEAN_EVERY_S / 10)
 
     def _read(self, index: MailIndex) -> None:
@@ -100,7 +100,7 @@ class HistoryReader:
                 self._ending.wait(READ_EVERY_S)
 
     def _read_more(self, index: MailIndex, positions: dict[str, int]) -> bool:
-        """Read a piece of each file that has grown; is there more?"""
+        """Read a chunk from each file that has grown, and return whether more data remains."""
         is_behind = False
         there = files_of(self._folder, ("mail", "refused"))[::-1]
         for path in there:
@@ -111,10 +111,10 @@ class HistoryReader:
                 with path.open("rb") as file:
                     file.seek(position)
                     piece = file.read(PIECE_BYTES)
-            except OSError:  # removed meanwhile
+            except OSError:  # deleted since it was listed
                 continue
             end = piece.rfind(b"\n") + 1
-            if not end and len(piece) == PIECE_BYTES:  # a line as long as that is not one of ours
+            if not end and len(piece) == PIECE_BYTES:  # skip it; mtaq never writes lines this long
                 end = len(piece)
             records = [record for line in piece[:end].splitlines() if (record := _record(line)) is not None]
             positions[path.name] = position + end
@@ -142,6 +142,6 @@ _ATTEMPTS = frozenset({"delivery.delivered", "delivery.deferred", "delivery.fail
 def _record(line: bytes) -> Mapping[str, Any] | None:
     try:
         record = orjson.loads(line)
-    except orjson.JSONDecodeError:  # cut by a full disk
+    except orjson.JSONDecodeError:  # truncated by a full disk
         return None
     return record if isinstance(record, dict) and "at" in record else None

@@ -1,4 +1,4 @@
-"""Who we are to others: keys with their records, certificates, and the addresses that mail leaves from."""
+"""The status of DKIM keys, TLS certificates and source IPs."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ _DAY_S = 86_400
 
 _TONES: dict[Severity, Tone] = {Severity.OK: "plain", Severity.WARNING: "later", Severity.ERROR: "lost"}
 _KEYS: dict[DkimState, tuple[str, Tone]] = {
-    "found": ("In DNS", "gone"), "differs": ("Differs", "lost"), "missing": ("Missing", "lost"),
-    "unknown": ("Not known", "plain"),
+    "found": ("Published", "gone"), "differs": ("Mismatch", "lost"), "missing": ("Missing", "lost"),
+    "unknown": ("Unknown", "plain"),
 }  # fmt: skip
 _NAMES: dict[PtrState, tuple[str, Tone]] = {
-    "right": ("Right", "gone"), "differs": ("Another name", "later"), "wrong": ("Wrong", "lost"),
-    "private": ("Private", "plain"), "unknown": ("Not known", "plain"),
+    "right": ("OK", "gone"), "differs": ("EHLO mismatch", "later"), "wrong": ("Invalid", "lost"),
+    "private": ("Private", "plain"), "unknown": ("Unknown", "plain"),
 }  # fmt: skip
 
 
 class OurIdentity:
-    """Answers how others see us, as far as the name servers said so."""
+    """Reports on DKIM keys, certificates and source IPs, using cached DNS results."""
 
     def __init__(
         self, known: Known, settings: Settings, events: EventLog, keys: Callable[[], Awaitable[Sequence[DkimKey]]]
@@ -48,16 +48,17 @@ class OurIdentity:
         self.run, self.look = self._published.run, self._published.look
 
     async def signing(self) -> SigningAnswer:
-        """Return the keys that sign with what DNS has of them, and certificates."""
-        return await asyncio.to_thread(_signing, self._known, self._published, await self._keys())  # keys take a while
+        """Return the DKIM keys with their DNS status, and the TLS certificates."""
+        # Parsing keys is slow.
+        return await asyncio.to_thread(_signing, self._known, self._published, await self._keys())
 
     def addresses(self) -> AddressList:
-        """Return the addresses that mail leaves from, as others see them."""
+        """Return the source IPs with their reverse DNS status."""
         return _addresses(self._known, self._published)
 
 
 def _signing(known: Known, published: Published, keys: Sequence[DkimKey]) -> SigningAnswer:
-    """Return the keys that sign, and the certificates of our listeners."""
+    """Build the list of DKIM keys and TLS certificates."""
     rows = []
     for key in keys:
         found = published.key(key)
@@ -71,18 +72,20 @@ def _signing(known: Known, published: Published, keys: Sequence[DkimKey]) -> Sig
         )  # fmt: skip
     wrong = sum(row.state in ("differs", "missing") for row in rows)
     if not rows:
-        headline = Headline(text="No key signs mail.", more="Receivers look for a key's record in DNS.")
+        headline = Headline(
+            text="No DKIM keys yet.", more=("Create a key and publish its DNS record to sign outgoing mail.")
+        )
     elif wrong:
-        text = f"Receivers cannot check the signatures of {begin(wrong, 'key').lower()}."
-        headline = Headline(text=text, more="Its record is missing in DNS, or has another key.", tone="lost")
+        text = f"Receivers cannot verify the signatures of {begin(wrong, 'key').lower()}."
+        headline = Headline(text=text, more="The DNS record is missing or contains a different key.", tone="lost")
     else:
-        headline = Headline(text=f"{begin(len(rows), 'key')} can sign mail.")
+        headline = Headline(text=f"{begin(len(rows), 'DKIM key')} can sign mail.")
     return SigningAnswer(headline=headline, keys=rows, certificates=[*map(_certificate, known.ends.certificates)])
 
 
 def _certificate(found: CertificateInfo) -> CertificateRow:
     days = (found.expires_at.timestamp() - time.time()) / _DAY_S
-    text = "Has ended" if days < 0 else f"Ends in {count(int(days), 'day')}"
+    text = "Expired" if days < 0 else f"Expires in {count(int(days), 'day')}"
     tone = _TONES[check_expiry(found, now=utc_now()).severity]
     return CertificateRow(
         path=found.path, names=list(found.names), ends_at=found.expires_at, chip=Chip(text=text, tone=tone)
@@ -90,7 +93,7 @@ def _certificate(found: CertificateInfo) -> CertificateRow:
 
 
 def _addresses(known: Known, published: Published) -> AddressList:
-    """Return the addresses that mail leaves from: how others see them, and how their mail is taken."""
+    """Build the list of source IPs with reverse DNS status and delivery rates."""
     now, rows = int(time.time()), []
     for ip, ehlo_name in published.addresses().items():
         found, counts = published.name(ip, ehlo_name), known.traffic.of_source(ip)
@@ -108,12 +111,12 @@ def _addresses(known: Known, published: Published) -> AddressList:
         )  # fmt: skip
     wrong = [row for row in rows if row.state == "wrong"]
     if wrong:
-        text = f"{wrong[0].ip} has no name that leads back to it."
+        text = f"{wrong[0].ip} has no forward-confirmed reverse DNS."
         if len(wrong) > 1:
-            text = f"{begin(len(wrong), 'address', 'addresses')} have no name that leads back to them."
-        headline = Headline(text=text, more="Large receivers refuse mail from there.", tone="lost")
+            text = f"{begin(len(wrong), 'address', 'addresses')} have no forward-confirmed reverse DNS."
+        headline = Headline(text=text, more="Large providers reject mail from such addresses.", tone="lost")
     else:
-        headline = Headline(text=f"Mail leaves from {begin(len(rows), 'address', 'addresses').lower()}.")
+        headline = Headline(text=f"Mail is sent from {begin(len(rows), 'address', 'addresses').lower()}.")
     return AddressList(headline=headline, rows=rows)
 
 
@@ -122,13 +125,13 @@ def _has(pool: Pool, ip: str) -> bool:
 
 
 def _warm_ups(known: Known, ip: str, pools: Sequence[str]) -> list[Chip]:
-    """Say how much may go today from an address that is new."""
+    """Describe today's warm-up caps for *ip*."""
     found = []
     for entry in known.entries.get("warm_ups", ()):
         if isinstance(entry, WarmUp) and (entry.scope.source == ip or entry.scope.pool in pools):
             today = messages_on(utc_now().date(), entry)
             place = entry.scope.site or entry.scope.domain
             where = f" to {place}" if place else ""
-            amount = "Not begun" if today is None else "No cap" if not today else f"{today:,} today"
+            amount = "Not started" if today is None else "No cap" if not today else f"{today:,} today"
             found.append(Chip(text=f"{amount}{where}", tone="held" if today else "plain"))
     return found

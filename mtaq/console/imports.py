@@ -1,6 +1,6 @@
-"""Files of suppressions that people bring: what one would do, doing it, and undoing it.
+"""Preview, apply and undo suppression list imports.
 
-A file may have millions of lines. It lies on the disk, and is read line by line each time.
+A file may have millions of lines, so it stays on disk and is streamed for each step.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ from mtaq.state.suppression_file import NAMES, SuppressionFile, file_row
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
 
-#: Longest time for a file.
 FILE_S = 1800.0
-#: Largest file.
 MOST_BYTES = 1 << 30
 _MOST_MISTAKES = 50
 _MOST_NAMED = 5
@@ -37,15 +35,15 @@ _PIECE = 5000
 
 @dataclass
 class Import:
-    """A file and what was said with it.
+    """An uploaded suppression file and its import options.
 
     Attributes:
-        file: Its contents, from the beginning.
-        about: What holds for entries that do not say it themselves: ``reason``, ``expires_at``.
-        encoding: Of a file that does not show it.
-        flags: ``about`` and ``encoding`` as the command line has them.
-        effect: What it would do, once somebody has looked.
-        before: The entries whose place was taken, as a file.
+        file: The uploaded content.
+        defaults: The ``reason`` and ``expires_at`` for rows without them.
+        encoding: The file's encoding, if it cannot be detected.
+        flags: The options as command-line flags.
+        effect: The preview, once computed.
+        backup: A file with the replaced entries, for undo.
     """
 
     file: IO[bytes]
@@ -56,29 +54,29 @@ class Import:
     before: IO[bytes] | None = None
 
     async def look(self, suppressed: Suppressed) -> ImportEffect:
-        """Return what the file would do.
+        """Return the effect of the import without applying it.
 
         Raises:
-            FieldError: It cannot be read as a whole.
+            FieldError: The file's format is not recognized.
         """
         return await suppressed.do(lambda store: self._run(store, _count), timeout_s=FILE_S)
 
     async def take(self, suppressed: Suppressed) -> ImportEffect:
-        """Add the entries of the file.
+        """Import the file.
 
         Raises:
-            FieldError: It cannot be read as a whole, or only down to some line; what stands above that is added.
+            FieldError: The format is not recognized or changes partway; earlier rows may have been imported.
         """
 
         def add(store: SuppressionStore, entries: Iterable[Suppression]) -> None:
             store.put(entries, now=utc_now())
 
-        self.before = tempfile.TemporaryFile()  # noqa: SIM115 - until it cannot be undone any more
+        self.before = tempfile.TemporaryFile()  # noqa: SIM115 - stays open for undo
         return await suppressed.do(lambda store: self._run(store, add, self.before), timeout_s=FILE_S)
 
     async def undo(self, suppressed: Suppressed) -> None:
-        """Remove what was added, and put back what was there before."""
-        if self.file.closed or self.before is None:  # too long ago
+        """Remove the imported entries and restore those that they replaced."""
+        if self.file.closed or self.before is None:  # the upload has been discarded
             return
         before = self.before
 
@@ -93,7 +91,7 @@ class Import:
         await suppressed.do(work, timeout_s=FILE_S)
 
     def close(self) -> None:
-        """Let go of the files."""
+        """Close the temporary files."""
         self.file.close()
         if self.before is not None:
             self.before.close()
@@ -128,7 +126,7 @@ _Work = Callable[[SuppressionStore, Iterable[Suppression]], None]
 
 
 def _ignore(line: int, text: str) -> None:
-    """Take no note of a mistake that was told before."""
+    """Ignore an error that was already reported."""
 
 
 def _count(store: SuppressionStore, entries: Iterable[Suppression]) -> None:
@@ -137,7 +135,7 @@ def _count(store: SuppressionStore, entries: Iterable[Suppression]) -> None:
 
 
 class _Seen:
-    """What goes by: how many entries, how many of them take the place of others, and which hold whole domains."""
+    """Counts imported entries: in total, replacements, and those that cover a domain or wildcard."""
 
     def __init__(self, store: SuppressionStore, before: IO[bytes] | None) -> None:
         self.number = self.replaced = self.wide = 0
@@ -150,7 +148,7 @@ class _Seen:
             self._writer.writerow(NAMES)
 
     def all_of(self, entries: Iterator[Suppression]) -> Iterator[Suppression]:
-        """Hand on *entries*, and take note of them."""
+        """Yield *entries* while counting them and backing up those that they replace."""
         try:
             while some := [*islice(entries, _PIECE)]:
                 self._note(some)
@@ -160,7 +158,7 @@ class _Seen:
                 self._text.detach()  # flushes, and leaves the file open
 
     def _note(self, some: Sequence[Suppression]) -> None:
-        there = self._store.there(some, utc_now(), self._version)  # nothing that this very file has added
+        there = self._store.there(some, utc_now(), self._version)  # excludes rows added by this import
         if self._writer is not None:
             self._writer.writerows(file_row(entry).values() for entry in there)
         self.number += len(some)
@@ -170,16 +168,16 @@ class _Seen:
         self._named += wide[: _MOST_NAMED - len(self._named)]
 
     def said(self, wrong: int, *, is_done: bool) -> list[Chip]:
-        """Return all that as sentences."""
+        """Summarize the counts as sentences."""
         if not self.number:
-            said = [Chip(text="There is nothing to add in this file.", tone="later")]
+            said = [Chip(text="The file contains no valid entries.", tone="later")]
         else:
-            verb = ("is" if self.number == 1 else "are") if is_done else "would be"
-            said = [Chip(text=f"{begin(self.number, 'entry', 'entries')} {verb} added: nothing is sent there.")]
+            verb = ("was" if self.number == 1 else "were") if is_done else "would be"
+            said = [Chip(text=f"{begin(self.number, 'entry', 'entries')} {verb} added to the suppression list.")]
         if self.replaced:
             verb = "takes" if self.replaced == 1 else "take"
             said.append(
-                Chip(text=f"{begin(self.replaced, 'of them', 'of them')} {verb} the place of one that is there.")
+                Chip(text=f"{begin(self.replaced, 'of them', 'of them')} {verb} the place of an existing entry.")
             )
         if self.wide:
             names = ", ".join(self._named) + (" …" if self.wide > len(self._named) else "")
@@ -189,18 +187,18 @@ class _Seen:
             )
         if wrong:
             verb = "is" if wrong == 1 else "are"
-            said.append(Chip(text=f"{begin(wrong, 'line')} cannot be read and {verb} left out.", tone="lost"))
+            said.append(Chip(text=f"{begin(wrong, 'line')} cannot be read and {verb} skipped.", tone="lost"))
         return said
 
 
 class Uploads:
-    """The last files that people brought, between looking and adding, and until it is too late to undo it."""
+    """The most recent uploads, retained for confirmation and undo."""
 
     def __init__(self) -> None:
         self._there: dict[str, Import] = {}
 
     def keep(self, upload: Import) -> str:
-        """Keep a file, and return its name; the oldest one goes."""
+        """Store an upload, evicting the oldest if necessary, and return its ID."""
         while len(self._there) >= _MOST_KEPT:
             self._there.pop(next(iter(self._there))).close()
         name = secrets.token_urlsafe(12)
@@ -208,5 +206,5 @@ class Uploads:
         return name
 
     def find(self, name: str) -> Import | None:
-        """Return a file that is still there."""
+        """Return an upload, or ``None`` if it has been evicted."""
         return self._there.get(name)

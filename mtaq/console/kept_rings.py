@@ -1,4 +1,4 @@
-"""The rings of charts on disk, so that a day is there after a restart. A file that does not fit is as good as none."""
+"""Save chart data to disk so that it survives a restart. An incompatible file is ignored."""
 
 from __future__ import annotations
 
@@ -15,41 +15,41 @@ import orjson
 from mtaq.console.rings import Ring
 from mtaq.console.traffic import DAY_S, NAMES, Traffic
 
-#: Numbers of so long are lost to charts when the console is killed.
+#: Up to this much chart data is lost if the console is killed.
 KEEP_EVERY_S = 300.0
 
-#: The first line names everything that has to be the same to understand the rest.
+#: Identifies the binary layout; stored in the file's first line.
 _FORMAT = ["rings", 1, *NAMES, struct.calcsize("I")]
 
 
 class KeptRings:
-    """Those of *traffic* in the file *path*."""
+    """Saves and restores the ring buffers of *traffic* at *path*."""
 
     def __init__(self, traffic: Traffic, path: Path) -> None:
         self._traffic = traffic
         self._path = path
 
     def restore(self) -> None:
-        """Go on where the console before stopped."""
+        """Load the data saved by the previous console process."""
         restore(self._traffic, self._path, int(time.time()))
 
     def save(self) -> None:
-        """Write them; a full disk costs the past of charts after a restart, and nothing else."""
+        """Save the data. Errors are ignored, since only chart history is at stake."""
         with contextlib.suppress(OSError):
             save(self._traffic, self._path, int(time.time()))
 
     async def run(self) -> None:
-        """Save them now and then, for as long as this runs."""
+        """Save periodically until cancelled."""
         while True:
             await asyncio.sleep(KEEP_EVERY_S)
             await asyncio.to_thread(self.save)
 
 
 def save(traffic: Traffic, path: Path, now: int) -> None:
-    """Write what is counted of all mail and of each site in the place of *path*.
+    """Atomically write the overall and per-site counts to *path*.
 
     Raises:
-        OSError: There is no room, say; what was there stays.
+        OSError: Writing failed; the previous file is intact.
     """
     sites = traffic.by_site()
     rings = [ring for counts in (traffic.all, *sites.values()) for ring in counts.rings]
@@ -69,7 +69,7 @@ def save(traffic: Traffic, path: Path, now: int) -> None:
 
 
 def restore(traffic: Traffic, path: Path, now: int) -> None:
-    """Put what ``save`` wrote within the last day into *traffic*, which is new."""
+    """Load counts saved within the last day into a newly created *traffic*."""
     with contextlib.suppress(OSError, ValueError, KeyError, EOFError), path.open("rb") as file:
         about: dict[str, Any] = orjson.loads(file.readline())
         if about["format"] != _FORMAT or not 0 <= now - about["at"] < DAY_S:

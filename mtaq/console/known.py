@@ -1,4 +1,4 @@
-"""Everything that the console knows at the moment, for whoever makes an answer of it."""
+"""The console's current view of the system, from which responses are built."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from mtaq.state.entry import Entry
 
 @dataclass
 class Known:
-    """What is known.
+    """The data sources shared by the console's modules.
 
     Attributes:
-        traffic: What the processes count.
-        queues: How many messages wait in each queue.
-        history: What became of messages.
-        ends: What ends soon.
-        entries: Kind → its entries, some seconds old at most.
-        busiest: When all sites were put into order, and that order; see ``sites.busiest``.
+        traffic: Counters reported by the processes.
+        queues: Queue depths.
+        history: Statistics from the message history.
+        resources: Certificate expiry and disk space.
+        rules: Rules by type, refreshed every few seconds.
+        site_ranking: The time and result of the last ``sites.rank_sites``.
     """
 
     settings: Settings
@@ -37,20 +37,20 @@ class Known:
     _gauges: Gauges | None = None
 
     def gauges(self) -> Gauges | None:
-        """Return what delivery counts for its limits; ``None`` while that cannot be read."""
+        """Return the shared usage counters of delivery limits, or ``None`` if they cannot be read."""
         self._gauges = current(self._gauges, self.settings)
         return self._gauges
 
     def workers(self, now: int) -> list[Process]:
-        """Return the processes that carry mail here and are heard."""
+        """Return this instance's mail workers that have reported recently."""
         found = self.traffic.nodes(now).get(self.settings.process.server_id, [])
         return [process for process in found if process.broker is not None and now - process.seen_at <= SILENT_S]
 
     def is_silent(self, node: str, now: int) -> bool:
-        """Has no process of *node* said anything for some seconds?"""
+        """Return whether no process of *node* has reported recently."""
         return all(now - process.seen_at > SILENT_S for process in self.traffic.nodes(now).get(node, []))
 
     def broker_name(self) -> str:
-        """Return what people call the broker."""
+        """Return the broker's display name."""
         is_embedded = self.settings.queues.rabbitmq_address[0].startswith("embedded:")
         return "The queue" if is_embedded else "RabbitMQ"

@@ -1,4 +1,4 @@
-"""Which limits hold for a site, and how much of them is used: read from the tables that delivery counts in."""
+"""A site's delivery limits and their usage, read from the workers' shared counters."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ NAMES = {
     "bytes_per_minute": "Bytes a minute",
     "messages_per_connection": "Messages per connection",
 }
-#: A limit that is used so far holds mail back.
+#: A limit counts as reached at this fraction.
 FULL = 0.98
 
 KINDS = ("throttles", "warm_ups", "pools")
-"""The entries that ``limits_at`` asks."""
+"""The rule types that ``get_limit_usage`` needs."""
 
 
 class InstanceUse(NamedTuple):
-    """Connections of the instance, and how many it may have; ``key`` says so."""
+    """The usage of the connection limit set by the configuration key ``key``."""
 
     key: str
     used: int
@@ -40,33 +40,33 @@ class InstanceUse(NamedTuple):
 
 
 class Gauges:
-    """What the processes of the instance count together. Changes nothing.
+    """Read-only access to the counters that an instance's processes share.
 
     Attributes:
-        meters: ``None`` without delivery on this host.
-        inode: Of the file with the connections: another one has been made when the instance begins anew.
+        meters: The rate counters, or ``None`` if delivery does not run on this host.
+        inode: The inode of the connection table, which changes when the instance restarts.
     """
 
     def __init__(self, settings: Settings) -> None:
-        """Open the tables.
+        """Open the shared counter files.
 
         Raises:
-            OSError: They are not there, or belong to another user.
+            OSError: The files are missing or belong to another user.
         """
         folder = Path(settings.process.run_directory)
-        self.inode = (folder / SLOTS).stat().st_ino  # made by those who carry mail, never here
+        self.inode = (folder / SLOTS).stat().st_ino  # only workers may create this file
         self.slots = slots_for(settings, "out")
         self.meters = Meters(folder, Path(settings.process.data_directory)) if Meters.are_in(folder) else None
         self._listen = settings.listen
 
     def close(self) -> None:
-        """Close them."""
+        """Close the counter files."""
         self.slots.close()
         if self.meters is not None:
             self.meters.close()
 
     def instance(self) -> Iterator[InstanceUse]:
-        """Yield the caps on all connections, and how much of each is used."""
+        """Yield each instance-wide connection limit and its usage."""
         listen = self._listen
         yield InstanceUse("smtp-connections", self.slots.in_use(), listen.smtp_connections)
         if listen.smtp_connections_in is not None:
@@ -76,7 +76,7 @@ class Gauges:
 
 
 def current(gauges: Gauges | None, settings: Settings) -> Gauges | None:
-    """Return *gauges*, or new ones if the files are others by now; ``None`` while they cannot be read."""
+    """Return *gauges*, reopened if the files were replaced, or ``None`` if they cannot be read."""
     try:
         if gauges is not None and gauges.inode == (Path(settings.process.run_directory) / SLOTS).stat().st_ino:
             return gauges
@@ -90,25 +90,25 @@ def current(gauges: Gauges | None, settings: Settings) -> Gauges | None:
 def limits_at(
     control: LiveControl, gauges: Gauges | None, site: str, sources: Sequence[str], per_site: int, *, is_held: bool
 ) -> list[LimitUse]:
-    """Return the limits from *sources* to *site*: of each kind the one that is used most.
+    """Return each limit for *site*, with the highest usage among *sources*.
 
     Args:
-        gauges: ``None`` leaves the use unknown.
-        sources: Our addresses that mail went there from lately.
-        per_site: How many connections there are at most when no throttle says so.
-        is_held: Does mail wait there for a limit? Then the one whose next turn is last is full, however little was
-            used of it: turns are spread over the minute.
+        gauges: The shared counters; with ``None``, usage is reported as unknown.
+        sources: The source IPs that recently sent to the site.
+        per_site: The default connection limit, used if no throttle sets one.
+        is_held: Whether throttled mail is waiting. If so, the limit with the latest next slot is reported as reached
+            regardless of its usage, because slots are spread over the minute.
     """
     scopes = {entry.id: entry.scope for entry in control.entries("throttles") if isinstance(entry, Throttle)}
     found: dict[str, list[LimitUse]] = {name: [] for name in (*NAMES, "today")}
     turns: list[tuple[float, str, int]] = []
     place = _place_of(site)
-    for source in ("", *sources):  # counted without one where the kernel chooses it
+    for source in ("", *sources):  # "" is for connections where the kernel picks the source IP
         way = place._replace(source=source or None)
         in_force = limits_for(control, way)
         for name, text in NAMES.items():
             limit: Limit | None = getattr(in_force, name)
-            if limit is not None and limit.amount:  # 0 is none
+            if limit is not None and limit.amount:  # 0 means unlimited
                 throttle = limit.counter.split(b":")[1].decode()
                 scope = scopes.get(throttle)
                 where = "everything" if scope is None else scope.site or scope.domain or "everything"
@@ -129,7 +129,7 @@ def limits_at(
 
 
 def warm_ups_at(control: LiveControl, gauges: Gauges | None, site: str, sources: Sequence[str]) -> dict[str, float]:
-    """Return for each of *sources* that is warmed up how much of today's part has gone to *site*."""
+    """Return the used fraction of today's warm-up cap to *site*, for each source IP that has one."""
     if gauges is None or gauges.meters is None:
         return {}
     place, today = _place_of(site), datetime.now(UTC).date()

@@ -1,6 +1,7 @@
-"""News once a second, made once for all who read the same: the numbers of “Now”, and events that match a query.
+"""Server-sent event streams for the dashboard and the live tail.
 
-A reader that is too slow misses some seconds and delays nobody.
+Each update is rendered once a second and shared by all subscribers. A slow subscriber skips updates without delaying
+others.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from mtaq.console.domain_filter import filter_event
 from mtaq.model.times import utc_now
 from mtaq.telemetry.query import Query, parse_query
 
-#: Lines of a second; of more than that some are left out, and how many is said.
+#: Events per second. Above this rate they are sampled, and the total is reported.
 MOST_LINES = 200
-#: Different queries that are followed at once.
+#: Maximum number of distinct live queries.
 MOST_QUERIES = 100
 
 Domains = tuple[str, ...] | None
@@ -27,7 +28,7 @@ Make = Callable[[], Awaitable[bytes]]
 
 
 class _Topic:
-    """What some readers follow."""
+    """A stream and its subscriber count."""
 
     def __init__(self, make: Make) -> None:
         self.make = make
@@ -36,18 +37,18 @@ class _Topic:
 
 
 class TooManyQueries(Exception):
-    """As many different queries are followed as may be."""
+    """The limit on distinct live queries has been reached."""
 
 
 class Live:
-    """Tells everybody who listens."""
+    """Publishes live updates to subscribers."""
 
     def __init__(self) -> None:
         self._topics: dict[object, _Topic] = {}
         self._tails: dict[object, _Tail] = {}
 
     async def run(self) -> None:
-        """Tell the news of each second, for as long as this runs."""
+        """Publish an update on every topic once a second, until cancelled."""
         while True:
             await asyncio.sleep(1 - time.time() % 1)
             for topic in list(self._topics.values()):
@@ -55,7 +56,7 @@ class Live:
                 told.set_result(await topic.make())
 
     async def follow(self, key: object, make: Make) -> AsyncIterator[bytes]:
-        """Yield what *make* returns once a second; whoever has the same *key* gets the same."""
+        """Yield the result of *render* once a second. Subscribers with the same *key* share it."""
         topic = self._topics.get(key)
         if topic is None:
             topic = self._topics[key] = _Topic(make)
@@ -70,11 +71,11 @@ class Live:
                 self._topics.pop(key, None)
 
     async def tail(self, text: str, domains: Domains) -> AsyncIterator[bytes]:
-        """Yield the events of each second that *text* means, from now on.
+        """Yield a batch of the new events that match the query *text* once a second.
 
         Raises:
-            QueryError: A word in it means nothing.
-            TooManyQueries: Somebody has to stop first.
+            QueryError: The query is invalid.
+            TooManyQueries: The limit on live queries has been reached.
         """
         key = ("tail", text, domains)
         tail = self._tails.get(key)
@@ -90,13 +91,13 @@ class Live:
                 self._tails.pop(key, None)
 
     def take(self, records: Sequence[Mapping[str, Any]]) -> None:
-        """Take new events; called from another thread."""
+        """Pass new events to all live queries. Called from the history thread."""
         for tail in list(self._tails.values()):
             tail.take(records)
 
 
 class _Tail:
-    """The events of one query that nobody has been told yet."""
+    """Buffers the unsent events of one live query."""
 
     def __init__(self, query: Query, domains: Domains) -> None:
         self._query = query

@@ -1,4 +1,4 @@
-"""Logging in and out, through the forms of ``www-auth``. Failures cost time, and are counted by client."""
+"""Login and logout using the ``www-auth`` backends. Failed logins are delayed and limited per client."""
 
 from __future__ import annotations
 
@@ -29,31 +29,31 @@ from mtaq.telemetry.vocabulary import (
 )
 
 FAILURE_DELAY_S = 1.0
-#: So many failures of one client in so long, and it has to wait.
+#: A client is locked out after this many failures within the window.
 MOST_FAILURES, FAILURES_S = 10, 600.0
 _MOST_CLIENTS = 10_000
 
 
 class Failures:
-    """Failed logins by client."""
+    """Tracks failed logins per client."""
 
     def __init__(self) -> None:
         self._clients: dict[str, deque[float]] = {}
 
     def add(self, client: str, now: float) -> None:
-        """Count one more."""
+        """Record a failed login."""
         if len(self._clients) >= _MOST_CLIENTS:
             del self._clients[next(iter(self._clients))]
         self._clients.setdefault(client, deque(maxlen=MOST_FAILURES)).append(now)
 
     def are_too_many(self, client: str, now: float) -> bool:
-        """Must *client* wait?"""
+        """Return whether *client* has too many recent failures."""
         known = self._clients.get(client)
         return known is not None and len(known) == MOST_FAILURES and now - known[0] < FAILURES_S
 
 
 def login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) -> APIRouter:
-    """Return the pages ``/login`` and ``/logout``."""
+    """Build the ``/login`` and ``/logout`` routes."""
     router, failures = APIRouter(), Failures()
     asked = authenticator_for(
         options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32), remember_s=0,
@@ -82,14 +82,14 @@ def login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) 
         verdict = await asked.check(user, password, client_ip=client)
         if verdict is LoginVerdict.UNAVAILABLE:
             tell(LOGIN_UNAVAILABLE, client)
-            return form(then, "Nobody can check passwords at the moment. Try again later.", 503)
+            return form(then, "The authentication backend is unavailable. Try again later.", 503)
         if verdict is not LoginVerdict.ACCEPTED:
             tell(LOGIN_REFUSED, client)
             failures.add(client, time.monotonic())
             await asyncio.sleep(FAILURE_DELAY_S)
-            return form(then, "User or password is wrong.", 401)
+            return form(then, "Incorrect username or password.", 401)
         if person(user, options) is None:
-            return form(then, f"{user} has no role here. An administrator can give one with www-roles.", 403)
+            return form(then, f"{user} has no role. An administrator can assign one with www-roles.", 403)
         tell(LOGIN_ACCEPTED, client, user)
         answer = RedirectResponse(_local(then), status_code=303)
         answer.set_cookie(
@@ -112,6 +112,6 @@ def login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) 
 
 
 def _local(path: str) -> str:
-    """Return *path* when it is one of ours: nobody is sent elsewhere after a login."""
+    """Return *path* if it is local and ``/`` otherwise, to prevent open redirects."""
     is_ours = path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable()
     return path if is_ours else "/"

@@ -1,7 +1,6 @@
-"""What people do with messages that they found: send them again, send nothing more to their recipients.
+"""Actions on search results: resend messages or suppress their recipients.
 
-Both take ids, or a query with an outcome, and then everything that it finds. Only messages that their reader may see
-are meant.
+Messages are selected by ID or by query, and only among those that the current user may see.
 """
 
 from __future__ import annotations
@@ -34,21 +33,21 @@ ANSWER_S = 10.0
 _ABOUT = {name: arguments_of(Suppression)[name] for name in ("reason", "expires_at")}
 
 Find = Callable[..., Awaitable[MessageList]]
-"""``Console.messages``."""
+"""The signature of ``Console.messages``."""
 
 Note = Callable[[Effect], Awaitable[Effect]]
-"""``Changes.note``."""
+"""The signature of ``AuditLog.record``."""
 
 
 class SuppressionChange(NamedTuple):
-    """Entries that were made, and those in whose place they are: enough to undo it."""
+    """Added suppressions and those that they replaced, for undo."""
 
     made: Sequence[Suppression]
     before: Sequence[Suppression]
 
 
 class MailActions:
-    """What can be done with messages."""
+    """Resend and suppress actions for selected messages."""
 
     def __init__(self, known: Known, find: Find, note: Note) -> None:
         self._known = known
@@ -56,13 +55,13 @@ class MailActions:
         self._note = note
 
     async def _rows(self, chosen: Chosen) -> list[MessageRow]:
-        """Return the messages that are meant.
+        """Return the selected messages.
 
         Raises:
-            FieldError: There are none, or too many.
+            FieldError: The selection is empty or too large.
         """
         if bool(chosen.ids) == bool(chosen.query):
-            raise FieldError("ids", "Say which messages: by their ids, or by a query.")
+            raise FieldError("ids", "Specify either message IDs or a query.")
         found: dict[tuple[str, str], MessageRow] = {}
         for query in [f"id:{id}" for id in chosen.ids] or [chosen.query]:
             cursor = None
@@ -72,21 +71,21 @@ class MailActions:
                 cursor = page.next
                 if len(found) > MOST_CHOSEN:
                     raise FieldError(
-                        "query", f"These are more than {MOST_CHOSEN} messages. Add a word, such as since:2h."
+                        "query",
+                        f"The query matches more than {MOST_CHOSEN} messages. Add a search term, such as since:2h.",
                     )
                 if cursor is None or chosen.ids:
                     break
         if not found:
-            raise FieldError("ids" if chosen.ids else "query", "No such message is known.", 404)
+            raise FieldError("ids" if chosen.ids else "query", "No matching message was found.", 404)
         return list(found.values())
 
     async def again(self, chosen: Chosen, *, dry_run: bool) -> Effect:
-        """
-        Send messages again, those whose content was kept.
+        """Resend the selected messages whose content was retained.
 
         Raises:
-            FieldError: None can be; says why.
-            BrokerError: The queues cannot be read now.
+            FieldError: None of them can be resent.
+            BrokerError: The queues cannot be read.
         """
         rows = {row.id: row for row in await self._rows(chosen)}
         connected(self._known)
@@ -102,7 +101,7 @@ class MailActions:
         twice = sum(rows[each.id].outcome == "delivered" for each in sent)
         if twice:
             text = begin(twice, "of them was", "of them were") if len(sent) > 1 else "It was"
-            sentences.append(Chip(text=f"{text} accepted before, and will be there twice.", tone="later"))
+            sentences.append(Chip(text=f"{text} already delivered and will arrive twice.", tone="later"))
         sentences += [
             Chip(text=f"{begin(number, 'message')}: {note}.")
             for note, number in Counter(e.note for e in sent).items()
@@ -110,7 +109,7 @@ class MailActions:
         ]
         sentences += [Chip(text=_not_sent(number, cause, len(done)), tone="lost") for cause, number in why.items()]
         if dry_run:
-            sentences.append(Chip(text="What is sent cannot be taken back."))
+            sentences.append(Chip(text="Sending cannot be undone."))
         command = f"mtaq resend {' '.join(each.id for each in sent)}"
         return await self._note(
             Effect(sentences=sentences, command=command, done=not dry_run, ids=[each.new_id for each in sent])
@@ -119,12 +118,11 @@ class MailActions:
     async def suppress(
         self, chosen: Chosen, texts: Mapping[str, str], *, dry_run: bool
     ) -> tuple[Effect, SuppressionChange]:
-        """
-        Send nothing more to the recipients of messages; *texts* are ``reason`` and ``expires_at`` as they are typed.
+        """Suppress the selected messages' recipients. *texts* holds the unparsed ``reason`` and ``expires_at``.
 
         Raises:
-            FieldError: One of them is wrong, or no message has an address.
-            StateUnavailable: The database does not answer.
+            FieldError: A value is invalid, or no message has a valid recipient.
+            StateUnavailable: The database is unreachable.
         """
         typed = read_arguments(_ABOUT, {name: text for name, text in texts.items() if text})
         if typed.mistakes:
@@ -152,13 +150,17 @@ class MailActions:
         changed = await aside(work, timeout_s=ANSWER_S)
         names = list(addresses)
         who = names[0] if len(names) == 1 else begin(len(names), "recipient")
-        ends = "until somebody removes the entry" if expires_at is None else f"until {expires_at:%d %B %Y, %H:%M} UTC"
-        sentences = [Chip(text=f"{who} {'get' if len(names) > 1 else 'gets'} nothing more, {ends}.", tone="held")]
+        ends = "until the suppression is removed" if expires_at is None else f"until {expires_at:%d %B %Y, %H:%M} UTC"
+        sentences = [Chip(text=f"{who} will receive no more mail {ends}.", tone="held")]
         if changed.before:
-            sentences.append(Chip(text=f"{begin(len(changed.before), 'entry', 'entries')} took its place before."))
+            sentences.append(
+                Chip(
+                    text=(f"This replaces {begin(len(changed.before), 'existing entry', 'existing entries').lower()}.")
+                )
+            )
         waiting = await self._waiting(names)
         if waiting:
-            text = f"{begin(waiting, 'message')} that {'waits' if waiting == 1 else 'wait'} for them will fail."
+            text = f"{begin(waiting, 'queued message')} for them will fail."
             sentences.append(Chip(text=text, tone="later"))
         option = f" --reason {shlex.quote(reason)}" if reason else ""
         command = f"mtaq suppress add {' '.join(map(shlex.quote, names))}{option}"
@@ -169,7 +171,7 @@ class MailActions:
         return found.counts["waiting"]
 
     async def undo(self, changed: SuppressionChange) -> None:
-        """Bring back what was there before somebody was suppressed."""
+        """Remove the added suppressions and restore those that they replaced."""
 
         def work() -> None:
             database, now = Database(self._known.settings.database_address, author=author()), utc_now()
@@ -182,9 +184,9 @@ class MailActions:
 
 
 def _sent(sent: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
-    goes = "goes" if dry_run else "went"
+    goes = "will be sent" if dry_run else "was sent"
     if len(sent) > 1:
-        return f"{begin(len(sent), 'message')} {'go' if dry_run else 'went'} to their recipients again."
+        return f"{begin(len(sent), 'message')} {'will be' if dry_run else 'were'} sent to their recipients again."
     row = rows[sent[0].id]
     what = f"“{row.subject}”" if row.subject else "The message"
     return f"{what} {goes} to {row.recipient} again."
@@ -192,7 +194,7 @@ def _sent(sent: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run:
 
 def _cause(again: ResendResult, row: MessageRow) -> str:
     if row.outcome == "refused":
-        return "it was refused at our door, and nothing of it was kept"
+        return "it was rejected by the SMTP server and never stored"
     return again.note
 
 

@@ -1,4 +1,4 @@
-"""What the index of messages says as a whole: how many wait, why, for how long, and how fast mail leaves."""
+"""Aggregate statistics from the message index: backlog by site and cause, and delivery latency."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from dataclasses import dataclass, field
 
 from mtaq.console.mail_index import DELIVERED, WAITING, MailIndex
 
-#: Messages whose times say how fast mail leaves, and how far back they are looked for.
+#: The sample size and time window for latency percentiles.
 _MOST_TIMES, _TIMES_S = 5000, 600
 
 HELD = frozenset({"throttle", "full", "pause", "warm-up"})
-"""Causes of our own."""
+"""The causes of delay that mtaq imposes itself."""
 
 
 @dataclass(slots=True)
 class WaitingAtSite:
-    """What waits for one site.
+    """The messages waiting for one site.
 
     Attributes:
-        causes: Cause → messages.
-        total: All of them.
-        oldest_at: When the oldest came in, in seconds.
+        causes: Message counts by cause.
+        total: The total count.
+        oldest_at: The Unix time at which the oldest message arrived.
     """
 
     causes: dict[str, int] = field(default_factory=dict)
@@ -30,16 +30,16 @@ class WaitingAtSite:
 
 @dataclass(slots=True)
 class MailDigest:
-    """Everything at one time.
+    """A snapshot of aggregate statistics.
 
     Attributes:
-        at: When.
-        sites: Site → what waits for it; what the script has is not among it.
-        causes: Cause → messages.
-        last_at: When the last of each cause is tried.
-        due: Cause → minutes from *at* → messages.
-        times_s: How long messages took that were delivered lately, the shortest first.
-        kept_since: The oldest message; ``None`` without any.
+        at: The time of the snapshot.
+        sites: The backlog by site, excluding messages waiting for the consumer script.
+        causes: Message counts by cause.
+        last_at: The latest scheduled attempt for each cause.
+        due: Message counts by cause and minutes until due.
+        latencies_s: The sorted latencies of recent deliveries.
+        kept_since: The time of the oldest indexed message, or ``None`` if there is none.
     """
 
     at: float = 0.0
@@ -51,12 +51,12 @@ class MailDigest:
     kept_since: float | None = None
 
     def within_s(self, part: float) -> float | None:
-        """Return the time within which *part* of all messages left."""
+        """Return the delivery latency at *quantile* (0 to 1), or ``None`` without samples."""
         return self.times_s[int(part * (len(self.times_s) - 1))] if self.times_s else None
 
 
 def digest_of(index: MailIndex, now: float) -> MailDigest:
-    """Ask *index*; takes some milliseconds, and more when many messages wait."""
+    """Compute a snapshot from *index*. This takes milliseconds, or longer with a large backlog."""
     digest = MailDigest(at=now)
     rows = index.ask(
         "SELECT name, cause, count(*), min(at), max(next_at) FROM messages LEFT JOIN sites ON sites.id = site"

@@ -1,7 +1,7 @@
-"""An index of all messages: one row for each recipient's copy, with its fate. Made of the history, see ``ingest``.
+"""A searchable SQLite index of the message history, with one row per recipient.
 
-Can be thrown away: it is made anew from the history. Bounded in size and age; the oldest messages go first. Rows may be
-told in any order: what is newer wins, and what is missing is filled in.
+The index is disposable and is rebuilt from the history. It is limited by size and age, evicting the oldest messages
+first. Events may arrive in any order: newer values win and missing ones are filled in.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mtaq.console import report_counts, site_hours
 WAITING, DELIVERED, FAILED, REFUSED = range(4)
 STATES = ("waiting", "delivered", "failed", "refused")
 
-#: Changes with the tables: an index of another version is made anew.
+#: The schema version. An index with a different version is rebuilt.
 VERSION = 5
 
 _RECEIVED = ("id", "recipient", "at", "last", "state", "cause", "sender", "size", "subject", "tags", "client")
@@ -28,7 +28,7 @@ _COLUMNS = tuple(dict.fromkeys(_RECEIVED + _TRIED))
 _PLACE = {name: place for place, name in enumerate(_COLUMNS)}
 _COUNTED = [_TRIED.index(name) for name in ("last", "site", "code", "enhanced", "answer")]
 
-# Rows are in the order of time but for some seconds, so that needs no index.
+# Rows are in time order to within a few seconds, so the time needs no index.
 _SCHEMA = """
 CREATE TABLE sites (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
 CREATE TABLE files (name TEXT PRIMARY KEY, position INTEGER NOT NULL) WITHOUT ROWID;
@@ -44,14 +44,15 @@ CREATE INDEX by_site ON messages (site) WHERE site IS NOT NULL;
 CREATE INDEX waiting ON messages (site, cause, next_at, at) WHERE state = 0;
 CREATE INDEX failed ON messages (state) WHERE state >= 2;
 """
-# What is indexed is not set again: each index would be written once more.
+# Indexed columns are not updated on conflict, which avoids rewriting their indexes.
 _PUT = (
-    f"INSERT INTO messages ({', '.join(_COLUMNS)}) VALUES ({', '.join('?' * len(_COLUMNS))})"  # noqa: S608 - our names
+    # Constant names.
+    f"INSERT INTO messages ({', '.join(_COLUMNS)}) VALUES ({', '.join('?' * len(_COLUMNS))})"  # noqa: S608
     " ON CONFLICT (id, recipient) DO UPDATE SET at = min(at, excluded.at), "
     + ", ".join(f"{name} = coalesce({name}, excluded.{name})" for name in ("size", "subject", "tags", "client"))
 )
 _TRY = (
-    f"UPDATE messages SET {', '.join(f'{name} = ?' for name in _TRIED)}"  # noqa: S608 - our names
+    f"UPDATE messages SET {', '.join(f'{name} = ?' for name in _TRIED)}"  # noqa: S608 - constant names
     " WHERE id = ? AND recipient = ? AND last <= ?"
 )
 _TRY_WAITING = f"{_TRY} AND state = {WAITING}"
@@ -60,25 +61,25 @@ _ARCHIVE = (
     "UPDATE OR IGNORE messages SET id = id || '.0' || number"
     " WHERE id = ? AND recipient = ? AND last < ? AND cause IS NOT 'dead'"
 )
-#: A script may send a message to somebody else than its sender wrote.
+#: A consumer script may change the recipient.
 _RENAME = "UPDATE OR IGNORE messages SET recipient = ?2 WHERE id = ?1 AND recipient <> ?2 AND attempts IS NULL"
 
-#: Begins the ids of messages that came without one.
+#: Marks the IDs assigned to messages that had none.
 NAMELESS = "no-id-"
 
 _LONGEST = 300
-#: Removed at once when there is no room, so that it happens rarely.
+#: Evict at least this much at once, so that eviction is rare.
 _PART_REMOVED = 0.05
 
 
 class MailIndex:
-    """The index in a file. Writing and reading are for one thread at a time each, with an object each."""
+    """A connection to the index file. Each thread needs its own instance."""
 
     def __init__(self, path: Path) -> None:
-        """Open *path*, or begin it; an index of another version is begun anew.
+        """Open or create the index, replacing one with a different schema version.
 
         Raises:
-            sqlite3.Error: It cannot be opened.
+            sqlite3.Error: The file cannot be opened.
         """
         self._path = path
         self._sites: dict[str, int] = {}
@@ -99,19 +100,19 @@ class MailIndex:
         return db
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the database connection."""
         self._db.close()
 
     def positions(self) -> dict[str, int]:
-        """Return how far each file of the history was read."""
+        """Return the read offset of each history file."""
         return dict(self._db.execute("SELECT name, position FROM files"))
 
     def forget_file(self, name: str) -> None:
-        """A file of the history is gone."""
+        """Delete the read offset of a history file that no longer exists."""
         self._db.execute("DELETE FROM files WHERE name = ?", (name,))
 
     def add(self, records: Iterable[Mapping[str, Any]], positions: Mapping[str, int] | None = None) -> None:
-        """Add events of the history, and note with them how far its files were read."""
+        """Index history events and save the read offsets in the same transaction."""
         new: dict[tuple[str, str], list[Any]] = {}
         tried: list[tuple[tuple[str, str], list[Any], Mapping[str, Any]]] = []
         dead: list[tuple[tuple[str, str], list[Any], Mapping[str, Any]]] = []
@@ -149,7 +150,7 @@ class MailIndex:
                 if not db.execute(_TRY, (*values, *key, values[0])).rowcount:
                     self._put_tried(key, values, record)
             db.executemany(_PUT, new.values())
-            for key, values, record in dead:  # of a message that has ended, it is the result that cannot be published
+            for key, values, record in dead:  # for a finished message, the dead letter is only its result
                 if not db.execute(_TRY_WAITING, (*values, *key, values[0])).rowcount:
                     self._put_tried(key, values, record)
             site_hours.count(db, attempts)
@@ -161,9 +162,9 @@ class MailIndex:
         db.execute("COMMIT")
 
     def _put_tried(self, key: tuple[str, str], values: list[Any], record: Mapping[str, Any]) -> None:
-        """Add an attempt with a message that is not there, or there with another recipient, or with a newer attempt.
+        """Record an attempt whose row is missing, has another recipient, or already has a newer attempt.
 
-        One that a program put into the outbox was never received: all that is known of it is in *record*.
+        A message published directly to the outbox has no inbound event, so its row is built from *record*.
         """
         if self._db.execute(_RENAME, key).rowcount:
             self._db.execute(_TRY, (*values, *key, values[0]))
@@ -178,7 +179,7 @@ class MailIndex:
         self._db.execute(_PUT, row)
 
     def _tried(self, record: Mapping[str, Any], state: int, cause: str) -> tuple[tuple[str, str], list[Any]]:
-        """Return of an attempt, or a wait, whose it is and the values of ``_TRIED``."""
+        """Return the row key and ``_ATTEMPT_COLUMNS`` values of an attempt or hold event."""
         get = record.get
         again, recipient = get("next_attempt_at"), str(get("forward_path") or "").lower()
         return (str(get("message_id") or self._nameless(record, recipient)), recipient), [
@@ -196,7 +197,7 @@ class MailIndex:
         ]
 
     def _nameless(self, record: Mapping[str, Any], recipient: str) -> str:
-        """Return an id for a message that a program gave none: of the one that waits for *recipient*, or a new one."""
+        """Return an ID for a message without one, reusing that of a message waiting for *recipient* on retries."""
         waits = "SELECT id FROM messages WHERE recipient = ? AND state = 0 AND id LIKE ? ORDER BY number DESC LIMIT 1"
         there = None if record.get("attempt") == 1 else self._db.execute(waits, (recipient, f"{NAMELESS}%")).fetchone()
         return str(there[0]) if there is not None else f"{NAMELESS}{int(moment(record['at']) * 1000)}"
@@ -212,7 +213,7 @@ class MailIndex:
         return found
 
     def clean(self, *, size_bytes: int, not_before: float) -> None:
-        """Remove what is older than *not_before*, and the oldest messages when more than *size_bytes* are used."""
+        """Delete messages older than *not_before*, then the oldest ones if the index exceeds *size_bytes*."""
         self._db.execute("DELETE FROM messages WHERE number < ?", (self.first_since(not_before),))
         used = self.size_bytes()
         if used > size_bytes:
@@ -222,20 +223,20 @@ class MailIndex:
         self._db.execute("PRAGMA incremental_vacuum")
 
     def tidy_counts(self, now: float, age_s: float) -> None:
-        """Put what was counted together by days, and forget what is older than *age_s*, or than reports look at."""
+        """Merge hourly counts into days, and delete those older than *age_s* or the reporting period."""
         site_hours.tidy(self._db, now, now - min(age_s, site_hours.KEPT_S))
         report_counts.tidy(self._db, now - min(age_s, report_counts.KEPT_S))
 
     def week_before(self, now: float) -> site_hours.Week:
-        """Return the hours that a report compares; see ``site_hours``."""
+        """Return the time ranges that reports compare."""
         return site_hours.week_before(self._db, now)
 
     def usual_failures(self, now: float) -> dict[str, float]:
-        """Return which share of attempts each site refused in the last week; see ``site_hours``."""
+        """Return each site's failure rate over the last week."""
         return site_hours.usual_failures(self._db, now)
 
     def first_since(self, at: float) -> int:
-        """Return the number of about the first message at or after *at*."""
+        """Return the approximate row number of the first message at or after *at*."""
         low, high = self._ends()
         while low <= high:
             middle = (low + high) // 2
@@ -244,8 +245,8 @@ class MailIndex:
         return int(low)
 
     def _ends(self) -> tuple[int, int]:
-        """Return the first and the last number; 1 and 0 without messages."""
-        # Two questions: for both in one, SQLite reads the whole table.
+        """Return the first and last row numbers, or (1, 0) if the index is empty."""
+        # Use two subqueries; SQLite scans the whole table for min() and max() together.
         statement = (
             "SELECT coalesce((SELECT min(number) FROM messages), 1), coalesce((SELECT max(number) FROM messages), 0)"
         )
@@ -253,7 +254,7 @@ class MailIndex:
         return int(low), int(high)
 
     def size_bytes(self) -> int:
-        """Return how much of the file is in use."""
+        """Return the number of bytes in use, excluding free pages."""
         pages, free, size = (
             int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
             for name in ("page_count", "freelist_count", "page_size")
@@ -261,14 +262,14 @@ class MailIndex:
         return (pages - free) * size
 
     def ask(self, statement: str, values: Sequence[Any] = ()) -> list[sqlite3.Row]:
-        """Return what a SELECT finds."""
+        """Run a SELECT statement and return all rows."""
         cursor = self._db.cursor()
         cursor.row_factory = sqlite3.Row
         return cursor.execute(statement, values).fetchall()
 
 
 def moment(at: str | datetime) -> float:
-    """Return a time of the history in seconds."""
+    """Convert a history timestamp to Unix time."""
     return (datetime.fromisoformat(at) if isinstance(at, str) else at).timestamp()
 
 
@@ -277,9 +278,9 @@ def _short(text: Any) -> str | None:
 
 
 def _received(record: Mapping[str, Any], state: int, cause: str) -> list[list[Any]]:
-    """Return the rows of a transaction, one for each recipient; their ids have a number behind that of the transaction.
+    """Return one row per recipient of an inbound transaction.
 
-    What was refused has the id of its session.
+    Row IDs are the transaction ID plus a recipient number. Rejected messages use the session ID.
     """
     get = record.get
     at = moment(record["at"])

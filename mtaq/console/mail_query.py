@@ -1,4 +1,4 @@
-"""The filter words of ``mtaq.telemetry.query`` as conditions on the index of messages."""
+"""Translate the search terms of ``mtaq.telemetry.query`` into SQL conditions on the message index."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mtaq.console.mail_index import DELIVERED, FAILED, REFUSED, WAITING
 from mtaq.telemetry.query import Query, Term
 
 _STATES = {"delivered": DELIVERED, "failed": FAILED, "refused": REFUSED, "waiting": WAITING}
-#: What happened to a message last, or at its beginning, where a state is not enough.
+#: Conditions for the event terms that do not correspond to a single state.
 _CAUSES = {
     "accepted": f"!= {REFUSED}",
     "deferred": f"= {WAITING} AND cause = 'retry'",
@@ -21,13 +21,13 @@ _TEXTS = ("subject", "recipient", "sender", "answer", "host", "tags")
 
 
 class Condition(NamedTuple):
-    """A part of a WHERE.
+    """A fragment of a WHERE clause.
 
     Attributes:
-        values: What stands for its question marks.
-        is_indexed: Is what fits found without looking at every row?
-        is_few: Are these some rows at most, which are best found first and then put into order?
-        may_be_few: Is it so only now and then? Then an index says whether it is.
+        values: The bound parameters.
+        is_indexed: Whether an index covers the condition.
+        is_selective: Whether it matches so few rows that fetching them before sorting is faster.
+        may_be_selective: Whether selectivity depends on the data and should be probed through an index.
     """
 
     sql: str
@@ -60,7 +60,7 @@ def _has(column: str, value: str) -> Condition:
 
 
 def _address(column: str, value: str) -> Condition:
-    """An address, or a part of one; ``@example.com`` is a domain, ``*`` any text."""
+    """Match a full or partial address. ``@example.com`` matches a domain and ``*`` any text."""
     if value in ("<>", ""):
         return Condition(f"{column} = ''", (), True)
     if "*" in value:
@@ -79,9 +79,9 @@ def _condition(term: Term) -> Condition:
             return _address("sender", value)
         case "address":
             return _any((_address("recipient", value), _address("sender", value)))
-        case "site":  # named by its mail hosts
+        case "site":  # a site's name lists its MX hosts
             there = _has("name", value)
-            chosen = f"site IN (SELECT id FROM sites WHERE {there.sql})"  # noqa: S608 - ours
+            chosen = f"site IN (SELECT id FROM sites WHERE {there.sql})"  # noqa: S608 - values are bound
             return Condition(chosen, there.values, may_be_few=True)
         case "tag":
             return _like("(',' || tags || ',')", f"%,{_plain(value)},%")
@@ -90,14 +90,14 @@ def _condition(term: Term) -> Condition:
             if word in _CAUSES:
                 return Condition(f"(state {_CAUSES[word]})")
             state = _STATES.get(word)
-            if state in (FAILED, REFUSED):  # the words of its index, or SQLite does not use it
+            if state in (FAILED, REFUSED):  # SQLite uses a partial index only if its condition is repeated
                 return Condition(f"(state >= {FAILED} AND state = {state})", (), True)
             return Condition("0") if state is None else Condition(f"state = {state}")
         case "code" if "." in value:
             return _like("(enhanced || '.')", f"{_plain(value)}.%")
         case "code":
             return _like("code", f"{value.rstrip('x')}%")
-        case "id":  # of a message, or of the transaction that it came with; one range of the index
+        case "id":  # a message or transaction ID; both are one index range
             inside = "(id >= ? AND id < ? || '/' AND substr(id, ?, 1) IN ('', '.'))"
             return Condition(inside, (value, value, len(value) + 1), True, True)
         case "ip":
@@ -107,9 +107,9 @@ def _condition(term: Term) -> Condition:
 
 
 def conditions(query: Query, domains: Sequence[str] | None) -> list[Condition]:
-    """Return what all must hold; *domains* are the only ones whose mail may be seen, ``None`` for all.
+    """Return the conditions for *query*, restricted to *domains* unless that is ``None``.
 
-    Words of one kind are alternatives. A time is the caller's work.
+    Terms of the same kind are combined with OR. The caller handles ``since``.
     """
     found: list[Condition] = []
     wanted: dict[str, list[Term]] = {}

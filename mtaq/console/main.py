@@ -1,6 +1,6 @@
-"""The web console as a service: builds itself from the settings, and serves until it is stopped.
+"""The web console service, which runs the HTTP servers until it is stopped.
 
-Nothing waits for it. When it dies, mail goes on and its numbers begin anew.
+Mail flow does not depend on it; a crash only loses recent statistics.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import Listener
 from mtaq.telemetry.events import EventLog
 
-#: How long open pages may finish when it stops.
+#: How long in-flight requests may take to finish at shutdown.
 GRACE_S = 2
 TRIM_EVERY_S = 20.0
-#: The longest that the thread which reads the history keeps the interpreter while a page waits for it.
+#: Limits how long the history thread can hold the GIL while a request is waiting.
 SWITCH_S = 0.0005
 
 
 async def save_memory() -> None:
-    """Have threads share their memory, and give back what is free: the C library does neither by itself."""
-    with contextlib.suppress(OSError, AttributeError):  # another C library
+    """Limit glibc to one malloc arena and periodically return free memory to the system."""
+    with contextlib.suppress(OSError, AttributeError):  # not glibc
         library = ctypes.CDLL(None)
         library.mallopt(_M_ARENA_MAX, 1)
         while True:
@@ -48,7 +48,7 @@ _M_ARENA_MAX = -8
 
 
 class WebConsole:
-    """The process of the console."""
+    """The console's HTTP service."""
 
     def __init__(self, settings: Settings, events: EventLog) -> None:
         self._settings = settings
@@ -58,8 +58,8 @@ class WebConsole:
         """Serve on *listeners* until *stop* is set.
 
         Raises:
-            ConfigError: The certificate cannot be used.
-            OSError: Another console of this instance runs.
+            ConfigError: The certificate is unusable.
+            OSError: Another console is already running for this instance.
         """
         sys.setswitchinterval(SWITCH_S)
         saving = asyncio.create_task(save_memory())
@@ -95,7 +95,7 @@ class WebConsole:
     def _tls(self) -> ServerTls:
         options = self._settings.console
         if options.www_certificate is None or options.www_private_key is None:
-            raise ConfigError("expected www-certificate and www-private-key as well", key="www-secure-port")
+            raise ConfigError("requires www-certificate and www-private-key", key="www-secure-port")
         files = TlsOptions(
             certificate=Path(options.www_certificate), key=Path(options.www_private_key), ciphers=options.www_ciphers
         )
@@ -103,7 +103,7 @@ class WebConsole:
 
 
 def _renewing(tls: ServerTls) -> ssl.SSLContext:
-    """Return a context that hands each handshake to the newest certificate."""
+    """Return a TLS context that uses the latest certificate for each handshake."""
 
     def choose(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, context: ssl.SSLContext) -> None:
         session.context = tls.context
@@ -114,7 +114,7 @@ def _renewing(tls: ServerTls) -> ssl.SSLContext:
 
 
 def _to_https(port: int) -> ASGIApp:
-    """Return an application that sends every browser to the secure port."""
+    """Return an application that redirects all requests to HTTPS on *port*."""
 
     async def send_there(scope: Scope, receive: Receive, send: Send) -> None:
         url: URL = Request(scope).url.replace(scheme="https", port=port)
@@ -126,5 +126,5 @@ def _to_https(port: int) -> ASGIApp:
 class _Server(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Leave signals to the process."""
+        """Disable uvicorn's signal handlers; the process installs its own."""
         yield

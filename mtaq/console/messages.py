@@ -1,4 +1,4 @@
-"""What became of messages: a query finds one line for each, and its fate in words."""
+"""Message search: run a query against the index and summarize the results."""
 
 from __future__ import annotations
 
@@ -18,30 +18,29 @@ from mtaq.console.words import begin, count
 from mtaq.telemetry.query import WORDS, Query, Term, parse_query
 
 PAGE = 50
-#: Rows that are looked at before an answer is given; what is older is looked at when somebody goes on.
+#: Unindexed searches scan in batches until the time budget is used up; the next page continues from there.
 STEP, BUDGET_S = 2000, 0.15
-#: Counted no further.
+#: Result counts are capped at this value.
 MOST_COUNTED = 10_000
-#: Above the number of every message.
+#: Greater than every row number.
 _FIRST = 1 << 62
-#: Addresses that are compared with one that is not there.
+#: The number of candidates considered when suggesting a similar address.
 MOST_NEAR = 100
 
 
 def find_messages(
     index: MailIndex, text: str, *, outcome: str, cursor: str | None, domains: Sequence[str] | None, now: datetime
 ) -> MessageList:
-    """
-    Return the messages that *text* finds, the newest first.
+    """Return the messages that match the query *text*, newest first.
 
     Args:
         outcome: One of ``STATES``, or ``all``.
-        cursor: ``next`` of the page before.
-        domains: The only ones whose mail may be seen; ``None`` for all.
+        cursor: The previous page's ``next``.
+        domains: The domains that the user is restricted to, or ``None``.
 
     Raises:
-        QueryError: A word that means nothing.
-        FieldError: A cursor that is none.
+        QueryError: The query is invalid.
+        FieldError: The cursor is invalid.
     """
     began = time.perf_counter()
     query = parse_query(text, now=now)
@@ -70,10 +69,9 @@ _WORDS: dict[str, Any] = {word: word for word in ("to", "from", "site", "tag", "
 def search(
     index: MailIndex, where: Sequence[Condition], outcome: str = "all", lowest: int = 0, highest: int = 1 << 62
 ) -> tuple[list[sqlite3.Row], dict[str, int], int | None]:
-    """Return a page of rows and one more, the numbers of each state, and how far back was looked if not to the end.
+    """Return a page of rows plus one, the counts by state, and the row at which an incomplete scan stopped.
 
-    What an index finds is found at once; anything else is looked for in steps, the newest first, as long as
-    ``BUDGET_S``.
+    Indexed conditions need one query. Others are scanned in batches, newest first, for up to ``BUDGET_S``.
     """
     counts = dict.fromkeys(("all", *STATES), 0)
     wanted = f"state = {STATES.index(outcome)}" if outcome in STATES else "1"
@@ -81,12 +79,13 @@ def search(
     above = min(highest, index.ask("SELECT coalesce(max(number), 0) AS top FROM messages")[0]["top"] + 1)
     is_few = any(condition.is_few or _is_few(index, condition) for condition in where)
     is_indexed = is_few or any(condition.is_indexed for condition in where)
-    number = "+number" if is_few else "number"  # + keeps SQLite off that order
+    number = "+number" if is_few else "number"  # unary + stops SQLite from scanning by rowid
     values = [value for condition in where for value in condition.values]
     holds = " AND ".join([f"{number} < ?", f"{number} >= ?", *(condition.sql for condition in where)])
-    # Counted by SQLite: it takes and gives the interpreter's lock once for each row that it returns.
+    # Count in SQL, because sqlite3 reacquires the GIL for every row that it returns.
     statement = (
-        f"WITH found AS (SELECT number, state FROM messages WHERE {holds} ORDER BY {number} DESC LIMIT ?)"  # noqa: S608 - ours
+        # Values are bound.
+        f"WITH found AS (SELECT number, state FROM messages WHERE {holds} ORDER BY {number} DESC LIMIT ?)"  # noqa: S608
         " SELECT state, count(*), NULL FROM found GROUP BY state UNION ALL SELECT NULL, NULL, number FROM"
         f" (SELECT number FROM found WHERE {wanted} ORDER BY number DESC LIMIT {PAGE + 1})"
     )
@@ -106,26 +105,27 @@ def search(
     del numbers[PAGE + 1 :]
     chosen = f"number IN ({', '.join(map(str, numbers))})"
     site = "(SELECT name FROM sites WHERE sites.id = site) AS site_name"
-    rows = index.ask(f"SELECT messages.*, {site} FROM messages WHERE {chosen} ORDER BY number DESC")  # noqa: S608 - ours
+    # Integers only.
+    rows = index.ask(f"SELECT messages.*, {site} FROM messages WHERE {chosen} ORDER BY number DESC")  # noqa: S608
     return rows, counts, looked_to
 
 
 def _is_few(index: MailIndex, condition: Condition) -> bool:
-    """Does an index find few messages for a condition for which it may?"""
+    """Probe the index to see whether *condition* matches few rows."""
     if not condition.may_be_few:
         return False
-    some = f"SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MOST_COUNTED}"  # noqa: S608 - ours
+    some = f"SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MOST_COUNTED}"  # noqa: S608 - values are bound
     return bool(index.ask(f"SELECT count(*) AS many FROM ({some})", condition.values)[0]["many"] < MOST_COUNTED)  # noqa: S608
 
 
 def _headline(
     rows: Sequence[MessageRow], counts: dict[str, int], query: Query, *, is_cut: bool, is_first: bool
 ) -> Headline:
-    """Say what became of all that was found; behind the first page, of what is older than the page before."""
+    """Summarize the results. On later pages, the summary covers only the remaining, older messages."""
     total, older = counts["all"], "" if is_first else "older "
-    more = "Older messages were not looked at." if is_cut else ""
+    more = "Older messages were not searched." if is_cut else ""
     if not total:
-        text = "No message is known yet." if not query.terms else _nothing(query)
+        text = "No messages yet." if not query.terms else _nothing(query)
         text = text if is_first else "There are no older messages."
         return Headline(text=text, more=more)
     who = {row.recipient for row in rows}
@@ -136,17 +136,17 @@ def _headline(
     many = f"more than {MOST_COUNTED:,}" if total >= MOST_COUNTED else f"{total:,}"
     done = counts["delivered"]
     if done == total:
-        text = f"All {many} {older}messages reached the mail host{to or 's of their recipients'}."
+        text = f"All {many} {older}messages reached the mail server{to or 's of their recipients'}."
     elif to:
-        text = f"{begin(done, '').strip()} of {many} {older}messages reached the mail host{to}."
+        text = f"{begin(done, '').strip()} of {many} {older}messages reached the mail server{to}."
     else:
-        rest = f"{counts['waiting']:,} on the way, {counts['failed']:,} failed"
+        rest = f"{counts['waiting']:,} queued, {counts['failed']:,} failed"
         text = f"{count(total, f'{older}message')}: {done:,} delivered, {rest}."
     return Headline(text=text, more=more, tone="gone" if done == total else "plain")
 
 
 def _hints(index: MailIndex, query: Query, domains: Sequence[str] | None) -> list[str]:
-    """Return queries that find something near: a word that is one, a similar address, or any time."""
+    """Suggest queries with a corrected keyword, a similar address, or no time limit."""
     found = []
     for place, term in enumerate(query.terms):
         if (meant := _real_word(term)) is not None:
@@ -161,7 +161,7 @@ def _hints(index: MailIndex, query: Query, domains: Sequence[str] | None) -> lis
 
 
 def _real_word(term: Term) -> Term | None:
-    """Return what was meant by ``too:ann`` or ``subject:invoice``, which are no filter words."""
+    """Return a correction for a term with an unknown keyword, such as ``too:ann``, or ``None``."""
     word, colon, value = term.value.partition(":")
     if term.kind not in ("text", "address") or not colon or not value or not word.isalpha():
         return None
@@ -170,7 +170,7 @@ def _real_word(term: Term) -> Term | None:
 
 
 def _neighbours(index: MailIndex, address: str, name: str, domains: Sequence[str] | None) -> set[str]:
-    """Return known recipients that begin like *address*, whose local part is *name*: the longer alike, the sooner."""
+    """Return indexed recipients that share a prefix with *address*, preferring longer prefixes."""
     [visible] = conditions(Query(()), domains) or [Condition("1")]
     where = f"recipient >= ? AND recipient < ? || '~' AND {visible.sql}"
     begun = f"SELECT DISTINCT recipient FROM messages WHERE {where} LIMIT ?"  # noqa: S608 - no user input
@@ -184,7 +184,7 @@ def _neighbours(index: MailIndex, address: str, name: str, domains: Sequence[str
 
 
 def _nothing(query: Query) -> str:
-    """Say what was looked for in vain."""
+    """Describe a query that had no results."""
     said = [_SAID[term.kind].format(term.value) for term in query.terms if term.kind != "since" and not term.hides]
     since = next((term.value for term in query.terms if term.kind == "since"), "")
     unit = {"d": "days", "h": "hours", "m": "minutes"}.get(since[-1:])
@@ -196,5 +196,6 @@ def _nothing(query: Query) -> str:
 
 _SAID = {
     "to": "to {}", "address": "to or from {}", "from": "from {}", "site": "through {}", "tag": "with the tag {}",
-    "event": "that was {}", "code": "with the reply {}", "id": "with the id {}", "text": "with “{}”", "ip": "of {}",
+    "event": "that was {}", "code": "with the reply {}", "id": "with the ID {}", "text": "with “{}”", "ip":
+        "involving {}",
 }  # fmt: skip

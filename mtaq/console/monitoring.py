@@ -1,4 +1,4 @@
-"""For those who watch by machine: ``/metrics`` of all processes, ``/live`` and ``/ready``."""
+"""Monitoring endpoints: ``/metrics`` for all processes, ``/live`` and ``/ready``."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from mtaq.net.run_directory import find_supervisors
 from mtaq.telemetry import metrics
 from mtaq.telemetry.metrics import Measure
 
-#: Sites with most waiting messages that have a number of their own.
+#: Only this many sites, those with the largest backlogs, get a time series.
 MOST_SITES = 50
 
 MEASURES = {
-    "mtaq_queue_messages": ("Messages that wait in a queue, delayed ones included.", "queue"),
-    "mtaq_queue_consumers": ("Programs that take messages from a queue.", "queue"),
-    "mtaq_waiting": ("Messages that wait for a later attempt, by cause.", "cause"),
-    "mtaq_site_waiting": ("Messages that wait for a site, of those with most.", "site"),
-    "mtaq_instance_silent": ("Is an instance silent that was heard before?", "node"),
-    "mtaq_concerns": ("Things that need a look, by the rule that found them.", "rule"),
+    "mtaq_queue_messages": ("Messages in a queue, including delayed ones.", "queue"),
+    "mtaq_queue_consumers": ("Consumers attached to a queue.", "queue"),
+    "mtaq_waiting": ("Messages waiting for a later attempt, by cause.", "cause"),
+    "mtaq_site_waiting": ("Messages waiting per site, for the sites with the largest backlogs.", "site"),
+    "mtaq_instance_silent": ("Whether a previously seen instance has stopped reporting.", "node"),
+    "mtaq_concerns": ("Active dashboard alerts, by check.", "rule"),
 }
-"""What the console knows and no process counts: name → help, label."""
+"""The help text and label of each metric that the console computes itself."""
 
 
 def measures(known: Known, concerns: dict[str, float], now: int) -> Iterator[Measure]:
@@ -48,7 +48,7 @@ def measures(known: Known, concerns: dict[str, float], now: int) -> Iterator[Mea
 
 
 def folders_of(run_directory: Path) -> list[str]:
-    """Return where the processes that run here count."""
+    """Return the metrics directories of the local processes."""
     return [str(run_directory / f"metrics-{supervisor.name}") for supervisor in find_supervisors(run_directory)]
 
 
@@ -57,7 +57,7 @@ router = APIRouter()
 
 @router.get("/metrics")
 async def all_metrics(request: Request) -> Response:
-    """Numbers for Prometheus, of all processes of this host, its queues and sites."""
+    """Return Prometheus metrics for this host's processes, queues and sites."""
     measured = request.app.state.console.measures()
     folders = folders_of(Path(request.app.state.console.settings_now.process.run_directory))
     return Response(await asyncio.to_thread(metrics.render, folders, measured), media_type=metrics.CONTENT_TYPE)
@@ -65,12 +65,12 @@ async def all_metrics(request: Request) -> Response:
 
 @router.get("/live")
 async def live() -> Response:
-    """Does the console run?"""
+    """Liveness probe: succeeds while the console is running."""
     return PlainTextResponse("alive\n")
 
 
 @router.get("/ready")
 async def ready(request: Request) -> Response:
-    """Can the relay work: do its processes say so, and does their broker answer?"""
+    """Readiness probe: succeeds if the workers are reporting and connected to the broker."""
     is_ready = request.app.state.console.is_ready(int(time.time()))
     return PlainTextResponse("ready\n" if is_ready else "not ready\n", status_code=200 if is_ready else 503)

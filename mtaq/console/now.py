@@ -1,4 +1,4 @@
-"""Does mail move? The headline, the line of five stations, the rates, what waits and why."""
+"""The dashboard: overall status, pipeline stages, rates and backlog."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ CAUSES: Mapping[str, tuple[str, Tone]] = {
     "scheduled": ("Scheduled", "plain"),
     "other": ("Other", "plain"),
 }
-"""Why mail waits → in words, and whose doing it is."""
+"""The label and display style of each cause of delay."""
 
 _DUE = ((10, "Within 10 min"), (60, "Within an hour"), (1440, "Within a day"), (None, "Later"))
 
 
 def answer_now(known: Known, concerns: Sequence[Concern], now: int, reach: Span = "hour") -> Now:
-    """Return what stands on the page “Now”; *reach* is how far back its rates go."""
+    """Build the dashboard, with rates for the period *span*."""
     digest = known.history.digest
     number = waiting_messages(known)
     sites = busiest(known, now)
@@ -48,7 +48,7 @@ def answer_now(known: Known, concerns: Sequence[Concern], now: int, reach: Span 
 
 
 def waiting_messages(known: Known) -> int | None:
-    """Return how many messages wait for a later attempt; ``None`` while the broker has not said so."""
+    """Return the number of delayed outbox messages, or ``None`` if unknown."""
     depth = known.queues.depths.get(known.settings.queues.rabbitmq_outbox)
     return None if depth is None else sum(depth.delayed.values())
 
@@ -58,29 +58,29 @@ def _headline(known: Known, concerns: Sequence[Concern], now: int) -> Headline:
     away = [concern for concern in concerns if concern.rule.startswith("away")]
     if away:
         since = clock(away[0].since, now=datetime.fromtimestamp(now, UTC))
-        return Headline(text=f"Mail is not moving. {away[0].title} since {since}.", more=away[0].text, tone="lost")
+        return Headline(text=f"Mail is not flowing. {away[0].title} (since {since}).", more=away[0].text, tone="lost")
     if not workers:
-        text = "No process of the relay says anything."
+        text = "The relay is not responding."
         return Headline(text=text, more="Start it with `mtaq run`, or see `mtaq status`.", tone="lost")
     moved = known.traffic.all.total("delivered", now, 300)
     half, most = known.history.digest.within_s(0.5), known.history.digest.within_s(0.95)
     more = "" if half is None or most is None else (
-        f"Half of all messages leave within {duration(half)}, 95 of 100 within {duration(most)}."
+        f"Delivery latency: p50 {duration(half)}, p95 {duration(most)}."
     )  # fmt: skip
     if not concerns:
-        text = "Mail is moving. Nothing needs a look." if moved else "All is well. There is no mail to deliver."
+        text = "Mail is flowing. Nothing needs attention." if moved else "No problems. There is no mail to deliver."
         return Headline(text=text, more=more, tone="gone")
     if any(concern.messages for concern in concerns):
-        things = begin(len(concerns), "thing holds", "things hold")
-        text = f"Mail is moving. {things} some of it up." if moved else f"{things} mail up."
+        things = begin(len(concerns), "issue is", "issues are")
+        text = f"Mail is flowing. {things} delaying some of it." if moved else f"{things} delaying mail."
     else:
-        text = f"{'Mail is moving.' if moved else 'There is no mail to deliver.'} "
-        text += f"{begin(len(concerns), 'thing needs', 'things need')} a look."
+        text = f"{'Mail is flowing.' if moved else 'There is no mail to deliver.'} "
+        text += f"{begin(len(concerns), 'issue needs', 'issues need')} attention."
     return Headline(text=text, more=more)
 
 
 def _line(known: Known, now: int) -> list[Station]:
-    """Return the way that a message takes, so that a jam is seen where it is."""
+    """Return the stages of the mail pipeline, which show where a backlog is forming."""
     total, queues = known.traffic.all, known.settings.queues
     received, delivered = total.total("received", now, 60), total.total("delivered", now, 60)
     is_known = bool(known.traffic.since)
@@ -97,18 +97,18 @@ def _line(known: Known, now: int) -> list[Station]:
         ),
         Station(
             name="inbox", amount=None if inbox is None else inbox.ready, unit="wait",
-            note="" if inbox is None else "nothing waits" if not inbox.ready
-            else f"the oldest for {duration(age)}" if age is not None else "",
+            note="" if inbox is None else "empty" if not inbox.ready
+            else f"oldest: {duration(age)}" if age is not None else "",
             tone="lost" if inbox is not None and inbox.ready and not readers else "plain",
         ),
         Station(
             name="script", amount=taken, unit="a min",
-            note=count(readers, "consumer") if readers else "nobody reads the inbox",
+            note=count(readers, "consumer") if readers else "no consumers",
             tone="plain" if readers else "lost",
         ),
         Station(
             name="outbox", amount=None if outbox is None else outbox.ready, unit="wait",
-            note="" if outbox is None else count(outbox.consumers, "process takes", "processes take") + " from it",
+            note="" if outbox is None else count(outbox.consumers, "worker", "workers") + " connected",
         ),
         Station(
             name="delivered", amount=delivered if is_known else None, unit="a min",
@@ -118,14 +118,14 @@ def _line(known: Known, now: int) -> list[Station]:
 
 
 def taken_by_script(known: Known, now: int) -> int | None:
-    """Return how many messages a minute leave the inbox: what came in, less what it has grown by."""
+    """Estimate the script's messages per minute as arrivals minus inbox growth."""
     inbox = known.settings.queues.rabbitmq_inbox
     growth = known.queues.growth(inbox) if inbox else None
     return None if growth is None else max(0, known.traffic.all.total("received", now, 60) - growth)
 
 
 def cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[Bar]:
-    """Return why messages wait, the commonest cause first."""
+    """Return a bar for each cause of delay, largest first."""
     return [
         Bar(
             name=CAUSES.get(cause, (cause, "plain"))[0], amount=number, tone=CAUSES.get(cause, (cause, "plain"))[1],
@@ -136,10 +136,10 @@ def cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[
 
 
 def shared_out(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
-    """Return *parts*, which the history knows, so that their sum is *total*, which the broker says.
+    """Adjust *parts*, from the history, so that they add up to the broker's *total*.
 
-    They were counted some seconds apart, so a small difference is shared out. What the history does not know, such as
-    messages of other hosts, is ``other``.
+    The two are sampled seconds apart, so small differences are distributed proportionally. A large surplus, such as
+    other hosts' messages, is counted as ``other``.
     """
     known = sum(parts.values())
     if total is None or known == total:
@@ -158,7 +158,7 @@ _APART, _APART_SHARE = 10, 0.05
 
 
 def _due_bars(due: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
-    """Return when waiting messages are tried; *total* of them."""
+    """Group the *total* waiting messages by time until their next attempt."""
     found, low = {}, 0
     for high, name in _DUE:
         found[name] = sum(

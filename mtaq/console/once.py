@@ -1,8 +1,7 @@
-"""Requests with an ``Idempotency-Key`` are carried out once, however often they are sent.
+"""Storage for API requests that have an ``Idempotency-Key``, so that each runs only once.
 
-The key is written down before anything is done, and the answer after; the same request then gets the same answer. If
-this process died in between, nobody knows whether it was done, and the answer says so. What was refused may be sent
-again.
+The key is stored before the request runs and the response afterwards; retries get that response. If the process dies in
+between, the outcome is unknown and retries get a 409. Rejected requests may be retried.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from typing import NamedTuple
 
 from mtaq.console.problems import FieldError
 
-#: Requests that are remembered; the oldest go first.
+#: The oldest requests are evicted beyond this number.
 MOST_KEPT = 100_000
-#: Answers with a new token, which is written nowhere: known as long as this process runs.
+#: Responses that contain a new token are kept only in memory.
 MOST_SECRET = 100
 FIELD = "Idempotency-Key"
 
@@ -36,17 +35,17 @@ CREATE TABLE IF NOT EXISTS requests (
 
 
 class GivenAnswer(NamedTuple):
-    """What a request was answered."""
+    """The saved response to a request."""
 
     status: int
     body: bytes
 
 
 class OnceOnly:
-    """The requests that were carried out. Blocks shortly; may be asked by several threads."""
+    """A thread-safe store of started and completed requests. Calls block briefly."""
 
     def __init__(self, path: Path, *, lasts_s: int) -> None:
-        """Prepare; the file at *path* is made for the first key, which is remembered for *lasts_s*."""
+        """Initialize. The file at *path* is created on first use, and keys expire after *ttl_s*."""
         self._path = path
         self._lasts_s = lasts_s
         self._db: sqlite3.Connection | None = None
@@ -55,16 +54,15 @@ class OnceOnly:
         self._lock = threading.Lock()
 
     def begin(self, name: bytes, content: bytes, legacy_name: bytes | None = None) -> GivenAnswer | None:
-        """
-        Begin a request, or return the answer that it got before.
+        """Mark a request as started, or return its stored response.
 
         Args:
-            name: Who asks for what with which key.
-            content: What else they say.
-            legacy_name: The name under which an older version would have stored this exact request.
+            request_id: A hash of the caller, URL and idempotency key.
+            content: The request body.
+            legacy_id: The ID under which an older version would have stored this exact request.
 
         Raises:
-            FieldError: The key was used for something else, or nobody knows what became of it, or it cannot be written.
+            FieldError: The key was used with another body, the earlier outcome is unknown, or storage failed.
         """
         digest = hashlib.sha256(content).digest()
         try:
@@ -74,7 +72,7 @@ class OnceOnly:
                     self._opened().execute(rename, (name, digest, legacy_name))
                 return self._begin(name, digest, int(time.time()))
         except sqlite3.Error as error:
-            text = f"Nothing was done: the key cannot be written down now ({error}). Try again later."
+            text = f"Nothing was done: the idempotency key cannot be stored ({error}). Try again later."
             raise FieldError(FIELD, text, 503) from error
 
     def _begin(self, name: bytes, digest: bytes, now: int) -> GivenAnswer | None:
@@ -92,19 +90,22 @@ class OnceOnly:
             "SELECT content, status, answer FROM requests WHERE name = ?", (name,)
         ).fetchone()
         if said != digest:
-            raise FieldError(FIELD, "This key was used for another request. Take a new one for each.")
+            raise FieldError(FIELD, "This key was used for another request. Use a new key for each request.")
         if status is not None:
             return GivenAnswer(status, self._secret.get(name, answer))
         if name in self._running:
-            raise FieldError(FIELD, "The same request is being carried out. Ask again for its answer.", 409)
+            raise FieldError(FIELD, "The same request is still in progress. Retry to get its response.", 409)
         raise FieldError(
-            FIELD, "This was begun before the console was restarted, and may be done. Look, then take a new key.", 409
+            FIELD,
+            "The console was restarted during this request, so it may have completed. Check before retrying "
+            "with a new key.",
+            409,
         )
 
     def end(self, name: bytes, answer: GivenAnswer) -> None:
-        """Note the answer of a request."""
+        """Store the response to a request."""
         kept = answer.body
-        with self._lock, contextlib.suppress(sqlite3.Error):  # it is done, and its client gets the answer
+        with self._lock, contextlib.suppress(sqlite3.Error):  # the request succeeded, so respond anyway
             self._running.discard(name)
             said = json.loads(kept)
             if isinstance(said, dict) and said.get("token"):
@@ -116,7 +117,7 @@ class OnceOnly:
             self._opened().execute(statement, (answer.status, kept, name))
 
     def forget(self, name: bytes) -> None:
-        """Nothing was done: the same request may come again."""
+        """Discard a failed request so that it can be retried."""
         with self._lock, contextlib.suppress(sqlite3.Error):
             self._running.discard(name)
             self._opened().execute("DELETE FROM requests WHERE name = ?", (name,))

@@ -1,4 +1,4 @@
-"""What was wrong, at which field, and what to write instead: problem details (RFC 9457), or a page for people."""
+"""Error responses: problem details (RFC 9457) for API clients and HTML pages for browsers."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ CONTENT_TYPE = "application/problem+json"
 
 
 class FieldError(Exception):
-    """Something that was given is wrong.
+    """A request contains an invalid value.
 
     Attributes:
-        field: Where it stands.
-        status: Of the answer.
+        field: The name of the invalid field.
+        status: The HTTP status to respond with.
     """
 
     def __init__(self, field: str, problem: object, status: int = 422) -> None:
@@ -41,15 +41,15 @@ class FieldError(Exception):
 
 
 def place_of(cursor: str | None) -> int | None:
-    """Return the place that the ``next`` of a page stands for; ``None`` for the first page.
+    """Parse a pagination cursor, returning ``None`` for the first page.
 
     Raises:
-        FieldError: It is none. To begin again would keep a program busy for ever.
+        FieldError: The cursor is invalid. Falling back to the first page could make a client loop forever.
     """
     if not cursor:
         return None
     if not _is_place(cursor):
-        raise FieldError("cursor", f"{cursor[:40]} is not the “next” of a page before.")
+        raise FieldError("cursor", f"{cursor[:40]} is not a valid cursor. Use the “next” value of the previous page.")
     return int(cursor)
 
 
@@ -57,7 +57,7 @@ _is_place = re.compile(r"[0-9]{1,18}", re.ASCII).fullmatch
 
 
 class _Problem(Response):
-    """An error as the API says it; a browser that asked for a page gets one."""
+    """A problem details response that renders as HTML for browser page requests."""
 
     media_type = CONTENT_TYPE
 
@@ -72,21 +72,21 @@ class _Problem(Response):
             await super().__call__(scope, receive, send)
             return
         values = {name: str(value) for name, value in self._said.items()}
-        if values["detail"] == values["title"]:  # nobody said more than the status does
+        if values["detail"] == values["title"]:  # only the default status phrase was given
             values["detail"] = "There is no such page."
         page = bare_page("problem.html", self.status_code, self._more, **values, back=_back(headers))
         await page(scope, receive, send)
 
 
 def _back(headers: Headers) -> str:
-    """Return the page of ours that somebody comes from, or the first one."""
+    """Return the referring console page, or ``/``."""
     came_from = urlsplit(headers.get("referer", ""))
     is_ours = came_from.netloc == headers.get("host") and came_from.path.startswith("/")
     return urlunsplit(("", "", came_from.path, came_from.query, "")) if is_ours else "/"
 
 
 def problem(status: int, detail: str, field: str = "", headers: Mapping[str, str] | None = None) -> Response:
-    """Return an error in words."""
+    """Build an error response."""
     said: dict[str, str | int] = {
         "type": "about:blank", "title": HTTPStatus(status).phrase, "status": status, "detail": detail,
     }  # fmt: skip
@@ -94,7 +94,7 @@ def problem(status: int, detail: str, field: str = "", headers: Mapping[str, str
 
 
 def _invalid(error: Mapping[str, Any], request: Request) -> tuple[str, str]:
-    """Return what is wrong with a request that does not fit its description, and at which field."""
+    """Return the message and field name for a request validation error."""
     place = [str(part) for part in error["loc"] if part not in ("body", "query", "path", "header")]
     field = ".".join(place)
     if error["type"] == "json_invalid":
@@ -106,12 +106,12 @@ def _invalid(error: Mapping[str, Any], request: Request) -> tuple[str, str]:
         known = getattr(getattr(request.scope.get("route"), "body_field", None), "field_info", None)
         names = getattr(getattr(known, "annotation", None), "model_fields", {})
         near = get_close_matches(field, names, n=1, cutoff=0.5)
-        return f"There is no such field{f'; {near[0]} is one' if near else ''}.", field
+        return f"Unknown field{f'; did you mean {near[0]}?' if near else '.'}", field
     return f"{error['msg']}.", field
 
 
 def add_problems(app: FastAPI) -> None:
-    """Have *app* answer every expected failure in words."""
+    """Register handlers that turn expected exceptions into error responses."""
 
     @app.exception_handler(RequestValidationError)
     async def invalid(request: Request, error: RequestValidationError) -> Response:
@@ -131,7 +131,7 @@ def add_problems(app: FastAPI) -> None:
 
     @app.exception_handler(TooManyQueries)
     async def busy(request: Request, error: TooManyQueries) -> Response:
-        return problem(503, "Too many different queries are followed. Close one, or wait.")
+        return problem(503, "Too many live queries are open. Close one, or try again later.")
 
     @app.exception_handler(TooManyEntries)
     async def full(request: Request, error: TooManyEntries) -> Response:
@@ -139,7 +139,7 @@ def add_problems(app: FastAPI) -> None:
 
     @app.exception_handler(StateUnavailable)
     async def no_database(request: Request, error: StateUnavailable) -> Response:
-        return problem(503, f"The database does not answer. Try again later. {error}")
+        return problem(503, f"The database is unavailable. Try again later. {error}")
 
     @app.exception_handler(BrokerError)
     async def no_broker(request: Request, error: BrokerError) -> Response:
@@ -147,4 +147,4 @@ def add_problems(app: FastAPI) -> None:
 
     @app.exception_handler(TimeoutError)
     async def too_slow(request: Request, error: TimeoutError) -> Response:
-        return problem(504, "There was no answer in time. Try again later.")
+        return problem(504, "The request timed out. Try again later.")

@@ -1,6 +1,6 @@
-"""What others see of us in DNS: the records of our keys, the names of our addresses.
+"""Background DNS checks of DKIM records and of the source IPs' reverse DNS.
 
-Asked beside the pages, so that none waits for a name server; what is not answered is not known, and never wrong.
+Pages use cached results and never wait for a resolver. A failed lookup is reported as unknown, not as an error.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from mtaq.model.times import utc_now
 from mtaq.state.kinds.dkim import DkimKey
 from mtaq.telemetry.events import EventLog
 
-#: Each is asked again after so long, or in that many seconds as there are, where they are more.
+#: With many records, the interval grows to one second per record.
 AGAIN_S = 120
 ANSWER_S = 10.0
 LOOK_EVERY_S = 1.0
@@ -27,7 +27,7 @@ _AT_ONCE = 10
 
 
 class KeyRecord(NamedTuple):
-    """The record of a key, as receivers find it."""
+    """The result of checking a DKIM record."""
 
     state: DkimState
     text: str
@@ -35,7 +35,7 @@ class KeyRecord(NamedTuple):
 
 
 class ReverseName(NamedTuple):
-    """The name of an address, as receivers find it."""
+    """The result of checking an IP's reverse DNS."""
 
     state: PtrState
     text: str
@@ -48,7 +48,7 @@ NO_NAME_YET = ReverseName("unknown", "Not looked up yet.")
 
 
 class Published:
-    """Asks the name servers again and again."""
+    """Periodically checks DKIM and PTR records and caches the results."""
 
     def __init__(self, known: Known, settings: Settings, events: EventLog) -> None:
         self._events = events
@@ -59,28 +59,28 @@ class Published:
         self._names: dict[tuple[str, str], ReverseName] = {}
 
     def key(self, key: DkimKey) -> KeyRecord:
-        """Return what is known of the record of *key*."""
+        """Return the latest result for the DNS record of *key*."""
         return self._keys.get((key.id, key.pem), NO_KEY_YET)
 
     def name(self, ip: str, ehlo_name: str) -> ReverseName:
-        """Return what is known of the name of *ip*, which says *ehlo_name*: an item of ``addresses``."""
+        """Return the latest reverse DNS result for an item of ``addresses``."""
         return self._names.get((ip, ehlo_name), NO_NAME_YET)
 
     def addresses(self) -> dict[str, str]:
-        """Return the addresses that mail leaves from, each with what it says in EHLO; empty for the host's name."""
+        """Return the EHLO name of each source IP; an empty name means the system hostname."""
         return list_source_ips(self._settings, self._known.entries, self._known.traffic.source_addresses())
 
     async def run(self) -> None:
-        """Look up what is new, and what was looked up long ago."""
+        """Check new and stale records until cancelled."""
         while True:
             try:
                 await self.look()
-            except Exception as error:  # the top of a task: the next look may work
+            except Exception as error:  # keep the task alive; the next check may succeed
                 self._events.bug(error)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def look(self) -> None:
-        """Ask for some of what is due."""
+        """Check one batch of the records that are due."""
         there = self._known.entries.get("dkim_keys", ())
         keys = {(key.id, key.pem): key for key in there if isinstance(key, DkimKey)}
         names = list(self.addresses().items())

@@ -1,7 +1,7 @@
-"""The first messages of a queue, made readable; they stay where they are.
+"""Preview the first messages in a queue without removing them.
 
-Who may only look learns who wrote to whom and why a message is there. The mail itself, in which there may be links to
-new passwords, is for those who may operate.
+Read-only users see the envelope and status. Content may contain password reset links, so it requires the ``operate``
+role.
 """
 
 from __future__ import annotations
@@ -19,24 +19,23 @@ from mtaq.console.words import begin, count
 from mtaq.deliver.requeue import WaitingMail
 from mtaq.model.parcel import Depth, Waiting
 
-#: Longest text of a mail, and longest JSON of a message, that is shown; in characters and octets.
+#: Display limits for the body and the JSON of a message.
 MOST_TEXT, MOST_JSON = 10_000, 50_000
-#: Longest text inside of the JSON.
+#: Display limit for each string in the JSON.
 MOST_VALUE = 1_000
 ANSWER_S = 10.0
 
 
 async def read_queue(known: Known, name: str, *, delayed: bool, limit: int, whole: bool) -> QueueMessages | None:
-    """
-    Return the first *limit* messages of a queue; ``None`` when it is not one of the settings.
+    """Return the first *limit* messages in a queue, or ``None`` if the queue is not configured.
 
     Args:
-        delayed: Those that wait for a later attempt, instead of those in the queue itself.
-        whole: With the text of the mail, its message store key and all properties.
+        delayed: Whether to read delayed messages instead of ready ones.
+        include_content: Whether to include the body, its message store key and all properties.
 
     Raises:
-        BrokerError: They cannot be read now.
-        TimeoutError: The broker takes too long.
+        BrokerError: The queue cannot be read.
+        TimeoutError: The broker did not respond in time.
     """
     connected(known)
     if name not in known.queues.names:
@@ -58,13 +57,13 @@ async def read_queue(known: Known, name: str, *, delayed: bool, limit: int, whol
 
 def _headline(name: str, shown: int, depth: Depth | None, *, delayed: bool) -> Headline:
     there = 0 if depth is None else sum(depth.delayed.values()) if delayed else depth.ready
-    where = f"{name} for a later attempt" if delayed else name
+    where = f"{name} (delayed)" if delayed else name
     if not shown:
-        return Headline(text=f"Nothing waits in {where}.")
-    text = f"{begin(shown, 'message waits', 'messages wait')} in {where}."
+        return Headline(text=f"No messages in {where}.")
+    text = f"{begin(shown, 'message is', 'messages are')} waiting in {where}."
     if there > shown:
         text = f"The first {shown} of {count(there, 'message')} in {where}."
-    return Headline(text=text, more="Reading takes nothing out.")
+    return Headline(text=text, more="Viewing messages does not remove them.")
 
 
 def _message(waiting: Waiting, *, whole: bool) -> QueuedMessage:
@@ -81,7 +80,7 @@ def _message(waiting: Waiting, *, whole: bool) -> QueuedMessage:
 
 
 def _cut(value: Any) -> Any:
-    """Return JSON with its long texts cut."""
+    """Truncate the long strings in a JSON value."""
     if isinstance(value, dict):
         return {name: _cut(each) for name, each in value.items()}
     if isinstance(value, list):

@@ -1,4 +1,4 @@
-"""How many messages wait in each queue, asked every few seconds, and what that means together with what was counted."""
+"""Poll queue depths and derive their growth, trend and message age."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _MINUTES = 60
 
 
 class QueueWatch:
-    """The queues of the settings.
+    """Polls the depths of the configured queues.
 
     Attributes:
-        broker: For whoever works on queues; connected while ``state`` is ``UP``.
-        names: Of the queues.
-        depths: By the names of the queues; empty while nothing is known.
-        away_since: When the broker stopped to answer us; ``None`` while it does.
-        trouble: Why.
+        broker: The console's broker connection, also used for queue operations.
+        names: The queue names.
+        depths: The depth of each queue; empty before the first poll.
+        unavailable_since: When the broker became unreachable, or ``None`` if it is up.
+        last_error: The reason for the latest outage.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -39,7 +39,7 @@ class QueueWatch:
         self._past: deque[tuple[float, dict[str, int]]] = deque(maxlen=_MINUTES * 60 // ASK_EVERY_S)
 
     async def run(self) -> None:
-        """Ask for as long as this runs."""
+        """Poll until cancelled."""
         try:
             await self._connect()
             while True:
@@ -70,14 +70,14 @@ class QueueWatch:
         self.trouble = trouble
 
     def growth(self, name: str, seconds: int = 60) -> int | None:
-        """Return how many more messages wait in a queue than *seconds* ago; ``None`` while that is not known."""
+        """Return the change in a queue's depth over the last *seconds*, or ``None`` if unknown."""
         if not self._past or self._past[0][0] > time.time() - seconds / 2:
             return None
         before = min(self._past, key=lambda past: abs(past[0] - (self._past[-1][0] - seconds)))
         return self._past[-1][1].get(name, 0) - before[1].get(name, 0)
 
     def trend(self, name: str, minutes: int = _MINUTES) -> list[int | None]:
-        """Return how many messages waited in a queue at each of the last minutes."""
+        """Return a queue's depth for each of the last *minutes*."""
         now = time.time()
         found: list[int | None] = [None] * minutes
         for at, numbers in self._past:
@@ -88,19 +88,18 @@ class QueueWatch:
 
 
 def waiting(depth: Depth | None) -> int:
-    """Return how many messages wait in a queue, delayed ones included."""
+    """Return the number of messages in a queue, including delayed ones."""
     return 0 if depth is None else depth.ready + sum(depth.delayed.values())
 
 
 def age_of_oldest(number: int, arrivals: Sequence[int], step_s: int) -> int | None:
-    """
-    Return how long the oldest of *number* messages has waited in a queue that is emptied in order.
+    """Estimate the age in seconds of the oldest of *count* messages in a FIFO queue.
 
-    It is the time in which as many came in. ``None`` when the arrivals do not reach that far back.
+    This is the time in which the last *count* messages arrived, or ``None`` if *arrivals* is too short.
 
     Args:
-        arrivals: How many came in each step, the newest last.
-        step_s: Seconds of a step.
+        arrivals: The number of arrivals per step, oldest first.
+        step_s: The duration of a step.
     """
     for steps, came in enumerate(reversed(arrivals)):
         if number <= 0:

@@ -1,4 +1,4 @@
-"""Where messages pile up, when waiting ones are tried, and what could not be understood."""
+"""The queue overview: depths, the retry schedule and dead letters."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from mtaq.console.site_names import spoken
 from mtaq.console.words import begin, count
 from mtaq.model.parcel import Depth, Waiting
 
-#: Minutes from now, each twice as long; what is later has a column of its own.
+#: Bucket boundaries of the retry schedule. A final bucket holds everything later.
 _DUE = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 
-#: Dead letters that are read for their reasons.
+#: The number of dead letters sampled for their reasons.
 MOST_DEAD = 1000
 
 Role = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 
 def answer_queues(known: Known, dead: list[DeadGroup], now: int) -> QueueList:
-    """Return every queue of the settings; *dead* are the reasons of dead letters."""
+    """Return the status of all configured queues. *dead* holds the dead letters grouped by reason."""
     names = known.settings.queues
     rows: list[QueueAnswer] = []
     for name, depth in known.queues.depths.items():
@@ -59,7 +59,7 @@ def _queue(known: Known, name: str, depth: Depth | None, now: int) -> QueueAnswe
     if role == "dead" and ready:
         tone = "lost"
     elif role == "inbox" and ready and depth is not None and not depth.consumers:
-        tone, note = "lost", "Nobody reads it"
+        tone, note = "lost", "No consumers"
     return QueueAnswer(
         name=name, role=role, note=note, messages=ready, in_per_minute=came_in, out_per_minute=went_out,
         oldest_s=inbox_age(known, now) if name == names.rabbitmq_inbox else None,
@@ -70,22 +70,22 @@ def _queue(known: Known, name: str, depth: Depth | None, now: int) -> QueueAnswe
 def _role(known: Known, name: str) -> tuple[Role, str]:
     names = known.settings.queues
     if name == names.rabbitmq_outbox:
-        return "outbox", "Delivery reads it"
+        return "outbox", "Consumed by delivery"
     if name == names.rabbitmq_inbox:
-        return "inbox", "Your script reads it"
+        return "inbox", "Consumed by your script"
     if name == names.rabbitmq_dead:
-        return "dead", "Nobody has to read it"
+        return "dead", "No consumer required"
     if name == names.rabbitmq_results:
-        return "results", "Your program reads it"
-    return "other", "Your program reads it"
+        return "results", "Consumed by your application"
+    return "other", "Consumed by your application"
 
 
 def _delayed(known: Known, depth: Depth | None, now: int) -> QueueAnswer:
-    """Return the delay queues of the outbox as one."""
+    """Combine the outbox's delay queues into one row."""
     oldest = min((each.oldest_at for each in known.history.digest.sites.values() if each.total), default=None)
     number = waiting_messages(known)
     return QueueAnswer(
-        name=f"{known.settings.queues.rabbitmq_outbox}, waiting", role="waiting", note="Comes back by itself",
+        name=f"{known.settings.queues.rabbitmq_outbox}, waiting", role="waiting", note="Retried automatically",
         messages=number, in_per_minute=None, out_per_minute=None,
         oldest_s=None if oldest is None or not number else int(now - oldest), readers=None, trend=[],
         tone="later" if number else "plain",
@@ -94,26 +94,24 @@ def _delayed(known: Known, depth: Depth | None, now: int) -> QueueAnswer:
 
 def _headline(known: Known, rows: list[QueueAnswer]) -> Headline:
     if not rows:
-        return Headline(text=f"{known.broker_name()} does not answer.", more=known.queues.trouble, tone="lost")
+        return Headline(text=f"{known.broker_name()} is unavailable.", more=known.queues.trouble, tone="lost")
     inbox = next((row for row in rows if row.role == "inbox"), None)
     number = waiting_messages(known) or 0
-    later = f"{begin(number, 'message waits', 'messages wait')} for {'its' if number == 1 else 'their'} time."
+    later = f"{begin(number, 'message is', 'messages are')} queued for later."
     digest = known.history.digest
     most = max(digest.sites, key=lambda site: digest.sites[site].total, default="")
-    more = f"The largest part is for {spoken(most)}." if most and number else ""
+    more = f"The largest backlog is for {spoken(most)}." if most and number else ""
     if inbox is not None and inbox.tone == "lost":
         return Headline(
-            text=f"{count(inbox.messages or 0, 'message')} in {inbox.name}, and nobody reads it.", tone="lost"
+            text=f"{count(inbox.messages or 0, 'message')} in {inbox.name}, which has no consumer.", tone="lost"
         )
     if inbox is not None and (known.queues.growth(inbox.name) or 0) > 0 and (inbox.oldest_s or 0) > 30:
-        return Headline(text="Your script falls behind.", more=later, tone="later")
-    return Headline(
-        text=f"Nothing piles up at your programs. {later if number else ''}".strip(), more=more, tone="gone"
-    )
+        return Headline(text="Your script is falling behind.", more=later, tone="later")
+    return Headline(text=f"Your consumers are keeping up. {later if number else ''}".strip(), more=more, tone="gone")
 
 
 def _due(known: Known) -> list[DueBucket]:
-    """Return when waiting messages are tried, by whose doing it is that they wait."""
+    """Group waiting messages by due time and by whether they are deferred, held or scheduled."""
     due = known.history.digest.due
     if not due:
         return []
@@ -136,10 +134,10 @@ _KINDS = ("later", "held", "scheduled")
 
 
 async def dead_letters(known: Known) -> list[DeadGroup]:
-    """Return the reasons of the messages in ``rabbitmq-dead``, the commonest first.
+    """Group the messages in ``rabbitmq-dead`` by reason, most frequent first.
 
     Raises:
-        BrokerError: They cannot be read now.
+        BrokerError: The queue cannot be read.
     """
     name = known.settings.queues.rabbitmq_dead
     if not waiting(known.queues.depths.get(name)):

@@ -1,4 +1,4 @@
-"""Numbers over time for charts, with marks where something changed."""
+"""Time series for charts, annotated with events and rule changes."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from mtaq.console.rings import Counts
 HOUR_S, DAY_S = 3600, 86_400
 
 Span = Literal["hour", "day"]
-"""How far back a chart reaches."""
+"""The period that a chart covers."""
 
 SPANS: Mapping[Span, tuple[int, int]] = {"hour": (HOUR_S, 60), "day": (DAY_S, 600)}
-"""Its seconds, and those of a step."""
+"""The total duration and step of each period, in seconds."""
 
 _MOST_MARKS = 6
 
@@ -24,14 +24,14 @@ _MOST_MARKS = 6
 def rates_of(
     counts: Counts, known: Known, now: int, names: Sequence[str], span: Span = "hour", site: str | None = None
 ) -> Rates:
-    """Return *names* of *counts* by minute or ten minutes; what was while nobody listened is not known.
+    """Return the series *names* from *counts*. Steps during which the console was down are ``None``.
 
-    *site* leaves out changes that do not concern it.
+    With *site*, annotations for other sites are omitted.
     """
     seconds, step_s = SPANS[span]
     end = now // step_s * step_s
     begin = end - seconds
-    # A part of a step is better than nothing.
+    # Steps with partial data are still shown.
     unknown = [known.traffic.is_unknown(at, at + step_s) for at in range(begin, end, step_s)]
     series: dict[str, list[int | None]] = {}
     for name in names:

@@ -1,21 +1,21 @@
-"""Who was turned away lately, and why. Bounded: those who came last are kept."""
+"""A bounded record of recently rejected clients."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass
 
-#: Clients and reasons that are remembered, and for how long after they came last.
+#: The number of (client, reason) pairs tracked, and how long each is kept after its last rejection.
 MOST_KEPT = 2000
 KEPT_S = 3600
 
 
 @dataclass(slots=True)
 class TurnedAway:
-    """A client that was refused for one reason.
+    """The rejections of one client for one reason.
 
     Attributes:
-        number: How often since it was first seen, with breaks shorter than ``KEPT_S``.
+        count: The number of rejections; resets after a gap of ``RETENTION_S``.
     """
 
     client: str
@@ -25,13 +25,13 @@ class TurnedAway:
 
 
 class Refusals:
-    """What the processes say of refused sessions and failed logins."""
+    """Aggregates the rejected sessions and failed logins that workers report."""
 
     def __init__(self) -> None:
         self._there: OrderedDict[tuple[str, str], TurnedAway] = OrderedDict()
 
     def add(self, at: int, client: str, reason: str, number: int) -> None:
-        """*client* was refused so many times; it is empty where there were too many to name."""
+        """Record *count* rejections. *client* is empty if there were too many clients to track."""
         found = self._there.pop((client, reason), None)
         if found is None or at - found.last_at > KEPT_S:
             found = TurnedAway(client, reason, 0, at)
@@ -42,6 +42,6 @@ class Refusals:
             self._there.popitem(last=False)
 
     def since(self, now: int) -> list[TurnedAway]:
-        """Return them, the most frequent first."""
+        """Return recent rejections, most frequent first."""
         lately = [each for each in self._there.values() if now - each.last_at <= KEPT_S]
         return sorted(lately, key=lambda each: (-each.number, each.client, each.reason))

@@ -1,4 +1,4 @@
-"""What sites answer: replies that differ in digits and addresses only are one, counted over the last hour."""
+"""Count each site's SMTP replies over the last hour, ignoring numbers and addresses in their text."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-#: An hour in slots; the oldest gives way.
+#: One hour, as a ring of five-minute slots.
 SLOT_S, SLOTS = 300, 12
 MOST_SITES, MOST_REPLIES = 500, 60
 _LONGEST = 200
 
 _ADDRESS = re.compile(r"\S*@\S*|https?://\S+")
-#: Numbers, names of queue files, addresses: what has a digit in it.
+#: Any word that contains a digit, such as a queue ID or IP address.
 _WITH_DIGITS = re.compile(r"[^\s.,;:()\[\]<>]*\d[^\s;()\[\]<>]*")
 _TWICE = re.compile(r"…(?:[\s.,;:]*…)+")
 
 
 class ReplyKind(NamedTuple):
-    """Replies that mean the same.
+    """The key under which similar replies are grouped.
 
     Attributes:
         event: ``delivered``, ``deferred`` or ``failed``.
@@ -32,15 +32,15 @@ class ReplyKind(NamedTuple):
 
 
 def without_details(text: str) -> str:
-    """Return *text* with ``…`` for digits and addresses."""
+    """Replace the numbers, addresses and URLs in *text* with ``…``."""
     plain = " ".join(text[:_LONGEST].split())
-    if "@" in plain or "://" in plain:  # most have neither, and to look for them takes longest
+    if "@" in plain or "://" in plain:  # usually false, which skips the slowest regex
         plain = _ADDRESS.sub("…", plain)
     return _TWICE.sub("…", _WITH_DIGITS.sub("…", plain))
 
 
 class Replies:
-    """The replies of all sites. For one thread that adds and others that only ask."""
+    """Reply counts by site. One thread may write while others read."""
 
     def __init__(self) -> None:
         self._sites: dict[str, dict[ReplyKind, list[int]]] = {}
@@ -86,12 +86,12 @@ class Replies:
                 del self._sites[site]
 
     def _forget_the_quietest(self) -> None:
-        """Make room for a part of all sites at once, because to look for them takes a while."""
+        """Evict the least active quarter of the sites at once, because finding them is slow."""
         quietest = sorted(self._sites, key=lambda name: sum(map(sum, self._sites[name].values())))
         for name in quietest[: MOST_SITES // 4]:
             del self._sites[name]
 
     def of(self, site: str) -> dict[ReplyKind, int]:
-        """Return the replies of *site* in the last hour and how many there were, the commonest first."""
+        """Return the reply counts of *site* for the last hour, most frequent first."""
         found = {kind: sum(counts) for kind, counts in list(self._sites.get(site, {}).items())}
         return dict(sorted(found.items(), key=lambda each: -each[1]))

@@ -1,4 +1,4 @@
-"""Numbers from DMARC and TLS reports, in the index of messages; they are in the history beside each report."""
+"""Totals from DMARC and TLS aggregate reports, copied from the history into the message index."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ CREATE TABLE report_counts (
 ) WITHOUT ROWID;
 """
 
-#: Event → the kind of what it counts; of received reports the event says which.
+#: The report kind for each event. If it is empty, the event's own field gives the kind.
 EVENTS = {"report.recognised": "", "tls.reported": "ours"}
 
-#: Of both kinds of reports, a day against one of the seven before.
+#: Enough to compare one day with the seven before it.
 KEPT_S = 8 * 86_400
 MOST_KEPT = 200_000
-#: Rows of a report, those with the most failures first.
+#: Rows per report; those with the most failures come first.
 MOST_ROWS = 500
 _DAY_S = 86_400
 
 
 def rows(record: Mapping[str, Any]) -> list[tuple[object, ...]]:
-    """Return what an event of the history says of reports, as rows."""
+    """Convert the report counts in a history event to table rows."""
     kind = EVENTS[record["event"]] or str(record.get("report"))
     at = datetime.fromisoformat(record["at"]).timestamp()
     id = str(record.get("message_id") or f"{record['at']} {record.get('domain')}")
@@ -40,12 +40,12 @@ def rows(record: Mapping[str, Any]) -> list[tuple[object, ...]]:
 
 
 def add(db: sqlite3.Connection, some: Iterable[tuple[object, ...]]) -> None:
-    """Add rows; those of a report that is there already are left out."""
+    """Insert rows, ignoring reports that are already stored."""
     db.executemany("INSERT OR IGNORE INTO report_counts VALUES (?, ?, ?, ?, ?, ?, ?)", some)
 
 
 def tidy(db: sqlite3.Connection, not_before: float) -> None:
-    """Remove what no report compares any more, and the oldest of too many: anybody may send them."""
+    """Delete old rows, and cap the total because anyone can send reports."""
     newest = "SELECT at FROM report_counts ORDER BY at DESC LIMIT 1 OFFSET ?"
     last = db.execute(newest, (MOST_KEPT,)).fetchone()
     db.execute("DELETE FROM report_counts WHERE at < ?", (max(not_before, last[0] if last else 0.0),))
@@ -63,18 +63,18 @@ GROUP BY domain, kind ORDER BY failed DESC, passed DESC, domain LIMIT ?6
 def _ask(index: MailIndex, now: datetime, *kinds: str) -> list[sqlite3.Row]:
     day = now.timestamp() - _DAY_S
     first = index.ask("SELECT min(at) AS at FROM report_counts")[0]["at"] or day
-    days = None if first >= day else min(max((day - first) / _DAY_S, 1.0), 7.0)  # by None: not known, which is not 0
+    days = None if first >= day else min(max((day - first) / _DAY_S, 1.0), 7.0)  # None yields NULL (unknown), not 0
     return index.ask(_SUMS, (day - 7 * _DAY_S, day, days, kinds[0], kinds[-1], MOST_ROWS))
 
 
 def dmarc(index: MailIndex, now: datetime) -> ReportAnswer:
-    """Return what others say of mail that names our domains as its author's: was it ours?"""
+    """Summarize the DMARC reports received for our domains."""
     rows = _ask(index, now, "dmarc")
     passed, failed = (sum(row[name] for row in rows) for name in ("passed", "failed"))
-    text = "No DMARC report came in 24 hours."
+    text = "No DMARC reports in the last 24 hours."
     if passed + failed:
-        text = f"{percent(passed / (passed + failed))} of {passed + failed:,} messages passed DMARC, others report."
-    more = "" if rows else "Reports to local addresses are counted: publish one of them as rua= of your DMARC record."
+        text = f"{percent(passed / (passed + failed))} of {passed + failed:,} reported messages passed DMARC."
+    more = "" if rows else "To receive reports, publish a local address in the rua= tag of your DMARC record."
     return ReportAnswer(
         kind="dmarc", headline=Headline(text=text, more=more),
         columns=["Domain", "Passed", "Failed", "Passed a day before", "Failed a day before", "Most failures from"],
@@ -83,12 +83,12 @@ def dmarc(index: MailIndex, now: datetime) -> ReportAnswer:
 
 
 def tls(index: MailIndex, now: datetime) -> ReportAnswer:
-    """Return what others say of TLS to us, and what we said to the owners of other domains."""
+    """Summarize the TLS reports received and sent."""
     rows = _ask(index, now, "tlsrpt", "ours")
     failed = sum(row["failed"] for row in rows)
-    text = "No report on TLS came or went in 24 hours."
+    text = "No TLS reports in the last 24 hours."
     if any(row["passed"] + row["failed"] for row in rows):
-        text = f"{begin(failed, 'session')} failed for want of safe TLS, say the reports of 24 hours."
+        text = f"{begin(failed, 'TLS session')} failed, according to reports from the last 24 hours."
     return ReportAnswer(
         kind="tls", headline=Headline(text=text),
         columns=["Domain", "Told by", "Safe", "Failed", "Safe a day before", "Failed a day before", "Mostly"],

@@ -1,4 +1,4 @@
-"""Tables about many messages: what failed and why, and how sites take our mail, a day against the week before."""
+"""Delivery and failure reports, which compare the last 24 hours with the previous week."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mtaq.console.answers import Headline, ReportAnswer
 from mtaq.console.mail_index import MailIndex
 from mtaq.console.words import begin, percent
 
-#: Rows of a report, those with the most messages first.
+#: Rows per report; those with the most messages come first.
 MOST_ROWS = 500
 
 _FAILURES = """
@@ -28,11 +28,11 @@ _SUMS = "SELECT sum(delivered) AS delivered, sum(failed) AS failed FROM site_hou
 
 
 def failures(index: MailIndex, now: datetime) -> ReportAnswer:
-    """Return what mail hosts refused for good, by site and reply."""
+    """Report permanent failures by site and reply."""
     week = index.week_before(now.timestamp())
     rows = index.ask(_FAILURES, (week.first, week.day, week.days, MOST_ROWS))
     number = index.ask(_SUMS, (week.day,))[0]["failed"] or 0
-    text = f"{begin(number, 'message')} failed in the last 24 hours." if number else "Nothing failed in 24 hours."
+    text = f"{begin(number, 'message')} failed in the last 24 hours." if number else "No failures in the last 24 hours."
     return ReportAnswer(
         kind="failures", headline=Headline(text=text),
         columns=["Site", "Code", "Reply", "Last 24 hours", "A day in the week before"],
@@ -45,7 +45,7 @@ def failures(index: MailIndex, now: datetime) -> ReportAnswer:
 
 
 def sites(index: MailIndex, now: datetime) -> ReportAnswer:
-    """Return what each site took and refused."""
+    """Report delivered and failed messages by site."""
     week = index.week_before(now.timestamp())
     rows = index.ask(_SITES, (week.first, week.day, week.days, MOST_ROWS))
     sums = index.ask(_SUMS, (week.day,))[0]
@@ -67,4 +67,4 @@ def sites(index: MailIndex, now: datetime) -> ReportAnswer:
 REPORTS: dict[str, Callable[[MailIndex, datetime], ReportAnswer]] = {
     "failures": failures, "sites": sites, "dmarc": report_counts.dmarc, "tls": report_counts.tls,
 }  # fmt: skip
-"""Name → what makes it."""
+"""The function that builds each report, by name."""

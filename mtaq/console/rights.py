@@ -1,4 +1,4 @@
-"""Who may ask for what: one place for pages and API, so that nothing new is open by mistake."""
+"""The permissions for all pages and API routes, defined centrally so that new routes are protected by default."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ Scope = Literal["view", "send", "inject", "operate", "admin"]
 SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 
 _OPEN = re.compile(r"/(login|static/.*|live|ready)")
-"""Needs no login: says nothing of mail."""
+"""Paths that need no login because they reveal nothing about mail."""
 
 _OWN = re.compile(r"/(logout|preferences)")
-"""What everybody may change for themselves."""
+"""Paths that any logged-in user may post to."""
 
 _INJECT = re.compile(r"(/api/v1)?/inject")
 _ADMIN = re.compile(r"(/api/v1)?/(tokens|dkim-keys)(/.*)?|/signing(/.*)?")
 _OF_DOMAINS = re.compile(r"(/api/v1)?/(messages(/.*)?|tail|frame|keys|preferences|logout)|/login|/static/.*")
-"""What those see who see some domains only; each of these answers for them alone."""
+"""Paths open to domain-restricted users. Each must filter its response by the user's domains."""
 
 
 def is_open(path: str) -> bool:
-    """May strangers ask for *path*?"""
+    """Return whether *path* is accessible without authentication."""
     return _OPEN.fullmatch(path) is not None
 
 
 def scope_for(method: str, path: str) -> Scope:
-    """Return what a request needs."""
+    """Return the scope that a request requires."""
     if method in SAFE or _OWN.fullmatch(path):
         return "view"
     if _INJECT.fullmatch(path):
@@ -37,5 +37,5 @@ def scope_for(method: str, path: str) -> Scope:
 
 
 def is_for_domains(path: str) -> bool:
-    """May somebody ask for *path* who sees the mail of some domains only?"""
+    """Return whether a domain-restricted user may access *path*."""
     return _OF_DOMAINS.fullmatch(path) is not None

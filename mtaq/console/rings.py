@@ -1,4 +1,4 @@
-"""Counts over time in a fixed amount of memory: the newest step takes the place of the oldest."""
+"""Fixed-size ring buffers of counters over time."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 
 
 class Ring:
-    """Counts of the last *steps* spans of *step_s* seconds each, in some columns.
+    """A ring buffer of time buckets, each holding several counters.
 
     Attributes:
-        step_s: Seconds that one number counts.
-        steps: How many numbers there are.
-        numbers: Those of a step beside each other, a column each.
-        newest: The last step that something was counted in, or asked about.
+        step_s: The duration of a bucket.
+        steps: The number of buckets.
+        values: The counters, stored bucket by bucket.
+        newest: The latest bucket that was written or read.
     """
 
     def __init__(self, steps: int, step_s: int, columns: int) -> None:
@@ -24,7 +24,7 @@ class Ring:
         self.newest = 0
 
     def add(self, at: int, more: Iterable[tuple[int, int]]) -> None:
-        """Count *more* at the time *at*, in seconds: columns and numbers. What is older than the ring is left out."""
+        """Add (column, amount) pairs at Unix time *at*. Times older than the buffer are ignored."""
         step = at // self.step_s
         if step > self.newest:
             self._go_to(step)
@@ -43,54 +43,54 @@ class Ring:
         self.newest = step
 
     def last(self, column: int, now: int, steps: int | None = None) -> list[int]:
-        """Return the numbers of the last *steps* complete steps before *now*, the oldest first."""
+        """Return the values of the last *steps* complete buckets, oldest first."""
         self._go_to(now // self.step_s)
         end, count = now // self.step_s, min(steps or self.steps - 1, self.steps - 1)
         return [self.numbers[each % self.steps * self._columns + column] for each in range(end - count, end)]
 
     def current(self, column: int) -> int:
-        """Return the number of the newest step, which may still grow."""
+        """Return the value of the current, incomplete bucket."""
         return self.numbers[self.newest % self.steps * self._columns + column]
 
     def total(self, column: int, now: int, seconds: int) -> int:
-        """Return the sum of the last *seconds*, in complete steps."""
+        """Return the sum over the complete buckets in the last *seconds*."""
         return sum(self.last(column, now, seconds // self.step_s))
 
 
 class Counts:
-    """The same counts in several rings: a short one of small steps and a long one of large ones.
+    """Named counters, kept at several time resolutions.
 
     Attributes:
-        rings: The smallest steps first.
+        rings: The ring buffers, finest resolution first.
     """
 
     def __init__(self, names: Sequence[str], rings: Sequence[tuple[int, int]]) -> None:
-        """*rings* are numbers of steps and their seconds, the smallest steps first."""
+        """Create the counters. *rings* lists (bucket count, bucket seconds) pairs, finest first."""
         self._column = {name: column for column, name in enumerate(names)}
-        # One step more than is asked for: the newest is not complete.
+        # Add one bucket for the current, incomplete interval.
         self.rings = [Ring(steps + 1, step_s, len(names)) for steps, step_s in rings]
 
     def add(self, at: int, name: str, number: int = 1) -> None:
-        """Count *number* more of *name*."""
+        """Increment the counter *name* by *number*."""
         self.add_all(at, ((self._column[name], number),))
 
     def add_all(self, at: int, more: Sequence[tuple[int, int]]) -> None:
-        """Count places in *names*, and how many more of each."""
+        """Increment several counters, given as (column, amount) pairs."""
         for ring in self.rings:
             ring.add(at, more)
 
     def total(self, name: str, now: int, seconds: int) -> int:
-        """Return how many there were in the last *seconds*."""
+        """Return the total of *name* over the last *seconds*."""
         return self._fitting(seconds).total(self._column[name], now, seconds)
 
     def until_now(self, name: str, now: int, seconds: int) -> int:
-        """Return how many there were in the last *seconds*, and in the step that is not complete yet."""
+        """Like ``total``, but including the current, incomplete bucket."""
         ring, column = self._fitting(seconds), self._column[name]
         return ring.total(column, now, seconds) + ring.current(column)
 
     def series(self, name: str, now: int, seconds: int, step_s: int) -> list[int]:
-        """Return the numbers of the last *seconds* in steps of *step_s*, the oldest first."""
-        rings = reversed(self.rings)  # the largest steps that fit: the fewest numbers
+        """Return the values for the last *seconds* in steps of *step_s*, oldest first."""
+        rings = reversed(self.rings)  # prefer the coarsest ring, which has the fewest values
         fitting = (ring for ring in rings if ring.steps * ring.step_s > seconds and ring.step_s <= step_s)
         ring = next(fitting, self.rings[-1])
         numbers = ring.last(self._column[name], now // step_s * step_s, seconds // ring.step_s)

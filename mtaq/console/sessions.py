@@ -20,13 +20,13 @@ _KEY_BYTES = 32
 
 
 class Sessions:
-    """Makes cookies and reads them."""
+    """Creates and verifies session cookies."""
 
     def __init__(self, key_file: Path, credentials: Callable[[str], str] = lambda user: "") -> None:
-        """Read or create the signing key. *credentials* returns a text that changes when a user's login does.
+        """Load or create the signing key. *credentials* returns a fingerprint of a user's credentials.
 
         Raises:
-            OSError: It can neither be read nor made.
+            OSError: The key cannot be read or created.
         """
         try:
             descriptor = os.open(key_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -39,7 +39,9 @@ class Sessions:
         self._logouts = {path.name for path in self._logout_directory.glob("*-*")}
         self._key = key_file.read_bytes()
         if len(self._key) < _KEY_BYTES:
-            raise OSError(f"{key_file} is no key; expected that it is removed, which logs everybody out")
+            raise OSError(
+                f"{key_file} is not a valid session key; delete it to generate a new one (this logs out all users)"
+            )
 
     def begin(self, user: str, now: float) -> str:
         """Start a session for *user* and return its cookie."""

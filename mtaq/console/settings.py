@@ -1,4 +1,4 @@
-"""The configuration as the console shows it; secrets are hidden as everywhere."""
+"""The configuration as displayed in the console, with secrets masked."""
 
 from __future__ import annotations
 
@@ -8,13 +8,17 @@ from mtaq.console.answers import Headline, SettingList, SettingRow
 
 
 def list_settings(settings: Settings) -> SettingList:
-    """Return every key that has an effect, and each ``key@port``."""
+    """List all current configuration keys and every ``key@port`` override."""
     origins = settings.origins
     names = [name for name, row in OPTIONS.items() if not row.obsolete]
     names += sorted(name for name in settings.given if name not in OPTIONS)
     rows = [_row(settings, name, origins[name]) for name in names]
     changed = sum(row.origin != "default" for row in rows)
-    text = "Everything is as by default." if not changed else f"{changed} of {len(rows)} keys differ from the defaults."
+    text = (
+        ("All settings have their default values.")
+        if not changed
+        else f"{changed} of {len(rows)} keys differ from the defaults."
+    )
     warnings = " ".join(f"{warning}." for warning in settings.warnings)
     return SettingList(headline=Headline(text=text, more=warnings), rows=rows)
 

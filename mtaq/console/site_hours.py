@@ -1,6 +1,7 @@
-"""How many attempts each site took, deferred and refused in each hour: counted when the history is read.
+"""Hourly counts of delivered, deferred and failed attempts per site.
 
-What is older than a day is put together by days. In the file of ``mail_index``, which has it written with its messages.
+The tables are part of the message index and are updated in its transactions. Counts older than a day are merged into
+daily rows.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ CREATE TABLE site_failures (
   answer TEXT, PRIMARY KEY (site, code, enhanced, hour)
 ) WITHOUT ROWID;
 """
-"""Hours since 1970; site 0 and code 0 are none. Questions are about all sites, each for itself, so that comes first."""
+"""Hours count from the Unix epoch; a site or code of 0 means none. Queries group by site, so it leads the key."""
 
 HOUR_S = 3600
-#: So many hours have rows of their own; older ones are put together by day.
+#: Older hours are merged into daily rows.
 _BY_HOUR = 25
-#: The last 24 hours, a week before them, and the rest of its first day.
+#: Covers the last 24 hours and the preceding week, rounded up to whole days.
 KEPT_S = 9 * 86_400
-#: Attempts in a week from which a site has a usual share.
+#: A site needs this many attempts in a week to have a baseline failure rate.
 ENOUGH_ATTEMPTS = 100
 
 _ADD = """
@@ -47,7 +48,7 @@ _FAILURE_DAYS = (
 
 
 class Attempt(NamedTuple):
-    """What is counted of an attempt.
+    """The details of a delivery attempt that the counts need.
 
     Attributes:
         event: ``delivered``, ``deferred`` or ``failed``.
@@ -62,7 +63,7 @@ class Attempt(NamedTuple):
 
 
 def count(db: sqlite3.Connection, attempts: Iterable[Attempt]) -> None:
-    """Add *attempts*."""
+    """Add *attempts* to the hourly counts."""
     sites: dict[tuple[int, int], list[int]] = {}
     failures: dict[tuple[int, int, int, str], list[str | None]] = {}
     for at, event, site, code, enhanced, answer in attempts:
@@ -80,16 +81,17 @@ def count(db: sqlite3.Connection, attempts: Iterable[Attempt]) -> None:
 
 
 def tidy(db: sqlite3.Connection, now: float, not_before: float) -> None:
-    """Put old hours together by days, and forget what was earlier than *not_before*."""
+    """Merge old hourly rows into daily ones and delete rows before *not_before*."""
     over, oldest = int(now // HOUR_S) - _BY_HOUR, int(not_before // HOUR_S) // 24 * 24
     db.execute("BEGIN IMMEDIATE")
     try:
         for table, days, add in (("site_hours", _DAYS, _ADD), ("site_failures", _FAILURE_DAYS, _ADD_FAILURE)):
             rows = db.execute(days, (over,)).fetchall()
             if rows:
-                db.execute(f"DELETE FROM {table} WHERE hour < ? AND hour % 24 > 0", (over,))  # noqa: S608 - our names
+                # Constant names.
+                db.execute(f"DELETE FROM {table} WHERE hour < ? AND hour % 24 > 0", (over,))  # noqa: S608
                 db.executemany(add, rows)
-            db.execute(f"DELETE FROM {table} WHERE hour < ?", (oldest,))  # noqa: S608 - our names
+            db.execute(f"DELETE FROM {table} WHERE hour < ?", (oldest,))  # noqa: S608 - constant names
     except BaseException:
         db.execute("ROLLBACK")
         raise
@@ -97,7 +99,7 @@ def tidy(db: sqlite3.Connection, now: float, not_before: float) -> None:
 
 
 class Week(NamedTuple):
-    """Where the last 24 hours begin, where the week before them, and how many days of that week are known."""
+    """The first hour of the last day, the first hour of the week before, and that week's days with data."""
 
     day: int
     first: int
@@ -105,7 +107,7 @@ class Week(NamedTuple):
 
 
 def week_before(db: sqlite3.Connection, now: float) -> Week:
-    """Return the hours of a report that is made *now*."""
+    """Return the time ranges for a report generated at *now*."""
     day = int(now // HOUR_S) - 24
     first = (day - 7 * 24) // 24 * 24
     oldest = db.execute("SELECT min(hour) FROM site_hours").fetchone()[0]
@@ -113,9 +115,9 @@ def week_before(db: sqlite3.Connection, now: float) -> Week:
 
 
 def usual_failures(db: sqlite3.Connection, now: float) -> dict[str, float]:
-    """Return the share of attempts that failed in the last week, the hour that goes on left out.
+    """Return each site's failure rate over the last week, excluding the current hour.
 
-    Only for sites with enough attempts, of which at least one failed.
+    Sites with too few attempts or no failures are omitted.
     """
     hour = int(now // HOUR_S)
     return dict(

@@ -1,4 +1,4 @@
-"""What people call a site, and its mail hosts in short."""
+"""Display names for sites: the provider's name or the abbreviated MX hosts."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ _KNOWN = {
     "ionos.com": "IONOS",
     "kundenserver.de": "IONOS",
 }
-"""End of the names of mail hosts → who runs them."""
+"""Provider names by MX hostname suffix."""
 
 
 def name_of(site: str) -> str:
-    """Return what people call *site*, or nothing."""
+    """Return the name of the provider that runs *site*, or an empty string if unknown."""
     found = {_known(host) for host in _hosts(site)}
     return found.pop() if len(found) == 1 else ""
 
@@ -52,7 +52,7 @@ def _known(host: str) -> str:
 
 
 def short(site: str) -> str:
-    """Return the mail hosts of *site* in short: the only one, or ``*.`` and what all have in common."""
+    """Return the site's only MX host, or a wildcard for the common suffix of its hosts."""
     hosts = _hosts(site)
     if len(hosts) == 1:
         return hosts[0]
@@ -74,5 +74,5 @@ def _hosts(site: str) -> list[str]:
 
 
 def spoken(site: str) -> str:
-    """Return *site* for a sentence."""
+    """Return the provider's name, falling back to the abbreviated MX hosts."""
     return name_of(site) or short(site).removeprefix("@")

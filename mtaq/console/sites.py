@@ -1,4 +1,4 @@
-"""Sites: what each takes, and what holds its mail."""
+"""Per-site delivery statistics and causes of delay."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _NOTHING = Counts(SITE_NAMES, ((60, 60), (144, 600)))
 
 
 def busiest(known: Known, now: int) -> list[str]:
-    """Return the names of all sites, those with the most waiting messages first; sorted every few seconds."""
+    """Return all site names, largest backlog first. The order is cached for a few seconds."""
     sorted_at, names = known.busiest
     if abs(now - sorted_at) >= SORTED_EVERY_S:
         names = _busiest(known, now)
@@ -75,7 +75,7 @@ def _row(known: Known, site: str, there: WaitingAtSite | None, now: int) -> Site
 
 
 def _holds(known: Known, site: str, there: WaitingAtSite | None) -> Chip | None:
-    """Return the commonest reason why mail to a site waits."""
+    """Return the most common reason that a site's mail is waiting."""
     if there is None or not there.total:
         return None
     cause = max(there.causes, key=lambda each: there.causes[each])
@@ -86,19 +86,19 @@ def _holds(known: Known, site: str, there: WaitingAtSite | None) -> Chip | None:
 
 
 def list_sites(known: Known, now: int, cursor: str | None) -> SiteList:
-    """Return a page of all sites; *cursor* is the ``next`` of the one before.
+    """Return a page of sites. *cursor* is the previous page's ``next``.
 
     Raises:
-        FieldError: It is not.
+        FieldError: The cursor is invalid.
     """
     names, there = busiest(known, now), known.history.digest.sites
     waiting = len(there)
-    text = f"Mail waits for {count(waiting, 'site')}." if waiting else "No mail waits for any site."
+    text = f"Mail is queued for {count(waiting, 'site')}." if waiting else "No mail is queued for any site."
     most = next((name for name in names if name in there), "")
-    more = f"The most for {spoken(most)}: {count(there[most].total, 'message')}." if most else ""
+    more = f"{spoken(most)} has the largest backlog: {count(there[most].total, 'message')}." if most else ""
     if not names:
-        text = "No mail has gone anywhere yet."
-    start = place_of(cursor) or 0  # a place, not a name: the order changes all the time, and the end must be reached
+        text = "No mail has been sent yet."
+    start = place_of(cursor) or 0  # an offset, so that paging ends even though the order keeps changing
     page, following = names[start : start + PAGE], start + PAGE
     return SiteList(
         headline=Headline(text=text, more=more, tone="later" if waiting else "gone"),
@@ -110,12 +110,12 @@ def answer_site(
     known: Known, site: str, limits: list[LimitUse], warm_ups: Mapping[str, float], now: int, reach: Span = "hour",
     pauses: Sequence[EntryRow] = (),
 ) -> SiteAnswer | None:  # fmt: skip
-    """Return what is known of one site; ``None`` for one that had no mail.
+    """Return the details of a site, or ``None`` if it has had no mail.
 
     Args:
-        warm_ups: Source address → how much of today's part is used.
-        reach: How far back the rates go.
-        pauses: Those that hold everything for it.
+        warm_ups: The used fraction of today's warm-up cap, by source IP.
+        span: The period of the rates.
+        pauses: The pauses that apply to all mail for the site.
     """
     counts, there = known.traffic.site(site), known.history.digest.sites.get(site)
     if counts is None and there is None:
@@ -145,28 +145,32 @@ def _headline(
     more = ""
     if there is not None and there.total:
         oldest = duration(now - there.oldest_at)
-        more = f"{begin(there.total, 'message waits', 'messages wait')}, the oldest {oldest}."
+        more = f"{begin(there.total, 'message is', 'messages are')} waiting, the oldest for {oldest}."
     if is_paused:
-        return Headline(text=f"We have paused {name}.", more=more, tone="held")
+        return Headline(text=f"Delivery to {name} is paused.", more=more, tone="held")
     held = 0 if there is None else sum(number for cause, number in there.causes.items() if cause in HELD)
     refused = (hour["failed"] or 0) / tried if tried else 0.0
     later = (hour["deferred"] or 0) / tried if tried else 0.0
     if there is not None and held * 2 > there.total:
         cause = max(HELD & there.causes.keys(), key=lambda each: there.causes[each])
-        ours = {"pause": "We have paused it", "warm-up": "The warm-up holds it back", "full": "It is busy"}
-        begins = f"{name} accepts what we send. " if hour["delivered"] else ""
+        ours = {
+            "pause": "Delivery is paused",
+            "warm-up": "The warm-up cap has been reached",
+            "full": "The site's ready queue is full",
+        }
+        begins = f"{name} is accepting mail. " if hour["delivered"] else ""
         full = next((limit for limit in limits if limit.full), None)
         if full is not None:
             more = f"{full.limit}: {full.amount:,.12g} at most. {more}"
-        return Headline(text=f"{begins}{ours.get(cause, 'Our own limit holds it back')}.", more=more, tone="held")
+        return Headline(text=f"{begins}{ours.get(cause, 'A throttle is limiting delivery')}.", more=more, tone="held")
     if later > 0.1:
         return Headline(text=f"{name} defers {percent(later)} of attempts.", more=more, tone="later")
     if refused > 0.02:
-        return Headline(text=f"{name} refuses {percent(refused)} of attempts.", more=more, tone="lost")
+        return Headline(text=f"{name} rejects {percent(refused)} of attempts.", more=more, tone="lost")
     if hour["delivered"]:
-        return Headline(text=f"{name} accepts what we send.", more=more, tone="gone")
+        return Headline(text=f"{name} is accepting mail.", more=more, tone="gone")
     if there is not None and there.total:
-        return Headline(text=f"Mail waits for {name}.", more=more, tone="later")
+        return Headline(text=f"Mail is queued for {name}.", more=more, tone="later")
     return Headline(text=f"No mail went to {name} in the last hour.", more=more)
 
 
@@ -174,7 +178,7 @@ _TONES: dict[str, Tone] = {"delivered": "gone", "deferred": "later", "failed": "
 
 
 def list_replies(known: Known, site: str) -> list[ReplyGroup]:
-    """Return what a site answered in the last hour, the commonest first."""
+    """Return a site's SMTP replies in the last hour, most frequent first."""
     return [
         ReplyGroup(
             code=kind.code, enhanced=kind.enhanced, text=kind.text, tone=_TONES.get(kind.event, "plain"),
@@ -194,7 +198,7 @@ def _sources(known: Known, site: str, warm_ups: Mapping[str, float], now: int) -
                 source=source, name=names.get(source, ""), connections=None,
                 per_minute=counts.total("delivered", now, 60),
                 first_try=share(counts, "first_delivered", "first", now, HOUR_S),
-                standing=Chip(text="Refused here lately", tone="later") if refused else Chip(text="In use"),
+                standing=Chip(text="Recently rejected", tone="later") if refused else Chip(text="In use"),
                 warm_up=warm_ups.get(source),
             )
         )  # fmt: skip
@@ -202,7 +206,7 @@ def _sources(known: Known, site: str, warm_ups: Mapping[str, float], now: int) -
 
 
 def _refused_at(known: Known, site: str, source: str) -> datetime | None:
-    """Return when a site refused one of our addresses before any mail, if that was in the last minutes."""
+    """Return when *site* last rejected a session from *source*, if that was logged recently."""
     for note in reversed(known.traffic.notes):
         fields = note.fields
         if note.event == "delivery.unwelcome" and fields.get("site") == site and fields.get("egress_source") == source:

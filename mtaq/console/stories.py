@@ -1,4 +1,4 @@
-"""One message from its client to the remote host's last word: told by ``telemetry.story``, with where the time went."""
+"""Message traces and SMTP transcripts for the console, with the time spent in each stage."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from mtaq.telemetry.history_files import Search
 from mtaq.telemetry.query import Query, Term
 from mtaq.telemetry.story import Step, Story, tell, transaction_of
 
-#: What follows the last attempt of a message, its results and notices, is written within this time.
+#: Results and bounces are logged within this time after a message's last attempt.
 SLACK = timedelta(seconds=10)
 SEARCH_S = 8.0
 
-_UNTOLD = ("Its history is not kept any more.", "It came without a message-id, so its history cannot be found.")
+_UNTOLD = ("The history of this message has expired.", "The message has no message-id, so its history cannot be found.")
 
 _SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
 
@@ -29,7 +29,7 @@ _SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
 def find_story(
     index: MailIndex, folder: Path, id: str, domains: Sequence[str] | None, now: datetime
 ) -> tuple[MessageStory, list[Step]] | None:
-    """Return the story of the message *id*, and its steps as they were told; ``None`` when there is none."""
+    """Return the trace of message *id* and its raw steps, or ``None`` if it is not found."""
     rows, _, _ = search(index, conditions(Query((Term("id", id.lower()),)), domains))
     if not rows:
         return None
@@ -58,16 +58,16 @@ def _step(step: Step) -> StoryStep:
 
 
 _WAITS: dict[str, tuple[str, Tone]] = {
-    "later": ("Waiting because their host asked for it", "later"),
-    "held": ("Held by us", "held"),
+    "later": ("Deferred by the remote server", "later"),
+    "held": ("Held by mtaq", "held"),
 }
 
 
 def _spans(story: Story) -> list[TimeSpan]:
-    """Return where the time went: the time after each step belongs to what it says."""
+    """Total the time per stage. Each interval is attributed to the step that precedes it."""
     found: dict[str, TimeSpan] = {}
     for before, after in zip(story.steps, story.steps[1:], strict=False):
-        text, tone = _WAITS.get(before.tone, ("Here", "plain"))
+        text, tone = _WAITS.get(before.tone, ("Processing", "plain"))
         seconds = (after.at - before.at).total_seconds()
         known = found.get(text)
         found[text] = TimeSpan(text=text, seconds=seconds + (known.seconds if known else 0.0), tone=tone)
@@ -75,10 +75,10 @@ def _spans(story: Story) -> list[TimeSpan]:
 
 
 def dialogue_of(id: str, attempt: int, steps: Sequence[Step]) -> Dialogue | None:
-    """Return what was said in an attempt; ``None`` when there was none with that number."""
+    """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
     step = next((step for step in steps if step.attempt == attempt), None)
     if step is None:
         return None
     lines = [DialogueLine(ms=ms, side=_SIDES[mark], text=text) for ms, mark, text in step.dialogue]
-    note = "" if lines else "The dialogue was not kept, or not for so long. `history-dialogues` says for how long."
+    note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."
     return Dialogue(id=id, attempt=attempt, lines=lines, note=note)

@@ -1,4 +1,4 @@
-"""Who gets nothing: millions of entries, so they are read in pages and looked up, never all at once."""
+"""The console's access to the suppression list, paginated because it may have millions of entries."""
 
 from __future__ import annotations
 
@@ -25,21 +25,20 @@ from mtaq.state.values import parse_address, plain_text
 T = TypeVar("T")
 
 ANSWER_S = 10.0
-#: Entries of one page.
 PAGE = 100
 
 
 class Suppressed:
-    """The suppressions in the database at *address*. All of it fails with ``StateUnavailable`` or ``TimeoutError``."""
+    """The suppression list at *address*. All methods may raise ``StateUnavailable`` or ``TimeoutError``."""
 
     def __init__(self, address: str) -> None:
         self._address = address
 
     async def list(self, find: str = "", cursor: str | None = None) -> SuppressionList:
-        """Return a page of entries, or those that hold the address *find*.
+        """Return a page of suppressions, or those that match the address *find*.
 
         Raises:
-            FieldError: *find* is not an address, or *cursor* not from an answer.
+            FieldError: *find* or *cursor* is invalid.
         """
         after = None if not cursor else _after(cursor)
         try:
@@ -60,11 +59,11 @@ class Suppressed:
         return await self.do(read)
 
     async def put(self, entries: Sequence[Suppression]) -> None:
-        """Add entries, each in place of the one for the same recipients, sender and tag."""
+        """Add suppressions, replacing any with the same pattern, sender and tag."""
         await self.do(lambda store: store.put(entries, now=utc_now()))
 
     async def remove(self, pattern: str, sender_domain: str | None, tag: str | None) -> Suppression | None:
-        """Remove an entry and return it; ``None`` when it was not there."""
+        """Remove a suppression and return it, or ``None`` if it did not exist."""
 
         def work(store: SuppressionStore) -> Suppression | None:
             now = utc_now()
@@ -76,12 +75,12 @@ class Suppressed:
         return await self.do(work)
 
     def file(self) -> Iterator[str]:
-        """Give out all entries as CSV, as imports read it, piece by piece; no cell is a formula to a spreadsheet."""
+        """Yield all suppressions as CSV chunks in the import format, with spreadsheet formulas escaped."""
         with _open(self._address) as database:
             yield from export_suppressions(SuppressionStore(database).all(utc_now()))
 
     async def do(self, work: Callable[[SuppressionStore], T], *, timeout_s: float = ANSWER_S) -> T:
-        """Do *work* with the database, in a thread."""
+        """Run *work* on the suppression store in a thread."""
 
         def at_once() -> T:
             with _open(self._address) as database:
@@ -100,10 +99,10 @@ def _open(address: str) -> Iterator[Database]:
 
 def _headline(find: str, found: int, total: int) -> str:
     if not total:
-        return "Nobody is suppressed."
+        return "The suppression list is empty."
     if find:
-        return f"{find} gets nothing." if found else f"{find} is not suppressed."
-    return f"{begin(total, 'entry', 'entries')}: nothing is sent there."
+        return f"{find} is suppressed." if found else f"{find} is not suppressed."
+    return f"{begin(total, 'entry', 'entries')} in the suppression list."
 
 
 def _row(entry: Suppression) -> SuppressionRow:
@@ -122,7 +121,7 @@ def _after(cursor: str) -> Suppression:
         pattern, sender_domain, tag = json.loads(urlsafe_b64decode(cursor))
         texts = (pattern, sender_domain or "", tag or "")
         if not all(isinstance(text, str) for text in texts):
-            raise ValueError("not what was given out")
+            raise ValueError("invalid cursor")
     except (ValueError, TypeError) as error:
-        raise FieldError("cursor", "Expected `next` of an answer.") from error
+        raise FieldError("cursor", "Invalid cursor. Use the `next` value of the previous page.") from error
     return Suppression(pattern=pattern, sender_domain=sender_domain, tag=tag)

@@ -1,4 +1,4 @@
-"""What changed in the last day, for the marks of charts: restarts, outages, configuration, what operators did."""
+"""The last day's restarts, outages, reloads and rule changes, for annotating charts."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from mtaq.state.scopes import Scope
 DAY_S = 86_400
 MOST_KEPT = 300
 
-#: Events of the log → their words.
+#: Labels by log event.
 _SAID = {
-    "broker.lost": "Broker away",
-    "broker.restored": "Broker back",
-    "journal.lost": "Journal away",
-    "journal.restored": "Journal back",
+    "broker.lost": "Broker down",
+    "broker.restored": "Broker restored",
+    "journal.lost": "Journal down",
+    "journal.restored": "Journal restored",
 }
-#: Kind of entries → what a new one, a changed one and one that is gone are called; where it holds follows.
+#: Label prefixes for an added, changed and removed rule, by rule type.
 _WORDS = {
     "pauses": ("Paused", "Pause changed:", "Resumed"),
-    "throttles": ("Limited", "Limit changed:", "Limit gone:"),
-    "warm_ups": ("Warm-up of", "Warm-up changed:", "Warm-up over:"),
+    "throttles": ("Limited", "Limit changed:", "Limit removed:"),
+    "warm_ups": ("Warm-up of", "Warm-up changed:", "Warm-up ended:"),
 }
 KINDS = tuple(_WORDS)
 
@@ -35,7 +35,7 @@ _Entries = Mapping[str, Sequence[Entry]]
 
 
 class _Happening(NamedTuple):
-    """Something that changed; ``scope`` is ``None`` for what concerns all mail."""
+    """An event on the timeline. ``scope`` is ``None`` if it affects all mail."""
 
     at: float
     text: str
@@ -43,29 +43,29 @@ class _Happening(NamedTuple):
 
 
 class Timeline:
-    """The last changes."""
+    """A bounded list of recent events."""
 
     def __init__(self) -> None:
         self._happened: deque[_Happening] = deque(maxlen=MOST_KEPT)
         self._entries: _Entries = {}
 
     def note(self, at: int, event: str, fields: Mapping[str, Any]) -> None:
-        """Take what the log says of an instance."""
+        """Add a log event if it is relevant to charts."""
         scope, text = None, _SAID.get(event, "")
         if event == "config.loaded" and fields.get("changed"):
             text = "Configuration changed"
         elif event == "delivery.flood":
             scope = Scope(site=str(fields.get("site", "")))
-            text = f"{spoken(scope.site or '')} is slowed down"
+            text = f"{spoken(scope.site or '')} throttled"
         if text:
             self._happened.append(_Happening(at, text, scope))
 
     def restarted(self, at: int, node: str) -> None:
-        """The supervisor of an instance is another process than before."""
+        """Record that an instance's supervisor has restarted."""
         self._happened.append(_Happening(at, f"{node} restarted", None))
 
     def compare(self, entries: _Entries, now: float) -> None:
-        """Take the entries that are in force *now*; those that mtaq adds by itself have an event of their own."""
+        """Record how *rules* differ from the last call. Automatic rules are skipped; they have log events."""
         for kind, words in _WORDS.items():
             before = {entry.id: entry for entry in self._entries.get(kind, ()) if not entry.automatic}
             after = {entry.id: entry for entry in entries.get(kind, ()) if not entry.automatic}
@@ -84,7 +84,7 @@ class Timeline:
         self._happened.append(_Happening(at, f"{word} {place}", scope))
 
     def marks(self, since: float, step_s: int, most: int, site: str | None = None) -> list[Mark]:
-        """Return the last *most* changes since a time, of each kind one in *step_s*; only those that concern *site*."""
+        """Return the last *limit* marks, optionally for one *site*. Duplicates within *step_s* are merged."""
         found: dict[tuple[str, int], Mark] = {}
         for at, text, scope in sorted(self._happened, key=lambda each: each.at):
             if at >= since and (site is None or scope is None or _concerns(scope, site)):

@@ -1,6 +1,6 @@
-"""What the processes count, put together: by second and minute, site and source address; and who is silent.
+"""Aggregate the processes' counters by time, site and source IP, and track which processes are reporting.
 
-The memory is bounded: the 500 busiest sites have numbers of their own, and all have part in the whole.
+To bound memory, only the 500 busiest sites have their own counters. The totals include all sites.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from mtaq.telemetry.tally import REFUSALS
 K = TypeVar("K")
 
 SITE_NAMES = ("delivered", "deferred", "failed", "held", "first", "first_delivered")
-"""What is counted of a site. ``held`` are messages that we sent back to wait; ``first`` are first attempts."""
+"""The per-site counters. ``held`` counts parked messages and ``first`` counts first attempts."""
 NAMES = (*SITE_NAMES, "received", "refused", "sessions")
-"""What is counted of all mail."""
+"""The overall counters."""
 
 _EVENTS = {
     "message.accepted": "received",
@@ -44,28 +44,28 @@ def _columns() -> Iterator[tuple[tuple[str, bool], list[int]]]:
 
 
 _COLUMNS = dict(_columns())
-"""Event, and whether it is a first attempt → places in ``NAMES`` that it is counted at."""
+"""Maps (event, is first attempt) to the indexes in ``ALL_COUNTERS`` to increment."""
 
 HOUR_S, DAY_S = 3600, 86_400
-#: An hour by seconds and a day by minutes for all mail; coarser for each of the many sites.
+#: Totals are kept per second for an hour and per minute for a day; sites use coarser buckets.
 _ALL = ((HOUR_S, 1), (DAY_S // 60, 60))
 _SITE = ((60, 60), (144, 600))
 _SOURCE = ((60, 60),)
 
 MOST_SITES = 500
 MOST_SOURCES = 2000
-#: Others that are counted for a minute, to see whether they are busier.
+#: Untracked keys are counted for a minute, to find any that should replace a tracked one.
 MOST_OTHERS = 5000
 
-#: What supervisors are called, after the verbs that start them.
+#: Supervisors report under the name of the command that started them.
 
-#: A process that says nothing for so long is silent; one that is silent for long is forgotten.
+#: A process that stops reporting is first marked as silent and later dropped.
 SILENT_S = 5
 FORGOTTEN_S = 600
 
 
 class Note(NamedTuple):
-    """Something about the instance that was logged."""
+    """A log event about an instance."""
 
     at: int
     node: str
@@ -75,7 +75,7 @@ class Note(NamedTuple):
 
 @dataclass(slots=True)
 class Process:
-    """One process, and what it last said."""
+    """A process and its last reported state."""
 
     node: str
     name: str
@@ -85,7 +85,7 @@ class Process:
 
 
 class _Busiest(Generic[K]):
-    """Counts of the busiest of many keys. Once a minute those that had more mail take the place of the quietest."""
+    """Counters for the busiest keys. Once a minute, busier candidates replace the quietest keys."""
 
     def __init__(self, most: int, rings: Sequence[tuple[int, int]]) -> None:
         self.counts: dict[K, Counts] = {}
@@ -95,7 +95,7 @@ class _Busiest(Generic[K]):
         self._chosen_at = 0
 
     def of(self, key: K, number: int, at: int) -> Counts | None:
-        """Return where *number* events of *key* are counted; ``None`` for one that is not among the busiest."""
+        """Return the counters of *key*. If there is no room for it, count it as a candidate and return ``None``."""
         found = self.counts.get(key)
         if found is None:
             if len(self.counts) < self._most:
@@ -105,7 +105,7 @@ class _Busiest(Generic[K]):
         return found
 
     def choose(self, now: int) -> None:
-        """Let the busiest others in; does nothing but once a minute."""
+        """Replace the quietest keys with busier candidates, at most once a minute."""
         if now - self._chosen_at < 60:
             return
         self._chosen_at = now
@@ -120,22 +120,22 @@ class _Busiest(Generic[K]):
             self.counts[other] = Counts(SITE_NAMES, self._rings)
 
     def _mail(self, key: K, now: int) -> int:
-        """Return how much mail *key* had in the last hour, the minute that goes on included."""
+        """Return the number of attempts for *key* in the last hour, including the current minute."""
         counts = self.counts[key]
         return sum(counts.total(name, now + 60, HOUR_S) for name in ("delivered", "deferred", "failed"))
 
 
 class Traffic:
-    """Numbers of all processes.
+    """Statistics from all processes.
 
     Attributes:
-        since: When the first frame came: before that nothing is known; 0 before there was one.
-        gaps: From when to when nobody listened; the last one ends with the first frame.
-        all: Of all mail.
-        processes: By node and name.
-        notes: What was logged about the instances, the newest last.
-        timeline: What changed in the last day.
-        refusals: Who was turned away.
+        since: The time of the first frame, or 0 if none has arrived.
+        gaps: The intervals during which no console was collecting. The last one ends at the first frame.
+        all: The overall counters.
+        processes: The processes by node and name.
+        events: Recent instance events, oldest first.
+        timeline: The last day's chart annotations.
+        rejections: Recently rejected clients.
     """
 
     def __init__(self) -> None:
@@ -150,7 +150,7 @@ class Traffic:
         self._sources: _Busiest[tuple[str, str]] = _Busiest(MOST_SOURCES, _SOURCE)
 
     def take(self, frame: Frame) -> None:
-        """Add what a process counted in a second."""
+        """Add one second of counters from a process."""
         at, node, name = int(frame["at"]), str(frame["node"]), str(frame["process"])
         if not self.since:
             self.since = at
@@ -186,35 +186,35 @@ class Traffic:
         return self._sites.counts.keys()
 
     def site(self, name: str) -> Counts | None:
-        """Return what was counted for a site; ``None`` when it had no mail, or is not among the busiest."""
+        """Return a site's counters, or ``None`` if it is not tracked."""
         return self._sites.counts.get(name)
 
     def by_site(self) -> dict[str, Counts]:
-        """Return what was counted for each of the busiest sites."""
+        """Return the counters of all tracked sites."""
         return dict(self._sites.counts)
 
     def add_site(self, name: str) -> Counts:
-        """Return empty counts of a site that is among the busiest from now on."""
+        """Start tracking a site and return its counters."""
         return self._sites.counts.setdefault(name, Counts(SITE_NAMES, _SITE))
 
     def is_unknown(self, begin: int, end: int) -> bool:
-        """Did nobody listen in all of that time?"""
+        """Return whether the whole interval lies in a gap without data."""
         return any(since <= begin and end <= until for since, until in self.gaps)
 
     def sources_of(self, site: str) -> dict[str, Counts]:
-        """Return what was counted for a site, by source address."""
+        """Return a site's counters by source IP."""
         return {source: found for (name, source), found in self._sources.counts.items() if name == site}
 
     def source_addresses(self) -> list[str]:
-        """Return the addresses that mail left from in the last hour."""
+        """Return the recently used source IPs."""
         return sorted({source for _, source in self._sources.counts})
 
     def of_source(self, address: str) -> list[Counts]:
-        """Return what was counted for a source address, by site."""
+        """Return a source IP's counters, one set per site."""
         return [found for (_, source), found in self._sources.counts.items() if source == address]
 
     def nodes(self, now: int) -> dict[str, list[Process]]:
-        """Return the processes of each node; those that were silent for long are forgotten."""
+        """Return the processes of each node, dropping those that stopped reporting long ago."""
         found: dict[str, list[Process]] = {}
         for key, process in list(self.processes.items()):
             if now - process.seen_at > FORGOTTEN_S:
@@ -225,6 +225,6 @@ class Traffic:
 
 
 def share(counts: Counts, part: str, whole: str, now: int, seconds: int) -> float | None:
-    """Return how much of *whole* is *part*; ``None`` when there was nothing."""
+    """Return the ratio of the counters *part* and *whole*, or ``None`` if *whole* is zero."""
     total = counts.total(whole, now, seconds)
     return counts.total(part, now, seconds) / total if total else None

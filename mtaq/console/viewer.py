@@ -1,4 +1,4 @@
-"""Who asks: set for each request, so that every answer holds what its reader may see."""
+"""The current request's user or API client, used to filter responses and attribute changes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SCOPES_OF: dict[Role, frozenset[Scope]] = {
 
 
 def scopes_of(words: Iterable[str]) -> frozenset[Scope]:
-    """Return all that a token may do with these scopes: who may change something may look at it."""
+    """Return a token's scopes together with those that they imply."""
     found: set[Scope] = {"send"} if "send" in words else set()
     if "inject" in words:
         found |= {"send", "inject"}
@@ -29,13 +29,13 @@ def scopes_of(words: Iterable[str]) -> frozenset[Scope]:
 
 
 class Viewer(NamedTuple):
-    """Somebody who uses the console, or a program.
+    """A console user or API client.
 
     Attributes:
-        name: Empty where no login is needed.
-        scopes: What they may do.
-        domains: The only ones whose mail is shown; ``None`` for all.
-        is_program: Did they come with a token?
+        name: The user or token name; empty when authentication is disabled.
+        scopes: The granted permissions.
+        domains: The domains that the viewer is restricted to, or ``None`` if unrestricted.
+        is_api_client: Whether the request was authenticated with a token.
     """
 
     name: str = ""
@@ -45,18 +45,18 @@ class Viewer(NamedTuple):
 
     @property
     def role(self) -> Role:
-        """The highest role all of whose rights they have."""
+        """The highest role whose scopes have all been granted."""
         return next((role for role in reversed(ROLES) if SCOPES_OF[role] <= self.scopes), "view")
 
 
 ANYBODY = Viewer()
-"""Whoever is at this machine, where no login is needed."""
+"""The viewer for local requests when authentication is disabled."""
 
 viewer: ContextVar[Viewer] = ContextVar("viewer", default=ANYBODY)
-"""Who asks now."""
+"""The viewer of the current request."""
 
 
 def author() -> Author:
-    """Return who asks now, for what they change."""
+    """Return the current viewer as an author for the audit log."""
     who = viewer.get()
     return Author(who.name, "API" if who.is_program else "console")

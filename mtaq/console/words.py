@@ -1,4 +1,4 @@
-"""Numbers, durations and times as people read them. What is not known is a dash, never a 0."""
+"""Display formatting for numbers, durations and times. Unknown values are shown as a dash, never as 0."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SMALL = ("No", "One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", 
 
 
 def number(value: float | None) -> str:
-    """Return a number with commas: ``18,430``; at most one decimal place, and none from 10 on."""
+    """Format a number with thousands separators, and with one decimal place for fractions below 10."""
     if value is None:
         return UNKNOWN
     if value != int(value) and abs(value) < 10:
@@ -22,7 +22,7 @@ def number(value: float | None) -> str:
 
 
 def short_number(value: float) -> str:
-    """Return a number for an axis: ``20k``, ``1.5M``."""
+    """Abbreviate a number for a chart axis: ``20k``, ``1.5M``."""
     for size, sign in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if value >= size:
             return f"{value / size:.1f}".removesuffix(".0") + sign
@@ -35,13 +35,13 @@ def count(number: int, one: str, many: str = "") -> str:
 
 
 def begin(number: int, one: str, many: str = "") -> str:
-    """As ``count``, for the beginning of a sentence: small numbers are words."""
+    """Like ``pluralize``, but spell out small numbers for the start of a sentence."""
     word = _SMALL[number] if 0 <= number < len(_SMALL) else f"{number:,}"
     return f"{word} {one if number == 1 else many or f'{one}s'}"
 
 
 def percent(part: float | None) -> str:
-    """Return a part of 1 in hundredths: ``99.8 %``. What is nearly all is never rounded to all."""
+    """Format a fraction as a percentage (``99.8 %``), never rounding to exactly 0 or 100."""
     if part is None:
         return UNKNOWN
     hundredths = part * 100
@@ -51,12 +51,12 @@ def percent(part: float | None) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """Return how long something takes, as ``model.times`` has it."""
+    """Format a duration given in seconds."""
     return UNKNOWN if seconds is None else duration_text(seconds)
 
 
 def size(octets: float | None) -> str:
-    """Return a size: ``84 KB``."""
+    """Format a size in bytes: ``84 KB``."""
     if octets is None:
         return UNKNOWN
     for most, unit in ((1e9, "GB"), (1e6, "MB"), (1e3, "KB")):
@@ -70,7 +70,7 @@ def size(octets: float | None) -> str:
 
 
 def clock(moment: datetime | None, *, now: datetime | None = None, seconds: bool = False) -> str:
-    """Return a time of day in UTC; with its day when that is not the day of *now*."""
+    """Format a time of day in UTC, adding the date if it differs from that of *now*."""
     if moment is None:
         return UNKNOWN
     moment = moment.astimezone(UTC)
@@ -79,7 +79,7 @@ def clock(moment: datetime | None, *, now: datetime | None = None, seconds: bool
 
 
 def day(moment: datetime, *, now: datetime | None = None) -> str:
-    """Return a day: ``Sunday, 13 December``; ``Today`` and ``Yesterday`` when *now* is given."""
+    """Format a date. If *now* is given, use ``Today``, ``Yesterday`` or the weekday where appropriate."""
     moment = moment.astimezone(UTC)
     if now is not None:
         today = now.astimezone(UTC).date()
@@ -99,5 +99,5 @@ _find_unseen = re.compile(
 
 
 def plain(text: object) -> str:
-    """Return what a stranger wrote without characters that nobody sees or that turn the text around."""
+    """Replace invisible and bidirectional control characters in untrusted text."""
     return _find_unseen("\ufffd", str(text))

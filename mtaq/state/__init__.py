@@ -1,1 +1,1 @@
-"""What operators change while mtaq runs: throttles, pauses, suppressions, local addresses, blocked networks …"""
+"""Runtime rules, which change without a restart: throttles, pauses, suppressions, blocked networks and more."""

@@ -1,7 +1,7 @@
-"""Blocking work beside the event loop, with a bound.
+"""Run blocking calls off the event loop, with a timeout.
 
-A thread of its own for each piece of work, and one that the end of the process does not wait for: a database whose disk
-hangs may never answer, and the executors of the library would keep the process alive until it does.
+Each call gets its own daemon thread. A database on a hung disk may never respond, and a standard executor would keep
+the process from exiting until it did.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ T = TypeVar("T")
 
 
 def begin_aside(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Start *work* in a thread; the future tells how it ended. Cancelling the future does not stop the work.
+    """Run *work* in a thread and return a future for its result. Cancelling the future does not stop the thread.
 
-    Context variables are those of the caller.
+    The thread inherits the caller's context variables.
     """
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     future: asyncio.Future[T] = loop.create_future()
-    future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # it may be that nobody asks
+    future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # the future may never be awaited
 
     def tell(said: Callable[[], None]) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed, and nobody wants to know
+        with contextlib.suppress(RuntimeError):  # the loop is already closed
             loop.call_soon_threadsafe(lambda: None if future.done() else said())
 
     def run() -> None:
         try:
             result = context.run(work)
-        except BaseException as error:  # whatever it is belongs to whoever waits
+        except BaseException as error:  # re-raised in the awaiting task
             failure = error
             tell(lambda: future.set_exception(failure))
         else:
@@ -43,10 +43,10 @@ def begin_aside(work: Callable[[], T]) -> asyncio.Future[T]:
 
 
 async def aside(work: Callable[[], T], *, timeout_s: float) -> T:
-    """Do *work* in a thread and return what it returns.
+    """Run *work* in a thread and return its result.
 
     Raises:
-        TimeoutError: It did not end in time. It goes on, and how it ends is not told.
+        TimeoutError: The call timed out. The thread keeps running and its result is discarded.
     """
     future = begin_aside(work)
     await asyncio.wait([future], timeout=timeout_s)

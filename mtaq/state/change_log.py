@@ -1,8 +1,8 @@
-"""Who changed what, and when: beside the entries, in the transaction that changes them.
+"""The audit log: who changed which rule and when, written in the same transaction as the change.
 
-What people and their programs do is noted; what mtaq does by itself is in its log. Bounded, and without secrets.
-The table is made when the first change is noted, so no format of the database depends on it: an older program passes it
-over.
+Only changes by users and API clients are recorded; automatic changes go to the event log. The log is limited in size
+and contains no secrets. Its table is created on first use, so it needs no schema migration and older versions ignore
+it.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from mtaq.model.times import format_time, parse_time
 from mtaq.state.rows import to_json
 from mtaq.state.tables import CREATE_CHANGE_LOG, change_log
 
-#: Changes that are kept.
+#: Number of audit records retained.
 MOST_KEPT = 20_000
-#: Changes of one call that are noted one by one; more are counted.
+#: A batch with more changes than this is recorded as a single summary.
 MOST_SINGLE = 50
-#: Longest text, and longest JSON, that is kept of an entry.
+#: Maximum stored length of a text value and of a rule's JSON.
 MOST_TEXT, MOST_JSON = 300, 4_000
 
 _SECRET = frozenset({"pem", "sha256", "password", "key", "dkim", "smarthost"})
-_LOCK = 0x6D746171  # that of migrations
+_LOCK = 0x6D746171  # the same advisory lock that migrations take
 
 
 class Author(NamedTuple):
-    """Who changes something.
+    """The author of a change.
 
     Attributes:
-        name: Of a user or a program; empty where nobody had to say it.
-        way: ``console``, ``API`` or ``command line``.
+        name: The user or token name; empty when authentication is disabled.
+        way: The interface used: ``console``, ``API`` or ``command line``.
     """
 
     name: str
@@ -44,14 +44,14 @@ class Author(NamedTuple):
 
 
 class NotedChange(NamedTuple):
-    """Something that was changed.
+    """One record of the audit log.
 
     Attributes:
-        id: Later ones have higher ones.
-        kind: A name of ``KINDS``, ``suppressions``, or ``queues`` for what was done with messages.
-        what: The id of the entry, or what was done.
-        before: What the entry said; ``None`` for a new one.
-        after: What it says; ``None`` for one that was removed.
+        id: Sorts in chronological order.
+        kind: A key of ``RULE_TYPES``, ``suppressions``, or ``queues`` for queue operations.
+        what: The rule ID, or a description of the operation.
+        before: The rule before the change; ``None`` if it was added.
+        after: The rule after the change; ``None`` if it was removed.
     """
 
     id: str
@@ -64,7 +64,7 @@ class NotedChange(NamedTuple):
 
 
 class Changed(NamedTuple):
-    """An entry before and after a change; ``None`` where it was not there."""
+    """A rule before and after a change; ``None`` means that it did not exist."""
 
     what: str
     before: object = None
@@ -72,7 +72,7 @@ class Changed(NamedTuple):
 
 
 def note(connection: Connection, author: Author, kind: str, changed: Sequence[Changed], now: datetime) -> None:
-    """Note what *author* changes in the transaction of *connection*."""
+    """Record *author*'s changes within the current transaction of *connection*."""
     if not changed:
         return
     if len(changed) > MOST_SINGLE:
@@ -82,7 +82,7 @@ def note(connection: Connection, author: Author, kind: str, changed: Sequence[Ch
     else:
         rows = [(each.what, _said(each.before), _said(each.after)) for each in changed]
     if not inspect(connection).has_table(change_log.name):
-        if connection.dialect.name == "postgresql":  # where two could make it at once
+        if connection.dialect.name == "postgresql":  # two instances could create the table concurrently
             connection.execute(select(func.pg_advisory_xact_lock(_LOCK)))
         connection.execute(text(CREATE_CHANGE_LOG))
     began = time.time_ns()
@@ -106,7 +106,7 @@ def note(connection: Connection, author: Author, kind: str, changed: Sequence[Ch
 
 
 def read(connection: Connection, *, below: str, most: int) -> list[NotedChange]:
-    """Return the newest changes, or with *below* the newest of those before that id."""
+    """Return up to *limit* records, newest first, optionally only those older than *before_id*."""
     if not inspect(connection).has_table(change_log.name):
         return []
     wanted = select(change_log).order_by(change_log.c.id.desc()).limit(most)
@@ -122,11 +122,11 @@ def read(connection: Connection, *, below: str, most: int) -> list[NotedChange]:
 
 
 def _said(entry: object) -> Any:
-    """Return what *entry* says without its secrets, and no more than is worth keeping."""
+    """Return *rule* as JSON with secrets redacted and long values truncated."""
     if entry is None:
         return None
     found = _harmless(to_json(entry))
-    return found if len(json.dumps(found)) <= MOST_JSON else {"note": "too long to be kept here"}
+    return found if len(json.dumps(found)) <= MOST_JSON else {"note": "too large for the audit log"}
 
 
 def _harmless(value: Any) -> Any:

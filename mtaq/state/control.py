@@ -1,9 +1,10 @@
-"""What holds now? The entries in the memory of one process, ready for questions.
+"""The in-memory copy of the rules in one process, indexed for fast lookups.
 
-The questions are functions in the files of the kinds, such as ``pause_for`` in ``kinds/pause.py``. Tables are prepared
-when entries are read, so a question is some look-ups, whatever the number of entries; entries end by the clock. What
-this process adds by itself holds here at once and waits in ``unwritten`` until it is in the database; the same thing
-said again and again, as a flood of replies does, is one entry that is prolonged now and then.
+Each rule type defines its own lookup functions, such as ``pause_for`` in ``kinds/pause.py``. Indexes are built at load
+time, so lookup cost does not depend on the number of rules. Expiry is checked at lookup time.
+
+Automatic rules apply locally at once and stay in ``unsaved`` until they reach the database. Adding the same rule
+repeatedly, as a flood of replies does, only extends its expiry occasionally.
 """
 
 from __future__ import annotations
@@ -15,37 +16,37 @@ from typing import Any, NamedTuple, TypeVar
 from mtaq.state.entry import KINDS, Entry, kind_of
 from mtaq.state.scopes import Way
 
-#: Most entries that wait to be written.
+#: Maximum number of automatic rules waiting to be saved.
 MOST_UNWRITTEN = 10_000
-#: An automatic entry is prolonged when this part of its time is over, and not before: a flood makes few writes.
+#: An automatic rule is extended only after this fraction of its lifetime, so a flood causes few writes.
 _PROLONGED_AFTER = 0.1
 
 E = TypeVar("E", bound=Entry)
 
 
 class Prepared(NamedTuple):
-    """All entries of one kind by their ids, and the table that answers; ``None`` without entries."""
+    """All rules of one type by ID, and their lookup table (``None`` if there are no rules)."""
 
     entries: dict[str, Entry]
     table: Any
 
 
 def prepare(kind: str, entries: Sequence[Entry]) -> Prepared:
-    """Prepare *entries*, all that there are of a kind. May take a while."""
+    """Index the complete set of *rules* of one type. This can be slow."""
     return Prepared({entry.id: entry for entry in entries}, KINDS[kind].table(entries) if entries else None)
 
 
 class LiveControl:
-    """What operators said, as one process knows it. For one thread.
+    """The rules currently loaded in this process. Not thread-safe.
 
     Attributes:
-        tables: The table of each kind that has entries; a question about another kind ends here.
-        now: The time of day.
-        unwritten: What this process added and the database does not have yet, by kind and id.
+        tables: The lookup table of each rule type that has at least one rule.
+        now: Returns the current wall-clock time.
+        unsaved: Rules added by this process that are not in the database yet, by type and ID.
     """
 
     def __init__(self, clock: Callable[[], datetime], added: Callable[[], None]) -> None:
-        """Prepare; everything is empty. *added* is called when there is something to write."""
+        """Create an empty rule set. *on_add* is called whenever a new rule needs saving."""
         self.tables: dict[str, Any] = {}
         self.now = clock
         self.unwritten: dict[tuple[str, str], Entry] = {}
@@ -54,25 +55,25 @@ class LiveControl:
         self._callbacks: list[Callable[[frozenset[str]], None]] = []
 
     def holding(self, kind: str, way: Way, tags: Sequence[str] = (), sender_domain: str | None = None) -> Iterator[Any]:
-        """Return the entries of *kind*, which has some, that hold there, the most specific first."""
+        """Return the active rules that match, most specific first. *rule_type* must be in ``tables``."""
         return self.in_force(self.tables[kind].find(self.placed(way), tags, sender_domain))
 
     def placed(self, way: Way) -> Way:
-        """Return *way* with the pools that its source is in."""
+        """Return *path* extended with the pools that contain its source IP."""
         pools = self.tables.get("pools")
         found = pools.of_source.get(way.source) if pools is not None else None
         return way._replace(pools=(*way.pools, *found)) if found else way
 
     def in_force(self, entries: Iterable[E]) -> Iterator[E]:
-        """Leave out what has ended; the clock is asked only when something ends at all."""
+        """Skip expired rules. The clock is read only for rules that have an expiry."""
         return (entry for entry in entries if entry.expires_at is None or not entry.is_over(self.now()))
 
     def entries(self, kind: str) -> Iterable[Entry]:
-        """Return all entries of a kind; some may have ended."""
+        """Return all rules of a type, including expired ones."""
         return self._entries.get(kind, {}).values()
 
     def replace(self, kind: str, prepared: Prepared) -> None:
-        """Take what ``prepare`` made of one kind in the place of what there was."""
+        """Replace all rules of a type with the result of ``build_index``."""
         self._entries[kind] = prepared.entries
         self.tables.pop(kind, None)
         if prepared.table is not None:
@@ -82,9 +83,9 @@ class LiveControl:
                 self._hold(kind, entry)
 
     def add(self, entry: Entry) -> bool:
-        """Add an automatic entry: here at once, everywhere when it is written, soon. Does not wait.
+        """Add an automatic rule. It applies locally at once and is saved in the background.
 
-        ``False`` when there is one that lasts about as long.
+        Return ``False`` if the rule already exists with about the same expiry, or too many rules are unsaved.
         """
         kind = kind_of(entry).name
         there = self._entries.get(kind, {}).get(entry.id)
@@ -108,7 +109,7 @@ class LiveControl:
             self.tables[kind] = KINDS[kind].table([entry])
 
     def forget_written(self, written: Iterable[Entry]) -> None:
-        """Note that these entries are in the database; what has ended needs not be written."""
+        """Remove the *saved* rules, and any expired ones, from ``unsaved``."""
         ids = {id(entry) for entry in written}
         self.unwritten = {
             key: entry
@@ -117,18 +118,18 @@ class LiveControl:
         }
 
     def on_change(self, callback: Callable[[frozenset[str]], None]) -> None:
-        """Have *callback* called after entries changed, with their kinds. An entry that ends by itself is no change."""
+        """Register *callback* to receive the names of changed rule types. Expiry does not count as a change."""
         self._callbacks.append(callback)
 
     def tell(self, kinds: Iterable[str]) -> None:
-        """Call back for changes of these kinds, if there are any."""
+        """Run the change callbacks, unless *rule_types* is empty."""
         changed = frozenset(kinds)
         for callback in self._callbacks if changed else ():
             callback(changed)
 
 
 def live_of(contents: Mapping[str, Sequence[Entry]], clock: Callable[[], datetime]) -> LiveControl:
-    """Return what a process would know that has read *contents*, kind → entries."""
+    """Build a standalone ``LiveRules`` from rules grouped by type."""
     live = LiveControl(clock, lambda: None)
     for kind, entries in contents.items():
         live.replace(kind, prepare(kind, entries))

@@ -1,11 +1,11 @@
-"""The runtime state on disk: SQLite for one host, PostgreSQL for several instances.
+"""The rule database: SQLite on a single host, or PostgreSQL shared by several instances.
 
-Knows transactions; what the rows mean is ``store``'s work. Everything here blocks, so a service calls it in a thread.
-Each kind has a counter, increased in the transaction that changes its entries: processes that keep them in memory
-compare counters and read what changed. Writers wait for each other at the counter, so counters are in the order of the
-commits.
+This module manages transactions; ``store`` maps rules to rows. All calls block, so services run them in a thread.
 
-Fails with ``StateUnavailable`` for what may pass, with ``ConfigError`` for what an operator must mend.
+Each rule type has a version counter that is incremented in the transaction that changes its rules. Processes compare
+the counters to reload only the changed types. Writers lock the counter row, so versions follow commit order.
+
+Transient failures raise ``StateUnavailable``; those that need an operator raise ``ConfigError``.
 """
 
 from __future__ import annotations
@@ -31,32 +31,32 @@ from mtaq.state.kinds import KINDS
 from mtaq.state.tables import MIGRATIONS, Migration
 
 _MIGRATION_TIMEOUT_S = 60
-_MIGRATION_LOCK = 0x6D746171  # "mtaq"; any number that everybody else leaves alone
+_MIGRATION_LOCK = 0x6D746171  # "mtaq" in ASCII; any otherwise unused lock ID would do
 
 Versions = Mapping[str, int]
-"""Kind → its counter; none for a kind that never had an entry."""
+"""Version counter by rule type. Types that have never had a rule may be missing."""
 
 
 class StateUnavailable(MtaqError):
-    """The database does not answer or does not take a change; later it may."""
+    """The database is temporarily unreachable or rejected a write."""
 
 
 class Database:
-    """One process's way to the runtime state. Not for several threads at once.
+    """A connection to the rule database. Not thread-safe.
 
     Attributes:
-        author: Whose changes are noted.
+        author: The author recorded in the audit log.
     """
 
     def __init__(
         self, address: str, *, author: Author | None = None, migrations: Sequence[Migration] = MIGRATIONS
     ) -> None:
-        """Prepare.
+        """Initialize without connecting.
 
         Args:
-            address: A value of ``database-address``.
-            author: Whose changes these are, to be noted; ``None`` for what mtaq does by itself.
-            migrations: What this program knows.
+            address: The value of ``database-address``.
+            author: The author for the audit log; ``None`` for automatic changes, which are not audited.
+            migrations: The schema migrations that this version supports.
         """
         self._address = address
         self.author = author
@@ -69,11 +69,11 @@ class Database:
         return str(self._path) if self._path is not None else "the PostgreSQL database"
 
     def open(self) -> None:
-        """Connect, and bring the tables into this program's format; several may do so at once.
+        """Connect and migrate the schema. Several processes may do so concurrently.
 
         Raises:
-            ConfigError: It cannot be used, or a newer program has been there.
-            StateUnavailable: It does not answer. Call again later.
+            ConfigError: The database is unusable or was written by a newer version.
+            StateUnavailable: The database is unreachable; retry later.
         """
         self.close()
         try:
@@ -95,11 +95,11 @@ class Database:
             raise
 
     def renewed(self) -> Database:
-        """Return another way to the same database, not open."""
+        """Return a new, unopened connection to the same database."""
         return Database(self._address, author=self.author, migrations=self._migrations)
 
     def close(self) -> None:
-        """Let go of it; ``open`` may follow."""
+        """Close the connection. It can be reopened with ``open``."""
         engine, self._engine = self._engine, None
         if engine is not None:
             engine.dispose()
@@ -112,8 +112,8 @@ class Database:
             found = _format_of(connection)
             if found > len(self._migrations):
                 raise ConfigError(
-                    f"{self} has format {found}, written by a newer mtaq; this one understands formats up to"
-                    f" {len(self._migrations)}: run the newer program, or another database",
+                    f"{self} has format {found}, written by a newer mtaq; this version supports formats up to "
+                    f"{len(self._migrations)}: upgrade mtaq or use another database",
                     key="database-address",
                 )
             if found == 0:
@@ -127,29 +127,32 @@ class Database:
     def read(
         self, kinds: Iterable[str] = KINDS, *, known: Versions | None = None
     ) -> tuple[Versions, dict[str, list[Any]]]:
-        """Return the counters, and all entries of *kinds*, ended ones included, but of those whose counter is *known*.
+        """Return the version counters and all rules of *rule_types*, including expired ones.
+
+        Types whose version equals that in *known_versions* are skipped.
 
         Raises:
-            StateUnavailable: It does not answer.
+            StateUnavailable: The database is unreachable.
         """
         with self.connected() as connection:
-            # Counters first: a change in between is then read twice, never missed.
+            # Read the counters first, so that a concurrent change is loaded twice rather than missed.
             versions = {row.name: row.version for row in connection.execute(select(tables.changes))}
             changed = [kind for kind in kinds if known is None or known.get(kind) != versions.get(kind)]
             return versions, {kind: store.read(connection, KINDS[kind]) for kind in changed}
 
     def entries(self, kind: str) -> list[Any]:
-        """Return all entries of one kind, ended ones included."""
+        """Return all rules of one type, including expired ones."""
         return self.read([kind])[1][kind]
 
     def put(self, entries: Iterable[Entry], *, now: datetime) -> list[Entry]:
-        """Add entries, each in place of the one with its id, but an automatic one only prolongs; return the new ones.
+        """Add or replace rules by ID and return those that are new.
 
-        Ended entries of the same kinds are removed on the way.
+        An automatic rule replaces an existing one only if it expires later. Expired rules of the same types are
+        deleted.
 
         Raises:
-            TooManyEntries: Nothing was written.
-            StateUnavailable: Some kinds may have been written.
+            TooManyRules: Nothing was written.
+            StateUnavailable: Some rule types may have been written.
         """
         kinds: dict[str, list[Entry]] = {}
         for entry in entries:
@@ -163,7 +166,7 @@ class Database:
         return new
 
     def remove(self, kind: str, ids: Iterable[str], *, now: datetime) -> list[str]:
-        """Remove entries; return the ids of those that were there and had not ended.
+        """Remove rules and return the IDs of those that existed and had not expired.
 
         Raises:
             StateUnavailable: Nothing was written.
@@ -176,7 +179,7 @@ class Database:
             return removed
 
     def _those(self, connection: Connection, kind: str, ids: Iterable[str], now: datetime) -> dict[str, Entry]:
-        """Return what is there of the entries with these *ids*, if it is noted."""
+        """Return the active rules with these *ids*, or nothing if changes are not audited."""
         if self.author is None:
             return {}
         wanted = set(ids)
@@ -184,31 +187,31 @@ class Database:
         return {entry.id: entry for entry in found if entry.id in wanted and not entry.is_over(now)}
 
     def note(self, connection: Connection, kind: str, changed: Sequence[Changed], now: datetime) -> None:
-        """Note what the author changes in this transaction; nothing without one."""
+        """Write changes to the audit log within this transaction, if there is an author."""
         if self.author is not None:
             change_log.note(connection, self.author, kind, changed, now)
 
     def note_deed(self, what: str) -> None:
-        """Note what the author did with messages, as a command.
+        """Write a queue operation to the audit log, described as the equivalent command.
 
         Raises:
-            StateUnavailable: It does not answer.
+            StateUnavailable: The database is unreachable.
         """
         with self.connected(writes=True) as connection:
             self.note(connection, "queues", [Changed(what)], utc_now())
 
     def noted(self, *, below: str = "", most: int = 100) -> list[NotedChange]:
-        """Return who did what, the newest first; *below* is the last id of the page before.
+        """Return a page of the audit log, newest first. *before_id* is the last ID of the previous page.
 
         Raises:
-            StateUnavailable: It does not answer.
+            StateUnavailable: The database is unreachable.
         """
         with self.connected() as connection:
             return change_log.read(connection, below=below, most=most)
 
     @contextlib.contextmanager
     def counting(self, name: str) -> Iterator[Connection]:
-        """One transaction that changes what is counted as *name*; its first statement is where writers wait.
+        """Open a write transaction that first increments the version counter *name*, which serializes writers.
 
         Raises:
             StateUnavailable: Nothing was written.
@@ -219,10 +222,10 @@ class Database:
 
     @contextlib.contextmanager
     def connected(self, *, writes: bool = False) -> Iterator[Connection]:
-        """One transaction.
+        """Open a transaction.
 
         Raises:
-            StateUnavailable: The database does not answer.
+            StateUnavailable: The database is unreachable.
         """
         try:
             engine = self._current()
@@ -230,11 +233,11 @@ class Database:
                 yield connection
         except (SQLAlchemyError, OSError) as error:
             raise StateUnavailable(f"{self}: {explain(error)}") from error
-        except ConfigError as error:  # somebody put another file there while we ran; he may put it right again
+        except ConfigError as error:  # the file was replaced at runtime and may yet be restored
             raise StateUnavailable(str(error)) from error
 
     def _current(self) -> Engine:
-        """The engine; opened when it is not, and anew when another file lies in the place of the one it has open."""
+        """Return the engine, reconnecting if it is closed or the SQLite file has been replaced."""
         if self._engine is None or (self._path is not None and _inode_of(self._path) != self._inode):
             self.open()
         assert self._engine is not None
@@ -242,9 +245,9 @@ class Database:
 
 
 def _inode_of(path: Path) -> int:
-    """Return which file lies at *path*, one that we may write; anything else is an ``OSError`` that says so.
+    """Return the inode of *path*, or raise ``OSError`` if the file is missing or not writable.
 
-    It is not opened for that: closing it again would free SQLite's locks on it.
+    The file is not opened, because closing it would release SQLite's locks.
     """
     if not os.access(path, os.R_OK | os.W_OK) and path.exists():
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))

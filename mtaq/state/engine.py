@@ -1,8 +1,7 @@
-"""How a database is reached: one connection, every wait bounded, the password in no text.
+"""SQLAlchemy engine setup: a single connection, timeouts on every wait, and no passwords in error messages.
 
-SQLite keeps to its rollback journal: writes are rare, readers on a rollback journal need no files of their own beside
-the database, and its other journal has a fault before SQLite 3.51.3 that can damage a file which several processes
-write (https://sqlite.org/wal.html#walresetbug).
+SQLite uses the rollback journal rather than WAL. Writes are rare, readers need no extra files, and before SQLite 3.51.3
+WAL mode can corrupt a file written by several processes (https://sqlite.org/wal.html#walresetbug).
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
 from mtaq.net.counters import boot_id
 
-#: Longest wait for a connection, for a lock, and for the answer to one statement.
+#: Timeouts for connecting or acquiring a lock, and for one statement.
 CONNECT_TIMEOUT_S = 5
 STATEMENT_TIMEOUT_S = 10
 
@@ -28,19 +27,19 @@ _KEY = "database-address"
 
 
 def sqlite_path(address: str) -> Path | None:
-    """Return the file of a ``sqlite:///`` address, ``None`` for any other."""
+    """Return the path of a ``sqlite:///`` address, or ``None`` for other schemes."""
     if not address.startswith("sqlite:"):
         return None
     return Path("/" + unquote(urlsplit(address).path).lstrip("/"))
 
 
 def make_file(path: Path) -> None:
-    """Make the file of a database, readable by its owner alone, unless it is there.
+    """Create the SQLite file with mode 0600 if it does not exist.
 
-    Root gives it to the owner of its folder, so that the daemon can use what a root shell touched first.
+    When run as root, the file is given to the directory's owner so that the daemon can still use it.
 
     Raises:
-        OSError: It cannot be made.
+        OSError: The file cannot be created.
     """
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -56,10 +55,10 @@ def make_file(path: Path) -> None:
 
 
 def open_engine(address: str) -> Engine:
-    """Return an engine for *address*; nothing is connected to yet.
+    """Create an engine for *address* without connecting.
 
     Raises:
-        ConfigError: Its driver is not installed, or the address cannot be understood.
+        ConfigError: The driver is not installed or the address is invalid.
     """
     path = sqlite_path(address)
     return _postgresql(address) if path is None else _sqlite(path)
@@ -90,19 +89,19 @@ def read_database_id(address: str) -> str:
 
 
 def _sqlite(path: Path) -> Engine:
-    # mode=rw: a file that is not there is an error here and never made by a look-up.
+    # With mode=rw, a missing file is an error instead of being created silently.
     url = URL.create("sqlite", database=f"file:{quote(str(path))}", query={"mode": "rw", "uri": "true"})
     engine = create_engine(
         url,
         pool_size=1,
         max_overflow=0,
-        # Transactions are begun below: left to itself the driver begins them only before some statements.
+        # Transactions are started explicitly below; the driver would start them only for some statements.
         connect_args={"timeout": CONNECT_TIMEOUT_S, "isolation_level": None, "check_same_thread": False},
     )
 
     @event.listens_for(engine, "connect")
     def prepare(connection: Any, _record: object) -> None:
-        # EXTRA: a change counts once the journal is deleted, so that must be on the disk as well.
+        # A commit takes effect when the journal is deleted; EXTRA syncs that deletion too.
         for pragma in ("journal_mode = DELETE", "synchronous = EXTRA", "trusted_schema = OFF"):
             connection.execute(f"PRAGMA {pragma}").fetchall()
 
@@ -127,11 +126,11 @@ def _postgresql(address: str) -> Engine:
     try:
         parameters: dict[str, Any] = defaults | conninfo_to_dict(address)
     except psycopg.ProgrammingError:
-        # Its text repeats the address, and with it the password.
-        raise ConfigError("not understood; expected postgresql://user:password@host:port/database", key=_KEY) from None
+        # The driver's message contains the address, including the password.
+        raise ConfigError("invalid address; expected postgresql://user:password@host:port/database", key=_KEY) from None
     engine = create_engine(
         "postgresql+psycopg://",
-        # No prepared statements: a connection pooler in between may give each transaction another server.
+        # Disable prepared statements: a connection pooler may run each transaction on a different backend.
         creator=lambda: psycopg.connect(**parameters, prepare_threshold=None),
         pool_size=1,
         max_overflow=0,
@@ -148,18 +147,18 @@ def _postgresql(address: str) -> Engine:
 
 
 def explain(error: SQLAlchemyError | OSError) -> str:
-    """Return what went wrong in one line, without statements and what they carried."""
+    """Return a one-line description of *error*, without the SQL statement or its parameters."""
     original = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
     return " ".join(str(original).split()) or type(original).__name__
 
 
 def is_passing(error: SQLAlchemyError | OSError) -> bool:
-    """May the same work later by itself? A lock or a silent server may; a file that cannot be opened does not."""
+    """Return whether a retry may succeed, as after a lock timeout or a connection failure."""
     original = error.orig if isinstance(error, DBAPIError) else None
     name = getattr(original, "sqlite_errorname", None)
     if name is not None:
         return str(name).startswith(("SQLITE_BUSY", "SQLITE_LOCKED"))
     state = getattr(original, "sqlstate", None)
-    if state is not None:  # the server has answered: it is starting, full or going; else we may not
+    if state is not None:  # connection, resource, lock, shutdown and rollback errors are transient
         return str(state)[:2] in ("08", "53", "55", "57", "40")
     return not isinstance(error, OSError)

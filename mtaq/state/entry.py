@@ -1,8 +1,8 @@
-"""What operators change while mtaq runs: entries, each of a kind. This is what all kinds share.
+"""Base classes and field declarations shared by all rule types.
 
-A kind is one file in ``mtaq/state/kinds``: a data class whose fields say how they are typed on the command line, a
-table that finds what holds, and a ``Kind`` that names both to the database, the verbs and the running processes. A
-mistake in an entry is a ``ValueError`` that says what is expected; the verbs print it.
+Each rule type is one module in ``mtaq/state/kinds``. It defines a dataclass whose fields declare their command-line
+arguments, a lookup table, and a ``RuleType`` that registers both with the database, the CLI and the workers. Invalid
+rules raise ``ValueError`` with a message for the user.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from mtaq.state.values import parse_count, parse_end, parse_property, parse_reas
 T = TypeVar("T")
 
 Row = Mapping[str, str | bool | datetime | None]
-"""One entry as a table shows it: column → value."""
+"""A rule as a table row: a mapping of column name to value."""
 
 
 class Argument(NamedTuple):
-    """An argument of a verb, as ``ArgumentParser.add_argument`` takes it; ``type`` may raise ``ValueError``."""
+    """Parameters for ``ArgumentParser.add_argument``. The ``type`` option may raise ``ValueError``."""
 
     flags: tuple[str, ...]
     how: Mapping[str, Any]
 
 
 def argument(flags: str, metavar: str, parse: Callable[[str], Any] | None, help: str, **how: Any) -> Argument:
-    """Declare an argument of a verb.
+    """Declare a command-line argument.
 
     Args:
-        flags: Separated by spaces; none for an argument that its place names.
-        metavar: What stands for the value in the usage; empty for a flag without one, and for choices.
-        parse: Reads the value, or raises ``ValueError``; ``None`` takes the text.
-        help: One line.
-        how: Anything else that ``ArgumentParser.add_argument`` takes.
+        flags: Space-separated flags; empty for a positional argument.
+        metavar: The placeholder in the usage text; empty for switches and choices.
+        parse: Parses the value or raises ``ValueError``; ``None`` keeps the string.
+        help: One line of help.
+        options: Passed on to ``ArgumentParser.add_argument``.
     """
     said = {"metavar": metavar or None, "type": parse}
     return Argument(tuple(flags.split()), {name: each for name, each in said.items() if each} | {"help": help} | how)
@@ -49,11 +49,11 @@ def typed(
     flags: str, metavar: str, parse: Callable[[str], Any] | None, help: str,
     *, default: Any = MISSING, usually: Any = None, **how: Any,
 ) -> Any:  # fmt: skip
-    """Declare a field with the ``argument`` of the verb ``add`` that sets it.
+    """Declare a dataclass field and the argument of the ``add`` command that sets it.
 
     Args:
-        default: The field's default. What is as by default is not stored, so it can never be changed.
-        usually: What the verb takes where the field has no default and nothing is typed.
+        default: The field's default. Default values are not stored, so a released default must never change.
+        cli_default: The command-line default for a field that has no default of its own.
     """
     if usually is not None:
         how["default"] = usually
@@ -62,64 +62,64 @@ def typed(
 
 
 def part(cls: type, *, default: Any = MISSING, without: Sequence[str] = ()) -> Any:
-    """Declare a field that is a data class of its own, whose fields are typed one by one, but those in *without*."""
+    """Declare a nested dataclass whose fields, except those in *exclude*, become separate arguments."""
     return field(default=default, metadata={"part": cls, "without": without})
 
 
 def why() -> Any:
-    """Declare the field ``reason``."""
-    return typed("--reason", "TEXT", parse_reason, "why, for people who read the list", default="")
+    """Declare the ``reason`` field."""
+    return typed("--reason", "TEXT", parse_reason, "a note to show in listings", default="")
 
 
 def until(flags: str = "--expires --for") -> Any:
-    """Declare the field ``expires_at``."""
+    """Declare the ``expires_at`` field."""
     return typed(
-        flags, "WHEN", parse_end, "when it ends: after seconds, 10m, 2h, 1d, or at a time in UTC; default: never",
+        flags, "WHEN", parse_end, "expiry, as a duration (seconds, 10m, 2h, 1d) or a UTC time; default: never",
         default=None,
     )  # fmt: skip
 
 
 def only_tag() -> Any:
-    """Declare the field ``tag``: only messages with this tag; ``None`` for any."""
+    """Declare the ``tag`` field, which restricts a rule to messages with that tag. ``None`` matches all."""
     return typed("--tag", "TAG", parse_tag, "only messages with this tag", default=None)
 
 
 def only_sender() -> Any:
-    """Declare the field ``sender_domain``: only mail from there; ``""`` is the null reverse-path, ``None`` any."""
+    """Declare the ``sender_domain`` filter. ``""`` matches the null sender and ``None`` matches all."""
     return typed(
         "--sender-domain", "DOMAIN", parse_sender_domain,
-        "only messages whose reverse-path has this domain; <> for the null reverse-path", default=None,
+        "only messages with this envelope sender domain; <> for the null sender", default=None,
     )  # fmt: skip
 
 
 def in_order() -> Any:
-    """Declare the field ``position``: lower ones go first."""
-    return typed("--position", "N", parse_count, "lower ones go first; default: 100", usually=100)
+    """Declare the ``position`` field. Rules are evaluated in ascending order."""
+    return typed("--position", "N", parse_count, "evaluation order, lowest first; default: 100", usually=100)
 
 
 def new_properties() -> Any:
-    """Declare the field ``properties``: property of the message → its new value; ``None`` takes it out."""
+    """Declare the ``properties`` field: message properties to set. A value of ``None`` removes the property."""
     return typed(
         "--set", "NAME=VALUE", parse_property,
-        "set a property of the message, JSON or text; nothing behind = takes it out; may be repeated",
+        "set a message property to JSON or text; an empty value removes it; may be repeated",
         action="append", default={},
     )  # fmt: skip
 
 
 def new_tags() -> Any:
-    """Declare the field ``add_tags``: tags put on the message."""
+    """Declare the ``add_tags`` field: tags to add to the message."""
     return typed(
-        "--add-tag", "TAG", parse_tag, "put a tag on the message; may be repeated", action="append", default=()
+        "--add-tag", "TAG", parse_tag, "add a tag to the message; may be repeated", action="append", default=()
     )
 
 
 def spelled(path: str | None) -> str | None:
-    """Return a reverse-path, or its domain, as people read it."""
+    """Format an envelope sender or its domain, showing the null sender as ``<>``."""
     return "<>" if path == "" else path
 
 
 def arguments_of(cls: type) -> dict[str, Argument]:
-    """Return the arguments that make a *cls*, by the names of the fields."""
+    """Return the command-line arguments declared by *cls*, by field name."""
     found: dict[str, Argument] = {}
     for each in fields(cls):
         if "argument" in each.metadata:
@@ -131,10 +131,10 @@ def arguments_of(cls: type) -> dict[str, Argument]:
 
 
 def made(cls: type[T], values: Mapping[str, Any], **more: Any) -> T:
-    """Make a *cls* of what was typed: field → value, without those that were not.
+    """Build a *cls* from parsed arguments. *values* contains only the arguments that were given.
 
     Raises:
-        ValueError: It makes no sense together.
+        ValueError: The combination of values is invalid.
     """
     for each in fields(cls):  # type: ignore[arg-type]  # a data class
         if "part" in each.metadata:
@@ -149,14 +149,14 @@ def made(cls: type[T], values: Mapping[str, Any], **more: Any) -> T:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """What every entry has.
+    """Base class of all rules.
 
     Attributes:
-        id: Made of what the entry is about, so the same one added again takes the place of the old one.
-        reason: The operator's words, or what mtaq noticed; may be empty.
-        expires_at: When it ends by itself; ``None`` for never.
-        automatic: Did mtaq add it by itself?
-        created_at: When it was added, or last changed.
+        id: Derived from the rule's conditions, so a rule with the same conditions replaces the old one.
+        reason: The operator's note, or the cause of an automatic rule; may be empty.
+        expires_at: The expiry time, or ``None`` for a permanent rule.
+        automatic: Whether mtaq added the rule itself.
+        created_at: When the rule was added or last changed.
     """
 
     id: str = field(init=False, default="")
@@ -170,18 +170,18 @@ class Entry:
         self._set(id=self._id())
 
     def _check(self) -> None:
-        """Raise ``ValueError`` when the fields make no sense together."""
+        """Raise ``ValueError`` if the combination of fields is invalid."""
 
     def _id(self) -> str:
         raise NotImplementedError
 
     def _set(self, **values: Any) -> None:
-        """Bring fields into their one spelling; for ``_check`` alone."""
+        """Set normalized values on the frozen instance. Only for use during validation."""
         for name, value in values.items():
             object.__setattr__(self, name, value)
 
     def is_over(self, now: datetime) -> bool:
-        """Has it ended by itself?"""
+        """Return whether the rule has expired."""
         return self.expires_at is not None and self.expires_at <= now
 
 
@@ -197,19 +197,19 @@ def restore_secrets(entry: Any, previous: Entry | None) -> Any:
 
 
 def digest(*parts: object) -> str:
-    """Return an id, the same for the same parts in every program."""
+    """Hash *parts* into a rule ID that is stable across processes and versions."""
     return hashlib.blake2b(json.dumps(parts, default=astuple).encode(), digest_size=5).hexdigest()
 
 
 class Test(NamedTuple):
-    """A verb that says what holds.
+    """The ``test`` subcommand of a rule type, which shows the rules that match given input.
 
     Attributes:
-        words: What it prints.
-        nothing: What it prints when nothing holds; empty for what the kind says of an empty list.
-        arguments: What it asks for, by name.
-        answer: Asked with the running state and what was typed; entries, rows, or one thing with its properties.
-        fails: Is the exit status 1 with this answer?
+        help: The subcommand's help text.
+        empty_text: Printed when no rule matches; if empty, the rule type's ``empty_text`` is used.
+        arguments: The subcommand's arguments, by name.
+        run: Called with the live rules and the parsed arguments; returns rules, rows or a single mapping.
+        is_failure: Returns whether a result should give exit status 1.
     """
 
     words: str
@@ -225,31 +225,31 @@ def _by_scope(entry: Any) -> tuple[Any, ...]:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Kind:
-    """A kind of entries. Making one registers it in ``KINDS``.
+    """The definition of a rule type. Instances register themselves in ``RULE_TYPES``.
 
     Attributes:
-        name: As the database and ``LiveControl.on_change`` call it.
-        entry: The data class.
-        table: Makes of all entries what is asked; ``add`` takes one more, where mtaq adds some by itself.
-        verb: On the command line, and the name of the file; its first line is what `mtaq help` says of it.
-        add: What adds an entry, below the verb.
-        adding: What that does.
-        one: What one entry is called.
-        nothing: What is said when there are none.
-        row: The columns of an entry in a list, between its id and its end.
-        order: What a list is sorted by.
-        id: What the id is called in the usage.
-        each: The field of which several can be typed, each an entry. People know these entries by it instead of an id,
-            and ``row`` has all of their columns.
-        named_by: With ``each``: the fields that say which entry is meant.
-        said: What is printed of an entry that was added; new or not.
-        arguments: What is typed beside the fields, by name.
-        without: Fields of every entry that these do not have.
-        read: Turns what was typed into the values of fields.
-        test: Its verb ``test``.
-        more: Module whose ``add_verbs`` adds further verbs below this one.
-        for_reception: Does reception ask for it? Delivery asks for all.
-        is_bounded: May there only be so many (``store.MOST_ENTRIES``)?
+        name: The name used in the database and by ``LiveRules.on_change``.
+        rule_class: The rule's dataclass.
+        table: Builds the lookup table from all rules. Types with automatic rules need an ``add`` method on it.
+        command: The CLI command and module name. `mtaq help` shows the first line of the module's docstring.
+        add_command: The subcommand that adds a rule.
+        add_help: The help text of that subcommand.
+        singular_name: The display name of one rule.
+        empty_text: Printed when there are no rules.
+        row: Returns a rule's table columns, apart from its ID, expiry and reason.
+        sort_key: The sort key for listings.
+        id_metavar: The placeholder for the ID in the usage text.
+        repeated_field: A field that accepts several values and creates one rule for each. Users refer to such rules by
+            this value instead of an ID, and ``row`` returns all their columns.
+        key_fields: The fields that identify a rule when ``repeated_field`` is set.
+        format_added: Formats the confirmation message, given the added rule and whether it is new.
+        arguments: Additional arguments that are not fields, by name.
+        exclude: Fields of ``Rule`` that this type does not support.
+        convert_arguments: Converts parsed arguments to field values.
+        test: The ``test`` subcommand, if any.
+        extra_commands_module: A module that registers additional subcommands.
+        used_inbound: Whether the SMTP server loads these rules. Delivery workers load all types.
+        is_bounded: Whether the number of rules is limited to ``store.MAX_RULES``.
     """
 
     name: str
@@ -278,18 +278,18 @@ class Kind:
         KINDS[self.name] = self
 
     def make(self, values: Mapping[str, Any], now: datetime) -> Any:
-        """Make an entry of what was typed: argument → value, without those that were not.
+        """Build a rule from parsed arguments. *values* contains only the arguments that were given.
 
         Raises:
-            ValueError: It makes no sense together.
+            ValueError: The combination of values is invalid.
         """
         return made(self.entry, self.read(dict(values)), created_at=now)
 
 
 KINDS: dict[str, Kind] = {}
-"""Name → kind. Complete when it is imported from ``mtaq.state.kinds``."""
+"""Rule types by name. Import it from ``mtaq.state.kinds`` to be sure that all are registered."""
 
 
 def kind_of(entry: Entry) -> Kind:
-    """Return the kind of *entry*."""
+    """Return the type of *rule*."""
     return next(kind for kind in KINDS.values() if type(entry) is kind.entry)

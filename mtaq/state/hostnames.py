@@ -1,4 +1,4 @@
-"""Our names: those that operators gave to local IPs; found by reverse DNS at start, else the system's."""
+"""Hostnames of local IPs: configured, looked up by reverse DNS at startup, or the system hostname."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.state.state import State
 
 
 class Hostnames:
-    """Our names, by local IP."""
+    """The hostname to use for each local IP."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -21,7 +21,7 @@ class Hostnames:
         self._found: dict[str, str] = {}
 
     async def find(self, ips: Sequence[str], resolver: Resolver) -> None:
-        """Ask reverse DNS for each of *ips*; what has no name keeps the system's."""
+        """Look up the reverse DNS names of *ips*. IPs without one use the system hostname."""
 
         async def find_one(ip: str) -> None:
             with contextlib.suppress(ResolverError):
@@ -32,9 +32,9 @@ class Hostnames:
         await asyncio.gather(*(find_one(ip) for ip in ips))
 
     def configured_for(self, local_ip: str) -> str | None:
-        """Return the name that operators gave this local IP, or ``None``."""
+        """Return the EHLO name configured for *local_ip*, or ``None``."""
         return self._state.ehlo_name(local_ip)
 
     def found_for(self, local_ip: str) -> str:
-        """Return the reverse name of *local_ip*, or the system's."""
+        """Return the reverse DNS name of *local_ip*, falling back to the system hostname."""
         return self._found.get(local_ip, self._system)

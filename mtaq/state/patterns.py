@@ -1,10 +1,10 @@
-"""Patterns of addresses and texts, and how many of them are tried at once.
+"""Case-insensitive matching of addresses and text against many patterns at once.
 
-Regular expressions are RE2's, whose time grows with the length of the text and with nothing else: Python's own ``re``
-would let one careless ``(a+)+`` or ``*a*b*c*`` stop the process. Letters are the same in either case.
+Regular expressions use RE2, which runs in linear time. With Python's ``re``, one careless ``(a+)+`` or ``*a*b*c*``
+could hang the process.
 
-Most patterns that operators write end in a domain; those are found by looking it up. All others are one automaton, so
-that a thousand of them cost little more than one.
+Most patterns end in a fixed domain and are indexed by it. The rest are compiled into one automaton, so a thousand
+patterns cost little more than one.
 """
 
 from __future__ import annotations
@@ -16,36 +16,36 @@ from typing import Any, Literal, TypeAlias
 import re2
 
 PatternKind = Literal["exact", "wildcard", "regex"]
-"""``exact``: an address, or a domain for all of its addresses. ``wildcard``: ``*`` and ``?``. ``regex``: RE2's."""
+"""``exact`` matches an address or a whole domain, ``wildcard`` supports ``*`` and ``?``, and ``regex`` uses RE2."""
 
-#: Memory that RE2 may use for one pattern. A pattern that would need more is refused, which bounds its time as well:
-#: the slowest one found that is let in takes six milliseconds for the longest address, usual ones some microseconds.
+#: RE2 memory limit per pattern. Rejecting larger patterns also bounds matching time: the slowest known accepted pattern
+#: takes 6 ms on the longest address, and typical ones take microseconds.
 _MOST_BYTES = 2**18
-#: The same for many at once, built while it is used; what does not fit is tried in halves.
+#: RE2 memory limit per pattern set. A set that does not fit is split in half.
 _MOST_SET_BYTES = 2**23
 
 _WILDCARD_SIGNS = frozenset("*?")
 
 
 Matcher: TypeAlias = Any
-"""What RE2 makes of a pattern, and its matches: as those of ``re``, but for octets. The package has no types."""
+"""An RE2 pattern or match object; like those of ``re``, but for bytes. The package has no type hints."""
 
 
 @functools.lru_cache(maxsize=8192)
 def compiled(pattern: str, kind: PatternKind, *, captures: bool = False) -> Matcher:
-    """Compile a wildcard or a regular expression; the same one again costs nothing.
+    """Compile a wildcard or regular expression. Results are cached.
 
     Args:
-        captures: Are its groups asked for? In a wildcard each ``*`` and ``?`` is one.
+        captures: Whether to capture groups. In a wildcard, each ``*`` and ``?`` is a group.
 
     Raises:
-        ValueError: Not a regular expression of RE2, or one that is too large.
+        ValueError: The pattern is invalid or too large.
     """
     try:
         matcher = re2.compile(_expression(pattern, kind), _options(_MOST_BYTES, captures=captures))
     except re2.error as error:
         words = error.args[0].decode("utf-8", "replace") if isinstance(error.args[0], bytes) else str(error)
-        raise ValueError(f"{pattern!r} is not a regular expression: {words}; expected RE2's syntax") from None
+        raise ValueError(f"{pattern!r} is not a regular expression: {words}; expected RE2 syntax") from None
     return matcher
 
 
@@ -68,7 +68,7 @@ def _expression(pattern: str, kind: PatternKind) -> str:
 
 
 def covering(domain: str) -> tuple[str, ...]:
-    """Return the domain patterns that hold *domain*, the most specific first: itself, ``*.`` and what is above it."""
+    """Return *domain* followed by the ``*.`` wildcards of its parent domains, most specific first."""
     found = [domain]
     dot = domain.find(".")
     while dot >= 0:
@@ -78,19 +78,19 @@ def covering(domain: str) -> tuple[str, ...]:
 
 
 def kind_of_recipients(pattern: str) -> PatternKind:
-    """Return how a pattern of recipients is read."""
+    """Return whether a recipient pattern is a wildcard or exact."""
     return "wildcard" if "*" in pattern or "?" in pattern else "exact"
 
 
 class PatternSet:
-    """Which of many regular expressions match a text? One pass for all. Immutable."""
+    """An immutable set of patterns that are all matched in a single pass."""
 
     def __init__(self, patterns: Sequence[tuple[str, PatternKind]], *, whole: bool) -> None:
-        """Compile; what does not compile by itself matches nothing, for it was refused when it was added.
+        """Compile *patterns*. They are validated when added, so any that fail to compile here are skipped.
 
         Args:
-            patterns: Patterns and how they are read.
-            whole: Must the whole text match, or a part of it?
+            patterns: Pairs of pattern and pattern kind.
+            full_match: Whether a pattern must match the entire text.
         """
         self._patterns = patterns
         self._whole = whole
@@ -98,11 +98,12 @@ class PatternSet:
         self._sets = list(self._built(good)) if good else []
 
     def matching(self, octets: bytes) -> list[int]:
-        """Return the numbers of the patterns that match, ascending."""
+        """Return the indexes of the matching patterns in ascending order."""
         found: list[int] = []
         for automaton, indexes in self._sets:
             hits = automaton.Match(octets) or ()
-            # The last pattern matches anything. Without it the automaton ran out of memory, which is no answer.
+            # The last pattern matches everything. If it is missing, the automaton ran out of memory and the patterns
+            # must be tried one by one.
             if len(indexes) in hits:
                 found += [indexes[hit] for hit in hits if hit < len(indexes)]
             else:
@@ -137,9 +138,9 @@ class PatternSet:
 
 
 class AddressPatterns:
-    """Which of many patterns hold an address? Exact ones and those of a domain are looked up. Immutable.
+    """An immutable set of address patterns, indexed by address and domain where possible.
 
-    An exact pattern is an address, or a domain for all addresses in it; a wildcard without ``@`` is one of domains.
+    An exact pattern is an address or a whole domain. A wildcard without ``@`` is matched against the domain.
     """
 
     def __init__(self, patterns: Sequence[tuple[str, PatternKind]]) -> None:
@@ -159,7 +160,7 @@ class AddressPatterns:
         self._rest = PatternSet([_of_address(*patterns[index]) for index in rest], whole=True)
 
     def matching(self, address: str) -> list[int]:
-        """Return the numbers of the patterns that hold *address*, ascending; its domain is in lower case."""
+        """Return the sorted indexes of the patterns that match *address*, whose domain must be lowercase."""
         octets = b""
         found = list(self._known.get(address, ()))
         domain = address.rpartition("@")[2]

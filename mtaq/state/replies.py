@@ -1,7 +1,7 @@
-"""Which flood or response pattern does a reply match?
+"""Matching of SMTP replies against flood and response patterns.
 
-Those whose scope holds are gathered by look-ups; the texts of each scope are tried all at once. A reply is the peer's:
-only its beginning is looked at.
+Rules are looked up by scope, and all text patterns of a scope are matched in one pass. Reply text is untrusted, so only
+its beginning is examined.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from mtaq.state.patterns import PatternSet
 from mtaq.state.scopes import Scope, ScopeTable, Way, way_arguments, way_of
 from mtaq.state.values import parse_code, parse_count, parse_status, parse_text
 
-#: Octets of a reply's text that patterns see; what receivers say stands at the beginning.
+#: Patterns see only this many bytes of a reply; servers put the relevant part first.
 MOST_TEXT = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyPattern:
-    """Which replies are meant; all that is not ``None`` must match."""
+    """Conditions on an SMTP reply. All fields that are not ``None`` must match."""
 
-    code: str | None = typed("--code", "CODE", parse_code, "reply code, or its beginning: 4, 42", default=None)
+    code: str | None = typed("--code", "CODE", parse_code, "reply code or prefix, such as 4 or 42", default=None)
     status: str | None = typed(
-        "--status", "STATUS", parse_status, "enhanced status code, or its beginning: 4.7", default=None
+        "--status", "STATUS", parse_status, "enhanced status code or prefix, such as 4.7", default=None
     )
     text: str | None = typed(
         "--text", "PATTERN", parse_text,
-        "regular expression of RE2 that matches somewhere in the text, in either case", default=None,
+        "case-insensitive RE2 regular expression to search for in the reply text", default=None,
     )  # fmt: skip
 
     def __str__(self) -> str:
@@ -40,7 +40,7 @@ class ReplyPattern:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplyRule(Entry):
-    """What flood and response patterns have in common."""
+    """Base class of flood and response patterns."""
 
     position: int = in_order()
     reply: ReplyPattern = part(ReplyPattern)
@@ -55,7 +55,7 @@ R = TypeVar("R", bound=ReplyRule)
 
 
 class _Group(NamedTuple, Generic[R]):
-    """All rules of one scope, in the order of their positions."""
+    """The rules of one scope, ordered by position."""
 
     id: str
     scope: Scope
@@ -64,7 +64,7 @@ class _Group(NamedTuple, Generic[R]):
 
 
 class ReplyRules(Generic[R]):
-    """All flood patterns, or all response patterns. Immutable."""
+    """An immutable index of flood patterns or response patterns."""
 
     def __init__(self, rules: Iterable[R]) -> None:
         by_scope: dict[Scope, list[R]] = {}
@@ -78,7 +78,7 @@ class ReplyRules(Generic[R]):
         )
 
     def find(self, code: int | None, status: str | None, text: str, way: Way) -> list[R]:
-        """Return the rules that a reply matches, or a failure without one, in the order of their positions."""
+        """Return the rules that match a reply or connection failure, ordered by position."""
         octets = text[:MOST_TEXT].encode("utf-8", "replace")[:MOST_TEXT]
         found = [
             rule
@@ -94,19 +94,19 @@ def _begins(wanted: str | None, there: str) -> bool:
 
 
 def _begins_status(wanted: str | None, there: str | None) -> bool:
-    # Whole numbers only: 4.7 is not the beginning of 4.71.1.
+    # Compare whole components: 4.7 must not match 4.71.1.
     return wanted is None or (there is not None and f"{there}.".startswith(f"{wanted}."))
 
 
 def rules_for(
     control: LiveControl, kind: str, *, code: int | None, status: str | None, text: str, way: Way
 ) -> Iterator[Any]:
-    """Return the entries of *kind*, which has some, that a reply matches, or a failure without one, in their order."""
+    """Return the active rules that match a reply or connection failure, in order. *rule_type* must have a table."""
     return control.in_force(control.tables[kind].find(code, status, text, control.placed(way)))
 
 
 def reply_test(kind: str) -> Test:
-    """Return the verb that says which patterns of *kind* a reply matches."""
+    """Build the ``test`` subcommand that lists the rules of *rule_type* matching a reply."""
 
     def answer(control: LiveControl, values: Mapping[str, Any]) -> Sequence[Any]:
         if kind not in control.tables:
@@ -115,9 +115,9 @@ def reply_test(kind: str) -> Test:
         return list(rules_for(control, kind, **reply, text=values["text"], way=way_of(values)))
 
     arguments: dict[str, Argument] = {
-        "text": argument("", "TEXT", None, "the text of the reply"),
-        "code": argument("--code", "CODE", parse_count, "its code"),
-        "status": argument("--status", "STATUS", None, "its enhanced status code"),
+        "text": argument("", "TEXT", None, "the reply text"),
+        "code": argument("--code", "CODE", parse_count, "the reply code"),
+        "status": argument("--status", "STATUS", None, "the enhanced status code"),
     }
-    words = "print the patterns that a reply matches, of which the first is taken; exit status 1 when none does"
+    words = "list the patterns that match a reply (the first one applies); exit status 1 if none matches"
     return Test(words, "", arguments | way_arguments(needs_domain=False), answer)

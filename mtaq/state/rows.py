@@ -1,7 +1,7 @@
-"""An entry as JSON, for the database and for lists of entries; and back.
+"""Conversion of rules to and from JSON, for the database and for exports.
 
-Follows the types of the data classes. What is as by default is left out, so an entry that an older program wrote is
-read by a newer one that knows more fields.
+Conversion follows the dataclass annotations. Default values are omitted, so a newer version with more fields can read
+rules written by an older one.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ T = TypeVar("T")
 
 
 def to_json(value: Any, *, complete: bool = False) -> Any:
-    """Return an entry, or a part of one, as JSON; secrets are among it. *complete* has what is as by default, too."""
+    """Convert a rule or one of its values to JSON, including any secrets."""
     if dataclasses.is_dataclass(value):
         found = {each.name: (getattr(value, each.name), each.default) for each in dataclasses.fields(value)}
-        # An empty text where the default is None means something: the null reverse-path.
+        # An empty string differs from a default of None: it means the null sender.
         return {
             name: to_json(item, complete=complete)
             for name, (item, default) in found.items()
@@ -38,10 +38,10 @@ def to_json(value: Any, *, complete: bool = False) -> Any:
 
 
 def from_json(cls: type[T], value: Mapping[str, Any]) -> T:
-    """Read an entry of *cls*; properties that it does not have are passed over.
+    """Build a *cls* from JSON, ignoring unknown properties.
 
     Raises:
-        ValueError: It is not one.
+        ValueError: *value* is not a valid *cls*.
     """
     try:
         types = _types(cls)  # type: ignore[arg-type]  # a class is hashable
@@ -52,7 +52,7 @@ def from_json(cls: type[T], value: Mapping[str, Any]) -> T:
 
 @functools.cache
 def _types(cls: Any) -> Mapping[str, Any]:
-    """Return the type of each field that is given; an ``id`` is made anew."""
+    """Return the types of the constructor fields. The ``id`` is not among them, because it is recomputed."""
     types = get_type_hints(cls)
     return {each.name: types[each.name] for each in dataclasses.fields(cls) if each.init}
 

@@ -1,9 +1,9 @@
-"""Which entries hold from here to there, the most specific first?
+"""Rule scopes, and lookup of the rules for a delivery path in order of specificity.
 
-The destination counts before the source, because it is the receiving side that most limits are about: the domain, the
-narrowest ``*.`` above it, the site by its name, by one of its mail hosts, by the narrowest ``*.`` above one, anything.
-For equal destinations: the source address, one of its pools, anything. Every step is a look-up, so that the answer does
-not take longer with more entries.
+The destination takes precedence over the source, because most limits come from the receiving side. The order is: exact
+domain, narrowest domain wildcard, site name, one of the site's MX hosts, narrowest MX wildcard, any destination. Within
+one destination it is: source IP, pool, any source. Each step is a dictionary lookup, so the cost does not grow with the
+number of rules.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _REMEMBERED = 4096
 
 
 class Scoped(Protocol):
-    """What holds in a scope: entries of five kinds, and groups of patterns."""
+    """A rule, or a group of reply patterns, that has a scope."""
 
     @property
     def id(self) -> str: ...  # noqa: D102
@@ -32,17 +32,17 @@ class Scoped(Protocol):
 E = TypeVar("E", bound=Scoped)
 
 _Key = tuple[str, str | None, str | None]
-"""Source, tag and sender's domain of entries; the latter two ``None`` for any."""
+"""The source, tag and sender domain of a rule. A tag or sender domain of ``None`` matches all."""
 
 
 class Way(NamedTuple):
-    """From where to where a message goes. ``None`` is not known yet, and entries about it do not hold.
+    """The source and destination of a delivery. Rules restricted to a field do not match while it is ``None``.
 
     Attributes:
-        domain: Of the forward-path.
-        site: The route's name.
-        source: The source address; ``None`` also when the kernel chooses.
-        pools: Pools that the source is in; ``LiveControl`` adds those that it knows.
+        domain: The recipient domain.
+        site: The site name, or ``None`` if not resolved yet.
+        source: The source IP, or ``None`` if not selected yet or left to the kernel.
+        pools: The pools that contain the source IP; ``LiveRules`` adds those that it knows.
     """
 
     domain: str
@@ -52,54 +52,59 @@ class Way(NamedTuple):
 
 
 def way_arguments(*, needs_domain: bool) -> dict[str, Argument]:
-    """Return arguments that say a way, for ``way_of``."""
+    """Return the command-line arguments that ``path_from_arguments`` reads."""
     return {
-        "source": argument("--source", "IP", parse_ip, "the source address"),
-        "pools": argument("--pool", "NAME", parse_word, "a pool that it is in; may be repeated", action="append"),
-        "domain": argument("--domain", "DOMAIN", parse_domain_only, "of the recipient", required=needs_domain),
-        "site": argument("--site", "SITE", parse_site, "its mail hosts, separated by commas"),
+        "source": argument("--source", "IP", parse_ip, "the source IP"),
+        "pools": argument(
+            "--pool", "NAME", parse_word, "a pool containing the source IP; may be repeated", action="append"
+        ),
+        "domain": argument("--domain", "DOMAIN", parse_domain_only, "the recipient domain", required=needs_domain),
+        "site": argument("--site", "SITE", parse_site, "the domain's MX hosts, separated by commas"),
     }
 
 
 def way_of(values: Mapping[str, Any]) -> Way:
-    """Return the way that was typed."""
+    """Build a delivery path from parsed arguments."""
     pools = tuple(values.get("pools", ()))
     return Way(values.get("domain", ""), values.get("site"), values.get("source"), pools)
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """From where to where. ``None`` is any; of source and pool, and of domain and site, one is ``None``."""
+    """The sources and destinations that a rule applies to; ``None`` matches all.
 
-    source: str | None = typed("--source", "IP", parse_ip, "only from this address", default=None)
-    pool: str | None = typed("--pool", "NAME", parse_word, "only from this pool's addresses", default=None)
+    *source* and *pool* are mutually exclusive, as are *domain* and *site*.
+    """
+
+    source: str | None = typed("--source", "IP", parse_ip, "only mail sent from this source IP", default=None)
+    pool: str | None = typed("--pool", "NAME", parse_word, "only mail sent from this IP pool", default=None)
     domain: str | None = typed(
         "--domain", "DOMAIN", parse_scope_domain,
-        "only to recipients in this domain; *.example.com: all domains below example.com", default=None,
+        "only mail to this recipient domain; *.example.com matches all subdomains", default=None,
     )  # fmt: skip
     site: str | None = typed(
         "--site", "SITE", parse_site,
-        "only to the site with this mail host; *.example.com: all mail hosts below example.com", default=None,
+        "only mail to the site with this MX host; *.example.com matches all MX hosts under example.com", default=None,
     )  # fmt: skip
 
     def __post_init__(self) -> None:
         if self.source is not None and self.pool is not None:
-            raise ValueError("a source address and a pool; expected one of them")
+            raise ValueError("specify a source IP or a pool, not both")
         if self.domain is not None and self.site is not None:
-            raise ValueError("a domain and a site; expected one of them")
+            raise ValueError("specify a domain or a site, not both")
 
     def place(self) -> tuple[str, ...]:
-        """Return what lists are sorted by."""
+        """Return the sort key for listings."""
         return self.domain or "", self.site or "", self.source or "", self.pool or ""
 
     def row(self) -> Row:
-        """Return the columns of a scope in a list."""
+        """Return the scope's table columns."""
         source = self.source or (f"pool {self.pool}" if self.pool is not None else "*")
         return {"from": source, "to": self.domain or (f"site {self.site}" if self.site is not None else "*")}
 
 
 class ScopeTable(Generic[E]):
-    """Entries by their scope, and by tag and sender's domain where they have such. For one thread at a time."""
+    """An index of rules by scope, tag and sender domain. Not thread-safe."""
 
     def __init__(self, entries: Iterable[E] = ()) -> None:
         self._by_destination: dict[str, dict[_Key, list[E]]] = {}
@@ -109,7 +114,7 @@ class ScopeTable(Generic[E]):
             self.add(entry)
 
     def add(self, entry: E) -> None:
-        """Add one entry, in place of the one with its ``id``."""
+        """Add a rule, replacing any with the same ID."""
         scope = entry.scope
         source = f"@{scope.pool}" if scope.pool is not None else scope.source or ""
         key = (source, getattr(entry, "tag", None), getattr(entry, "sender_domain", None))
@@ -120,7 +125,7 @@ class ScopeTable(Generic[E]):
         self._remembered.clear()
 
     def find(self, way: Way, tags: Sequence[str] = (), sender_domain: str | None = None) -> list[E]:
-        """Return all entries that hold, the most specific first; ended ones are among them."""
+        """Return all matching rules, including expired ones, most specific first."""
         tables = self._tables(way.domain, way.site)
         if not tables:
             return []

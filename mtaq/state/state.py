@@ -1,10 +1,11 @@
-"""The runtime state in the memory of one process, kept up to date by itself.
+"""Keeps a process's in-memory rules in sync with the database.
 
-Look-ups are plain calls and never wait. A task compares the database's counters every ``poll_s`` and at every notice
-(``notice``), and reads what changed; at least every ``ttl_s`` it reads everything. Reading happens in a thread.
+Lookups are synchronous and never block. A background task checks the database's version counters every ``poll_s``
+seconds and on each change notification, and reloads the changed rules in a thread. It reloads everything at least every
+``ttl_s`` seconds.
 
-When the database is away, what was known last stays in force and mail goes on; the log says so once. What this process
-adds meanwhile holds here at once and is written when the database is back.
+During a database outage, which is logged once, mail keeps flowing under the last known rules. Rules added in the
+meantime apply locally and are saved when the database returns.
 """
 
 from __future__ import annotations
@@ -36,24 +37,25 @@ from mtaq.telemetry.vocabulary import BLOCK_ADDED, STATE_LOST, STATE_RESTORED
 
 T = TypeVar("T")
 
-#: How often the counters are looked at; a change must be seen everywhere within two seconds.
+#: Polling intervals. A change must reach every process within two seconds.
 SQLITE_POLL_S = 0.5
 POSTGRESQL_POLL_S = 1.5
 
-#: Least and longest time between two rounds, however many notices come; in between, this many times what a round took.
+#: The pause between syncs is a multiple of the last sync's duration, within these bounds, however many notifications
+#: arrive.
 _PAUSE_S, _LONGEST_PAUSE_S, _PAUSES = 0.2, 1.0, 5
 _RETRY_S = 1.0
 _CLOSE_TIMEOUT_S = 2.0
 
-#: Longest wait for one piece of work on the database; what is bounded in itself takes less.
+#: Overall timeout for a database call; longer than the driver's own timeouts.
 ANSWER_TIMEOUT_S = 20.0
 
 
 class State:
-    """The runtime state, seen from one process.
+    """One process's view of the runtime rules.
 
     Attributes:
-        control: The entries, for questions.
+        control: The loaded rules, for lookups.
     """
 
     def __init__(
@@ -67,17 +69,17 @@ class State:
         announce: Callable[[bytes], Awaitable[None]] | None = None,
         for_delivery: bool = True,
     ) -> None:
-        """Prepare; everything is empty until ``start``.
+        """Initialize. No rules are loaded until ``start``.
 
         Args:
-            database: Where it is kept; used by this object alone.
-            events: The log.
-            clock: The time of day, timezone-aware: entries end by it.
-            ttl_s: Everything is read again at least this often.
-            poll_s: Changes are looked for this often.
-            announce: Tells the other processes that something changed; may fail with ``BrokerError``.
-            for_delivery: Does delivery ask? Otherwise only what reception asks for is read: a million suppressions
-                take memory, and private keys are nobody else's business.
+            database: The rule database, for exclusive use by this object.
+            events: The event log.
+            clock: Returns the current timezone-aware time, for rule expiry.
+            ttl_s: The maximum interval between full reloads.
+            poll_s: The interval between checks for changes.
+            announce: Notifies other processes of a change; may raise ``BrokerError``.
+            for_delivery: Whether to load delivery rules as well as inbound ones. Other processes should hold neither
+                the private keys nor a large suppression list.
         """
         self._database = database
         self._events = events
@@ -97,18 +99,18 @@ class State:
         self._working: asyncio.Future[Any] | None = None
 
     def is_local(self, address: Address) -> bool:
-        """Is mail to *address* for us?"""
+        """Return whether *address* is a local recipient."""
         table = self.control.tables.get("local_addresses")
         return table is not None and table.find(address) is not None
 
     def block_for(self, ip: str) -> Block | None:
-        """Return why the client at *ip* may not connect, or ``None`` when it may."""
+        """Return the block that applies to the client *ip*, or ``None``."""
         table = self.control.tables.get("blocks")
         found: Block | None = None if table is None else table.find(ip, self._clock())
         return found
 
     def ehlo_name(self, ip: str) -> str | None:
-        """Return the name that operators gave to our address *ip*, or ``None``."""
+        """Return the EHLO name configured for the local *ip*, or ``None``."""
         names: dict[str, str] = self.control.tables.get("sources", {})
         name = names.get(ip)
         if name is None and ":" in ip and names:
@@ -117,12 +119,12 @@ class State:
         return name
 
     async def add_block(self, network: str, *, reason: str, duration_s: float, automatic: bool = True) -> None:
-        """Block *network* for *duration_s* seconds: here at once, elsewhere when it is written, soon.
+        """Block *network* for *duration_s* seconds. The block applies locally at once and is saved in the background.
 
-        An automatic entry about a single IPv6 address holds its /64. Does not wait for the database.
+        A single IPv6 address is widened to its /64.
 
         Raises:
-            ValueError: Neither an address nor a network.
+            ValueError: *network* is not an IP address or network.
         """
         now = self._clock()
         block = Block(
@@ -136,14 +138,14 @@ class State:
             self._events.write(BLOCK_ADDED, network=block.network, reason=reason)
 
     def notice(self, _body: bytes = b"") -> None:
-        """Somebody changed something, or may have: look soon."""
+        """Wake the background task to check for changes."""
         self._wake.set()
 
     async def start(self) -> None:
-        """Open the database and read everything, waiting for it as long as it takes; then stay up to date.
+        """Load all rules, waiting indefinitely for the database, then start the background sync.
 
         Raises:
-            ConfigError: The database cannot be used.
+            ConfigError: The database is unusable.
         """
         while True:
             if await self._round(is_first=True):
@@ -152,7 +154,7 @@ class State:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Write what is not written, if that goes quickly, and let go of the database. Twice is harmless."""
+        """Try briefly to save pending rules, then close the database. Safe to call twice."""
         task, self._task = self._task, None
         if task is None:
             return
@@ -172,7 +174,7 @@ class State:
             self._wake.clear()
             try:
                 await self._round()
-            except Exception as error:  # the top of a task: whatever it is, the next round may work
+            except Exception as error:  # keep the task alive; the next sync may succeed
                 self._events.bug(error)
             pause_s = min(max(_PAUSE_S, _PAUSES * (clock() - began_s)), _LONGEST_PAUSE_S)
             await asyncio.sleep(pause_s)
@@ -181,7 +183,7 @@ class State:
                     await self._wake.wait()
 
     async def _round(self, *, is_first: bool = False) -> bool:
-        """Write and read once; did it work?"""
+        """Save pending rules and load changes. Return whether the database was available."""
         try:
             if is_first:
                 await self._do(self._database.open)
@@ -204,7 +206,7 @@ class State:
             await self._do(lambda: self._database.put(entries, now=now))
         self.control.forget_written(entries)
         if entries and self._announce is not None:
-            with contextlib.suppress(BrokerError):  # others find out by looking
+            with contextlib.suppress(BrokerError):  # other processes also poll
                 await self._announce(b"changed")
 
     async def _read(self) -> None:
@@ -224,7 +226,7 @@ class State:
             self.control.tell(changed & {"suppressions"})
 
     def _prepared(self, known: Versions | None) -> tuple[Versions, dict[str, Prepared]]:
-        """Read what changed and prepare it for questions; blocks."""
+        """Load and index the changed rule types. This call blocks."""
         versions, contents = self._database.read(self._kinds, known=known)
         return versions, {kind: prepare(kind, entries) for kind, entries in contents.items()}
 
@@ -240,12 +242,12 @@ class State:
             await self._do(lambda: reader.check(number, now))
 
     async def _do(self, work: Callable[[], T]) -> T:
-        """Have *work* done on the database, one piece at a time."""
+        """Run one database call in a thread, with a timeout."""
         self._working = working = begin_aside(work)
         await asyncio.wait([working], timeout=ANSWER_TIMEOUT_S)
-        if not working.done():  # whoever hangs there is left alone with the old connection
+        if not working.done():  # abandon the hung thread and its connection
             self._database = self._database.renewed()
-            raise StateUnavailable(f"{self._database}: no answer within {ANSWER_TIMEOUT_S:g} s")
+            raise StateUnavailable(f"{self._database}: no response within {ANSWER_TIMEOUT_S:g} s")
         return working.result()
 
 
@@ -258,7 +260,7 @@ def open_state(
     announce: Callable[[bytes], Awaitable[None]] | None = None,
     for_delivery: bool = True,
 ) -> State:
-    """Return the state kept at *address*, a value of ``database-address``, not started; see ``State``."""
+    """Create an unstarted ``State`` for the database at *address*."""
     poll_s = SQLITE_POLL_S if sqlite_path(address) else POSTGRESQL_POLL_S
     return State(
         Database(address),
@@ -271,12 +273,12 @@ def open_state(
     )
 
 
-#: Longest wait until the broker has told others of a change; they look by themselves as well.
+#: Timeout for broadcasting a change. Other processes also poll, so a failure is harmless.
 ANNOUNCE_S = 5.0
 
 
 def state_for(settings: Settings, broker: Broker, events: EventLog, *, for_delivery: bool) -> State:
-    """Return the runtime state as a process whose broker is *broker* sees it, not started."""
+    """Create an unstarted ``State`` that announces its changes through *broker*."""
     exchange = settings.state.cluster_exchange
     return open_state(
         settings.database_address,
@@ -289,6 +291,6 @@ def state_for(settings: Settings, broker: Broker, events: EventLog, *, for_deliv
 
 
 def hear_of_changes(settings: Settings, broker: Broker, state: State) -> None:
-    """Have *state* look at once when another process says that something changed."""
+    """Make *state* sync immediately when another process announces a change."""
     if settings.state.cluster_exchange:
         broker.subscribe(settings.state.cluster_exchange, state.notice)

@@ -1,4 +1,4 @@
-"""Entries in the database, all kinds but suppressions. Works inside a transaction that others begin."""
+"""SQL storage for all rule types except suppressions. The caller provides the transaction."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ from mtaq.state.entry import Entry, Kind
 from mtaq.state.rows import from_json, to_json
 from mtaq.state.tables import OWN, control
 
-#: Most entries of one kind that operators make: each is asked for mail, and a list that long is a program's mistake.
+#: Maximum number of manual rules per type. Rules are checked for every message, and more than this suggests a runaway
+#: script.
 MOST_ENTRIES = 10_000
-#: Most automatic entries of one kind; beyond it, those that end first give way.
+#: Maximum number of automatic rules per type. Those closest to expiry are evicted first.
 MOST_AUTOMATIC = 10_000
-#: Ids asked for in one statement.
+#: IDs per query.
 _AT_ONCE = 1000
 
 
 class TooManyEntries(MtaqError):
-    """There is no room for so many entries of one kind."""
+    """The maximum number of rules of one type would be exceeded."""
 
 
 def read(connection: Connection, kind: Kind) -> list[Any]:
-    """Return all entries of *kind*, ended ones included. A row that cannot be understood is left out."""
+    """Return all rules of a type, including expired ones. Invalid rows are skipped."""
     found = []
     for row in connection.execute(select(_table(kind)).where(*_of(kind))).mappings():
         try:
@@ -39,10 +40,10 @@ def read(connection: Connection, kind: Kind) -> list[Any]:
 
 
 def put(connection: Connection, kind: Kind, entries: Iterable[Entry], *, now: datetime) -> list[Entry]:
-    """Add *entries*, each in place of the one with its id, but an automatic one only prolongs; return the new ones.
+    """Add or replace *rules* by ID and return the new ones. An automatic rule can only extend an existing one.
 
     Raises:
-        TooManyEntries: There would be too many.
+        TooManyRules: The limit for this type would be exceeded.
     """
     _clear(connection, kind, now)
     wanted = {entry.id: entry for entry in entries}
@@ -57,7 +58,7 @@ def put(connection: Connection, kind: Kind, entries: Iterable[Entry], *, now: da
 
 
 def remove(connection: Connection, kind: Kind, ids: Iterable[str], *, now: datetime) -> list[str]:
-    """Remove entries; return those that were there and had not ended."""
+    """Remove rules and return the IDs of those that existed and had not expired."""
     _clear(connection, kind, now)
     wanted = list(dict.fromkeys(ids))
     there = _ends(connection, kind, wanted)
@@ -70,12 +71,12 @@ def _table(kind: Kind) -> Table:
 
 
 def _of(kind: Kind) -> list[ColumnElement[bool]]:
-    """Return the condition for rows of *kind*, where its table has others."""
+    """Return the WHERE conditions that select *rule_type* in the shared table."""
     return [] if kind.name in OWN else [control.c.kind == kind.name]
 
 
 def _key(kind: Kind, id: str) -> dict[str, str]:
-    """Return the primary key of an entry."""
+    """Return the primary key of a rule."""
     names = [column.name for column in _table(kind).primary_key]
     return dict(zip(names, id.split(" ", len(names) - 1) if kind.name in OWN else (kind.name, id), strict=True))
 
@@ -91,7 +92,7 @@ def _row(kind: Kind, entry: Entry) -> dict[str, object]:
 
 
 def _ends(connection: Connection, kind: Kind, ids: Iterable[str]) -> dict[str, str | None]:
-    """Return when those of the entries with these *ids* end that are there."""
+    """Return the expiry of each existing rule among *ids*."""
     table, wanted = _table(kind), list(ids)
     ends = table.c.expires_at if "expires_at" in table.c else null()
     keys = list(table.primary_key) if kind.name in OWN else [table.c.id]
@@ -104,14 +105,14 @@ def _ends(connection: Connection, kind: Kind, ids: Iterable[str]) -> dict[str, s
 
 
 def _lasts_as_long(ends: str | None, entry: Entry) -> bool:
-    """Is *entry* automatic, and does what is there, which ends at *ends*, last as long?"""
+    """Return whether *rule* is automatic and would not outlast the stored rule, which expires at *expires_at*."""
     return entry.automatic and (
         ends is None or (entry.expires_at is not None and ends >= format_time(entry.expires_at))
     )
 
 
 def _clear(connection: Connection, kind: Kind, now: datetime) -> None:
-    """Take out what has ended."""
+    """Delete expired rules."""
     table = _table(kind)
     if "expires_at" in table.c:
         connection.execute(delete(table).where(*_of(kind), table.c.expires_at <= format_time(now)))
@@ -126,7 +127,7 @@ def _remove(connection: Connection, kind: Kind, ids: Iterable[str]) -> None:
 
 
 def _bound(connection: Connection, kind: Kind) -> None:
-    """Keep the numbers of entries in their bounds."""
+    """Reject too many manual rules and evict surplus automatic ones."""
     table = _table(kind)
     if "automatic" not in table.c:
         return

@@ -1,7 +1,7 @@
-"""Lists of suppressions as people bring them and take them away: a table with one entry a line.
+"""Import and export of suppression lists as tables with one entry per line.
 
-Only the pattern must be there, so a list of addresses is such a file. There may be millions of lines: they are read
-and written one by one, and a wrong one costs itself alone.
+Only the pattern column is required, so a plain list of addresses is valid. Files may have millions of lines, so they
+are streamed, and an invalid line is skipped without affecting the rest.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _COLUMNS = (
     Column("tag", resembling="^tags$"),
 )  # fmt: skip
 NAMES = tuple(column.name for column in _COLUMNS)
-"""Of the columns, as they are written."""
+"""The column names used in exports."""
 _OTHERS = ("reason", "expires_at", "sender_domain", "tag")
 
 _is_number = re.compile(r"\d+(?:[.,]\d+)?").fullmatch
@@ -49,16 +49,16 @@ _INVISIBLE = re.compile("[\u00a0\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2
 _NAMED = re.compile(r"[^<>@]*<([^<>]*)>")
 _SCHEME = re.compile(r"(?:mailto|smtp):\s*", re.IGNORECASE)
 _NEEDS_QUOTES = re.compile(r'[\s()<>\[\]:;,\\"]')
-#: Before what a spreadsheet would take for a formula.
+#: Matches the apostrophe that stops spreadsheets from treating a cell as a formula.
 _find_guard = re.compile(r"^'(?=[=+@\t\r-])").sub
 
 
 class SuppressionFile:
-    """The entries of a table.
+    """A reader for suppression lists.
 
     Attributes:
-        wrong: Lines that were passed over.
-        notes: How the file was read, where that is not plain; complete after the last entry.
+        invalid_count: The number of skipped lines.
+        notes: Remarks on how the file was interpreted; complete after the last entry has been read.
     """
 
     def __init__(
@@ -69,10 +69,10 @@ class SuppressionFile:
         on_mistake: Callable[[int, str], None],
         encoding: str | None = None,
     ) -> None:
-        """*about* is what holds for entries that do not say it themselves; *on_mistake* gets a line and its mistake.
+        """Open a list. *defaults* fills in empty cells; *on_error* receives a line number and an error message.
 
         Raises:
-            TableError: The columns are not known.
+            TableError: The columns cannot be identified.
         """
         self.wrong = 0
         self._about = about
@@ -81,10 +81,10 @@ class SuppressionFile:
         self.notes = self._table.notes
 
     def entries(self) -> Iterator[Suppression]:
-        """Give out the entries, once.
+        """Yield the suppressions. The file can be iterated only once.
 
         Raises:
-            TableError: Other columns begin here.
+            TableError: The column layout changes partway through the file.
         """
         for row in self._table.rows():
             try:
@@ -105,18 +105,18 @@ class SuppressionFile:
 
 
 def _end(text: str) -> datetime:
-    """Return when an entry ends: as ``--expires`` says it, or as people and spreadsheets write days."""
-    if not _is_number(text):  # which is seconds on the command line, and a day in Excel
+    """Parse an expiry in the ``--expires`` format or a common date format."""
+    if not _is_number(text):  # a bare number is an Excel date here, not seconds
         with suppress(ValueError):
             return parse_end(text)
     moment = parse_typed_time(text)
     if moment <= utc_now():
-        raise ValueError(f"{text} has passed")
+        raise ValueError(f"{text} is in the past")
     return moment
 
 
 def _is_recipients(text: str) -> bool:
-    """Is this certainly an address or a domain, and neither a date nor the name of a column?"""
+    """Return whether *text* is clearly an address or domain rather than a date or column name."""
     if "@" not in text and ("." not in text or text.rpartition(".")[2].isdecimal()):
         return False
     try:
@@ -127,10 +127,10 @@ def _is_recipients(text: str) -> bool:
 
 
 def _read_recipients(text: str) -> str:
-    """Read a pattern as people paste it: with a display name, a ``mailto:``, or signs that nobody sees.
+    """Parse a pasted pattern, removing any display name, ``mailto:`` prefix and invisible characters.
 
     Raises:
-        ValueError: There is none, or more.
+        ValueError: *text* does not contain exactly one pattern.
     """
     if not _is_plain(text):
         text = _INVISIBLE.sub(" ", text).strip()
@@ -138,24 +138,24 @@ def _read_recipients(text: str) -> str:
             text = match[1].strip()
         if match := _SCHEME.match(text):
             text = unquote(text[match.end() :].partition("?")[0])
-        text = text.removeprefix("'").removesuffix("'")  # a spreadsheet's sign for text
+        text = text.removeprefix("'").removesuffix("'")  # spreadsheets mark text cells with an apostrophe
         if text.startswith("@"):
             text = text[1:]
         local_part = text.rpartition("@")[0]
         if not local_part.startswith('"') and _NEEDS_QUOTES.search(local_part):
-            raise ValueError(f"{text!r} is more than an address; expected one, like ann@example.com")
+            raise ValueError(f"{text!r} is not a single address; expected one like ann@example.com")
     return parse_recipients(text)
 
 
 def file_row(entry: Suppression) -> dict[str, str]:
-    """Return the cells of an entry as they are read again, by their columns."""
+    """Return a suppression as a row that can be imported again."""
     expires = "" if entry.expires_at is None else format_time(entry.expires_at)
     cells = (_spelled(entry.pattern), entry.reason, expires, spelled(entry.sender_domain) or "", entry.tag or "")
     return dict(zip(NAMES, cells, strict=True))
 
 
 def _spelled(pattern: str) -> str:
-    """Return *pattern* so that it can be read again: entries have local-parts without their quotes."""
+    """Quote the local part of *pattern* if re-importing requires it; patterns are stored unquoted."""
     try:
         if _read_recipients(pattern) == pattern:
             return pattern

@@ -1,8 +1,7 @@
-"""Suppressions in the database: many, so what changed is told row by row.
+"""SQL storage for suppressions, with incremental sync because the list can be very large.
 
-Each row has the value that the table's counter had when it changed last; whoever knows the table up to a number reads
-the rows beyond it. A removed row stays for a day and says so; whoever was away for longer finds that something was
-forgotten since, and reads everything.
+Each row stores the table version at which it last changed, so a reader fetches only rows newer than the version it has.
+Removed rows remain as tombstones for a day. A reader that has missed a purged tombstone reloads the whole table.
 """
 
 from __future__ import annotations
@@ -24,18 +23,18 @@ from mtaq.state.patterns import AddressPatterns
 from mtaq.state.suppressions import Page, Suppression
 from mtaq.state.tables import changes, suppressions
 
-#: Most entries changed in one transaction, and so with one number; and rows read at once, which has to be more.
+#: Rows written per transaction (and so per version), and rows read per page. The page must be the larger.
 MOST_CHANGED = 5_000
 MOST_READ = 10_000
 
 _REMEMBERED = timedelta(days=1)
 _NAME, _FORGOTTEN = "suppressions", "suppressions_forgotten"
 
-#: Patterns asked for in one statement.
+#: Patterns per query.
 _AT_ONCE = 900
 
 _ANY = "*"
-"""For ``None`` as the sender's domain, because no part of a primary key may be NULL."""
+"""Stored for a sender domain of ``None``, because primary key columns cannot be NULL."""
 
 
 class _Key(NamedTuple):
@@ -47,20 +46,20 @@ class _Key(NamedTuple):
 
 
 class SuppressionStore:
-    """The suppressions of one database. Each call is a transaction, or several large ones; it blocks.
+    """Blocking access to the suppression table. Large operations are split into several transactions.
 
-    All of them raise ``StateUnavailable`` when the database does not answer; earlier transactions are written then.
+    Every method raises ``StateUnavailable`` if the database is unreachable; earlier transactions stay committed.
     """
 
     def __init__(self, database: Database) -> None:
         self._database = database
 
     def read(self, known: int, *, is_begun: bool = False) -> Page:
-        """Return what changed after the number *known*, 0 for everything, as far as it fits in a page.
+        """Return one page of the changes made after *known_version*.
 
         Args:
-            known: From the page before, or 0.
-            is_begun: That was not the last page.
+            known_version: The version of the previous page, or 0 to read everything.
+            is_continuation: Whether a full reload is in progress.
         """
         with self._database.connected() as connection:
             numbers = {row.name: row.version for row in connection.execute(select(changes))}
@@ -71,7 +70,7 @@ class SuppressionStore:
             pages = select(suppressions).where(columns.version > known).order_by(columns.version)
             rows = connection.execute(pages.limit(MOST_READ + 1)).all()
         is_last = len(rows) <= MOST_READ
-        # The last number may go on behind this page; it is left for the next one.
+        # The rows of the last version may extend beyond this page, so leave them for the next one.
         version = numbers[_NAME] if is_last else rows[-1].version - 1
         rows = [row for row in rows if row.version <= version]
         added = [_entry(row) for row in rows if not row.removed]
@@ -79,14 +78,14 @@ class SuppressionStore:
         return Page(added, removed, version, is_last, is_whole)
 
     def count(self, now: datetime) -> int:
-        """Return how many entries there are that have not ended."""
+        """Return the number of unexpired suppressions."""
         with self._database.connected() as connection:
             counted = select(func.count()).select_from(suppressions).where(*_there(now))
             number: int = connection.execute(counted).scalar_one()
         return number
 
     def holding(self, address: str, now: datetime) -> list[Suppression]:
-        """Return those that hold *address*, as ``plain_text`` spells it, whatever sender and tag they are about."""
+        """Return the suppressions that match the normalized *address*, regardless of sender and tag."""
         pattern = suppressions.c.pattern
         is_wildcard = or_(pattern.contains("*", autoescape=True), pattern.contains("?", autoescape=True))
         with self._database.connected() as connection:
@@ -104,26 +103,26 @@ class SuppressionStore:
             return next(iter(_find(connection, [key], *_there(now))), None)
 
     def version(self) -> int:
-        """Return the number of the last change."""
+        """Return the current version of the table."""
         with self._database.connected() as connection:
             return int(connection.execute(select(changes.c.version).where(changes.c.name == _NAME)).scalar_one())
 
     def there(self, keys: Iterable[Suppression], now: datetime, version: int) -> list[Suppression]:
-        """Return the entries with the patterns, senders and tags of *keys* that have not changed since *version*.
+        """Return the suppressions identified by *keys* that have not changed since *version*.
 
-        *keys* are no more than a few thousand.
+        Pass at most a few thousand keys.
         """
         with self._database.connected() as connection:
             return _find(connection, keys, *_there(now), suppressions.c.version <= version)
 
     def all(self, now: datetime, after: Suppression | None = None) -> Iterator[Suppression]:
-        """Give out all of them, or those behind *after*, in the order of their patterns, read piece by piece."""
+        """Yield all suppressions in pattern order, optionally starting after *after*. Rows are fetched in pages."""
         columns, last = suppressions.c, None if after is None else _Key(**_key(after))
         query = select(suppressions).where(*_there(now)).order_by(*suppressions.primary_key).limit(MOST_READ)
         while True:
             piece = query
             if last is not None:
-                # Written out, because SQLite of some versions does not use its index for a comparison of rows.
+                # Expanded by hand, because some SQLite versions don't use the index for row-value comparisons.
                 later_tag = and_(columns.sender_domain == last.sender_domain, columns.tag > last.tag)
                 later = or_(columns.sender_domain > last.sender_domain, later_tag)
                 piece = query.where(columns.pattern >= last.pattern, or_(columns.pattern > last.pattern, later))
@@ -137,9 +136,9 @@ class SuppressionStore:
     def put(
         self, entries: Iterable[Suppression], *, now: datetime, on_stored: Callable[[int], None] = lambda number: None
     ) -> int:
-        """Add suppressions, each in place of what was there; return how many.
+        """Add or replace suppressions and return their count.
 
-        *on_stored* is called after each transaction with the number of entries stored so far.
+        *on_stored* is called after each transaction with the number stored so far.
         """
         number, rest = 0, iter(entries)
         while some := list(itertools.islice(rest, MOST_CHANGED)):
@@ -154,7 +153,7 @@ class SuppressionStore:
         return number
 
     def remove(self, keys: Iterable[Suppression], *, now: datetime) -> list[Suppression]:
-        """Remove those with the patterns, senders and tags of *keys*; return those that were there."""
+        """Remove the suppressions identified by *keys* and return those that existed."""
         found: list[Suppression] = []
         rest = iter(keys)
         while some := list(itertools.islice(rest, MOST_CHANGED)):
@@ -173,14 +172,14 @@ class SuppressionStore:
         return found
 
     def _before(self, connection: Connection, some: Sequence[Suppression], now: datetime) -> dict[str, Suppression]:
-        """Return by their patterns what is there in the places of *some*, if that is noted one by one."""
+        """Return the suppressions that *batch* will replace, by pattern, if they are audited individually."""
         if self._database.author is None or len(some) > MOST_SINGLE:
             return {}
         return {entry.pattern: entry for entry in _find(connection, some, *_there(now))}
 
     @contextlib.contextmanager
     def _changing(self, now: datetime) -> Iterator[tuple[Connection, int]]:
-        """One transaction that changes rows, and the number that they get."""
+        """Open a write transaction and yield it with the version to assign to changed rows."""
         with self._database.counting(_NAME) as connection:
             _clear(connection, now)
             version: int = connection.execute(select(changes.c.version).where(changes.c.name == _NAME)).scalar_one()
@@ -188,7 +187,7 @@ class SuppressionStore:
 
 
 def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any) -> list[Suppression]:
-    """Return the entries with the patterns, senders and tags of *keys* for which the conditions hold."""
+    """Return the suppressions identified by *keys* that satisfy *conditions*."""
     wanted = {tuple(_key(key).values()) for key in keys}
     patterns = sorted({pattern for pattern, _, _ in wanted})
     found: list[Suppression] = []
@@ -199,7 +198,7 @@ def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any)
 
 
 def _upsert(connection: Connection) -> Insert:
-    dialect: Any = import_module(f"sqlalchemy.dialects.{connection.dialect.name}")  # the one that is there already
+    dialect: Any = import_module(f"sqlalchemy.dialects.{connection.dialect.name}")  # already imported by the engine
     statement = dialect.insert(suppressions)
     keys = list(suppressions.primary_key)
     replaced = {column.name: statement.excluded[column.name] for column in suppressions.c if column not in keys}
@@ -208,7 +207,7 @@ def _upsert(connection: Connection) -> Insert:
 
 
 def _clear(connection: Connection, now: datetime) -> None:
-    """Take out what has ended, which everybody notices by the clock, and what was removed long ago."""
+    """Delete old tombstones and expired rows. Readers detect expiry themselves, so it needs no tombstone."""
     is_over = suppressions.c.expires_at <= format_time(now)
     forgotten = select(func.max(suppressions.c.version)).where(is_over, suppressions.c.removed)
     last = connection.execute(forgotten).scalar_one()
@@ -218,7 +217,7 @@ def _clear(connection: Connection, now: datetime) -> None:
 
 
 def _there(now: datetime) -> tuple[Any, ...]:
-    """Return the conditions for rows that are not removed and have not ended."""
+    """Return the WHERE conditions for rows that are neither removed nor expired."""
     ends = suppressions.c.expires_at
     return ~suppressions.c.removed, or_(ends.is_(None), ends > format_time(now))
 

@@ -1,10 +1,11 @@
-"""Suppressions: who gets nothing?
+"""The in-memory suppression list: recipients that must not receive mail.
 
-There may be millions of them, added one at a time and changed while mail goes on. So addresses and domains are one
-dictionary from text to one small number, which holds when the entry ends and which reason it has: 130 bytes an entry,
-and nothing that the garbage collector looks at. Wildcards are few and matched. For the same reason they are not an
-``Entry``, and are read from the database page by page: what changed is applied at once; when everything is read, what
-was known before stays in force until that is complete.
+The list can have millions of entries and changes while mail is flowing. Addresses and domains are therefore kept in one
+dictionary whose integer values pack the expiry and a reason index. This takes 130 bytes per entry and creates no work
+for the garbage collector. The few wildcards are matched separately.
+
+For the same reason a suppression is not a ``Rule``, and the list is loaded in pages. Incremental changes apply
+immediately; during a full reload the old list stays in use until the new one is complete.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from mtaq.state.entry import only_sender, only_tag, typed, until, why
 from mtaq.state.patterns import AddressPatterns, kind_of_recipients
 from mtaq.state.values import parse_recipients, plain_text
 
-#: Different reasons that are remembered; those of further entries stay in the database. Imported lists have one, those
-#: that programs write may have one for each address.
+#: Maximum number of distinct reasons kept in memory; further ones are only in the database. An imported list usually
+#: has one reason, but a script may write one per address.
 MOST_REASONS = 2**16 - 1
 _REASON_BITS = 16
 _REASON_MASK = 2**_REASON_BITS - 1
@@ -32,10 +33,10 @@ _SEPARATOR = "\n"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suppression:
-    """Recipients that get nothing.
+    """A pattern of recipients that must not receive mail.
 
     Attributes:
-        created_at: When it was added; ``None`` where memory was spared.
+        created_at: When it was added; ``None`` in the in-memory list, to save space.
     """
 
     pattern: str = typed(
@@ -52,13 +53,13 @@ class Suppression:
 def suppression_for(
     control: LiveControl, recipient: Address, *, sender_domain: str, tags: Sequence[str]
 ) -> Suppression | None:
-    """Return why *recipient* gets nothing, or ``None``."""
+    """Return a suppression that matches the message, or ``None``."""
     table: Suppressions | None = control.tables.get("suppressions")
     return None if table is None else table.find(plain_text(recipient), sender_domain, tags, control.now)
 
 
 class Suppressions:
-    """All suppressions. One thread may change it while others ask: each step is a single change of a dictionary."""
+    """An index of suppressions. One thread may write while others read, because each update step is atomic."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
@@ -73,7 +74,7 @@ class Suppressions:
         return len(self._numbers) + len(self._wildcards)
 
     def change(self, added: Iterable[Suppression], removed: Iterable[Suppression]) -> None:
-        """Add and remove entries; one that is there is replaced."""
+        """Add, replace and remove suppressions."""
         before = self._wildcards.copy()
         for entry in removed:
             key = _key(entry.pattern, entry.sender_domain, entry.tag)
@@ -86,7 +87,7 @@ class Suppressions:
             self._patterns = (AddressPatterns([(entry.pattern, "wildcard") for entry in wildcards]), wildcards)
 
     def forget_ended(self, now: datetime) -> None:
-        """Take out what has ended."""
+        """Remove expired suppressions."""
         limit = _epoch(now)
         for key in [key for key, number in self._numbers.items() if 0 < number >> _REASON_BITS <= limit]:
             del self._numbers[key]
@@ -95,7 +96,7 @@ class Suppressions:
     def find(
         self, address: str, sender_domain: str, tags: Sequence[str], clock: Callable[[], datetime]
     ) -> Suppression | None:
-        """Return one for *address*, as ``plain_text`` spells it, or ``None``."""
+        """Return an active suppression for the normalized *address*, or ``None``."""
         if self._numbers:
             domain = address.rpartition("@")[2]
             for pattern in (address, domain):
@@ -114,7 +115,7 @@ class Suppressions:
         return None
 
     def _conditions(self, sender_domain: str, tags: Sequence[str]) -> Iterator[tuple[str | None, str | None]]:
-        """Return the senders and tags that entries may be about, as far as any entry is."""
+        """Return the (sender, tag) pairs to look up, skipping values that no suppression uses."""
         senders: list[str | None] = [None, sender_domain] if sender_domain in self._senders else [None]
         return itertools.product(senders, [None, *(tag for tag in tags if tag in self._tags)])
 
@@ -166,14 +167,14 @@ def _is_over(number: int, clock: Callable[[], datetime]) -> bool:
 
 
 class Page(NamedTuple):
-    """Rows that changed after a number.
+    """One page of changes to the suppression table.
 
     Attributes:
-        added: Entries that are there, ended ones included; when they were added is not told.
-        removed: Entries that are not there any more.
-        version: The number up to which the table is known now.
-        is_last: Nothing is beyond it.
-        is_whole: Whoever reads this must forget what was known before: the rows are those of the whole table.
+        added: New or updated suppressions, including expired ones, without ``created_at``.
+        removed: Removed suppressions.
+        version: The table version that this page brings the reader up to.
+        is_last: Whether this is the final page.
+        is_full_reload: Whether this page starts a full reload, which replaces the reader's list.
     """
 
     added: list[Suppression]
@@ -184,10 +185,10 @@ class Page(NamedTuple):
 
 
 class SuppressionReader:
-    """Where reading has come to.
+    """Applies pages of changes to the in-memory suppression list.
 
     Attributes:
-        known: The number up to which the table is known; 0 for nothing.
+        version: The table version loaded so far; 0 forces a full reload.
     """
 
     def __init__(self, control: LiveControl) -> None:
@@ -198,11 +199,11 @@ class SuppressionReader:
 
     @property
     def is_begun(self) -> bool:
-        """Is everything being read, and a part of it there?"""
+        """Whether a full reload is in progress."""
         return self._whole is not None and self.known > 0
 
     def take(self, page: Page) -> bool:
-        """Apply what was read after ``known``; was it the last page? Takes up to a tenth of a second."""
+        """Apply the next page and return whether it was the last. Takes up to 0.1 s."""
         if page.is_whole:
             self._whole = Suppressions()
         (self._held if self._whole is None else self._whole).change(page.added, page.removed)
@@ -214,14 +215,14 @@ class SuppressionReader:
         return page.is_last
 
     def check(self, number: int, now: datetime) -> None:
-        """Let go of what has ended; when there are not *number* entries then, everything is to be read again."""
+        """Drop expired suppressions, and force a full reload unless *expected_count* remain."""
         self._held.forget_ended(now)
         self._show()
         if len(self._held) != number:
             self.known = 0
 
     def _show(self) -> None:
-        """Let questions find what is held; none when that is nothing."""
+        """Make the current list visible to lookups, or remove the table if the list is empty."""
         if len(self._held):
             self._control.tables["suppressions"] = self._held
         else:

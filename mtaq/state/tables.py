@@ -1,8 +1,8 @@
-"""The tables of the runtime state, and how each format of them came from the one before.
+"""The rule database's schema and migrations.
 
-A migration is written once and never changed again: it makes format *n* of format *n* - 1, in SQL that SQLite and
-PostgreSQL both understand. The tables below it are those of the newest format. Times are UTC text, as in the JSON,
-because SQLite knows no other time.
+Migration *n* upgrades format *n* - 1 to *n*, in SQL that works on both SQLite and PostgreSQL. A released migration must
+never change. The table definitions describe the latest format. Times are stored as UTC text, as in the JSON, because
+SQLite has no timestamp type.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from sqlalchemy import BigInteger, Boolean, Column, Integer, MetaData, Table, Text
 
 Migration = tuple[str, ...]
-"""The statements that make one format of the one before."""
+"""The SQL statements that upgrade the schema by one version."""
 
 MIGRATIONS: tuple[Migration, ...] = (
     (
@@ -37,10 +37,10 @@ MIGRATIONS: tuple[Migration, ...] = (
     ),
     ("INSERT INTO mtaq_changes VALUES ('tls_levels', 0)",),
 )
-"""What makes format 1, 2, … ."""
+"""The migrations to formats 1, 2 and so on."""
 
 COUNT = "INSERT INTO mtaq_changes VALUES (:name, 1) ON CONFLICT (name) DO UPDATE SET version = mtaq_changes.version + 1"
-"""Counts a change of a kind, whose first one makes the counter."""
+"""Increments a rule type's version counter, creating it if necessary."""
 
 CREATE_FORMAT = "CREATE TABLE mtaq_format (format INTEGER NOT NULL)"
 
@@ -49,7 +49,7 @@ CREATE_CHANGE_LOG = (
     " author VARCHAR(300) NOT NULL, way VARCHAR(20) NOT NULL, kind VARCHAR(40) NOT NULL, what TEXT NOT NULL,"
     " entry_before TEXT, entry_after TEXT)"
 )
-"""Belongs to no format: older programs do not miss it."""
+"""Not part of any migration, so older versions can still open the database."""
 
 _metadata = MetaData()
 
@@ -64,8 +64,10 @@ control = Table(
     Column("expires_at", Text),
     Column("automatic", Boolean),
 )
-"""Entries of all kinds but suppressions and those of ``OWN``; *entry* is JSON (``rows``), of which the other columns
-repeat a part."""
+"""The shared table for all rule types except suppressions and those in ``DEDICATED_TABLES``.
+
+*entry* holds the rule as JSON (see ``serialization``); the other columns duplicate some of its fields.
+"""
 
 OWN = {
     "local_addresses": Table(
@@ -93,7 +95,7 @@ OWN = {
         Column("created_at", Text),
     ),
 }
-"""Kinds with a table of their own, older than the one for all: a column for each field. New kinds need none."""
+"""Rule types that predate the shared table and have one column per field. New types use the shared table."""
 
 suppressions = Table(
     "mtaq_suppressions",
@@ -107,7 +109,7 @@ suppressions = Table(
     Column("removed", Boolean),
     Column("version", BigInteger),
 )
-"""*version* is what the counter was when a row changed last. One that is *removed* stays until it ends, to be read."""
+"""*version* is the table version of the row's last change. A *removed* row is a tombstone until it expires."""
 
 change_log = Table(
     "mtaq_change_log",

@@ -1,7 +1,7 @@
-"""How an operator's text becomes a part of an entry: a domain, a rate, a pattern, a host.
+"""Parsers for rule values such as domains, rates, patterns and hosts.
 
-A parser returns the one spelling that is stored, so that a look-up compares plain texts, or raises ``ValueError``
-saying what is expected, which the verbs print.
+Each parser returns the normalized form that is stored, so lookups can compare plain strings. Invalid input raises
+``ValueError`` with a message for the user.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from mtaq.model.times import parse_time
 from mtaq.smtp.grammar import parse_address_literal, parse_domain, parse_forward_path, parse_mailbox
 from mtaq.state.patterns import PatternKind, compiled
 
-#: Longest pattern, reason and comment, in characters.
+#: Maximum length of a pattern, reason or comment, in characters.
 LONGEST = 500
-#: Longest value of a property, as JSON.
+#: Maximum length of a property value, as JSON.
 LONGEST_VALUE = 2000
-#: Most things of one list in an entry: tags, properties, members, steps, hosts.
+#: Maximum length of a list in a rule: tags, properties, members, steps or hosts.
 MOST_ITEMS = 1000
-#: An automatic entry about an IPv6 client holds its whole network, as everything that counts clients does.
+#: Automatic blocks cover an IPv6 client's whole network, as the per-client limits do.
 IPV6_CLIENT_PREFIX = 64
 
 _UNPRINTABLE = r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]"
 _find_unprintable = re.compile(_UNPRINTABLE).search
-#: What terminals and spreadsheets leave in a text: colours such as ``ESC [32m``, line ends, tabs.
+#: ANSI escapes (``ESC [32m``), line breaks and tabs, as pasted from terminals and spreadsheets.
 _unshown = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|" + _UNPRINTABLE)
 _is_wildcard = re.compile("[*?]").search
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
@@ -44,9 +44,9 @@ _RATE_UNITS = {"s": 60.0, "m": 1.0, "h": 1 / 60, "d": 1 / 1440}
 
 _port = integer(1, 65535)
 parse_count = integer(0, 10**12)
-"""Reads a whole number; as a limit, 0 is none."""
+"""Parses a non-negative integer. As a limit, 0 means unlimited."""
 
-#: What a rule may not touch: who a message is, what it holds, and what became of it.
+#: Properties that rules may not change: the message's identity, content and delivery history.
 RESERVED = frozenset(
     [
         "attempt",
@@ -68,10 +68,10 @@ RESERVED = frozenset(
 
 
 def parse_note(text: str, what: str) -> str:
-    """Read a line of plain text; *what* names it in the mistake.
+    """Parse one line of plain text. *label* names the value in error messages.
 
     Raises:
-        ValueError: Too long, or with control characters in it.
+        ValueError: The text is too long or contains control characters.
     """
     return _checked(text.strip(), what)
 
@@ -80,21 +80,21 @@ def _checked(text: str, what: str) -> str:
     if len(text) > LONGEST:
         raise ValueError(f"{what} has {len(text)} characters; expected at most {LONGEST}")
     if _find_unprintable(text):
-        raise ValueError(f"{what} holds a control character; expected plain text")
+        raise ValueError(f"{what} contains a control character; expected plain text")
     return text
 
 
 def parse_reason(text: str) -> str:
-    """Read a reason or a comment, which only people read: what cannot be shown is left out, and a long one is cut."""
+    """Clean up a reason or comment: remove unprintable characters and truncate long text."""
     text = _unshown.sub(" ", text).strip()
     return text if len(text) <= LONGEST else text[: LONGEST - 1] + "…"
 
 
 def parse_end(text: str) -> datetime:
-    """Read when something ends or begins: after a duration from now, or at a time of day.
+    """Parse a start or expiry time, given as a duration from now or as a timestamp.
 
     Raises:
-        ValueError: It is neither, or has passed.
+        ValueError: The time is invalid or in the past.
     """
     now = datetime.now(UTC)
     try:
@@ -106,46 +106,46 @@ def parse_end(text: str) -> datetime:
     except ValueError:
         raise ValueError(f"{text!r} is not a time; expected seconds, 10m, 2h, 1d, or 2026-12-31 18:00:00") from None
     if moment <= now:
-        raise ValueError(f"{text} has passed")
+        raise ValueError(f"{text} is in the past")
     return moment.replace(microsecond=0)
 
 
 def end_after(now: datetime, duration_s: float) -> datetime:
-    """Return when something ends that begins *now*: the first whole second that is not too early."""
+    """Return *now* plus *duration_s*, rounded up to a whole second."""
     return (now + timedelta(seconds=duration_s, microseconds=999_999)).replace(microsecond=0)
 
 
 def parse_day(text: str) -> date:
-    """Read a day."""
+    """Parse an ISO date."""
     try:
         return date.fromisoformat(text)
     except ValueError:
-        raise ValueError(f"{text!r} is not a day; expected one like 2026-03-01") from None
+        raise ValueError(f"{text!r} is not a date; expected one like 2026-03-01") from None
 
 
 def parse_address(text: str) -> Address:
-    """Read an address as in RCPT."""
+    """Parse a recipient address as RCPT does."""
     return parse_forward_path(text.encode(errors="surrogateescape"), strict=False, smtputf8=True)
 
 
 def plain_local_part(local_part: str) -> str:
-    """Return a local-part as it is compared: without quotes (RFC 5321 §4.1.2 says they mean nothing), in lower case."""
+    """Lowercase and unquote a local part for comparison. Quoting is not significant (RFC 5321 §4.1.2)."""
     if local_part.startswith('"') and local_part.endswith('"') and len(local_part) > 1:
         local_part = re.sub(r"\\(.)", r"\1", local_part[1:-1])
     return local_part.lower()
 
 
 def plain_text(address: Address) -> str:
-    """Return *address* as it is compared: without quotes, in lower case; the domain is so already."""
+    """Return *address* unquoted and in lowercase, for comparison."""
     local_part = plain_local_part(address.local_part)
     return f"{local_part}@{address.domain}" if address.domain else local_part
 
 
 def parse_pattern(text: str, kind: PatternKind | None = None) -> tuple[str, PatternKind]:
-    """Read a pattern of addresses; without *kind*, one with ``*`` or ``?`` in it is a wildcard.
+    """Parse an address pattern. Without *kind*, a pattern containing ``*`` or ``?`` is a wildcard.
 
     Raises:
-        ValueError: No such pattern.
+        ValueError: The pattern is invalid.
     """
     kind = kind or ("wildcard" if _is_wildcard(text) else "exact")
     _checked(text, "the pattern")
@@ -170,7 +170,7 @@ def _exact(text: str) -> str:
 def _wildcard(text: str) -> str:
     local_part, at, domain = text.rpartition("@")
     if not at or not local_part or not domain:
-        raise ValueError(f"{text!r} has no @ between two parts; expected a wildcard like *@example.com")
+        raise ValueError(f"{text!r} needs a local part and a domain; expected a wildcard like *@example.com")
     if domain.startswith("["):
         return f"{local_part.lower()}@{parse_address_literal(domain)}"
     try:
@@ -183,7 +183,7 @@ def _wildcard(text: str) -> str:
 
 
 def parse_recipients(text: str) -> str:
-    """Read a pattern of recipients: an address, a domain, or a wildcard of either."""
+    """Parse a recipient pattern: an address or a domain, optionally with wildcards."""
     if "@" not in text:
         return parse_scope_domain(text)
     pattern, _ = parse_pattern(text)
@@ -193,10 +193,10 @@ def parse_recipients(text: str) -> str:
 
 
 def parse_network(text: str) -> Network:
-    """Read a network in CIDR notation, or a single address.
+    """Parse a CIDR network or a single IP address.
 
     Raises:
-        ValueError: It is neither, or has bits set behind its prefix.
+        ValueError: The network is invalid or has host bits set.
     """
     try:
         return plain_network(text)
@@ -206,11 +206,11 @@ def parse_network(text: str) -> Network:
         meant = ip_network(text, strict=False)
     except ValueError:
         raise ValueError(f"{text!r} is not a network; expected an address, or CIDR like 192.0.2.0/24") from None
-    raise ValueError(f"{text!r} has bits set behind its prefix; expected {meant}")
+    raise ValueError(f"{text!r} has host bits set; expected {meant}")
 
 
 def client_network(text: str) -> Network:
-    """Return the network of one client, given its address: an IPv6 client is its /64. A network stays as it is."""
+    """Parse a client's address or network, widening a single IPv6 address to its /64."""
     network = parse_network(text)
     if network.version == 6 and network.prefixlen == network.max_prefixlen:
         return network.supernet(new_prefix=IPV6_CLIENT_PREFIX)
@@ -218,7 +218,7 @@ def client_network(text: str) -> Network:
 
 
 def parse_ip(text: str) -> str:
-    """Read an IP address and return it as RFC 5952 spells it."""
+    """Parse an IP address and return its canonical form (RFC 5952)."""
     try:
         return str(plain_address(text))
     except ValueError:
@@ -226,21 +226,21 @@ def parse_ip(text: str) -> str:
 
 
 def parse_name(text: str) -> str:
-    """Read a name for greeting and EHLO: a domain or an address literal."""
+    """Parse an EHLO name: a domain or an address literal."""
     return smtp_name(text)
 
 
 def parse_scope_domain(text: str) -> str:
-    """Read a domain, or ``*.example.com`` for all below it."""
+    """Parse a domain or a subdomain wildcard such as ``*.example.com``."""
     wildcard = "*." if text.startswith("*.") else ""
     try:
         return wildcard + parse_domain(text.removeprefix("*."))
     except ValueError:
-        raise ValueError(f"{text!r} is not a domain; expected example.com, or *.example.com for all below it") from None
+        raise ValueError(f"{text!r} is not a domain; expected example.com, or *.example.com for subdomains") from None
 
 
 def parse_domain_only(text: str) -> str:
-    """Read a domain, no wildcard."""
+    """Parse a domain without wildcards."""
     try:
         return parse_domain(text)
     except ValueError:
@@ -248,76 +248,78 @@ def parse_domain_only(text: str) -> str:
 
 
 def parse_sender_domain(text: str) -> str:
-    """Read the domain of a reverse-path; ``<>`` is the null one, stored as empty text."""
+    """Parse an envelope sender domain. ``<>``, the null sender, becomes an empty string."""
     return "" if text == "<>" else parse_domain_only(text)
 
 
 def parse_site(text: str) -> str:
-    """Read the name of a site or of a mail host, or ``*.example.com`` for mail hosts below it."""
+    """Parse a site name, an MX hostname, or an MX wildcard such as ``*.example.com``."""
     name = text.lower()
     if not re.fullmatch(r"(?:\*\.)?[a-z0-9_.:,-]{1,4000}", name, re.ASCII):
-        raise ValueError(f"{text!r} is not a site; expected the name of a mail host, or *.example.com for all below it")
+        raise ValueError(f"{text!r} is not a site; expected an MX hostname or a wildcard like *.example.com")
     return name
 
 
 def parse_word(text: str) -> str:
-    """Read the name of a pool or a selector."""
+    """Parse a pool name, token name or DKIM selector."""
     if not _NAME.fullmatch(text):
-        raise ValueError(f"{text!r} is not a name; expected letters, digits, dots, dashes and underscores, 64 at most")
+        raise ValueError(
+            f"{text!r} is not a valid name; expected up to 64 letters, digits, dots, dashes and underscores"
+        )
     return text
 
 
 def parse_tag(text: str) -> str:
-    """Read a tag."""
+    """Parse a tag."""
     if not parse_note(text, "the tag"):
-        raise ValueError("an empty tag is on no message; expected a word")
+        raise ValueError("the tag must not be empty")
     return text
 
 
 def parse_rate(text: str) -> float:
-    """Read how many a minute: ``60``, ``2/s``, ``100/h``, ``1000/d``; 0 is no limit."""
+    """Parse ``60``, ``2/s``, ``100/h`` or ``1000/d`` into a rate per minute. 0 means unlimited."""
     match = _RATE.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text!r} is not a rate; expected so many a minute, or a number with /s, /m, /h or /d")
+        raise ValueError(f"{text!r} is not a rate; expected a number (per minute), optionally with /s, /m, /h or /d")
     rate = float(match[1]) * _RATE_UNITS[match[2] or "m"]
     return int(rate) if rate == int(rate) else rate
 
 
 def parse_bytes(text: str) -> int:
-    """Read a size; 0 is no limit."""
+    """Parse a size in bytes. 0 means unlimited."""
     return 0 if text == "0" else byte_count(text)
 
 
 def parse_host(text: str) -> tuple[str, int | None]:
-    """Read a mail host: a name or an IP address, and perhaps a port: ``host:25``, ``[2001:db8::1]:25``."""
+    """Parse a hostname or IP address with an optional port: ``host:25``, ``[2001:db8::1]:25``."""
     match = re.fullmatch(r"(?:\[([^\]]+)\]|([^:]+))(?::([0-9]+))?", text)
     name, port = (match[1] or match[2], match[3]) if match else (text, None)
     return host(name), _port(port) if port else None
 
 
 def parse_code(text: str) -> str:
-    """Read a reply code or its beginning: ``421``, ``4``, ``4xx``."""
+    """Parse a reply code or prefix: ``421``, ``4``, ``4xx``."""
     code = text.rstrip("xyz")
     if not _CODE.fullmatch(code):
-        raise ValueError(f"{text!r} is not a reply code; expected one like 421, or the beginning of some: 4, 45")
+        raise ValueError(f"{text!r} is not a reply code; expected one like 421, or a prefix like 4 or 45")
     return code
 
 
 def parse_status(text: str) -> str:
-    """Read an enhanced status code or its beginning: ``4.7.0``, ``4.7``."""
+    """Parse an enhanced status code or prefix: ``4.7.0``, ``4.7``."""
     if not _STATUS.fullmatch(text):
-        raise ValueError(f"{text!r} is not an enhanced status code; expected one like 4.7.0, or a beginning like 4.7")
+        raise ValueError(f"{text!r} is not an enhanced status code; expected one like 4.7.0, or a prefix like 4.7")
     return text
 
 
 def parse_text(text: str) -> str:
-    """Read a regular expression of RE2; it must be neither too long nor too large."""
+    """Validate the syntax, length and compiled size of an RE2 regular expression."""
     compiled(parse_note(text, "the pattern"), "regex")
     return text
 
 
 def parse_property(text: str) -> tuple[str, Any]:
-    """Read ``name=value``; the value is JSON where it is, else text; nothing behind ``=`` takes the property out."""
+    """Parse ``name=value``. The value is decoded as JSON if possible; an empty value becomes ``None`` (remove)."""
     name, equals, value = text.partition("=")
     if not equals or not _PROPERTY.fullmatch(name):
         raise ValueError(f"{text!r} is not a property; expected name=value")

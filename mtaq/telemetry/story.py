@@ -1,7 +1,7 @@
-"""The story of a message, told from the events of its life: what happened, in which order, and what to tell its sender.
+"""Build message traces from log events: a timeline, a status summary and a reply for the customer.
 
-They say who did it: we, their host, or your script. A message is never "in the inbox" of somebody, for all we know is
-that a host has accepted it. Pure: events in, words out, and an event that lacks a field makes a shorter sentence.
+A trace never claims that a message reached an inbox; mtaq only knows that a server accepted it. This module does no
+I/O, and missing event fields just shorten the text.
 """
 
 from __future__ import annotations
@@ -27,36 +27,36 @@ from mtaq.telemetry.story_words import (
 from mtaq.telemetry.vocabulary import EVENTS
 
 Tone = Literal["", "gone", "later", "held", "lost"]
-"""Delivered; deferred by their host; held by us; failed."""
+"""The display style of a step: neutral, delivered, deferred by the remote server, held by mtaq, or failed."""
 
 _TONES: Mapping[object, Tone] = {"delivered": "gone", "deferred": "later", "failed": "lost"}
 _ENDS = ("delivered", "failed")
 _MEANINGS = {event.name: event.meaning for event in EVENTS}
 _CHECKS = ("spf", "dkim", "dmarc", "arc", "iprev", "spam")
 _AFTER = {
-    "connect": "no connection", "intro": "at the greeting", "ehlo": "after EHLO", "starttls": "at TLS",
-    "auth": "at the login", "mailfrom": "after MAIL", "rcptto": "after RCPT", "data": "after DATA",
-    "message": "after the content",
+    "connect": "while connecting", "intro": "at the greeting", "ehlo": "after EHLO", "starttls": "during STARTTLS",
+    "auth": "during AUTH", "mailfrom": "after MAIL", "rcptto": "after RCPT", "data": "after DATA",
+    "message": "after the message data",
 }  # fmt: skip
 _HELD = {
-    "throttle": "a limit of ours is used up",
-    "full": "others wait for the same site",
-    "pause": "it is paused",
-    "warm-up": "today's messages of the warm-up have gone",
-    "scheduled": "its sender wants it sent later",
+    "throttle": "a delivery limit was reached",
+    "full": "other messages are queued for the same site",
+    "pause": "delivery is paused",
+    "warm-up": "today's warm-up cap was reached",
+    "scheduled": "the sender scheduled it for later",
 }
 
 
 class Step(NamedTuple):
-    """One thing that happened.
+    """One step in a message trace.
 
     Attributes:
-        event: Its name in the vocabulary; ``script`` where the operator's script returned the message.
-        title: A few words.
-        text: What else there is to say, in sentences; may be empty.
-        attempt: Its number, for an attempt.
-        dialogue: What was said, where it was kept.
-        changed: What the script changed.
+        event: The log event name, or ``script`` for processing by the consumer script.
+        title: A short heading.
+        text: Details in full sentences; may be empty.
+        attempt: The attempt number, for delivery attempts.
+        dialogue: The SMTP transcript, if recorded.
+        changed: The changes made by the consumer script.
     """
 
     at: datetime
@@ -70,14 +70,14 @@ class Step(NamedTuple):
 
 
 class Story(NamedTuple):
-    """All that is known of one recipient's message.
+    """The history of a message to one recipient.
 
     Attributes:
-        message_id: Empty for one that was refused.
+        message_id: Empty for a rejected message.
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped`` or ``waiting``.
-        headline: What became of it, in a sentence.
-        answer: The same for its sender or recipient, to copy.
-        steps: In the order of time.
+        headline: The delivery status in one sentence.
+        answer: The status as a reply that can be sent to the sender or recipient.
+        steps: The steps in chronological order.
     """
 
     message_id: str
@@ -91,16 +91,15 @@ class Story(NamedTuple):
 
 
 def tell(records: Iterable[Record]) -> list[Story]:
-    """
-    Return the stories of the messages that *records* are about, the newest last.
+    """Return a trace for each message in *records*, oldest first.
 
     Args:
-        records: Events as the history has them, of all that belongs to these messages.
+        records: All history events of these messages.
     """
-    accepted: dict[str, Record] = {}  # by the id of its transaction, and by its trace
+    accepted: dict[str, Record] = {}  # by transaction ID and by trace ID
     messages: dict[str, list[Record]] = {}
     refused: list[Record] = []
-    nameless: list[Record] = []  # of programs that set no id: each attempt has its own story
+    nameless: list[Record] = []  # without a message ID, each attempt gets its own trace
     dialogues: dict[tuple[Any, Any], Sequence[Line]] = {}
     for record in records:
         name, message_id = record.get("event"), str(record.get("message_id") or "")
@@ -121,7 +120,7 @@ def tell(records: Iterable[Record]) -> list[Story]:
     untold = {id(record): dict(enumerate(_recipients(record), 1)) for record in accepted.values()}
     for message_id, events in messages.items():
         if not any(event.get("forward_path") for event in events):
-            continue  # of the whole transaction, such as a hook's
+            continue  # transaction-level events, such as those of hooks
         reception = accepted.get(transaction_of(message_id)) or accepted.get(_trace_of(events[0]))
         if reception is not None:
             _cross_off(untold[id(reception)], message_id, str(events[-1].get("forward_path")))
@@ -136,7 +135,7 @@ def tell(records: Iterable[Record]) -> list[Story]:
 
 
 def _cross_off(untold: dict[int, str], message_id: str, address: str) -> None:
-    """Take out the recipient whose message that is: by its number, since a script may send it to somebody else."""
+    """Remove a message's recipient from *untraced*, by number if possible, since a script may change the address."""
     number = message_id.rpartition(".")[2]
     if transaction_of(message_id) != message_id and untold.pop(int(number), None) is not None:
         return
@@ -147,13 +146,13 @@ def _cross_off(untold: dict[int, str], message_id: str, address: str) -> None:
 
 
 def transaction_of(message_id: str) -> str:
-    """Return the id of the transaction that a message came with; *message_id* itself when it has no number."""
+    """Return *message_id* without its recipient number suffix, if it has one."""
     before, _, number = message_id.rpartition(".")
     return before if before and number.isdecimal() else message_id
 
 
 def _trace_of(record: Record) -> str:
-    """Return the id of the trace; messages keep it when a script gives them other ids."""
+    """Return the W3C trace ID, which is preserved when a script changes the message ID."""
     return str(record.get("traceparent") or "")[3:35]
 
 
@@ -208,8 +207,8 @@ def _first(records: Iterable[Record], name: str) -> str:
 
 def _came_in(record: Record) -> Step:
     who = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
-    login = f", logged in as {record['user']}" if record.get("user") else ""
-    told = [f"From {who}{login}." if who else "In a file."]
+    login = f", authenticated as {record['user']}" if record.get("user") else ""
+    told = [f"From {who}{login}." if who else "From a file."]
     results: dict[str, list[str]] = {}
     for check in _CHECKS:
         if record.get(check):
@@ -221,12 +220,12 @@ def _came_in(record: Record) -> Step:
         )
     took_ms = record.get("duration_ms")
     after = f" after {duration_text(took_ms / 1000)}" if isinstance(took_ms, int | float) else ""
-    told.append(f"Safe in {record['queue']}{after}." if record.get("queue") else "Discarded: there is no queue for it.")
-    return Step(moment_of(record), "message.accepted", "Came in", " ".join(told))
+    told.append(f"Queued in {record['queue']}{after}." if record.get("queue") else "Discarded: no queue is configured.")
+    return Step(moment_of(record), "message.accepted", "Received", " ".join(told))
 
 
 def _returned(event: Record, reception: Record | None) -> Step | None:
-    """Say what happened between reception and delivery; nothing for a message that nobody had there."""
+    """Describe the consumer script's processing, or return ``None`` if there is no sign of a script."""
     taken, _, back = str(event.get("script") or "").partition("-")
     begun = moment_of(event) - timedelta(milliseconds=float(event.get("duration_ms") or 0))
     changed: list[Difference] = []
@@ -240,15 +239,15 @@ def _returned(event: Record, reception: Record | None) -> Step | None:
     if taken.isdecimal() and back.isdecimal():
         at, text = (
             datetime.fromtimestamp(int(back) / 1000, UTC),
-            f"In {duration_text((int(back) - int(taken)) / 1000)}.",
+            f"Took {duration_text((int(back) - int(taken)) / 1000)}.",
         )
-        title = "Your script passed it on" if reception is not None else "Your script made it"
+        title = "Processed by your script" if reception is not None else "Created by your script"
     elif changed:
-        at, text, title = begun, "", "Your script passed it on"
+        at, text, title = begun, "", "Processed by your script"
     else:
         return None
     if reception is not None:
-        fields = any(each.name.startswith("header ") for each in changed)  # then the content has another size, too
+        fields = any(each.name.startswith("header ") for each in changed)  # header changes also alter the content size
         told = [_told(each) for each in changed if not (fields and each.name == "content")]
         text = f"{text} It {listed(told) if told else 'changed nothing'}.".strip()
     return Step(at, "script", title, text, changed=changed)
@@ -274,19 +273,24 @@ def _step(event: Record, dialogues: Mapping[tuple[Any, Any], Sequence[Line]]) ->
         return Step(at, name, title, _attempt(event), _TONES[event["outcome"]], number, dialogue)
     if name == "delivery.parked":
         why = _HELD.get(str(event.get("reason")), str(event.get("reason")))
-        return Step(at, name, "We hold it", f"Until {when(event.get('next_attempt_at'))}: {why}.", "held")
+        return Step(at, name, "Held", f"Until {when(event.get('next_attempt_at'))}: {why}.", "held")
     reason = f" {event['reason']}." if event.get("reason") else ""
     if name == "message.returned":
-        return Step(at, name, "Notice to the sender", f"That it {_NOTICES.get(str(event.get('notice')), 'ended')}.")
+        return Step(
+            at,
+            name,
+            "DSN sent to the sender",
+            f"The message {_NOTICES.get(str(event.get('notice')), 'was processed')}.",
+        )
     title = name.partition(".")[2].replace("_", " ").capitalize()
     return Step(at, name, title, f"{_MEANINGS.get(name, '')}{reason}".strip())
 
 
-_NOTICES = {"failure": "could not be delivered", "delay": "is late", "success": "was delivered"}
+_NOTICES = {"failure": "could not be delivered", "delay": "is delayed", "success": "was delivered"}
 
 
 def _attempt(event: Record) -> str:
-    host = event.get("mx_host") or event.get("site") or "Here"
+    host = event.get("mx_host") or event.get("site") or "Local result"
     address = f" [{event['remote_ip']}]" if event.get("remote_ip") not in (None, host) else ""
     way = f" from {event['egress_source']}" if event.get("egress_source") else ""
     where = _AFTER.get(str(event.get("state")), "")
@@ -299,15 +303,15 @@ def _attempt(event: Record) -> str:
 
 
 def _refusal(record: Record) -> Story:
-    """Tell what we refused: it has no id, and its end is its beginning."""
+    """Build the single-step trace of a rejected message, which has no ID."""
     who = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
     reason = f" {record['reason']}." if record.get("reason") not in (None, record.get("reply_text")) else ""
     code = " ".join(str(record[name]) for name in ("reply_code", "enhanced_code") if record.get(name))
-    step = Step(moment_of(record), str(record.get("event")), f"Refused with {code}", f"From {who}.{reason}", "lost")
+    step = Step(moment_of(record), str(record.get("event")), f"Rejected with {code}", f"From {who}.{reason}", "lost")
     recipient, sender = str(record.get("forward_path") or ""), str(record.get("reverse_path") or "")
     subject, why = str(record.get("subject") or ""), str(record.get("reason") or record.get("reply_text") or "")
     answer = answer_of(
         Fate("refused", recipient, subject, step.at, reply_code=record.get("reply_code"), reply_text=why)
     )
-    headline = f"Refused at our door with {code}: {record.get('reason')}."
+    headline = f"Rejected with {code}: {record.get('reason')}."
     return Story("", subject, sender, recipient, "refused", headline, answer, [step])

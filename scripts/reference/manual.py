@@ -17,7 +17,7 @@ mtaq \- mail relay whose queues are RabbitMQ queues
 .B mtaq
 .RB [ \-\-config
 .IR PATH ]
-.I VERB
+.I COMMAND
 \&...
 .SH DESCRIPTION
 Receives mail over SMTP into a queue, as JSON, and delivers what programs put into another queue.

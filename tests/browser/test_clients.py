@@ -32,7 +32,7 @@ def test_a_client_is_blocked_and_let_in(relay: Town, page: Page) -> None:
         session = page.get_by_role("region", name="Open sessions").get_by_role("row", name=CLIENT)
         expect(session).to_contain_text("shop.example")
         session.get_by_role("button", name="Block").click()
-        expect(page.get_by_text(f"{CLIENT} is refused for a day.")).to_be_visible()
+        expect(page.get_by_text(f"{CLIENT} is blocked for one day.")).to_be_visible()
     wait_until(is_refused, "the client to be refused")
     wait_until(lambda: relay.ask("clients")["refused"], "the refusal to be counted")
     page.goto("/clients")

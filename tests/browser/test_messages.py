@@ -41,7 +41,7 @@ def test_the_story_has_the_words_of_both_hosts(relay: Town, page: Page) -> None:
     page.goto("/messages?query=to:story@example.com")
     page.keyboard.press("ArrowDown")
     page.keyboard.press("Enter")
-    expect(page.get_by_role("heading", name="Delivered at the first attempt")).to_be_visible()
+    expect(page.get_by_role("heading", name="Delivered on the first attempt")).to_be_visible()
     expect(page.get_by_role("region", name="Attempt 1, word for word")).to_contain_text("RCPT TO:<story@example.com>")
 
 

@@ -16,7 +16,7 @@ def test_a_limit_is_made_changed_and_undone(page: Page) -> None:
     page.get_by_title("only to recipients").or_(page.locator("[name=to]")).first.fill("city.example")
     page.locator("[name=connections]").fill("50")
     expect(page.get_by_text("mtaq throttle add --domain city.example --connections 50")).to_be_visible()
-    expect(page.get_by_text("It holds until somebody removes it.")).to_be_visible()
+    expect(page.get_by_text("Applies until removed.")).to_be_visible()
     page.get_by_role("button", name="Save").click()
     expect(page.get_by_role("status").filter(has_text="Saved throttle")).to_be_visible()
     row = page.get_by_role("row", name="city.example")
@@ -24,7 +24,7 @@ def test_a_limit_is_made_changed_and_undone(page: Page) -> None:
 
     row.get_by_role("link").click()
     page.locator("[name=connections]").fill("80")
-    expect(page.get_by_text("Limits: connections 80, before connections 50.")).to_be_visible()
+    expect(page.get_by_text("Limits: connections 80 (was connections 50).")).to_be_visible()
     page.keyboard.press("Control+Enter")
     expect(page.get_by_role("row", name="city.example")).to_contain_text("connections 80")
     page.get_by_role("button", name="Undo").click()

@@ -27,7 +27,7 @@ def test_a_site_paused_here_stops_and_goes_on(relay: Town, page: Page) -> None:
     page.locator("[name=for]").select_option("4 hours")
     page.locator("[name=reason]").fill("complaints")
     page.get_by_role("button", name="Pause for 4 hours").click()
-    expect(page.get_by_text("Paused. Nothing more goes there.")).to_be_visible()
+    expect(page.get_by_text("Paused delivery to this site.")).to_be_visible()
     expect(page.get_by_role("heading", level=1)).to_contain_text("paused")
 
     time.sleep(PROMISED_S)
@@ -61,10 +61,10 @@ def test_a_chart_reaches_back_a_day_and_says_what_changed(relay: Town, page: Pag
     for scope in ({"to": "", "connections": "9"}, {"to": "clinic.example", "to_what": "domain", "connections": "4"}):
         relay.save("limits", **scope)
     page.goto("/limits")
-    tester = page.get_by_role("region", name="Which limit counts?")
+    tester = page.get_by_role("region", name="Show effective limits")
     tester.locator("[name=domain]").fill("clinic.example")
     tester.get_by_role("button").click()
-    rows = page.get_by_role("region", name="Which limit counts?").locator("tbody tr")
+    rows = page.get_by_role("region", name="Show effective limits").locator("tbody tr")
     expect(rows).to_have_count(2)
     expect(rows.nth(0)).to_contain_text("the most specific")
     expect(rows.nth(1)).to_contain_text("is more specific")

@@ -72,7 +72,7 @@ def test_users_files(check: Check, certificate: str, tmp_path: Path, capsys: pyt
     users.write_text("grace:$apr1$gW5aeVQD$UibKL4FGP9O2Z2nGi1UAd.\n")
     assert main(["config", "check", "--config", str(configuration)]) == exits.CONFIG
     told = capsys.readouterr()
-    assert "nobody can log in" in told.err
+    assert "no valid users" in told.err
     assert "gW5aeVQD" not in told.out + told.err
 
 
@@ -104,7 +104,7 @@ def test_ports(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     assert check("", "ada") == exits.CONFIG
     assert check(lines, "ada", "--port", "x") == exits.USAGE
     told = capsys.readouterr().err.splitlines()
-    assert told[0] == "mtaq check-auth: smtp-auth is set for some ports only; say --port 587"
+    assert told[0] == "mtaq check-auth: smtp-auth is set for some ports only; use --port 587"
     assert told[1] == "mtaq check-auth: smtp-auth is not set for port 25"
     assert told[2] == "mtaq check-auth: smtp-auth is not set"
 

@@ -98,7 +98,7 @@ def test_a_port_that_is_taken_costs_the_console_alone(tmp_path: Path, relay: Rel
     try:
         second.start()
         second.wait_ready()
-        assert "there is no console" in second.log.read_text()
+        assert "the console is disabled" in second.log.read_text()
         assert second.worker_pids("console") == []
     finally:
         second.cleanup()

@@ -53,7 +53,7 @@ def test_every_kind_of_limit_shows_its_use(relay: Town) -> None:
     page = wait_until(
         lambda: (answer := relay.ask(f"sites/{site}"))["row"]["waiting"] and answer, "the rest to wait for its turn"
     )
-    assert page["headline"]["text"].endswith("Our own limit holds it back.")
+    assert page["headline"]["text"].endswith("A throttle is limiting delivery.")
 
 
 def test_a_warm_up_shows_how_much_of_today_is_used(relay: Town) -> None:

@@ -230,7 +230,7 @@ def test_health_says_no_when_nothing_runs() -> None:
     """Without an instance the check fails, so that Docker takes the container for unhealthy."""
     asked = mtaq("health", "--config", str(IMAGE_CONFIGURATION), f"--metrics-port={free_port()}")
     assert asked.returncode == os.EX_UNAVAILABLE
-    assert "no answer from" in asked.stderr
+    assert "no response from" in asked.stderr
 
 
 def test_health_needs_a_port_to_ask() -> None:

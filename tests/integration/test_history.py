@@ -123,11 +123,11 @@ def test_trace_and_tail(scene: Scene) -> None:
             tail.terminate()
     assert b"ok@example.com" not in shown.read_bytes()
     told = scene.mtaq("trace", "NEVER@example.com")
-    assert "Your script passed it on" in told
+    assert "Processed by your script" in told
     assert "< 550 5.1.1 no such user" in told
     assert "ok@example.com" not in told
     assert told.splitlines()[-1].endswith("the address does not exist there (“550 5.1.1 no such user”).")
-    assert "Delivered at the first attempt" in scene.mtaq("trace", "to:ok", "event:delivered", "-site:other")
+    assert "Delivered on the first attempt" in scene.mtaq("trace", "to:ok", "event:delivered", "-site:other")
     assert not {"\x1b", "\x07"} & {*told, *shown.read_text()}
     scene.mtaq("trace", "nobody@example.com", status=1)
     assert "Write since:2h" in scene.mtaq("trace", "since:yesterday", status=64)
@@ -140,7 +140,7 @@ def test_questions_that_other_logs_leave_open(scene: Scene) -> None:
             assert client.say(command).startswith("250")
         assert client.say("RCPT TO:<ann@exam ple.com>").startswith("5")
     told = scene.mtaq("trace", "ann@exam")
-    assert "Refused at our door with 5" in told
+    assert "Rejected with 5" in told
     assert "client.test, 127.0.0.1" in told
     scene.redirect = "long@example.net"
     scene.send("first@example.com")

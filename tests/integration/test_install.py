@@ -195,5 +195,5 @@ def test_page_from_the_first_command_to_the_last(tmp_path: Path) -> None:
     """)
     done = subprocess.run(["unshare", "-mn", "bash", str(script)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    for said in ("the configuration is right", "systemctl enable --now mtaq", "user: mtaq", "man1/mtaq.1", "delivered"):
+    for said in ("the configuration is valid", "systemctl enable --now mtaq", "user: mtaq", "man1/mtaq.1", "delivered"):
         assert said in done.stdout

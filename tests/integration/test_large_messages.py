@@ -92,7 +92,7 @@ def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
         assert b"X-MQ-" not in sink.contents()[0]
         assert len(objects(tmp_path)) == 1
         checked = run_verb("store", "check", "--config", str(relay.configuration))
-        assert "works; 1 contents" in checked.stdout, checked.stderr
+        assert "OK: 1 objects" in checked.stdout, checked.stderr
     finally:
         relay.cleanup()
 

@@ -65,7 +65,7 @@ class Kitchen:
         return done.stdout
 
     def __enter__(self) -> Kitchen:
-        assert "the configuration is right" in self.run("mtaq config check")
+        assert "the configuration is valid" in self.run("mtaq config check")
         self.relay.start()
         wait_until(self.listens, f"the relay to listen: {self.relay.log}")
         return self
@@ -198,4 +198,4 @@ def test_why(tmp_path: Path, sink: Sink) -> None:
     with Kitchen(tmp_path, "A newsletter from four new addresses", **to_sink(sink)) as kitchen:
         kitchen.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
         wait_until(lambda: "delivery.delivered" in kitchen.log.read_text(), "the delivery to be in the log")
-        assert "Delivered at the first attempt" in kitchen.run(blocks("Why did it not arrive?", "sh")[0])
+        assert "Delivered on the first attempt" in kitchen.run(blocks("Why did it not arrive?", "sh")[0])

@@ -349,7 +349,7 @@ def test_server_dies_in_the_middle(
     *lines, last = capsys.readouterr().err.splitlines()
     assert last == "mtaq send: sent to the other recipients (100)"
     assert [line.split(": ")[1] for line in lines] == PEOPLE[100:]
-    assert sum(": may have the message: " in line for line in lines) == doubtful
+    assert sum(": may have received the message: " in line for line in lines) == doubtful
     assert sum(": not sent: " in line for line in lines) == waiting
 
 
@@ -366,8 +366,8 @@ def test_interrupted(start: Start) -> None:
         _, errors = sending.communicate(timeout=60)
     assert sending.returncode == exits.INTERRUPTED
     assert errors.splitlines() == [
-        "mtaq send: p2@x.test: may have the message: interrupted",
-        "mtaq send: p3@x.test: may have the message: interrupted",
+        "mtaq send: p2@x.test: may have received the message: interrupted",
+        "mtaq send: p3@x.test: may have received the message: interrupted",
         "mtaq send: p4@x.test: not sent: interrupted",
         "mtaq send: sent to the other recipients (2)",
     ]

@@ -287,4 +287,4 @@ def test_nothing_runs(tmp_path: Path) -> None:
     """Without an instance the live views say so."""
     done = run_verb("show", "sites", f"--run-directory={tmp_path}")
     assert done.returncode == 69
-    assert "nothing runs" in done.stderr
+    assert "no instance is running" in done.stderr

@@ -456,7 +456,7 @@ async def test_a_database_that_hangs(state, database, lines, monkeypatch):
     monkeypatch.setattr(Database, "read", hang)
     database.put([local("ann@example.com")], now=START)
     await wait_until(lambda: bool(lines.named("state.restored")))
-    assert "no answer" in lines.named("state.lost")[0]["reason"]
+    assert "no response" in lines.named("state.lost")[0]["reason"]
     assert state.is_local(ANN)
     released.set()
 

@@ -185,7 +185,7 @@ def test_resuming(mtaq):
     everything = asked(mtaq, "pause", "add", "--all")["id"]
     assert asked(mtaq, "resume", "--domain", "example.com") == {"removed": [one], "missing": []}
     status, out, err = mtaq("resume", "--domain", "example.com")
-    assert (status, out, err) == (exits.FAILURE, "", "mtaq: nothing was paused with these conditions\n")
+    assert (status, out, err) == (exits.FAILURE, "", "mtaq: no pause matches these conditions\n")
     assert asked(mtaq, "resume", other) == {"removed": [other], "missing": []}
     assert asked(mtaq, "resume", "--all") == {"removed": [everything], "missing": []}
 
@@ -205,7 +205,7 @@ def test_the_level_in_force(mtaq):
     """The test names the most specific entry; without one the exit status is 1."""
     assert mtaq("tls", "test", "--domain", "example.com")[:2] == (
         exits.FAILURE,
-        "no level holds there; delivery-security does\n",
+        "no TLS rule matches; delivery-security applies\n",
     )
     wide = asked(mtaq, "tls", "add", "required")["id"]
     narrow = asked(mtaq, "tls", "add", "optional", "--site", "*.example.net")["id"]
@@ -265,7 +265,7 @@ def test_importing_and_exporting(mtaq, tmp_path):
     """A file is taken line by line, wrong lines are told, and what is exported is what was imported."""
     (tmp_path / "list.csv").write_text(FILE, "utf-8")
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"), "--reason", "imported")
-    assert (status, out) == (exits.DATA, "imported 3, 4 lines were wrong\n")
+    assert (status, out) == (exits.DATA, "imported 3, 4 lines were invalid\n")
     assert [line.split(":")[1] for line in err.splitlines()] == ["7", "8", "9", "10"]
     status, exported, _ = mtaq("suppress", "export")
     assert (status, exported) == (
@@ -313,7 +313,7 @@ def test_importing_a_spreadsheet(mtaq, tmp_path, encoding):
     """Columns go by their names, addresses are found in what people paste, and a day that may be two is refused."""
     (tmp_path / "list.csv").write_text(SPREADSHEET, encoding)
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"))
-    assert (status, out) == (exits.DATA, "imported 2, 2 lines were wrong\n")
+    assert (status, out) == (exits.DATA, "imported 2, 2 lines were invalid\n")
     assert [line.split(":")[1] for line in err.splitlines()][:2] == ["3", "5"]
     assert mtaq("suppress", "export")[1].splitlines()[1:] == [
         "ada@example.com,müde,2036-12-31 00:00:00,,", "eve@example.com,,,,"
@@ -345,7 +345,7 @@ def test_importing_many_wrong_lines(mtaq, tmp_path):
     """The first mistakes are told, the others counted."""
     (tmp_path / "list.csv").write_text("ann@example.com\n" + "ann@\n" * 100)
     status, out, err = mtaq("suppress", "import", str(tmp_path / "list.csv"))
-    assert (status, out) == (exits.DATA, "imported 1, 100 lines were wrong\n")
+    assert (status, out) == (exits.DATA, "imported 1, 100 lines were invalid\n")
     assert len(err.splitlines()) == 21
     assert "80 more" in err
 
@@ -438,7 +438,7 @@ def test_dkim_mistakes(mtaq, monkeypatch):
     assert mtaq("dkim", "generate", "example.com", "s1", "--algorithm", "ed25519")[0] == exits.OK
     status, _, err = mtaq("dkim", "generate", "example.com", "s1")
     assert status == exits.USAGE
-    assert "there is a key" in err
+    assert "already exists" in err
     monkeypatch.setattr("sys.stdin", io.StringIO(generate("ed25519-sha256").replace("BEGIN", "SECRET")))
     status, _, err = mtaq("dkim", "add", "example.com", "s2", "--key", "-")
     assert status == exits.USAGE

@@ -58,7 +58,7 @@ def test_local_addresses(mtaq):
     """Patterns are added in one spelling, listed, and removed again."""
     status, out, _ = mtaq("local", "add", "Ann@Example.com", "*@example.org", "--comment", "ours")
     assert (status, out) == (exits.OK, "added ann@example.com (exact)\nadded *@example.org (wildcard)\n")
-    assert mtaq("local", "add", "ann@example.com")[1] == "there already: ann@example.com (exact)\n"
+    assert mtaq("local", "add", "ann@example.com")[1] == "already exists: ann@example.com (exact)\n"
     rows = [(row["pattern"], row["kind"], row["comment"]) for row in listed(mtaq, "local")]
     assert rows == [("ann@example.com", "exact", ""), ("*@example.org", "wildcard", "ours")]
     status, out, err = mtaq("local", "remove", "ANN@example.com", "bob@example.com")
@@ -104,7 +104,7 @@ def test_sources(mtaq):
 
 @pytest.mark.parametrize(
     ("group", "words"),
-    [("local", "no address is local"), ("block", "nobody is blocked"), ("source", "no address has a name of its own")],
+    [("local", "no local addresses"), ("block", "no blocked networks"), ("source", "no EHLO names configured")],
 )
 def test_nothing_there(mtaq, group, words):
     """An empty list says so, and is an empty list in JSON."""

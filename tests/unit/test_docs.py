@@ -188,7 +188,7 @@ def test_verbs_named_exist(page: Path) -> None:
     commands += re.findall(r"(?:^|\| |\s)(mtaq [a-z][^|<>#;\n]*)", shell, flags=re.MULTILINE)
     for command in commands:
         verb = command.split()[1]
-        if verb not in ("--version", "VERB"):
+        if verb not in ("--version", "VERB", "COMMAND"):
             assert verb in VERBS, command
 
 

@@ -1,7 +1,7 @@
-"""What the console answers: the shape of every GET under ``/api/v1``, which pages and programs read alike.
+"""Response models for ``/api/v1``, which the HTML pages render too.
 
-Sentences are made where the data is, by fixed rules, so that a page, a program and a mail about an alarm say the same.
-``None`` is "not known"; it is never 0. Times are UTC, durations in seconds, shares between 0 and 1.
+Summary text is generated with the data, so that pages and API clients show the same wording. ``None`` means unknown,
+never zero. Times are UTC, durations are in seconds, and fractions range from 0 to 1.
 """
 
 from mtaq.console.answers.lists import ImportEffect, LineMistake, SuppressionList, SuppressionRow

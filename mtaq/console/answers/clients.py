@@ -1,4 +1,4 @@
-"""Who sends mail to us."""
+"""Response models for inbound SMTP clients."""
 
 from __future__ import annotations
 
@@ -8,37 +8,37 @@ from mtaq.console.answers.parts import Headline, Shape
 
 
 class OpenSession(Shape):
-    """A client that is connected."""
+    """An open inbound SMTP session."""
 
     client: str
     helo: str
-    """What it calls itself; empty before it said so."""
+    """The client's HELO name; empty if not sent yet."""
     since: datetime
     messages: int
-    """Accepted in this session."""
+    """The number of messages accepted in this session."""
     state: str
-    """`idle`, `busy`, or `content` while a message comes in."""
+    """`idle`, `busy`, or `content` while message data is being received."""
     tls: str | None
 
 
 class RefusedClient(Shape):
-    """A client that was turned away in the last hour."""
+    """A client that was rejected in the last hour."""
 
     client: str
-    """Empty where there were too many to name."""
+    """The client's IP address; empty if there were too many clients to track individually."""
     reason: str
     times: int
     last_at: datetime
     block: str | None
-    """The entry of the blocked list that holds it; removing that lets it in."""
+    """The ID of the block that applies to the client, if any."""
 
 
 class ClientList(Shape):
-    """Who is connected, and who was turned away."""
+    """Connected and recently rejected clients."""
 
     headline: Headline
     sessions: list[OpenSession] | None
-    """Those with the most messages; `None` when the relay does not answer."""
+    """The sessions with the most messages; `None` if the relay is not responding."""
     sessions_total: int | None
     refused: list[RefusedClient]
     refused_total: int

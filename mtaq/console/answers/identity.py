@@ -1,4 +1,4 @@
-"""How others see us: keys, certificates, addresses."""
+"""Response models for DKIM keys, TLS certificates and source IPs."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ from mtaq.console.answers.parts import Chip, Headline, Shape
 
 
 class KeyRow(Shape):
-    """A key that signs mail, and the record that others find."""
+    """A DKIM key and the status of its DNS record."""
 
     id: str
-    """The name of its record."""
+    """The DNS name of the TXT record."""
     domain: str
     selector: str
     algorithm: str
     signs: list[str]
     expires_at: datetime | None
     record: str
-    """What to publish, as a line of a zone file."""
+    """The record to publish, in zone file format."""
     state: Literal["found", "differs", "missing", "unknown"]
-    """Of the record in DNS; `unknown` when the name servers do not answer."""
+    """The status of the published record; `unknown` if the DNS lookup failed."""
     chip: Chip
     text: str
     looked_at: datetime | None
 
 
 class CertificateRow(Shape):
-    """A certificate of one of our listeners."""
+    """The TLS certificate of a listener."""
 
     path: str
     names: list[str]
@@ -37,7 +37,7 @@ class CertificateRow(Shape):
 
 
 class SigningAnswer(Shape):
-    """Can others check what we sign, and trust our certificates?"""
+    """The status of DKIM keys and TLS certificates."""
 
     headline: Headline
     keys: list[KeyRow]
@@ -45,13 +45,13 @@ class SigningAnswer(Shape):
 
 
 class AddressRow(Shape):
-    """An address that mail leaves from."""
+    """A source IP used for outbound mail."""
 
     ip: str
     ehlo_name: str
-    """What it says in EHLO; empty for the name of the host."""
+    """The EHLO name; empty if the system hostname is used."""
     state: Literal["right", "differs", "wrong", "private", "unknown"]
-    """Of its name in DNS: `right` leads back and is the name in EHLO, `differs` leads back only."""
+    """Reverse DNS status: `right` is forward-confirmed and matches EHLO; `differs` is only forward-confirmed."""
     chip: Chip
     text: str
     name: str
@@ -59,12 +59,12 @@ class AddressRow(Shape):
     pools: list[str]
     per_minute: int
     first_try: float | None
-    """Share of the first attempts of the last hour that delivered."""
+    """The fraction of first attempts that succeeded in the last hour."""
     warm_ups: list[Chip]
 
 
 class AddressList(Shape):
-    """How others see the addresses that mail leaves from."""
+    """The source IPs and their reverse DNS status."""
 
     headline: Headline
     rows: list[AddressRow]

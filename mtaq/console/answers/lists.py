@@ -1,4 +1,4 @@
-"""Lists too long for one answer, and files that people bring."""
+"""Response models for the suppression list and its imports."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from mtaq.console.answers.rules import Effect
 
 
 class SuppressionRow(Shape):
-    """Recipients that get nothing."""
+    """An entry in the suppression list."""
 
     pattern: str
     """An address, a domain, or a wildcard."""
     sender_domain: str | None
-    """Only mail from there; `<>` is the null reverse-path, `None` any."""
+    """The envelope sender domain that the entry applies to; `<>` for the null sender, `None` for all."""
     tag: str | None
     reason: str
     expires_at: datetime | None
@@ -22,7 +22,7 @@ class SuppressionRow(Shape):
 
 
 class SuppressionList(Shape):
-    """Who gets nothing, by patterns."""
+    """A page of the suppression list, sorted by pattern."""
 
     headline: Headline
     total: int
@@ -32,20 +32,20 @@ class SuppressionList(Shape):
 
 
 class LineMistake(Shape):
-    """A line of a file that was left out."""
+    """An invalid line that was skipped during an import."""
 
     line: int
     text: str
-    """What is wrong, and what is expected."""
+    """The error message."""
 
 
 class ImportEffect(Effect):
-    """What a file does, or would do."""
+    """The result or preview of an import."""
 
     entries: int
     wrong: int
-    """Lines that are left out."""
+    """The number of invalid lines skipped."""
     mistakes: list[LineMistake]
-    """The first of them."""
+    """Details of the first invalid lines."""
     notes: list[str]
-    """How the file was read, where that is not plain."""
+    """Remarks on how the file was interpreted."""

@@ -1,4 +1,4 @@
-"""What became of single messages."""
+"""Response models for message search and traces."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mtaq.console.answers.parts import Headline, Shape, Tone
 
 
 class Token(Shape):
-    """One word of a query as it was understood."""
+    """A parsed search term."""
 
     word: Literal["to", "from", "site", "tag", "event", "code", "since", "id", "subject", "text"]
     value: str
@@ -17,49 +17,49 @@ class Token(Shape):
 
 
 class MessageRow(Shape):
-    """One message to one recipient, and its fate."""
+    """A message to one recipient, with its delivery status."""
 
     id: str
-    """As the 250 said it."""
+    """The message ID, based on the ID in the 250 reply."""
     recipient: str
     at: datetime
-    """When it came in, or was first tried."""
+    """When the message was received or first attempted."""
     subject: str | None
     sender: str
     site: str
     outcome: Literal["delivered", "waiting", "failed", "refused"]
     answer: str
-    """Who answered what: “Accepted by mx1.example.com”, “Refused: mailbox full”."""
+    """A short status, such as “Accepted by mx1.example.com” or “Rejected: mailbox full”."""
     tone: Tone
     duration_s: float | None
-    """From the first to the last that is known."""
+    """Seconds between the first and the latest event."""
     attempts: int
     tags: list[str]
     size_bytes: int | None
     client_ip: str
     for_whoever_asks: str
-    """The answer to copy, for people outside."""
+    """A non-technical explanation to send to the customer."""
 
 
 class MessageList(Shape):
-    """Messages that a query finds, the newest first."""
+    """Messages that match a query, newest first."""
 
     headline: Headline
     query: str
     tokens: list[Token]
     counts: dict[str, int]
-    """`all`, `delivered`, `waiting`, `failed`, `refused`."""
+    """Message counts for `all`, `delivered`, `waiting`, `failed` and `refused`."""
     rows: list[MessageRow]
     next: str | None
     took_s: float
     kept_since: datetime | None
-    """The oldest that is kept; `None` when nothing is."""
+    """The time of the oldest message in the history; `None` if it is empty."""
     hints: list[str]
-    """When nothing is found: queries that find something near."""
+    """Suggested queries, if there were no matches."""
 
 
 class TimeSpan(Shape):
-    """Part of the time that a message took."""
+    """The time that a message spent in one stage."""
 
     text: str
     seconds: float
@@ -67,20 +67,20 @@ class TimeSpan(Shape):
 
 
 class StoryStep(Shape):
-    """Something that happened to a message."""
+    """One step in a message trace."""
 
     at: datetime
     title: str
     text: str
     tone: Tone = "plain"
     attempt: int | None = None
-    """With a number: its dialogue may be asked for."""
+    """The attempt number, which can be used to fetch the SMTP transcript."""
     changes: dict[str, Any] | None = None
-    """Properties that the script changed → their new values."""
+    """The new values of properties changed by the consumer script."""
 
 
 class MessageStory(Shape):
-    """Everything that is known of a message."""
+    """The full trace of a message."""
 
     headline: Headline
     message: MessageRow
@@ -98,10 +98,10 @@ class DialogueLine(Shape):
 
 
 class Dialogue(Shape):
-    """What was said in one attempt, word for word."""
+    """The SMTP transcript of one delivery attempt."""
 
     id: str
     attempt: int
     lines: list[DialogueLine]
-    """Empty when it was not kept; `note` says why."""
+    """Empty if the transcript was not retained; `note` explains why."""
     note: str = ""

@@ -1,4 +1,4 @@
-"""What many answers have: sentences, states, numbers over time."""
+"""Building blocks of the response models: headlines, status labels and time series."""
 
 from __future__ import annotations
 
@@ -8,65 +8,65 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict
 
 Tone = Literal["gone", "later", "held", "lost", "plain"]
-"""Delivered; deferred by their host; held by us; failed or not working; nothing of these."""
+"""Display styles, in order: delivered, deferred by the remote server, held by mtaq, failed, and neutral."""
 
 
 class Shape(BaseModel):
-    """What all answers share."""
+    """Base class of all response models."""
 
     model_config = ConfigDict(frozen=True, use_attribute_docstrings=True)
 
 
 class Headline(Shape):
-    """The answer of a page."""
+    """The summary at the top of a page."""
 
     text: str
     """One or two sentences."""
     more: str = ""
-    """What stands below, smaller; may be empty."""
+    """Secondary text; may be empty."""
     tone: Tone = "plain"
 
 
 class Chip(Shape):
-    """A state in a few words."""
+    """A short status label."""
 
     text: str
     tone: Tone = "plain"
 
 
 class Button(Shape):
-    """What somebody can do at once."""
+    """A suggested action."""
 
     label: str
-    """Says what happens."""
+    """The button text."""
     path: str
-    """With `GET` a page of the console, otherwise what is asked under `/api/v1`."""
+    """A console page for `GET`; otherwise a path under `/api/v1`."""
     method: Literal["GET", "POST", "DELETE"] = "GET"
 
 
 class Bar(Shape):
-    """One of several numbers that are compared."""
+    """One bar in a bar chart."""
 
     name: str
     amount: int
     tone: Tone = "plain"
     until: datetime | None = None
-    """When the last of them is tried or let go."""
+    """When the last of these messages will be retried or released."""
 
 
 class Mark(Shape):
-    """Something that changed, for a chart."""
+    """A chart annotation for an event or change."""
 
     at: datetime
     text: str
 
 
 class Rates(Shape):
-    """Numbers over time."""
+    """Time series of message counts."""
 
     starts_at: datetime
     step_s: int
-    """Seconds that each number counts."""
+    """The interval that each value covers, in seconds."""
     series: dict[str, list[int | None]]
-    """`received`, `delivered`, `deferred`, `failed`, and for a site `held`; the oldest number first."""
+    """Counts for `received`, `delivered`, `deferred`, `failed` and, for a site, `held`; oldest first."""
     marks: list[Mark]

@@ -1,4 +1,4 @@
-"""What operators change, what is configured, who did what."""
+"""Response models for rules, settings, reports and the audit log."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from mtaq.console.answers.parts import Chip, Headline, Shape
 
 
 class EntryField(Shape):
-    """Something that an entry says, and how it is typed."""
+    """An input field of a rule."""
 
     name: str
     flag: str
-    """The option of the command line; empty for one that its place names."""
+    """The command-line option; empty for a positional argument."""
     help: str
     metavar: str
     choices: list[str]
@@ -23,13 +23,13 @@ class EntryField(Shape):
 
 
 class EntryRow(Shape):
-    """An entry in a list."""
+    """A rule in a listing."""
 
     id: str
     cells: dict[str, str | bool | datetime | None]
-    """As the columns of the list, in their order."""
+    """Display values by column, in column order."""
     values: dict[str, Any]
-    """All that it says but secrets; names as in `EntryField`."""
+    """All fields except secrets, named as in `EntryField`."""
     expires_at: datetime | None
     reason: str
     automatic: bool
@@ -37,35 +37,35 @@ class EntryRow(Shape):
 
 
 class EntryList(Shape):
-    """The entries of one kind, the most specific first."""
+    """The rules of one type."""
 
     kind: str
     verb: str
-    """Its verb on the command line."""
+    """The CLI command for this rule type."""
     headline: Headline
     rows: list[EntryRow]
     fields: list[EntryField]
-    """What a new one takes."""
+    """The fields for creating a rule."""
     test: list[EntryField] | None
-    """What its tester asks for; `None` without one."""
+    """The fields for testing rules; `None` if this type has no test."""
 
 
 class Effect(Shape):
-    """What a change does, or would do."""
+    """The result of a change, or its preview in a dry run."""
 
     sentences: list[Chip]
     command: str
-    """The same on the command line."""
+    """The equivalent CLI command."""
     done: bool
-    """Was it done? Not with `dry_run`."""
+    """Whether the change was applied; false with `dry_run`."""
     ids: list[str]
-    """The entries that are new or changed, or removed."""
+    """The IDs of the affected rules or messages."""
     token: str | None = None
-    """A new token: it is said this once."""
+    """A newly created token, which is returned only once."""
 
 
 class ReportAnswer(Shape):
-    """A table for reading or as CSV."""
+    """A tabular report."""
 
     kind: str
     headline: Headline
@@ -74,26 +74,26 @@ class ReportAnswer(Shape):
 
 
 class SettingRow(Shape):
-    """A key of the configuration; secrets are hidden."""
+    """A configuration key and its value, with secrets masked."""
 
     key: str
     value: str
     origin: str
     """`default`, `file:line`, `environment` or `command line`."""
     live: bool
-    """Does a running instance take a new value without a restart?"""
+    """Whether the key can be changed by a reload, without a restart."""
     help: str
 
 
 class SettingList(Shape):
-    """Every key, its value and where it came from."""
+    """All configuration keys with their values and origins."""
 
     headline: Headline
     rows: list[SettingRow]
 
 
 class TokenRow(Shape):
-    """A token of a program; the token itself is shown once, when it is made."""
+    """An API token. The secret itself is shown only at creation."""
 
     id: str
     name: str
@@ -105,23 +105,23 @@ class TokenRow(Shape):
 
 
 class ChangeRow(Shape):
-    """Who did what."""
+    """A record in the audit log."""
 
     at: datetime
     user: str
-    """A user or a program; empty where no login was needed."""
+    """The user or token name; empty when authentication is disabled."""
     way: str
     """`console`, `API` or `command line`."""
     what: str
-    """“Changed throttle 3f9a”, or the command that was carried out."""
+    """A description such as “Changed throttle 3f9a”, or the command that was run."""
     before: dict[str, Any] | None
-    """What the entry said; `None` for a new one. Secrets are hidden."""
+    """The rule before the change, with secrets masked; `None` if it was added."""
     after: dict[str, Any] | None
-    """What it says; `None` for one that was removed."""
+    """The rule after the change; `None` if it was removed."""
 
 
 class ChangeList(Shape):
-    """Who did what, the newest first."""
+    """A page of the audit log, newest first."""
 
     headline: Headline
     rows: list[ChangeRow]

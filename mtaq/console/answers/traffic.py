@@ -1,4 +1,4 @@
-"""Where mail stands: the frame of every page, now, sites, queues, the stream of events."""
+"""Response models for the page layout, dashboard, sites, queues and live events."""
 
 from __future__ import annotations
 
@@ -13,48 +13,48 @@ class InstanceState(Shape):
     """One instance of mtaq."""
 
     name: str
-    """Its `server-id`."""
+    """The instance's `server-id`."""
     processes: int
     seen_at: datetime
     silent: bool
-    """Has nothing been heard of it for some seconds?"""
+    """Whether the instance has not reported for several seconds."""
 
 
 class Frame(Shape):
-    """What stands around every page."""
+    """The status and user information shown on every page."""
 
     node: str
-    """The `server-id` here."""
+    """The `server-id` of this instance."""
     at: datetime
     summary: str
-    """“2 hosts, 14 processes, all well”."""
+    """A cluster summary, such as “2 hosts, 14 processes, healthy”."""
     tone: Tone
     instances: list[InstanceState]
     badges: dict[str, Chip]
-    """Page → the number beside it in the menu; none is no number."""
+    """Menu badges by page; pages without alerts are omitted."""
     user: str
-    """Who is logged in; empty when no login is needed."""
+    """The current user; empty when authentication is disabled."""
     role: Literal["view", "operate", "admin"]
     domains: list[str] | None
-    """The only domains whose mail is shown; `None` for all."""
+    """The domains that the user is restricted to; `None` if unrestricted."""
 
 
 class Concern(Shape):
-    """Something that needs a look."""
+    """An alert that needs attention."""
 
     rule: str
-    """Which rule found it, and about what: the same as long as it lasts."""
+    """Identifies the check and its subject; stable while the alert is active."""
     tone: Tone
     title: str
     text: str
     since: datetime
     messages: int
-    """How many messages it holds up."""
+    """The number of affected messages."""
     button: Button | None
 
 
 class Station(Shape):
-    """One of the five stations of the line that a message takes."""
+    """One of the five stages of the mail pipeline."""
 
     name: Literal["received", "inbox", "script", "outbox", "delivered"]
     amount: int | None
@@ -64,27 +64,27 @@ class Station(Shape):
 
 
 class SiteRow(Shape):
-    """A site in a list."""
+    """A summary of a site (all domains that share a set of MX hosts)."""
 
     site: str
-    """All domains with the same mail hosts, or `@domain` while those are not known."""
+    """The site's MX hosts, or `@domain` until they are resolved."""
     name: str
-    """What people call it; empty for one without such a name."""
+    """The provider's name, if known."""
     hosts: str
-    """Its mail hosts in short: `*.google.com`."""
+    """The MX hosts in abbreviated form, such as `*.google.com`."""
     trend: list[int | None]
-    """Delivered in each minute of the last hour."""
+    """Messages delivered in each minute of the last hour."""
     per_minute: int
     first_try: float | None
-    """Share of the first attempts of the last hour that delivered."""
+    """The fraction of first attempts that succeeded in the last hour."""
     waiting: int | None
     oldest_s: int | None
     holds: Chip | None
-    """What holds its mail; `None` for nothing."""
+    """The main cause of delays; `None` if no mail is waiting."""
 
 
 class Now(Shape):
-    """Does mail move? What needs a look?"""
+    """The dashboard: throughput, alerts and deferred mail."""
 
     at: datetime
     headline: Headline
@@ -92,18 +92,18 @@ class Now(Shape):
     line: list[Station]
     rates: Rates
     waiting: int | None
-    """Messages that wait for a later attempt."""
+    """The number of messages queued for a later attempt."""
     causes: list[Bar]
-    """Why they wait."""
+    """Waiting messages by cause."""
     due: list[Bar]
-    """When they are tried."""
+    """Waiting messages by time until the next attempt."""
     sites: list[SiteRow]
-    """Those with the most waiting messages."""
+    """The sites with the most waiting messages."""
     sites_total: int
 
 
 class SiteList(Shape):
-    """All sites that mail went to, or waits for."""
+    """Sites with recent or waiting mail."""
 
     headline: Headline
     sites: list[SiteRow]
@@ -113,68 +113,68 @@ class SiteList(Shape):
 
 
 class LimitUse(Shape):
-    """A limit, and how much of it is used."""
+    """A delivery limit and its current usage."""
 
     limit: str
     used: float | None
     amount: float
     set_for: str
-    """The scope of the throttle that says so, or `every site` or `warm-up`."""
+    """The scope of the throttle that sets the limit, or `every site` or `warm-up`."""
     source: str
-    """Our address whose use this is, the one with the largest; empty when it is not known."""
+    """The source IP with the highest usage; empty if unknown."""
     throttle: str
-    """Its id; empty for another limit."""
+    """The throttle ID; empty if the limit does not come from a throttle."""
     full: bool
 
 
 class ReplyGroup(Shape):
-    """Answers that differ in digits and addresses only."""
+    """SMTP replies that differ only in numbers and addresses."""
 
     code: int | None
     enhanced: str
     text: str
     tone: Tone
     meaning: str
-    """Category of the failure; empty when it is none."""
+    """The failure category; empty for successful replies."""
     count: int
 
 
 class SiteSource(Shape):
-    """One of our addresses, as a site sees it."""
+    """Delivery statistics for one source IP and site."""
 
     source: str
     name: str
-    """What it says in EHLO; empty when that is the host's name."""
+    """The EHLO name; empty if the system hostname is used."""
     connections: int | None
     per_minute: int
     first_try: float | None
     standing: Chip
     warm_up: float | None
-    """Share of today's part of the warm-up that is used; `None` without one."""
+    """The fraction of today's warm-up cap that has been used; `None` without a warm-up."""
 
 
 class SiteAnswer(Shape):
-    """What holds mail to one site."""
+    """Delivery statistics, limits and pauses for one site."""
 
     headline: Headline
     row: SiteRow
     rates: Rates
     hour: dict[str, float | None]
-    """Of the last hour: `delivered`, `deferred`, `failed` and `first_try`."""
+    """Figures for the last hour: `delivered`, `deferred`, `failed` and `first_try`."""
     limits: list[LimitUse]
     replies: list[ReplyGroup]
     sources: list[SiteSource]
     pauses: list[EntryRow]
-    """Those that hold everything for the site."""
+    """The pauses that apply to all mail for the site."""
 
 
 class QueueAnswer(Shape):
-    """One queue."""
+    """The status of one queue."""
 
     name: str
     role: Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
     note: str
-    """Who reads it."""
+    """A description of the queue's consumer."""
     messages: int | None
     in_per_minute: int | None
     out_per_minute: int | None
@@ -185,10 +185,10 @@ class QueueAnswer(Shape):
 
 
 class DueBucket(Shape):
-    """Waiting messages that are tried in the same span of time."""
+    """Waiting messages that are due in the same time range."""
 
     within_s: int | None
-    """`None` for later than all others."""
+    """The end of the range in seconds from now; `None` for the last, open-ended range."""
     later: int
     held: int
     scheduled: int
@@ -203,7 +203,7 @@ class DeadGroup(Shape):
 
 
 class QueueList(Shape):
-    """Where messages pile up."""
+    """Queue depths, the retry schedule and dead letters."""
 
     headline: Headline
     queues: list[QueueAnswer]
@@ -212,38 +212,38 @@ class QueueList(Shape):
 
 
 class QueuedMessage(Shape):
-    """A message that waits in a queue."""
+    """A preview of a queued message."""
 
     id: str
-    """As the 250 said it; empty when it has none."""
+    """The message ID; empty if it has none."""
     subject: str
     facts: dict[str, str]
-    """What is known: `from`, `to`, `received`, `why here`, `last` for the last attempt, and others."""
+    """Details such as `from`, `to`, `received`, `why here` and `last` (the last attempt)."""
     text: str | None
-    """Of the mail; `None` for those who may only look."""
+    """The message body; `None` for read-only users."""
     properties: dict[str, Any] | None
-    """Its JSON without content and secrets; `None` for those who may only look, and when it is too large."""
+    """The message's JSON without content and secrets; `None` for read-only users or if it is too large."""
     is_cut: bool
-    """Is there more than is shown?"""
+    """Whether the preview is truncated."""
 
 
 class QueueMessages(Shape):
-    """The first messages of a queue, which stay where they are."""
+    """A preview of the first messages in a queue."""
 
     queue: str
     headline: Headline
     messages: list[QueuedMessage]
     command: str
-    """The same on the command line."""
+    """The equivalent CLI command."""
 
 
 class TailBatch(Shape):
-    """Events of one second."""
+    """One second of live events."""
 
     at: datetime
     lines: list[dict[str, Any]]
-    """As in the log, see the reference of events; at most 200."""
+    """Up to 200 events, in the format of the log event reference."""
     matched: int
-    """How many there were."""
+    """The number of events that matched the query."""
     seen: int
-    """How many events there were of all kinds."""
+    """The total number of events."""

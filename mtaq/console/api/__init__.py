@@ -1,4 +1,4 @@
-"""The REST API, version 1: what the pages show, for programs."""
+"""Version 1 of the REST API, which exposes the same data as the console pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Everything that changes something. Each takes ``dry_run``, and answers with its effect either way."""
+"""API routes that change rules and queues. Each accepts ``dry_run`` and returns an ``Effect``."""
 
 from __future__ import annotations
 
@@ -19,50 +19,50 @@ from mtaq.state.kinds import KINDS
 router = APIRouter(route_class=OnceRoute)
 mailing = APIRouter(route_class=SharedKeyRoute)
 
-DryRun = Annotated[bool, Query(description="Change nothing, and say what would be.")]
+DryRun = Annotated[bool, Query(description="Preview the effect without changing anything.")]
 
 _SECRETS = frozenset({"sha256"})
-"""Made by the console itself."""
+"""Fields that the console generates, which clients cannot set."""
 
 
 @mailing.post("/inject", status_code=202)
 async def inject(console: Asked, message: dict[str, Any], key: Key = "", dry_run: DryRun = False) -> Effect:
-    """Put a message into the outbox, as JSON of the [outbox](message-json.md)."""
+    """Submit a message in the [outbox JSON format](message-json.md)."""
     return await console.inject(message, key, dry_run=dry_run)
 
 
 class DeadLetters(BaseModel):
-    """Which dead letters are meant."""
+    """A selection of dead letters."""
 
     model_config = ConfigDict(extra="forbid")
 
-    reason: str = Field("", description="Only those with this reason.")
-    limit: int | None = Field(None, ge=1, le=2**31, description="No more than so many.")
+    reason: str = Field("", description="Only dead letters with this reason.")
+    limit: int | None = Field(None, ge=1, le=2**31, description="The maximum number of messages.")
 
 
 @router.post("/queues/dead/requeue")
 async def requeue(console: Asked, which: DeadLetters, key: Key = "", dry_run: DryRun = False) -> Effect:
-    """Send dead letters back to the queue that they came from."""
+    """Return dead letters to their original queue."""
     return await console.requeue(which.reason, which.limit, dry_run=dry_run)
 
 
 class WaitingMessages(BaseModel):
-    """Which waiting messages are meant: those for a site, or some by their ids."""
+    """A selection of deferred messages, by site or by ID."""
 
     model_config = ConfigDict(extra="forbid")
 
-    site: str = Field("", max_length=1000, description="A site, one of its mail hosts, or `*.example.com`.")
-    ids: list[str] = Field([], max_length=1000, description="Ids of messages.")
+    site: str = Field("", max_length=1000, description="A site name, one of its MX hosts, or `*.example.com`.")
+    ids: list[str] = Field([], max_length=1000, description="Message IDs.")
 
 
 @router.post("/flush")
 async def flush(console: Asked, which: WaitingMessages, key: Key = "", dry_run: DryRun = False) -> Effect:
-    """Attempt now what waits for a later attempt; limits and pauses hold as ever."""
+    """Retry deferred messages now. Throttles and pauses still apply."""
     return await console.flush(site=which.site, ids=which.ids, dry_run=dry_run)
 
 
 def _field(argument: Argument) -> Any:
-    """Return the type of a field and what is said of it."""
+    """Return the pydantic type and field definition for a command-line argument."""
     how = argument.how
     kind: Any = str | int | float
     if how.get("action") == "store_true":
@@ -75,7 +75,7 @@ def _field(argument: Argument) -> Any:
 
 
 def _texts(given: Mapping[str, Any]) -> dict[str, str]:
-    """Return what was given as it is typed: an empty text is the null reverse-path, several things have lines."""
+    """Convert JSON values to form strings: lists become lines, and an empty string becomes ``<>``."""
     found = {}
     for name, value in given.items():
         if isinstance(value, list):
@@ -88,7 +88,7 @@ def _texts(given: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _add_kind(kind: Kind) -> None:
-    """Add what can be done with the entries of a kind."""
+    """Register the add, remove and test routes of a rule type."""
     path, one = f"/{kind.name.replace('_', '-')}", kind.one or kind.verb.replace("-", " ")
     fields: dict[str, Any] = {name: _field(each) for name, each in arguments(kind).items() if name not in _SECRETS}
     body: Any = create_model(
@@ -98,7 +98,7 @@ def _add_kind(kind: Kind) -> None:
     async def add(console: Asked, entry: Any, key: Key = "", dry_run: DryRun = False) -> Effect:
         return await console.add_entry(kind.name, _texts(entry.model_dump(exclude_unset=True)), dry_run=dry_run)
 
-    add.__annotations__["entry"] = body  # made just now, so no name leads to it
+    add.__annotations__["entry"] = body  # a dynamic model cannot be named in an annotation
     router.post(path, name=f"add_{kind.name}", summary=f"Add: {kind.adding}")(add)
 
     @router.delete(f"{path}/{{id:path}}", name=f"remove_{kind.name}", summary=f"Remove a {one}")

@@ -1,4 +1,4 @@
-"""How others see us, and who they are, for programs."""
+"""API routes for DKIM keys, certificates, source IPs and SMTP clients."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ router = APIRouter()
 
 @router.get("/signing")
 async def signing(console: Asked) -> SigningAnswer:
-    """The keys that sign with the records that others find in DNS, and the certificates of our listeners."""
+    """List DKIM keys with the status of their DNS records, and TLS certificates."""
     return await console.identity.signing()
 
 
 @router.get("/addresses")
 async def addresses(console: Asked) -> AddressList:
-    """The addresses that mail leaves from: their names in DNS, their rate, first tries, warm-ups."""
+    """List source IPs with their reverse DNS status, delivery rates and warm-ups."""
     return console.identity.addresses()
 
 
 @router.get("/clients")
 async def clients(console: Asked) -> ClientList:
-    """Who is connected to this instance, and who was turned away in the last hour and why."""
+    """List connected SMTP clients and those rejected in the last hour."""
     return await console.clients()

@@ -1,4 +1,4 @@
-"""What programs do with messages that have ended."""
+"""API routes for resending messages and suppressing their recipients."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ router = APIRouter(route_class=OnceRoute)
 
 
 class ChosenMessages(BaseModel):
-    """Which messages are meant: some by their ids, or all that a query finds."""
+    """A selection of messages, by ID or by query."""
 
     model_config = ConfigDict(extra="forbid")
 
-    ids: list[str] = Field([], max_length=MOST_CHOSEN, description="Ids of messages.")
-    query: str = Field("", max_length=1000, description="As for `GET messages`.")
-    outcome: Outcome = Field("all", description="With a query: only those that ended so.")
+    ids: list[str] = Field([], max_length=MOST_CHOSEN, description="Message IDs.")
+    query: str = Field("", max_length=1000, description="A search query, as for `GET messages`.")
+    outcome: Outcome = Field("all", description="Restricts the query to messages with this outcome.")
 
     def chosen(self) -> Chosen:
-        """Return them as the console takes them."""
+        """Convert the request to a ``MessageSelection``."""
         return Chosen(self.ids, self.query, self.outcome)
 
 
 class ChosenRecipients(ChosenMessages):
-    """Whose recipients get nothing more."""
+    """A selection of messages whose recipients will be suppressed."""
 
-    reason: str = Field("", max_length=500, description="Why.")
-    expires_at: str = Field("", max_length=100, description="Until when, such as `30d`; for ever without it.")
+    reason: str = Field("", max_length=500, description="The reason for the suppression.")
+    expires_at: str = Field("", max_length=100, description="The expiry, such as `30d`; default: never.")
 
 
 @router.post("/messages/again")
 async def again(console: Asked, chosen: ChosenMessages, key: Key = "", dry_run: DryRun = False) -> Effect:
-    """Send messages that have ended again, those whose content was kept; 409 says why none can be."""
+    """Resend delivered or failed messages whose content was retained. Returns 409 if none can be resent."""
     return await console.mail.again(chosen.chosen(), dry_run=dry_run)
 
 
 @router.post("/messages/suppress")
 async def suppress(console: Asked, chosen: ChosenRecipients, key: Key = "", dry_run: DryRun = False) -> Effect:
-    """Send nothing more to the recipients of messages."""
+    """Add the recipients of the selected messages to the suppression list."""
     texts = {"reason": chosen.reason, "expires_at": chosen.expires_at}
     effect, _ = await console.mail.suppress(chosen.chosen(), texts, dry_run=dry_run)
     return effect

@@ -1,4 +1,4 @@
-"""What a POST with an ``Idempotency-Key`` does is done once; see ``console.once``."""
+"""Route classes that run a POST only once per ``Idempotency-Key``; see ``idempotency_store``."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ Key = Annotated[
     str,
     Header(
         alias=FIELD, max_length=LONGEST_KEY,
-        description="The same for a request that is sent again: it is done once, and gets the same answer.",
+        description="Makes retries safe: a repeated request with this key is not run again and gets the original "
+                    "response.",
     ),
 ]  # fmt: skip
 
 
 class OnceRoute(APIRoute):
-    """An operation that is carried out once for each key.
+    """A route that runs at most once per idempotency key.
 
     Attributes:
         shares_keys: Whether a key may be reused for other recipients.
@@ -37,7 +38,7 @@ class OnceRoute(APIRoute):
     shares_keys = False
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
-        """Return what answers a request."""
+        """Wrap the route handler with the idempotency check."""
         carry_out = super().get_route_handler()
 
         async def answer(request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""Every GET: asks the console, and says what it answers."""
+"""Read-only API routes, which delegate to ``Console``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ router = APIRouter()
 
 
 async def asked(request: Request) -> Console:
-    """Return who answers. Only what is ``async`` is called here and not in another thread."""
+    """Return the ``Console``. This is ``async`` so that FastAPI does not run it in a thread."""
     console: Console = request.app.state.console
     return console
 
@@ -44,13 +44,13 @@ Outcome = Literal["all", "delivered", "waiting", "failed", "refused"]
 
 @router.get("/frame")
 async def frame(console: Asked) -> Frame:
-    """Who answers, who asks, and which pages need a look."""
+    """Get the instance status, the current user and the menu badges."""
     return await console.frame()
 
 
 @router.get("/now")
 async def now(console: Asked, span: Span = "hour") -> Now:
-    """Does mail move? What needs a look, what waits and why? Rates of the last hour by minute, or of a day."""
+    """Get the dashboard: alerts, waiting mail, and rates for the last hour or day."""
     return await console.now(span)
 
 
@@ -75,99 +75,99 @@ async def _stream(request: Request, told: AsyncIterator[bytes]) -> StreamingResp
 
 @router.get("/live", response_class=StreamingResponse, responses=_STREAM)
 async def live(request: Request, console: Asked) -> StreamingResponse:
-    """The answer of `now` once a second, as server-sent events."""
+    """Stream the response of `now` once a second, as server-sent events."""
     return await _stream(request, console.live())
 
 
 @router.get("/tail", response_class=StreamingResponse, responses=_STREAM)
 async def tail(request: Request, console: Asked, query: str = "") -> StreamingResponse:
-    """The events of each second that a query means: lines, how many matched, how many there were."""
+    """Stream the events that match a query, in one batch per second."""
     return await _stream(request, console.tail(query))
 
 
 @router.get("/sites")
 async def sites(console: Asked, cursor: str | None = None) -> SiteList:
-    """All sites, those with the most waiting messages first."""
+    """List sites, ordered by the number of waiting messages."""
     return await console.sites(cursor)
 
 
 @router.get("/sites/{site:path}/replies")
 async def replies(console: Asked, site: str) -> list[ReplyGroup]:
-    """What a site answered in the last hour, with digits and addresses taken out; the commonest first."""
+    """List a site's SMTP replies in the last hour, grouped and ordered by frequency."""
     return await console.replies(site)
 
 
 @router.get("/sites/{site:path}")
 async def site(console: Asked, site: str, span: Span = "hour") -> SiteAnswer:
-    """What holds mail to one site. Rates of the last hour by minute, or of a day by ten minutes."""
+    """Get a site's limits, pauses and rates: per minute for an hour, or per ten minutes for a day."""
     if (answer := await console.site(site, span)) is None:
-        raise HTTPException(404, f"no mail is known to {site}")
+        raise HTTPException(404, f"no recent mail for {site}")
     return answer
 
 
 @router.get("/messages")
 async def messages(console: Asked, query: str = "", outcome: Outcome = "all", cursor: str | None = None) -> MessageList:
-    """What became of the messages that a query finds, the newest first."""
+    """Search messages and their delivery status, newest first."""
     return await console.messages(query, outcome=outcome, cursor=cursor)
 
 
 @router.get("/messages/{id}")
 async def message(console: Asked, id: str) -> MessageStory:
-    """Everything that is known of one message; its id is that of the 250."""
+    """Get the trace of a message by the ID from its 250 reply."""
     if (answer := await console.message(id)) is None:
-        raise HTTPException(404, f"No message {id} is known.")
+        raise HTTPException(404, f"Message {id} was not found.")
     return answer
 
 
 @router.get("/messages/{id}/attempts/{attempt}/dialogue")
 async def dialogue(console: Asked, id: str, attempt: int) -> Dialogue:
-    """What was said in one attempt, word for word."""
+    """Get the SMTP transcript of one delivery attempt."""
     if (answer := await console.dialogue(id, attempt)) is None:
-        raise HTTPException(404, f"No attempt {attempt} of a message {id} is known.")
+        raise HTTPException(404, f"Attempt {attempt} of message {id} was not found.")
     return answer
 
 
 @router.get("/queues")
 async def queues(console: Asked) -> QueueList:
-    """Where messages pile up, when waiting ones are tried, why some could not be understood."""
+    """Get queue depths, the retry schedule and dead-letter reasons."""
     return await console.queues()
 
 
-Limit = Annotated[int, Query(ge=1, le=100, description="No more than so many.")]
-Delayed = Annotated[bool, Query(description="Those that wait for a later attempt.")]
+Limit = Annotated[int, Query(ge=1, le=100, description="The maximum number of messages.")]
+Delayed = Annotated[bool, Query(description="Show delayed messages instead of ready ones.")]
 
 
 @router.get("/queues/{name:path}/messages")
 async def queue(console: Asked, name: str, delayed: Delayed = False, limit: Limit = 10) -> QueueMessages:
-    """The first messages of a queue made readable; they stay where they are. Their text needs the scope `operate`."""
+    """Preview the first messages in a queue without removing them. Bodies require the `operate` scope."""
     if (answer := await console.queue(name, delayed=delayed, limit=limit)) is None:
-        raise HTTPException(404, f"No queue {name} is in the configuration.")
+        raise HTTPException(404, f"Queue {name} is not configured.")
     return answer
 
 
 @router.get("/reports/{kind}")
 async def report(console: Asked, kind: Literal["failures", "sites", "dmarc", "tls"]) -> ReportAnswer:
-    """A report: the last 24 hours against a day of the week before.
+    """Get a report that compares the last 24 hours with the previous week's daily average.
 
-    `failures` and `sites` are about mail that left, `dmarc` and `tls` what the reports of others say, and ours to them.
+    `failures` and `sites` cover outbound mail; `dmarc` and `tls` summarize aggregate reports received and sent.
     """
     return await console.report(kind)
 
 
 @router.get("/settings")
 async def settings(console: Asked) -> SettingList:
-    """Every key of the configuration, its value and where it came from."""
+    """List all configuration keys with their values and origins."""
     return console.settings()
 
 
 @router.get("/changes")
 async def changes(console: Asked, cursor: str = "") -> ChangeList:
-    """Who changed what through console, API and command line, the newest first."""
+    """Get the audit log of console, API and command-line changes, newest first."""
     return await console.changes.list(cursor)
 
 
 def _add_entries(kind: Kind) -> None:
-    @router.get(f"/{kind.name.replace('_', '-')}", name=kind.name, summary=f"Entries of `mtaq {kind.verb}`")
+    @router.get(f"/{kind.name.replace('_', '-')}", name=kind.name, summary=f"List the rules of `mtaq {kind.verb}`")
     async def entries(console: Asked) -> EntryList:
         return await console.entries(kind.name)
 

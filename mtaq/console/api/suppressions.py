@@ -1,4 +1,4 @@
-"""Who gets nothing, for programs: by pages, one by one, and as files of any size."""
+"""API routes for the suppression list, including CSV import and export."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from mtaq.state.entry import arguments_of, made
 from mtaq.state.suppressions import Suppression
 
 router = APIRouter()
-once = APIRouter(route_class=OnceRoute)  # an import replaces what is there, so it may be sent again without a key
+once = APIRouter(route_class=OnceRoute)  # imports are idempotent anyway and need no key
 
 _CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
 _BODY = {"requestBody": {"required": True, "content": {"text/csv": {"schema": {"type": "string"}}}}}
@@ -37,20 +37,20 @@ _TYPED = arguments_of(Suppression)
 async def suppressions(
     console: Asked, find: Annotated[str, Query(max_length=400)] = "", cursor: str | None = None
 ) -> SuppressionList:
-    """Who gets nothing, by patterns; with `find` the entries that hold an address."""
+    """List suppressions in pattern order, or with `find` those that match an address."""
     return await console.suppressed.list(find, cursor)
 
 
 @router.get("/suppressions.csv", response_class=StreamingResponse, responses=_CSV)
 async def file(console: Asked) -> StreamingResponse:
-    """All entries, as `POST /suppressions/import` reads them."""
+    """Export all suppressions as CSV, in the format of `POST /suppressions/import`."""
     pieces = console.suppressed.file()
     first = await run_in_threadpool(next, pieces)
     return StreamingResponse(chain([first], pieces), media_type="text/csv")
 
 
 class NewSuppressions(BaseModel):
-    """Recipients that get nothing."""
+    """Recipients to suppress."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -63,12 +63,12 @@ class NewSuppressions(BaseModel):
 
 @once.post("/suppressions")
 async def suppress(console: Asked, new: NewSuppressions, key: Key = "", dry_run: DryRun = False) -> Effect:
-    """Send nothing to some recipients; an entry that is there is replaced."""
+    """Add suppressions, replacing existing entries for the same recipients."""
     entries, texts = _entries(new.model_dump(exclude_none=True))
     if not dry_run:
         await console.suppressed.put(entries)
-    verb = ("is" if len(entries) == 1 else "are") if not dry_run else "would be"
-    text = f"{begin(len(entries), 'entry', 'entries')} {verb} added: nothing is sent there."
+    verb = ("was" if len(entries) == 1 else "were") if not dry_run else "would be"
+    text = f"{begin(len(entries), 'entry', 'entries')} {verb} added to the suppression list."
     return Effect(sentences=[Chip(text=text)], command=f"mtaq suppress add {texts}", done=not dry_run, ids=[])
 
 
@@ -80,20 +80,20 @@ async def unsuppress(
     tag: str | None = None,
     dry_run: DryRun = False,
 ) -> Effect:
-    """Send to some recipients again."""
+    """Remove a suppression."""
     given = {"pattern": pattern, "sender_domain": sender_domain, "tag": tag}
     [key], texts = _entries({name: text for name, text in given.items() if text is not None})
     there = await console.suppressed.do(lambda store: store.find(key, utc_now()))
     if there is None:
-        raise HTTPException(404, f"There is no such entry for {pattern}.")
+        raise HTTPException(404, f"There is no matching suppression for {pattern}.")
     if not dry_run:
         await console.suppressed.remove(key.pattern, key.sender_domain, key.tag)
-    text = f"{key.pattern} {'would get' if dry_run else 'gets'} mail again."
+    text = f"{key.pattern} {'would be' if dry_run else 'was'} removed from the suppression list."
     return Effect(sentences=[Chip(text=text)], command=f"mtaq suppress remove {texts}", done=not dry_run, ids=[])
 
 
 def _entries(given: dict[str, Any]) -> tuple[list[Suppression], str]:
-    """Return what was given as entries, and as the command line has it."""
+    """Return the suppressions described by *values* and the equivalent command-line arguments."""
     patterns = given.pop("pattern")
     texts = {name: "<>" if text == "" else text for name, text in given.items()}
     found = []
@@ -103,7 +103,7 @@ def _entries(given: dict[str, Any]) -> tuple[list[Suppression], str]:
             raise FieldError(*next(iter(typed.mistakes.items())))
         found.append(made(Suppression, typed.values, created_at=utc_now()))
     if not found:
-        raise FieldError("pattern", "Expected at least one.")
+        raise FieldError("pattern", "Expected at least one pattern.")
     flags = [f"{_TYPED[name].flags[0]} {shlex.quote(text)}" for name, text in texts.items()]
     return found, " ".join([*(shlex.quote(entry.pattern) for entry in found), *flags])
 
@@ -117,9 +117,9 @@ async def bring(
     encoding: str = "",
     dry_run: DryRun = False,
 ) -> ImportEffect:
-    """Add the entries of a file: one address a line, or a table as spreadsheets save it as CSV.
+    """Import suppressions from CSV or from a list with one address per line.
 
-    Reason and end count for entries that have none in the file. Wrong lines are left out, and named.
+    `reason` and `expires_at` are defaults for rows without them. Invalid lines are skipped and reported.
     """
     texts = {"reason": reason, "expires_at": expires_at, "encoding": encoding}
     with tempfile.TemporaryFile() as body:

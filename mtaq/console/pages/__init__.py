@@ -1,4 +1,4 @@
-"""The pages for people: each renders one answer of the console on the server."""
+"""The console's server-rendered HTML pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What some pages of entries show beside them: the thing that the entries are about, as it is at the moment."""
+"""Live status panels on the rule pages for source IPs and clients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ router = APIRouter()
 
 
 async def beside(request: Request, group: str) -> Mapping[str, Any] | None:
-    """Return the template that stands above the list of *group*, and its answer; ``None`` for nothing."""
+    """Return the template and data of the panel for the page *group*, or ``None`` if it has none."""
     console = request.app.state.console
     if group == "sources":
         return {"template": "addresses.html", "answer": console.identity.addresses()}
@@ -30,16 +30,16 @@ async def beside(request: Request, group: str) -> Mapping[str, Any] | None:
 
 @router.post("/clients/block", name="page:block_client")
 async def block(request: Request, client: Annotated[str, Form()]) -> Response:
-    """Let a client in no more, for a day."""
+    """Block a client for one day."""
     kind = KINDS["blocks"]
     typed = read(kind, {"network": client, "expires_at": "1d", "reason": "from the console"})
     if typed.mistakes:
         raise FieldError(*next(iter(typed.mistakes.items())))
     entry = make_entry(kind, typed.values)
-    return await change(request, kind.name, f"{client} is refused for a day.", link(request, "clients"), [entry])
+    return await change(request, kind.name, f"{client} is blocked for one day.", link(request, "clients"), [entry])
 
 
 @router.post("/clients/let-in", name="page:let_in")
 async def let_in(request: Request, block: Annotated[str, Form()]) -> Response:
-    """Take a network from the blocked list."""
-    return await change(request, "blocks", f"{block} may connect again.", link(request, "clients"), remove=[block])
+    """Unblock a network."""
+    return await change(request, "blocks", f"Unblocked {block}.", link(request, "clients"), remove=[block])

@@ -1,7 +1,7 @@
-"""Charts in SVG, drawn without knowing how wide they will be.
+"""Responsive SVG charts.
 
-Places along the width are hundredths of it, so one drawing fits every screen: lines stretch, text does not. The page's
-script adds only the reading line, and takes its numbers from the table below each chart.
+Horizontal positions are percentages, so lines stretch to any screen width while text does not. JavaScript adds only the
+hover cursor, and reads its values from the table below each chart.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from typing import NamedTuple
 from mtaq.console.answers import DueBucket, Rates
 from mtaq.console.words import clock, duration, short_number
 
-#: Heights of the drawings, in the units of their view boxes.
+#: Chart dimensions in viewBox units.
 RATES_HEIGHT, SHARES_HEIGHT, SPARK_WIDTH, SPARK_HEIGHT = 172, 48, 120, 20
 
 
-#: A chart of what began a minute ago is as long as that.
+#: The minimum length of the time axis.
 LEAST_STEPS = 15
 
 
 class Tick(NamedTuple):
-    """A rule across a chart, or a time below it. ``is_minor`` ones are left out on phones."""
+    """A grid line or time label. Minor ticks are hidden on small screens."""
 
     at: float
     text: str
@@ -33,7 +33,7 @@ class Tick(NamedTuple):
 
 
 class MarkedLine(NamedTuple):
-    """Something that changed: a vertical line with a text, at hundredths of the width."""
+    """A labelled vertical line for an event, positioned as a percentage of the width."""
 
     at: float
     text: str
@@ -42,13 +42,13 @@ class MarkedLine(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """One line of a chart.
+    """One data series of a chart.
 
     Attributes:
-        name: What the legend calls it.
-        state: ``gone``, ``later``, ``held``, ``lost`` or ``plain``: its colour.
-        values: A number for each step of time; ``None`` where none is known, which leaves a gap.
-        is_dashed: Drawn as dashes.
+        name: The legend label.
+        state: The colour: ``gone``, ``later``, ``held``, ``lost`` or ``plain``.
+        values: One value per time step; ``None`` leaves a gap.
+        is_dashed: Whether the line is dashed.
     """
 
     name: str
@@ -59,14 +59,14 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A chart of rates over time, with the shares that did not succeed below.
+    """A line chart of rates, with stacked bars of deferral and failure rates below it.
 
     Attributes:
-        first: When the first step begins.
-        step: How long each takes.
-        rates: Lines.
-        shares: Parts of 1, stacked as bars.
-        happened: When something changed, and what.
+        first: The start of the first time step.
+        step: The duration of each step.
+        rates: The series drawn as lines.
+        shares: The series of fractions drawn as stacked bars.
+        events: The time and label of each annotation.
     """
 
     first: datetime
@@ -85,12 +85,12 @@ class Chart:
 
     @property
     def steps(self) -> int:
-        """How many steps of time there are."""
+        """The number of time steps."""
         return max((len(each.values) for each in self.rates), default=0)
 
     @property
     def period(self) -> str:
-        """How far back it reaches, in words."""
+        """A label for the period covered."""
         seconds = self.steps * self.step.total_seconds()
         return {3600: "Last hour", 86_400: "Last day"}.get(int(seconds), f"Last {duration(seconds)}")
 
@@ -103,11 +103,11 @@ class Chart:
         return area_of(series.values, self.top, width=100, height=RATES_HEIGHT)
 
     def rules(self) -> list[Tick]:
-        """Return the rules across the rates, at their heights."""
+        """Return the horizontal grid lines."""
         return [Tick(RATES_HEIGHT * (1 - part), short_number(self.top * part)) for part in (1, 0.5, 0)]
 
     def columns(self) -> list[tuple[str, float, float, float, float]]:
-        """Return the bars of the shares: state, left, top, width and height."""
+        """Return the stacked bars as (state, left, top, width, height)."""
         width = 100 / max(self.steps, 1)
         found = []
         for index in range(self.steps):
@@ -121,7 +121,7 @@ class Chart:
         return found
 
     def times(self) -> list[Tick]:
-        """Return the times below the chart: at full quarters of an hour, or full hours of a day."""
+        """Return the labels of the time axis, at round intervals."""
         whole = self.step * self.steps
         every = next((each for each in _EVERY if whole / each <= 6), _EVERY[-1])
         start_s, every_s = self.first.timestamp(), every.total_seconds()
@@ -136,7 +136,7 @@ class Chart:
         return ticks
 
     def marks(self) -> list[MarkedLine]:
-        """Return what happened while the chart lasts. Texts are where there is room, the newest first."""
+        """Return the annotations within the chart's period. If labels would overlap, the newest wins."""
         whole = self.step * self.steps
         found: list[MarkedLine] = []
         taken: list[tuple[float, float]] = []
@@ -147,14 +147,14 @@ class Chart:
                 width = len(said) * _LETTER
                 begin, end = (at, at + width) if is_left else (at - width, at)
                 if any(begin < other_end and other_begin < end for other_begin, other_end in taken):
-                    said = ""  # it is in the table
+                    said = ""  # still listed in the table
                 else:
                     taken.append((begin, end))
                 found.append(MarkedLine(at, said, "start" if is_left else "end"))
         return found[::-1]
 
     def changes(self) -> list[str]:
-        """Return what happened in each step; nothing at all when nothing did."""
+        """Return the annotation text for each step, or an empty list if there are no annotations."""
         found: list[list[str]] = [[] for _ in range(self.steps)]
         for moment, text in self.happened:
             place = int((moment - self.first) / self.step)
@@ -174,12 +174,12 @@ class Chart:
         ]
 
 
-#: About how many hundredths of the width a letter takes.
+#: The approximate width of a character, as a percentage of the chart width.
 _LETTER = 1.1
 
 
 def _known(rates: Rates) -> Rates:
-    """Return *rates* from the first known number on, but ``LEAST_STEPS`` at least."""
+    """Drop leading steps that have no data, but keep at least ``MIN_STEPS``."""
     steps = max(map(len, rates.series.values()), default=0)
     first = min((_leading(values) for values in rates.series.values()), default=0)
     cut = max(min(first, steps - LEAST_STEPS), 0)
@@ -194,7 +194,7 @@ def _leading(values: Sequence[int | None]) -> int:
 
 
 def traffic(rates: Rates) -> Chart:
-    """Draw what came in and went out a minute, and the share of attempts that did not succeed."""
+    """Chart messages received and delivered per minute, with deferral and failure rates."""
     rates = _known(rates)
     received, delivered = _per_minute(rates, "received"), _per_minute(rates, "delivered")
     lines = [Series("Delivered", "gone", delivered), Series("Received", "plain", received, is_dashed=True)]
@@ -202,13 +202,13 @@ def traffic(rates: Rates) -> Chart:
 
 
 def site_traffic(rates: Rates) -> Chart:
-    """Draw what a site took a minute, and on top of it what we held back."""
+    """Chart a site's deliveries per minute, with held messages stacked on top."""
     rates = _known(rates)
     delivered, held = _per_minute(rates, "delivered"), _per_minute(rates, "held")
     lines = [Series("Delivered", "gone", delivered)]
     if any(held):
         both = [None if one is None else one + (other or 0) for one, other in zip(delivered, held, strict=True)]
-        lines.append(Series("Held back by us", "held", both, is_dashed=True))
+        lines.append(Series("Held", "held", both, is_dashed=True))
     return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _happened(rates))
 
 
@@ -219,7 +219,7 @@ def _per_minute(rates: Rates, name: str) -> list[float | None]:
 
 
 def _shares(rates: Rates) -> list[Series]:
-    """Return the parts of all attempts that did not succeed; none where nothing was tried."""
+    """Return the deferred and failed fractions of attempts; ``None`` for steps without attempts."""
     names = ("delivered", "deferred", "failed")
     attempts = [[value or 0 for value in rates.series.get(name, ())] for name in names]
     if not all(attempts):
@@ -236,7 +236,7 @@ def _happened(rates: Rates) -> list[tuple[datetime, str]]:
 
 
 class WaitingColumn(NamedTuple):
-    """One column of waiting messages: when they are tried, how many, and the parts with their heights."""
+    """A column of the retry schedule chart: its label, total and stacked parts."""
 
     text: str
     total: int
@@ -244,7 +244,7 @@ class WaitingColumn(NamedTuple):
 
 
 def due_columns(buckets: Sequence[DueBucket]) -> list[WaitingColumn]:
-    """Return the columns of waiting messages, each of three causes."""
+    """Return the retry schedule's columns, split into deferred, held and scheduled messages."""
     return [
         WaitingColumn(
             "later" if each.within_s is None else " ".join(duration(each.within_s).split()[:2]),
@@ -259,7 +259,7 @@ _EVERY = tuple(timedelta(minutes=minutes) for minutes in (1, 2, 5, 15, 30, 60, 2
 
 
 def round_up(value: float) -> float:
-    """Return a round number that is not below *value*, at least 2: the top of an axis, half of which is round too."""
+    """Round *value* up to an axis maximum of at least 2, whose half is also a round number."""
     if value <= 2:
         return 2
     size: float = 10 ** math.floor(math.log10(value))
@@ -267,12 +267,12 @@ def round_up(value: float) -> float:
 
 
 def line_of(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
-    """Return the path of a line through *values*; it breaks where one is not known."""
+    """Return the SVG path of a line through *values*, with gaps for ``None``."""
     parts, is_down, points = [], False, _points(values, top, width, height)
     for (x, y), (_, following) in pairwise([*points, (width, None)]):
         if y is not None:
             parts.append(f"{'L' if is_down else 'M'}{x:.4g} {y:.4g}")
-            if not is_down and following is None:  # one number alone is a dash
+            if not is_down and following is None:  # draw an isolated point as a dash
                 parts.append(f"h{'-' if x >= width else ''}{width / len(points):.4g}")
         is_down = y is not None
     return "".join(parts)
@@ -304,21 +304,21 @@ def _points(
 
 
 class Spark(NamedTuple):
-    """A small chart without axes: both of its paths."""
+    """The SVG paths of a sparkline."""
 
     line: str
     area: str
 
 
 def spark(values: Sequence[float | None]) -> Spark:
-    """Draw *values* small; its top is the largest of them."""
-    if len(values) > _MOST_POINTS:  # more than can be seen
+    """Draw a sparkline scaled to the largest of *values*."""
+    if len(values) > _MOST_POINTS:  # downsample
         values = [_mean(values[place : place + 2]) for place in range(0, len(values), 2)]
     top = max((value for value in values if value is not None), default=0) or 1
-    top *= 1.15  # the line is not cut at its top
+    top *= 1.15  # headroom, so the line is not clipped
     size = {"width": SPARK_WIDTH, "height": SPARK_HEIGHT}
     line = line_of(values, top, **size)
-    if line.count("M") == 1 and None not in values:  # as it usually is: the area is what is below the line
+    if line.count("M") == 1 and None not in values:  # without gaps, the area can reuse the line's path
         return Spark(line, f"{line}V{SPARK_HEIGHT}H0Z")
     return Spark(line, area_of(values, top, **size))
 

@@ -1,4 +1,4 @@
-"""Pages of operators' entries: the same three parts for every kind: a list, an editor as a sentence, a tester."""
+"""The rule pages. Every rule type gets a list, an editor and, if it supports one, a test form."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ router = APIRouter()
 
 
 class EntryPage(NamedTuple):
-    """A page of entries: its name, and its kinds with what each is called there."""
+    """A rule page: its title, and the tab label of each rule type on it."""
 
     name: str
     kinds: Mapping[str, str]
@@ -34,29 +34,29 @@ class EntryPage(NamedTuple):
 PAGES = {
     "limits": EntryPage("Limits and warm-up", {"throttles": "Limits", "warm_ups": "Warm-up"}),
     "pauses": EntryPage("Pauses", {"pauses": "Pauses"}),
-    "replies": EntryPage("Replies", {"flood_patterns": "Floods", "response_patterns": "Responses"}),
+    "replies": EntryPage("Reply patterns", {"flood_patterns": "Backoff (flood)", "response_patterns": "Responses"}),
     "rewrites": EntryPage("Rewrites", {"rewrite_rules": "Rewrites"}),
     "errors": EntryPage("Forced errors", {"forced_errors": "Forced errors"}),
-    "sources": EntryPage("Sources and pools", {"sources": "Names", "pools": "Pools"}),
+    "sources": EntryPage("Sources and pools", {"sources": "EHLO names", "pools": "Pools"}),
     "signing": EntryPage("TLS and DNS", {"tls_levels": "TLS", "dns_overrides": "DNS"}),
     "clients": EntryPage("Clients", {"blocks": "Blocked", "local_addresses": "Local addresses"}),
 }
 
-#: Pages that another one in the menu leads to.
+#: The menu item to highlight for pages that have none of their own.
 _MENU = {"errors": "suppressed"}
 
-#: What a list shows at its end anyway.
+#: Omitted from the type-specific columns, since every list ends with the expiry and reason.
 _ALSO = frozenset({"reason", "expires", "added", "set", "automatic", "comment"})
 
 
 class Asked(NamedTuple):
-    """Which list and which entry a page is about.
+    """The rule list and rule that a request refers to.
 
     Attributes:
-        group: A name in ``PAGES``.
-        kind: The one whose list is shown.
-        edited: The entry in the editor.
-        where: The query that names the kind.
+        group: A key of ``PAGES``.
+        kind: The rule type being listed.
+        edited: The rule open in the editor.
+        base_query: The query parameters that select the rule type.
     """
 
     group: str
@@ -78,7 +78,7 @@ async def _asked(request: Request, group: str) -> Asked:
 async def show(
     request: Request, asked: Asked, texts: Mapping[str, str] | None = None, mistake: str = "", status: int = 200
 ) -> HTMLResponse:
-    """Return the page; *texts* is what was typed into the editor, *mistake* what is wrong with it as a whole."""
+    """Render the page. *texts* holds the editor's input and *error_message* any form-level error."""
     group, kind, found, edited, where = asked
     console, query = request.app.state.console, request.query_params
     if texts is None and (edited is not None or "new" in query):
@@ -86,14 +86,14 @@ async def show(
     columns = _columns(found)
     view = {
         "name": PAGES[group].name,
-        "one": kind.one or "entry",
+        "one": kind.one or "rule",
         "href": link(request, group, where),
         "new": link(request, group, {**where, "new": "1"}),
         "kinds": [
             {"name": name, "href": link(request, group, {"kind": each}), "is_here": each == kind.name}
             for each, name in PAGES[group].kinds.items()
         ],
-        "columns": [*(name.replace("_", " ").capitalize() for name in columns), "Until", "Because"],
+        "columns": [*(name.replace("_", " ").capitalize() for name in columns), "Expires", "Reason"],
         "rows": [_row(request, asked, columns, row) for row in found.rows],
         "what": f"{kind.adding[0].upper()}{kind.adding[1:]}.",
         "editor": None if texts is None else _editor(request, asked, texts, mistake),
@@ -106,7 +106,7 @@ async def show(
 
 
 def _columns(found: EntryList) -> list[str]:
-    """Return the columns of the list in which something is said; where it goes first."""
+    """Return the non-empty columns, with the destination first."""
     names = [name for name in (found.rows[0].cells if found.rows else ()) if name not in _ALSO]
     said = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in found.rows)]
     return sorted(said, key=lambda name: name != "to")
@@ -114,10 +114,10 @@ def _columns(found: EntryList) -> list[str]:
 
 def _row(request: Request, asked: Asked, columns: Sequence[str], row: EntryRow) -> dict[str, Any]:
     cells = ["everything" if name == "to" and row.cells[name] == "*" else _cell(row.cells[name]) for name in columns]
-    until = "removed" if row.expires_at is None else words.clock(row.expires_at, now=utc_now())
+    until = "never" if row.expires_at is None else words.clock(row.expires_at, now=utc_now())
     reason = row.reason or str(row.cells.get("comment") or "")
     return {
-        "cells": [*cells, until, f"By itself: {reason}" if row.automatic else reason],
+        "cells": [*cells, until, f"Automatic: {reason}" if row.automatic else reason],
         "href": link(request, asked.group, {**asked.where, "edit": row.id}),
         "is_open": asked.edited is not None and row.id == asked.edited.id,
     }
@@ -132,9 +132,9 @@ def _cell(value: str | bool | datetime | None) -> str:
 
 
 def _editor(request: Request, asked: Asked, texts: Mapping[str, str], mistake: str) -> dict[str, Any]:
-    """Return the editor: the sentence with its fields, what it would do, the same command."""
+    """Return the editor's template context: its fields, a preview and the equivalent command."""
     kind, edited = asked.kind, asked.edited
-    typed, one = read(kind, texts), kind.one or "entry"
+    typed, one = read(kind, texts), kind.one or "rule"
     is_untouched = not mistake and "do" not in texts
     sentence, others = fields(kind)
     return {
@@ -152,7 +152,7 @@ def _editor(request: Request, asked: Asked, texts: Mapping[str, str], mistake: s
 
 
 def _effects(request: Request, asked: Asked, typed: Typed) -> list[Chip]:
-    """Say what saving would do, or why it cannot be saved."""
+    """Describe the effect of saving, or the errors that prevent it."""
     if typed.mistakes:
         return [Chip(text=text, tone="lost") for text in typed.mistakes.values()]
     try:
@@ -165,24 +165,24 @@ def _effects(request: Request, asked: Asked, typed: Typed) -> list[Chip]:
     said = []
     if before is not None:
         said = [
-            Chip(text=f"{name.replace('_', ' ').capitalize()}: {_cell(value)}, before {_cell(before.cells.get(name))}.")
+            Chip(text=f"{name.replace('_', ' ').capitalize()}: {_cell(value)} (was {_cell(before.cells.get(name))}).")
             for name, value in new.cells.items()
             if name not in _ALSO and value != before.cells.get(name)
         ]
     if there is not None and asked.edited is not None and there.id != asked.edited.id:
-        said.append(Chip(text="There is one for the same already. This one takes its place.", tone="later"))
+        said.append(Chip(text="This replaces another rule with the same conditions.", tone="later"))
     elif there is not None and asked.edited is None:
-        said.append(Chip(text="This one takes the place of one that is there.", tone="later"))
+        said.append(Chip(text="This replaces an existing rule.", tone="later"))
     if before is None or new.expires_at != before.expires_at:
-        end = "until somebody removes it" if new.expires_at is None else f"until {_cell(new.expires_at)} UTC"
-        said.append(Chip(text=f"It holds {end}."))
+        end = "until removed" if new.expires_at is None else f"until {_cell(new.expires_at)} UTC"
+        said.append(Chip(text=f"Applies {end}."))
     if not said:
-        return [Chip(text="Nothing changes.")]
+        return [Chip(text="No changes.")]
     return [*said, *request.app.state.console.mail_concerned(asked.kind.name, entry)]
 
 
 async def _test(request: Request, asked: Asked) -> dict[str, Any] | None:
-    """Return the tester of the kind, with its answer when it was asked."""
+    """Return the test form's template context, with results if it was submitted."""
     test, query = asked.kind.test, request.query_params
     if test is None:
         return None
@@ -190,10 +190,10 @@ async def _test(request: Request, asked: Asked) -> dict[str, Any] | None:
     typed = read_arguments(test.arguments, texts)
     rows = None
     if "test" in query and not typed.mistakes:
-        why = {"why": True} if "why" in test.arguments else {}  # a person always wants to know that
+        why = {"why": True} if "why" in test.arguments else {}  # the console always explains the result
         rows = await request.app.state.console.test_entries(asked.kind.name, typed.values | why)
     return {
-        "title": _TESTS.get(asked.kind.name, "Which one counts?"),
+        "title": _TESTS.get(asked.kind.name, "Test the rules"),
         "fields": [field for field in questions(test) if field.name != "why"],
         "texts": texts,
         "mistakes": typed.mistakes if "test" in query else {},
@@ -204,17 +204,17 @@ async def _test(request: Request, asked: Asked) -> dict[str, Any] | None:
     }
 
 
-_TESTS = {"throttles": "Which limit counts?", "local_addresses": "Is it our own?"}
+_TESTS = {"throttles": "Show effective limits", "local_addresses": "Test an address"}
 
 
 async def save(request: Request, asked: Asked) -> Response:
-    """Do what the editor's button says."""
+    """Handle the editor's save, preview or remove button."""
     form = {name: str(value) for name, value in (await request.form()).items()}
     kind, edited = asked.kind, asked.edited
-    back, one = link(request, asked.group, asked.where), kind.one or "entry"
+    back, one = link(request, asked.group, asked.where), kind.one or "rule"
     if form.get("do") == "remove":
-        if edited is None:  # it ended, or somebody else removed it, while the page was open
-            return remember(request, f"This {one} is not there any more.", None, back)
+        if edited is None:  # expired or removed while the page was open
+            return remember(request, f"This {one} no longer exists.", None, back)
         return await change(request, kind.name, f"Removed {one} {edited.id}.", back, remove=[edited.id])
     typed = read(kind, form)
     if form.get("do") != "save" or typed.mistakes:

@@ -1,4 +1,4 @@
-"""Pages about single messages: the search, and the story of one."""
+"""The message search page."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ router = APIRouter()
 OUTCOMES = (
     ("all", "All", ""),
     ("delivered", "Delivered", "gone"),
-    ("waiting", "On the way", "later"),
+    ("waiting", "Queued", "later"),
     ("failed", "Failed", "lost"),
-    ("refused", "Refused at our door", "lost"),
+    ("refused", "Rejected", "lost"),
 )
 
-#: Least part of the width that a span of time gets, so that it is seen.
+#: The minimum width of a time span, so that it stays visible.
 _LEAST_SPAN = 0.8
 
 
 class TokenLink(NamedTuple):
-    """A word of the query, and the same page without it."""
+    """A search term, with a link to the same search without it."""
 
     name: str
     value: str
@@ -40,8 +40,8 @@ class TokenLink(NamedTuple):
 async def messages(
     request: Request, query: str = "", kept: str = "", outcome: str = "all", chosen: str = "", cursor: str = ""
 ) -> Response:
-    """What became of the messages that a query finds, with the answer to copy."""
-    if kept:  # the words above the field, and what was typed into it
+    """Show search results and the customer reply for the selected message."""
+    if kept:  # merge the existing terms with the new input
         return back_to(request, "messages", {"query": f"{kept} {query}".strip()})
     console = request.app.state.console
     frame, now = await console.frame(), utc_now()
@@ -65,7 +65,7 @@ async def messages(
 
 
 def meaningless(request: Request, frame: Frame, here: str, query: str, error: QueryError) -> Response:
-    """Say what is wrong with a word; what was typed stays in the field."""
+    """Show a query error, keeping the query in the search field."""
     return page(
         request, "meaningless.html", frame, here, 422,
         headline=headline_of(error), searched=query, search_at=link(request, here),
@@ -73,13 +73,13 @@ def meaningless(request: Request, frame: Frame, here: str, query: str, error: Qu
 
 
 def headline_of(problem: Exception) -> Headline:
-    """Return what is wrong as a headline, and what can be done below it."""
+    """Use an error's first sentence as the headline and the rest as its detail."""
     what, _, instead = str(problem).removesuffix(".").partition(". ")
     return Headline(text=f"{what}.", more=f"{instead}." if instead else "", tone="lost")
 
 
 def tokens(request: Request, query: str, route: str = "messages") -> list[TokenLink]:
-    """Return the words of a query as they were understood, each with the page without it."""
+    """Return the parsed terms of *query*, each with a link that removes it."""
     terms = parse_query(query, now=utc_now()).terms
     return [
         TokenLink(

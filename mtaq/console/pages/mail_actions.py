@@ -1,4 +1,4 @@
-"""Messages are sent again, or their recipients suppressed: first the effect, then a button."""
+"""Confirmation pages for resending messages and suppressing their recipients."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def _page(
     request: Request, chosen: Chosen, effect: Effect | None, problem: FieldError | None, button: str,
     texts: Mapping[str, str] | None = None,
 ) -> Response:  # fmt: skip
-    """Show what would happen, or why nothing can."""
+    """Show a preview of the action, or the error that prevents it."""
     headline, rest = Headline(text=""), []
     if effect is not None:
         headline, rest = Headline(text=effect.sentences[0].text), effect.sentences[1:]
@@ -49,35 +49,35 @@ async def _page(
 
 @router.get("/messages/act/again", name="page:again")
 async def ask(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
-    """Say what sending messages again would do."""
+    """Preview resending the selected messages."""
     chosen = Chosen((id,) if id else (), query, outcome)
     try:
         effect = await request.app.state.console.mail.again(chosen, dry_run=True)
     except FieldError as error:
         return await _page(request, chosen, None, error, "")
-    return await _page(request, chosen, effect, None, "Send it again" if id else "Send them again")
+    return await _page(request, chosen, effect, None, "Resend message" if id else "Resend messages")
 
 
 @router.post("/messages/act/again", name="page:send_again")
 async def send_again(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
-    """Send messages again."""
+    """Resend the selected messages."""
     chosen = Chosen((id,) if id else (), query, outcome)
     try:
         effect = await request.app.state.console.mail.again(chosen, dry_run=False)
-    except FieldError as error:  # a program took it from its queue meanwhile
+    except FieldError as error:  # a consumer removed the message after the preview
         return await _page(request, chosen, None, error, "")
     return remember(request, said(effect), None, _back(request, chosen))
 
 
 @router.get("/messages/act/suppress", name="page:suppress_recipient")
 async def ask_who(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
-    """Say who would get nothing more."""
+    """Preview suppressing the selected recipients."""
     return await _suppress(request, Chosen((id,) if id else (), query, outcome), {}, dry_run=True)
 
 
 @router.post("/messages/act/suppress", name="page:suppress_recipients")
 async def suppress(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
-    """Send nothing more to the recipients."""
+    """Suppress the selected recipients."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     return await _suppress(request, Chosen((id,) if id else (), query, outcome), form, dry_run="do" not in form)
 

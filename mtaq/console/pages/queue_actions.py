@@ -1,4 +1,4 @@
-"""What people do with queues: read what waits there, send dead letters back, put a message into the outbox."""
+"""Pages for inspecting a queue, requeuing dead letters and composing a message."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ router = APIRouter()
 
 @router.post("/requeue", name="page:requeue")
 async def requeue(request: Request, reason: Annotated[str, Form()] = "") -> Response:
-    """Send dead letters back to the queue that they came from."""
+    """Return dead letters to their original queue."""
     effect = await request.app.state.console.requeue(reason)
     return remember(request, said(effect), None, link(request, "queues"))
 
@@ -32,14 +32,14 @@ async def read(request: Request, name: str, delayed: bool = False) -> Response:
     console = request.app.state.console
     answer = await console.queue(name, delayed=delayed)
     if answer is None:
-        what = f"No queue {name} is in the configuration."
+        what = f"Queue {name} is not configured."
         return page(request, "nothing.html", await console.frame(), "queues", 404, what=what)
     return page(request, "queue.html", await console.frame(), "queues", answer=answer)
 
 
 @router.get("/inject", name="page:inject")
 async def write(request: Request) -> Response:
-    """Offer to write a message."""
+    """Show the form for composing a message."""
     return await _form(request, {}, {})
 
 
@@ -54,7 +54,7 @@ async def send(
     """Put a message into the outbox."""
     typed = {"sender": sender, "recipient": recipient, "subject": subject, "text": text}
     if not recipient.strip():
-        return await _form(request, typed, {"recipient": "Say who gets it: one address like ann@example.com."})
+        return await _form(request, typed, {"recipient": "Enter one recipient address, like ann@example.com."})
     mail = EmailMessage(policy=SMTP)
     try:
         mail["Subject"], mail["From"], mail["To"] = subject, sender, recipient
@@ -63,7 +63,7 @@ async def send(
         effect = await request.app.state.console.inject(message)
     except FieldError as error:
         field = {"envelope": "sender", "recipient": "recipient"}.get(error.field, "")
-        instead = " Write it like ann@example.com." if field else ""
+        instead = " Enter an address like ann@example.com." if field else ""
         return await _form(request, typed, {field: f"{sentence(error)}{instead}"})
     except ValueError as error:
         return await _form(request, typed, {"": str(error)})
@@ -71,7 +71,7 @@ async def send(
 
 
 async def _form(request: Request, typed: dict[str, str], mistakes: dict[str, str]) -> Response:
-    headline = Headline(text="Write a message into the outbox.", more="Delivery takes it at once, past your script.")
+    headline = Headline(text="Send a message.", more=("It goes directly to the outbox, bypassing your script."))
     frame = await request.app.state.console.frame()
     status = 422 if mistakes else 200
     return page(request, "inject.html", frame, "queues", status, headline=headline, typed=typed, mistakes=mistakes)

@@ -1,4 +1,4 @@
-"""What each reader chooses: light or dark, letters as keys. Kept in cookies, so it needs no script and no login."""
+"""Theme and keyboard shortcut preferences. They are stored in cookies and need no JavaScript or login."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ _YEAR_S = 365 * 86_400
 KEYS = (
     ("/", "search"),
     ("Esc", "back"),
-    ("↑ ↓", "choose a row"),
-    ("↵", "open it"),
-    ("c", "copy the answer"),
+    ("↑ ↓", "select a row"),
+    ("↵", "open the selected row"),
+    ("c", "copy the customer reply"),
     ("p", "pause"),
     ("n", "new"),
     ("f", "follow the live tail"),
     ("Ctrl ↵", "save"),
     ("?", "this page"),
-    ("g n", "Now"),
+    ("g n", "Dashboard"),
     ("g s", "Sites"),
     ("g q", "Queues"),
     ("g m", "Messages"),
@@ -36,7 +36,7 @@ KEYS = (
 
 @router.get("/keys", name="page:keys")
 async def keys(request: Request) -> HTMLResponse:
-    """All keys, and a switch for letters."""
+    """List the keyboard shortcuts, with a switch for the single-letter ones."""
     frame = await request.app.state.console.frame()
     return page(request, "keys.html", frame, "keys", keys=KEYS)
 
@@ -45,7 +45,7 @@ async def keys(request: Request) -> HTMLResponse:
 async def prefer(
     request: Request, theme: Annotated[str, Form()] = "", letters: Annotated[str, Form()] = ""
 ) -> RedirectResponse:
-    """Keep a choice, and go back to the page it was made on."""
+    """Store the preferences and redirect to the referring page."""
     before = urlsplit(request.headers.get("referer", ""))
     where = f"{before.path}?{before.query}" if before.query else before.path
     answer = RedirectResponse(where if where.startswith("/") and not where.startswith("//") else "/", status_code=303)

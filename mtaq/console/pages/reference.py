@@ -1,4 +1,4 @@
-"""The reference of the API, made of its own description; the usual viewers load scripts from elsewhere."""
+"""The API reference page, rendered from the OpenAPI schema because Swagger UI loads external scripts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ router = APIRouter()
 
 
 class Parameter(NamedTuple):
-    """Something that a request says, or that an answer has."""
+    """A request parameter or response field."""
 
     name: str
     type: str
@@ -25,7 +25,7 @@ class Parameter(NamedTuple):
 
 
 class Operation(NamedTuple):
-    """One thing that can be asked for."""
+    """An API operation."""
 
     method: str
     path: str
@@ -37,17 +37,17 @@ class Operation(NamedTuple):
 
 @router.get("/api", name="page:reference")
 async def reference(request: Request) -> HTMLResponse:
-    """Every operation with its fields, and the scope that a token needs for it."""
+    """List every API operation with its fields and required scope."""
     described = request.app.openapi()
     operations = list(operations_of(described))
-    more = "Programs send a token: `Authorization: Bearer …`. Every change takes `dry_run=true`."
-    head = Headline(text=f"{len(operations)} things that programs can ask for.", more=more)
+    more = "Authenticate with `Authorization: Bearer …`. Every change accepts `dry_run=true`."
+    head = Headline(text=f"API reference: {len(operations)} operations.", more=more)
     frame = await request.app.state.console.frame()
     return page(request, "reference.html", frame, "settings", headline=head, operations=operations)
 
 
 def operations_of(described: Mapping[str, Any]) -> Iterator[Operation]:
-    """Yield what an OpenAPI document describes, in its order."""
+    """Yield the operations of an OpenAPI document in order."""
     schemas = described["components"]["schemas"]
     for path, methods in described["paths"].items():
         for method, about in methods.items():
@@ -78,7 +78,7 @@ def _fields(content: Mapping[str, Any], schemas: Mapping[str, Any]) -> list[Para
 
 
 def _type(schema: Mapping[str, Any]) -> str:
-    """Return a type in a few words: ``string``, ``list of SiteRow``, ``one of view, operate``."""
+    """Describe a schema's type briefly: ``string``, ``list of SiteRow``, ``one of view, operate``."""
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
     if "anyOf" in schema:
@@ -87,4 +87,4 @@ def _type(schema: Mapping[str, Any]) -> str:
         return f"one of {', '.join(map(str, schema['enum']))}"
     if schema.get("type") == "array":
         return f"list of {_type(schema.get('items', {}))}"
-    return {"null": "nothing"}.get(schema.get("type", ""), str(schema.get("type", "anything")))
+    return str(schema.get("type", "any"))

@@ -1,4 +1,4 @@
-"""Reports as tables, and as files for a spreadsheet."""
+"""Report pages and their CSV downloads."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def reports(request: Request, kind: str = "failures") -> Response:
 
 @router.get("/reports/{kind}.csv", name="page:report_file")
 async def file(request: Request, kind: str) -> Response:
-    """Return one report as a file."""
+    """Return a report as CSV."""
     if kind not in REPORTS:
         return Response(status_code=404)
     answer = await request.app.state.console.report(kind)

@@ -1,4 +1,4 @@
-"""Keys that sign mail, and tokens of programs: made here, shown as far as people need them, removed by their name."""
+"""Pages for creating, listing and removing DKIM keys and API tokens."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ router = APIRouter()
 
 @router.get("/signing/keys", name="page:dkim")
 async def dkim(request: Request) -> Response:
-    """Show the keys, each with the record to publish."""
+    """List the DKIM keys and their DNS records."""
     return await _dkim(request, {}, {})
 
 
@@ -40,7 +40,7 @@ async def _dkim(request: Request, texts: dict[str, str], mistakes: dict[str, str
 
 @router.post("/signing/keys", name="page:make_dkim")
 async def make_dkim(request: Request) -> Response:
-    """Make a key and sign with it."""
+    """Generate a DKIM key and start signing with it."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     kind, console = KINDS["dkim_keys"], request.app.state.console
     typed = read_arguments({name: each for name, each in arguments(kind).items() if name != "key"}, form)
@@ -52,15 +52,15 @@ async def make_dkim(request: Request) -> Response:
     facts = key_facts(await asyncio.to_thread(generate, algorithm))
     key = kind.make(typed.values | facts, utc_now())
     if any(each.id == key.id for each in await console.keys()):
-        mistake = f"There is a key {key.id}. Take another selector, or remove that key first."
+        mistake = f"The key {key.id} already exists. Choose another selector, or remove that key first."
         return await _dkim(request, form, {"selector": mistake})
     await console.change_entries(kind.name, [key])
-    return remember(request, f"Made the key {key.id}. Publish its record.", None, link(request, "dkim"))
+    return remember(request, f"Created the key {key.id}. Publish its DNS record.", None, link(request, "dkim"))
 
 
 @router.post("/signing/keys/remove", name="page:remove_dkim")
 async def remove_dkim(request: Request, id: Annotated[str, Form()], typed: Annotated[str, Form()] = "") -> Response:
-    """Remove a key, which cannot come back, when its selector was typed."""
+    """Remove a key permanently, once the user has confirmed by typing its selector."""
     if typed.strip() != id.partition("._domainkey.")[0]:
         return await _dkim(request, {}, {id: f"Type {id.partition('._domainkey.')[0]} to remove this key."})
     await request.app.state.console.change_entries("dkim_keys", remove=[id])
@@ -69,14 +69,14 @@ async def remove_dkim(request: Request, id: Annotated[str, Form()], typed: Annot
 
 @router.get("/tokens", name="page:tokens")
 async def tokens(request: Request) -> Response:
-    """Show which programs may use the API."""
+    """List the API tokens."""
     return await _tokens(request, {}, {}, "")
 
 
 async def _tokens(request: Request, texts: dict[str, str], mistakes: dict[str, str], token: str) -> Response:
     console = request.app.state.console
     found = await console.entries("tokens")
-    text = f"{begin(len(found.rows), 'program')} may use the API." if found.rows else "No program has a token."
+    text = f"{begin(len(found.rows), 'API token')}." if found.rows else "No API tokens yet."
     return page(
         request, "tokens.html", await console.frame(), "settings", 422 if mistakes else 200,
         headline=Headline(text=text), found=found, texts=texts, mistakes=mistakes, token=token, scopes=SCOPES,
@@ -85,7 +85,7 @@ async def _tokens(request: Request, texts: dict[str, str], mistakes: dict[str, s
 
 @router.post("/tokens", name="page:make_token")
 async def make_token(request: Request) -> Response:
-    """Make a token, and show it this once."""
+    """Generate a token and show it once."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     try:
         effect = await request.app.state.console.add_entry("tokens", form)
@@ -96,6 +96,6 @@ async def make_token(request: Request) -> Response:
 
 @router.post("/tokens/remove", name="page:remove_token")
 async def remove_token(request: Request, id: Annotated[str, Form()]) -> Response:
-    """Take a token from its program."""
+    """Revoke a token."""
     await request.app.state.console.change_entries("tokens", remove=[id])
-    return remember(request, "Removed the token. Its program is refused within 2 s.", None, link(request, "tokens"))
+    return remember(request, "Removed the token. It stops working within 2 s.", None, link(request, "tokens"))

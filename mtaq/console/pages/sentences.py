@@ -1,7 +1,7 @@
-"""Operators' entries as sentences with fields in them, for every kind.
+"""Rule editor forms, laid out as sentences with inline fields.
 
-The fields are the arguments of the verb ``add``, with their parsers, so the console takes what the command line takes
-and says the same of a mistake. A kind without a sentence here has its fields listed by name.
+The fields and their parsers come from the ``add`` command, so the console and the CLI accept the same input and give
+the same errors. Rule types without a template get a plain list of fields.
 """
 
 from __future__ import annotations
@@ -19,52 +19,54 @@ from mtaq.state.values import parse_ip, parse_property
 
 SENTENCES = {
     "throttles": (
-        "From {from|any address} to {to|everywhere} at most {connections|any number of} connections at once"
-        " and {messages_per_minute|any number of} messages a minute,"
-        " counting together {together|nothing} until {expires_at|removed} because {reason}"
+        "From source IP or pool {from|any} to {to|any destination} max. connections {connections|unlimited} "
+        "messages per minute {messages_per_minute|unlimited} shared across {together|none} expires "
+        "{expires_at|never} reason {reason}"
     ),
     "warm_ups": (
-        "From {from|192.0.2.10} to {to|everywhere} send {steps|50,100,200} messages on the first day, the second, …"
-        " beginning on {starts_on|today}, until {expires_at|removed} because {reason}"
+        "From source IP or pool {from|192.0.2.10} to {to|any destination} daily caps {steps|50,100,200} starting "
+        "{starts_on|today} expires {expires_at|never} reason {reason}"
     ),
     "pauses": (
-        "Stop all mail {all} or only mail from {from|any address} to {to|anywhere} with tag {tag|any}"
-        " and sender's domain {sender_domain|any} until {expires_at|resumed} because {reason}"
+        "Pause all mail {all} or only from source IP or pool {from|any} to {to|any destination} with tag "
+        "{tag|any} and sender domain {sender_domain|any} expires {expires_at|never} reason {reason}"
     ),
     "flood_patterns": (
-        "When {from|any address} hears from {to|anywhere} a reply with code {code|any} and text {text|any},"
-        " pause it for {pause_s|0}, then allow {messages_per_minute|any number of} messages a minute"
-        " for {limits_s|0} because {reason}"
+        "When source IP or pool {from|any} gets a reply from {to|any destination} with code {code|any} and text "
+        "{text|any} pause for {pause_s|0} then limit messages per minute to {messages_per_minute|unlimited} for "
+        "{limits_s|0} reason {reason}"
     ),
     "response_patterns": (
-        "When {to|anybody} answers with code {code|any} and text {text|any}, then {action|leave it}"
-        " after {delay_s|the usual wait} because {reason}"
+        "When {to|any destination} replies with code {code|any} and text {text|any} action {action|default} retry "
+        "delay {delay_s|default} reason {reason}"
     ),
     "rewrite_rules": (
-        "Mail to {recipient|anybody} from {envelope|anybody} with tag {tag|any} goes to {new_recipient|the same}"
-        " with sender {new_envelope|the same} and properties {properties|the same} because {reason}"
+        "For mail to {recipient|any recipient} from {envelope|any sender} with tag {tag|any} set recipient "
+        "{new_recipient|unchanged} sender {new_envelope|unchanged} and properties {properties|unchanged} reason "
+        "{reason}"
     ),
     "suppressions": (
-        "Send nothing to {pattern|ann@example.com} from {sender_domain|anybody} with tag {tag|any}"
-        " until {expires_at|removed} because {reason}"
+        "Suppress mail to {pattern|ann@example.com} from sender domain {sender_domain|any} with tag {tag|any} "
+        "expires {expires_at|never} reason {reason}"
     ),
     "forced_errors": (
-        "Answer for {pattern|ann@example.com} with {code|550} {status|5.0.0} {text|refused by the operator}"
-        " until {expires_at|removed} because {reason}"
+        "Fail mail to {pattern|ann@example.com} with code {code|550} status {status|5.0.0} text {text|refused by "
+        "the operator} expires {expires_at|never} reason {reason}"
     ),
-    "sources": "The address {ip|192.0.2.10} calls itself {ehlo_name|mail.example.com}",
+    "sources": "Source IP {ip|192.0.2.10} uses the EHLO name {ehlo_name|mail.example.com}",
     "pools": (
-        "The pool {name|bulk} sends from {members|192.0.2.10 192.0.2.11=3} until {expires_at|removed} because {reason}"
+        "Pool {name|bulk} sends from {members|192.0.2.10 192.0.2.11=3} expires {expires_at|never} reason {reason}"
     ),
-    "tls_levels": "Connections to {to|everywhere} are encrypted: {level}, until {expires_at|removed} because {reason}",
+    "tls_levels": "Connections to {to|any destination} use TLS level {level} expires {expires_at|never} reason "
+    "{reason}",
     "dns_overrides": (
-        "Mail for {domain|example.com} goes to {hosts|mail.example.com [2001:db8::1]:2525}"
-        " until {expires_at|removed} because {reason}"
+        "Deliver mail for {domain|example.com} to {hosts|mail.example.com [2001:db8::1]:2525} expires "
+        "{expires_at|never} reason {reason}"
     ),
-    "blocks": "Let nobody in from {network|192.0.2.0/24} until {expires_at|removed} because {reason}",
-    "local_addresses": "Mail to {pattern|*@example.com} is our own: {comment|a note}",
+    "blocks": "Block connections from {network|192.0.2.0/24} expires {expires_at|never} reason {reason}",
+    "local_addresses": "Accept local mail for {pattern|*@example.com} comment {comment|optional}",
 }
-"""Kind → text with ``{field|what stands there while it is empty}``. ``from`` and ``to`` stand for the scope."""
+"""The form layout of each rule type, with ``{field|placeholder}`` slots. ``from`` and ``to`` set the scope."""
 
 _FROM, _TO = ("source", "pool"), ("domain", "site")
 _find_fields = re.compile(r"\{(\w+)(?:\|([^}]*))?\}").split
@@ -72,17 +74,17 @@ _WIDE = frozenset({"reason", "comment", "hosts", "members", "properties"})
 
 
 class Blank(NamedTuple):
-    """One place in a sentence where something is typed.
+    """An input field of a rule form.
 
     Attributes:
-        name: Of the argument; ``from`` and ``to`` for two each.
-        before: The words before it.
-        shown: What stands there while it is empty.
-        help: What it means, for screen readers and on hover.
-        choices: What can be chosen; none where anything can be typed.
-        is_flag: Is it on or off?
-        is_wide: Does it take a line of its own?
-        is_required: Must something be typed?
+        name: The argument name. ``from`` covers source and pool; ``to`` covers domain and site.
+        before: The label in front of the field.
+        shown: The placeholder.
+        help: The tooltip and accessible description.
+        choices: The allowed values; empty for free text.
+        is_flag: Whether the field is a checkbox.
+        is_wide: Whether the field takes a full line.
+        is_required: Whether a value is required.
     """
 
     name: str
@@ -96,19 +98,19 @@ class Blank(NamedTuple):
 
 
 def arguments(kind: Kind) -> dict[str, Argument]:
-    """Return all that can be typed for an entry of *kind*, by name."""
+    """Return all arguments of a rule type, by name."""
     said = arguments_of(kind.entry)
     about = {name: said.pop(name) for name in arguments_of(Entry)}
     return said | dict(kind.arguments) | {name: each for name, each in about.items() if name not in kind.without}
 
 
 def fields(kind: Kind) -> tuple[list[Blank], list[Blank]]:
-    """Return the fields of the sentence about an entry of *kind*, and those that are seldom needed."""
+    """Return the main and the advanced form fields of a rule type."""
     return fields_of(kind.name, arguments(kind))
 
 
 def fields_of(name: str, typed: Mapping[str, Argument]) -> tuple[list[Blank], list[Blank]]:
-    """Return the fields of the sentence called *name*, and those of *typed* that it does not have."""
+    """Return the fields in the template *name*, and the remaining fields of *specs*."""
     before, *rest = _find_fields(SENTENCES.get(name, ""))
     sentence, told = [], set()
     for name, shown, after in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
@@ -120,25 +122,25 @@ def fields_of(name: str, typed: Mapping[str, Argument]) -> tuple[list[Blank], li
 
 
 _ASKED = {
-    "source": ("From", "any address"),
+    "source": ("From", "any source IP"),
     "pools": ("in the pools", "none"),
     "domain": ("to the domain", "example.com"),
-    "site": ("with the mail host", "any"),
-    "text": ("A reply that says", "try again later"),
+    "site": ("with the MX host", "any"),
+    "text": ("Reply text", "try again later"),
     "code": ("with code", "421"),
     "status": ("and enhanced code", "4.7.0"),
-    "addresses": ("The addresses", "ann@example.com"),
+    "addresses": ("Addresses", "ann@example.com"),
 }
 
 
 def questions(test: Test) -> list[Blank]:
-    """Return what a tester asks for."""
+    """Return the fields of a rule type's test form."""
     return [_field(name, each, *_ASKED.get(name, (name, ""))) for name, each in test.arguments.items()]
 
 
 def _field(name: str, argument: Argument | None, before: str, shown: str) -> Blank:
     if argument is None:
-        help = "an address of this host, or the name of a pool" if name == "from" else "a domain, or a site's mail host"
+        help = "a source IP or pool name" if name == "from" else "a recipient domain or MX host"
         return Blank(name, before, shown, help)
     how = argument.how
     return Blank(
@@ -154,12 +156,12 @@ def _field(name: str, argument: Argument | None, before: str, shown: str) -> Bla
 
 
 class Typed(NamedTuple):
-    """What was typed, read.
+    """The result of parsing a form.
 
     Attributes:
-        values: Argument → value, for ``Kind.make``.
-        texts: Argument → text, for the command line.
-        mistakes: Blank → what is wrong and what is expected.
+        values: Parsed values by argument, for ``RuleType.build_rule``.
+        texts: The raw input by argument, for the equivalent command.
+        errors: Error messages by field.
     """
 
     values: dict[str, Any]
@@ -168,7 +170,7 @@ class Typed(NamedTuple):
 
 
 def read(kind: Kind, form: Mapping[str, str]) -> Typed:
-    """Read the fields of an editor; empty ones are not typed."""
+    """Parse a rule editor's form. Empty fields count as omitted."""
     given = {name: text.strip() for name, text in form.items() if text.strip()}
     ends = {name: field for field, names in (("from", _FROM), ("to", _TO)) if field in given for name in names}
     if place := given.pop("from", ""):
@@ -180,7 +182,7 @@ def read(kind: Kind, form: Mapping[str, str]) -> Typed:
 
 
 def read_arguments(wanted: Mapping[str, Argument], given: Mapping[str, str], each: str = "") -> Typed:
-    """Read what was typed for *wanted*; of *each* there is one, though the verb takes several."""
+    """Parse *inputs* according to *specs*. *single_field* takes one value, although the CLI accepts several."""
     found = Typed({}, {}, {})
     for name, argument in wanted.items():
         if name in given:
@@ -203,7 +205,7 @@ def _take(found: Typed, name: str, argument: Argument, text: str, *, is_one: boo
         found.values[name], found.texts[name] = True, ""
     elif "choices" in how:
         if text not in map(str, how["choices"]):
-            raise ValueError(f"{text!r} is none of {', '.join(map(str, how['choices']))}")
+            raise ValueError(f"{text!r} is not one of {', '.join(map(str, how['choices']))}")
         found.values[name] = found.texts[name] = text
     elif how.get("action") == "append" or (how.get("nargs") == "+" and not is_one):
         parts = text.split("\n") if how.get("action") == "append" else text.replace(",", " ").split()
@@ -211,7 +213,7 @@ def _take(found: Typed, name: str, argument: Argument, text: str, *, is_one: boo
         found.values[name], found.texts[name] = [how.get("type", str)(part) for part in parts], parts
     elif "type" in how:
         found.values[name], found.texts[name] = how["type"](text), text
-    else:  # the null reverse-path, which the command line has as an empty text
+    else:  # on the command line, the null sender is an empty string
         found.values[name] = found.texts[name] = "" if text == "<>" else text
 
 
@@ -223,7 +225,7 @@ def _is_ip(text: str) -> bool:
 
 
 def command(kind: Kind, texts: Mapping[str, str | list[str]]) -> str:
-    """Return the command that adds the same entry."""
+    """Return the CLI command that adds the same rule."""
     options, places = [], []
     for name, argument in arguments(kind).items():
         if name not in texts:
@@ -251,13 +253,13 @@ def _mask_assignment(text: str) -> str:
 
 
 def texts_of(kind: Kind, row: EntryRow) -> dict[str, str]:
-    """Return what would be typed for an entry: field → text."""
+    """Return the form values for editing an existing rule."""
     found = {}
     for name, argument in arguments(kind).items():
         value = row.values.get(name, row.cells.get(name) if name in kind.arguments and name != "to" else None)
         if value is not None and value is not False:
             found[name] = _text(value, "\n" if argument.how.get("action") == "append" else " ")
-    if "all" in kind.arguments and found.keys() <= {"reason", "expires_at"}:  # an entry without conditions
+    if "all" in kind.arguments and found.keys() <= {"reason", "expires_at"}:  # a rule without conditions
         found["all"] = "on"
     if "site" in found:
         found["to_what"] = "site"
@@ -270,7 +272,7 @@ def texts_of(kind: Kind, row: EntryRow) -> dict[str, str]:
 
 
 def _text(value: Any, between: str) -> str:
-    """Return a value as it is typed, several things with *between* between them."""
+    """Format a value for a form field, joining list items with *separator*."""
     if value is True:
         return "on"
     if isinstance(value, Mapping):
@@ -281,7 +283,7 @@ def _text(value: Any, between: str) -> str:
 
 
 def _item(value: Any) -> str:
-    """Return one of several things: a tag, a number, a pool's member, a mail host."""
+    """Format a list item: a tag, number, pool member or host."""
     if not isinstance(value, Mapping):
         return str(value)
     if "ip" in value:
@@ -291,7 +293,7 @@ def _item(value: Any) -> str:
 
 
 def sentence(said: object) -> str:
-    """Return what the command line says as a sentence, its options as names of fields."""
+    """Turn a CLI error into a sentence, replacing ``--options`` with quoted field names."""
     text = _find_options(r"“\1”", str(said))
     return f"{text[0].upper()}{text[1:]}."
 

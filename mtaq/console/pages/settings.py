@@ -1,4 +1,4 @@
-"""What is configured, and where each value came from; who changed what while it runs."""
+"""The settings and audit log pages."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ router = APIRouter()
 
 @router.get("/settings/changes", name="page:changes")
 async def changes(request: Request, cursor: str = "") -> HTMLResponse:
-    """Who did what."""
+    """Show the audit log."""
     console = request.app.state.console
     return page(request, "changes.html", await console.frame(), "settings", answer=await console.changes.list(cursor))
 
 
 @router.get("/settings", name="page:settings")
 async def settings(request: Request, find: str = "", changed: str = "") -> HTMLResponse:
-    """Every key with its value; those that contain *find*, and only changed ones when asked."""
+    """List the settings, optionally only those that match *find* or differ from their defaults."""
     console = request.app.state.console
     answer = console.settings()
     wanted = find.lower().split()

@@ -1,4 +1,4 @@
-"""The story of one message."""
+"""The message trace page."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from mtaq.console.pages.view import link, page
 
 router = APIRouter()
 
-#: Least part of the width that a span of time gets, so that it is seen.
+#: The minimum width of a time span, so that it stays visible.
 _LEAST_SPAN = 0.8
 
 
 class DrawnSpan(NamedTuple):
-    """A part of the time a message took, and its part of the width."""
+    """A segment of the timeline bar, with its colour and width."""
 
     text: str
     seconds: float
@@ -29,7 +29,7 @@ class DrawnSpan(NamedTuple):
 
 
 def spans_of(spans: Sequence[TimeSpan]) -> list[DrawnSpan]:
-    """Return the parts of a message's time; short ones are drawn wide enough to be seen."""
+    """Lay out *spans* in proportion to their duration, with a minimum width."""
     whole = sum(span.seconds for span in spans) or 1
     widths = [max(span.seconds / whole * 100, _LEAST_SPAN) for span in spans]
     scale = 100 / sum(widths) if widths else 1
@@ -41,11 +41,11 @@ def spans_of(spans: Sequence[TimeSpan]) -> list[DrawnSpan]:
 
 @router.get("/messages/{id}", name="page:message")
 async def message(request: Request, id: str, attempt: int | None = None) -> HTMLResponse:
-    """Everything that is known of one message, and one attempt word for word."""
+    """Show a message's trace and the SMTP transcript of one attempt."""
     console = request.app.state.console
     answer, frame = await console.message(id), await console.frame()
     if answer is None:
-        return page(request, "nothing.html", frame, "messages", 404, what=f"No message {id} is known.")
+        return page(request, "nothing.html", frame, "messages", 404, what=f"Message {id} was not found.")
     attempts = [step.attempt for step in answer.steps if step.attempt is not None]
     last = attempts[-1] if attempts else None
     shown = attempt if attempt in attempts else last
@@ -59,6 +59,6 @@ async def message(request: Request, id: str, attempt: int | None = None) -> HTML
 
 @router.post("/messages/{id}/flush", name="page:flush_message")
 async def flush_message(request: Request, id: str) -> Response:
-    """Try a waiting message now."""
+    """Retry a deferred message now."""
     effect = await request.app.state.console.flush(ids=[id])
     return remember(request, said(effect), None, link(request, "message", id=id))

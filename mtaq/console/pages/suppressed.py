@@ -1,4 +1,4 @@
-"""Who gets nothing: found by address, added by a sentence or a file, taken as a file."""
+"""The suppression list pages: search, add, remove, import and export."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ router = APIRouter()
 
 @router.get("/suppressed", name="page:suppressed")
 async def suppressed(request: Request, find: str = "") -> Response:
-    """Show the first entries, or those that hold an address."""
+    """Show a page of suppressions, or those that match an address."""
     return await _show(request, find, {}, {})
 
 
@@ -47,7 +47,7 @@ async def _show(request: Request, find: str, texts: dict[str, str], mistakes: di
 
 @router.post("/suppressed", name="page:suppress")
 async def suppress(request: Request) -> Response:
-    """Send nothing to somebody."""
+    """Add a suppression."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     typed = read_arguments(arguments_of(Suppression), form, "pattern")
     if typed.mistakes:
@@ -56,7 +56,7 @@ async def suppress(request: Request) -> Response:
     store = request.app.state.console.suppressed
     await store.put([entry])
     undo = partial(store.remove, entry.pattern, entry.sender_domain, entry.tag)
-    return remember(request, f"{entry.pattern} gets nothing from now on.", undo, link(request, "suppressed"))
+    return remember(request, f"{entry.pattern} was added to the suppression list.", undo, link(request, "suppressed"))
 
 
 @router.post("/suppressed/remove", name="page:unsuppress")
@@ -66,18 +66,18 @@ async def remove(
     sender: Annotated[str, Form()] = "",
     tag: Annotated[str, Form()] = "",
 ) -> Response:
-    """Send to somebody again."""
+    """Remove a suppression."""
     store = request.app.state.console.suppressed
     entry = await store.remove(pattern, "" if sender == "<>" else sender or None, tag or None)
     undo = None if entry is None else partial(store.put, [entry])
-    return remember(request, f"{pattern} gets mail again.", undo, link(request, "suppressed"))
+    return remember(request, f"{pattern} was removed from the suppression list.", undo, link(request, "suppressed"))
 
 
 @router.get("/suppressed.csv", name="page:suppressed_file")
 async def file(request: Request) -> Response:
-    """Return all entries as `mtaq suppress import` reads them, marked as UTF-8 for spreadsheets."""
+    """Export all suppressions as CSV, with a byte order mark for spreadsheets."""
     pieces: Iterator[str] = request.app.state.console.suppressed.file()
-    first = await run_in_threadpool(next, pieces)  # what fails at once is said, not cut off
+    first = await run_in_threadpool(next, pieces)  # report early errors before the response starts
     return StreamingResponse(
         chain(["\ufeff", first], pieces), media_type="text/csv",
         headers={"Content-Disposition": 'attachment; filename="suppressed.csv"'},
@@ -86,7 +86,7 @@ async def file(request: Request) -> Response:
 
 @router.get("/suppressed/import", name="page:bring_suppressed")
 async def bring(request: Request) -> Response:
-    """Ask for a file."""
+    """Show the upload form."""
     return await _import(request, {}, {})
 
 
@@ -94,8 +94,8 @@ async def _import(
     request: Request, texts: Mapping[str, str], mistakes: Mapping[str, str],
     effect: ImportEffect | None = None, name: str = "",
 ) -> Response:  # fmt: skip
-    text = "Bring a list of addresses that get nothing." if effect is None else effect.sentences[0].text
-    more = "" if effect is None else "Nothing is changed yet."
+    text = "Import a suppression list." if effect is None else effect.sentences[0].text
+    more = "" if effect is None else "Nothing has been changed yet."
     return page(
         request, "suppressed_import.html", await request.app.state.console.frame(), "suppressed",
         422 if mistakes else 200, headline=Headline(text=text, more=more),
@@ -105,9 +105,9 @@ async def _import(
 
 @router.post("/suppressed/import", name="page:check_suppressed")
 async def check(request: Request) -> Response:
-    """Say what a file would do."""
+    """Store an uploaded file and redirect to its preview."""
     if int(request.headers.get("content-length", MOST_BYTES)) >= MOST_BYTES:
-        return await _import(request, {}, {"file": "The file is larger than 1 GB. Import it by mtaq suppress import."})
+        return await _import(request, {}, {"file": "The file is larger than 1 GB. Use mtaq suppress import instead."})
     form = await request.form(max_files=1)
     texts = {name: text.strip() for name, text in form.items() if isinstance(text, str) and text.strip()}
     upload = form.get("file")
@@ -125,7 +125,7 @@ async def check(request: Request) -> Response:
 
 @router.get("/suppressed/import/{name}", name="page:import_suppressed")
 async def look(request: Request, name: str) -> Response:
-    """Show what a file would do."""
+    """Show the preview of an import."""
     brought = request.app.state.console.uploads.find(name)
     if brought is None:
         return back_to(request, "bring_suppressed")
@@ -133,19 +133,19 @@ async def look(request: Request, name: str) -> Response:
 
 
 def import_of(file: IO[bytes], texts: Mapping[str, str]) -> Import:
-    """Return a file with what was typed beside it: ``reason``, ``expires_at``, ``encoding``.
+    """Create an import from *file* and the form's ``reason``, ``expires_at`` and ``encoding``.
 
     Raises:
-        FieldError: One of these is wrong.
+        FieldError: A form value is invalid.
     """
     arguments = {name: arguments_of(Suppression)[name] for name in ("reason", "expires_at")}
     typed = read_arguments(arguments, texts)
     encoding = texts.get("encoding")
     try:
         if encoding is not None and not "a".encode(encoding):
-            typed.mistakes["encoding"] = f"{encoding} is not for text."
+            typed.mistakes["encoding"] = f"{encoding} is not a text encoding."
     except LookupError:
-        typed.mistakes["encoding"] = f"{encoding} is not an encoding. Write one like cp1252 or iso-8859-2."
+        typed.mistakes["encoding"] = f"{encoding} is not an encoding. Enter one like cp1252 or iso-8859-2."
     if typed.mistakes:
         raise FieldError(*next(iter(typed.mistakes.items())))
     flags = {arguments[name].flags[0]: str(text) for name, text in typed.texts.items()}
@@ -154,11 +154,11 @@ def import_of(file: IO[bytes], texts: Mapping[str, str]) -> Import:
 
 @router.post("/suppressed/import/{name}", name="page:take_suppressed")
 async def take(request: Request, name: str) -> Response:
-    """Add the entries of a file whose effect was shown."""
+    """Apply an import that has been previewed."""
     console = request.app.state.console
     brought = console.uploads.find(name)
     if brought is None:
-        return await _import(request, {}, {"file": "That file is not kept any more. Choose it again."})
+        return await _import(request, {}, {"file": "The upload has expired. Choose the file again."})
     try:
         effect = await brought.take(console.suppressed)
     except FieldError as error:

@@ -1,4 +1,4 @@
-"""The live tail: events as they happen. The lines come by script; the page itself says what is followed."""
+"""The live tail page. JavaScript streams the events into it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ router = APIRouter()
 
 @router.get("/tail", name="page:tail")
 async def tail(request: Request, query: str = "", kept: str = "") -> Response:
-    """Follow the events that a query means."""
+    """Show the live tail for a query."""
     if kept:
         return back_to(request, "tail", {"query": f"{kept} {query}".strip()})
     frame = await request.app.state.console.frame()
@@ -26,10 +26,10 @@ async def tail(request: Request, query: str = "", kept: str = "") -> Response:
         words, told = tokens(request, query, "tail"), str(parse_query(query, now=utc_now()))
     except QueryError as error:
         return meaningless(request, frame, "tail", query, error)
-    headline = Headline(text=f"Following {told}" if told else "Following all events", more="The newest stand first.")
+    headline = Headline(text=f"Following {told}" if told else "Following all events", more="Newest first.")
     return page(
         request, "tail.html", frame, "tail",
         headline=headline, query=told, tokens=words, search_at=link(request, "tail"),
-        search_for="add a filter, -word hides", stream=f"/api/v1/tail?{urlencode({'query': told})}",
+        search_for="add a filter; -word excludes", stream=f"/api/v1/tail?{urlencode({'query': told})}",
         filter=link(request, "tail", {"query": f"{told} "}) if told else f"{link(request, 'tail')}?query=",
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Pages about where mail stands: now, sites, queues."""
+"""The dashboard, site and queue pages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ STATIONS = {
 
 @router.get("/", name="page:now")
 async def now(request: Request, span: Span = "hour") -> HTMLResponse:
-    """Does mail move, what needs a look, what waits and why."""
+    """Show the dashboard."""
     console = request.app.state.console
     answer = await console.now(span)
     return page(
@@ -42,7 +42,7 @@ async def now(request: Request, span: Span = "hour") -> HTMLResponse:
 
 
 def _spans(request: Request, chosen: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
-    """Return how far back a chart can reach: names, addresses, and which it is."""
+    """Return the chart's period selector as (label, URL, is selected) tuples."""
     names: dict[Span, str] = {"hour": "Hour", "day": "Day"}
     return [
         (name, link(request, route, {} if each == "hour" else {"span": each}, **parts), each == chosen)
@@ -52,7 +52,7 @@ def _spans(request: Request, chosen: Span, route: str, **parts: str) -> list[tup
 
 @router.get("/sites", name="page:sites")
 async def sites(request: Request, cursor: str = "") -> HTMLResponse:
-    """All sites, those with the most waiting messages first."""
+    """List sites, ordered by the number of waiting messages."""
     console = request.app.state.console
     answer = await console.sites(cursor or None)
     return page(request, "sites.html", await console.frame(), "sites", answer=answer)
@@ -60,7 +60,7 @@ async def sites(request: Request, cursor: str = "") -> HTMLResponse:
 
 @router.get("/queues", name="page:queues")
 async def queues(request: Request) -> HTMLResponse:
-    """Where messages pile up, when waiting ones are tried, what could not be understood."""
+    """Show queue depths, the retry schedule and dead letters."""
     console = request.app.state.console
     answer = await console.queues()
     names = {queue.role: queue.name for queue in answer.queues}
@@ -76,14 +76,14 @@ LENGTHS = (
     ("1 hour", "1h"),
     ("4 hours", "4h"),
     ("1 day", "1d"),
-    ("as long as it takes", ""),
+    ("an unlimited time", ""),
 )
-"""How long a pause may last, and how that is typed."""
+"""The label and form value of each pause duration."""
 
 
 @router.get("/sites/{site:path}", name="page:site")
 async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse:
-    """What holds mail to one site."""
+    """Show delivery statistics, limits and pauses for one site."""
     console = request.app.state.console
     answer = await console.site(site, span)
     frame = await console.frame()
@@ -100,8 +100,8 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
 
 
 def _said(pause: EntryRow) -> dict[str, str]:
-    """Return a pause in words: what ends it, why it is there."""
-    end = "until somebody resumes it" if pause.expires_at is None else f"until {words.clock(pause.expires_at)} UTC"
+    """Describe a pause's expiry and reason."""
+    end = "until resumed" if pause.expires_at is None else f"until {words.clock(pause.expires_at)} UTC"
     return {"id": pause.id, "title": f"Paused {end}", "text": pause.reason or "No reason was given."}
 
 
@@ -113,43 +113,43 @@ async def pause_site(
     length: Annotated[str, Form(alias="for")] = "1h",
     reason: Annotated[str, Form(max_length=500)] = "",
 ) -> Response:
-    """Deliver nothing there for a while."""
+    """Pause delivery to a site."""
     form = {"from": source, "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
     kind = KINDS["pauses"]
     typed = read(kind, form | {"expires_at": length, "reason": reason})
     if typed.mistakes:
         raise FieldError(*next(iter(typed.mistakes.items())))
-    text, back = "Paused. Nothing more goes there.", link(request, "site", site=site)
+    text, back = "Paused delivery to this site.", link(request, "site", site=site)
     return await change(request, kind.name, text, back, [make_entry(kind, typed.values)])
 
 
 @router.post("/sites/{site:path}/resume", name="page:resume_site")
 async def resume_site(request: Request, site: str, id: Annotated[str, Form()]) -> Response:
-    """End a pause."""
+    """Resume delivery to a site."""
     back = link(request, "site", site=site)
-    return await change(request, "pauses", "Resumed. What waits there goes out.", back, remove=[id])
+    return await change(request, "pauses", "Resumed. Queued messages will be delivered.", back, remove=[id])
 
 
 @router.post("/sites/{site:path}/flush", name="page:flush_site")
 async def flush_site(request: Request, site: str) -> Response:
-    """Try now what waits for a site."""
+    """Retry a site's deferred messages now."""
     effect = await request.app.state.console.flush(site=site)
     return remember(request, said(effect), None, link(request, "site", site=site))
 
 
 def said(effect: Effect) -> str:
-    """Return what was done, in words."""
+    """Join the sentences of *effect* into one message."""
     return " ".join(sentence.text for sentence in effect.sentences)
 
 
 def _hour(found: dict[str, float | None]) -> list[tuple[str, str]]:
-    """Return the figures of the last hour as people read them, those that are known."""
+    """Format the last hour's figures, omitting unknown ones."""
     return [(name, write(found[key])) for key, name, write in _FIGURES if found.get(key) is not None]
 
 
 _FIGURES: tuple[tuple[str, str, Callable[[float | None], str]], ...] = (
     ("delivered", "Delivered", words.number),
-    ("first_try", "Accepted at first try", words.percent),
+    ("first_try", "Delivered on first attempt", words.percent),
     ("deferred", "Deferred", words.number),
     ("failed", "Failed", words.number),
 )
@@ -157,6 +157,6 @@ _FIGURES: tuple[tuple[str, str, Callable[[float | None], str]], ...] = (
 
 @router.post("/resume/{id}", name="page:resume")
 async def resume(request: Request, id: str) -> Response:
-    """End a pause from a list of what needs a look."""
+    """Remove a pause from a dashboard alert."""
     back = link(request, "now")
-    return await change(request, "pauses", "Resumed. What waits there goes out.", back, remove=[id])
+    return await change(request, "pauses", "Resumed. Queued messages will be delivered.", back, remove=[id])

@@ -1,4 +1,4 @@
-"""What was done can be undone for a while: a button on the next page."""
+"""Flash messages with an undo button, shown on the page that follows a change."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from mtaq.state.entry import Entry
 
 router = APIRouter()
 
-#: The button stays for ten seconds; people without the script may take longer.
+#: JavaScript hides the button after ten seconds; without it, users may take longer.
 LASTS_S = 60.0
-#: Most that are remembered; the oldest are forgotten first.
+#: The oldest actions are evicted beyond this number.
 MOST = 1000
 
 
@@ -25,13 +25,13 @@ Undo = Callable[[], Awaitable[object]]
 
 
 class Done(NamedTuple):
-    """Something that was changed.
+    """A completed action that may be undone.
 
     Attributes:
-        text: What was done, as a sentence.
-        undo: What brings back what was there; ``None`` when nothing does.
-        back: The page to return to.
-        until_s: On the monotonic clock.
+        text: The confirmation message.
+        undo: Reverts the action; ``None`` if it is irreversible.
+        return_url: The page to return to.
+        deadline_s: The monotonic time at which the undo expires.
     """
 
     text: str
@@ -49,7 +49,7 @@ def _known(request: Request) -> dict[str, Done]:
 
 
 def remember(request: Request, text: str, undo: Undo | None, back: str) -> RedirectResponse:
-    """Go back to a page that says what was done and offers to undo it."""
+    """Redirect to *return_url*, where *text* is shown with an optional undo button."""
     known = _known(request)
     while len(known) >= MOST:
         known.pop(next(iter(known)))
@@ -61,14 +61,14 @@ def remember(request: Request, text: str, undo: Undo | None, back: str) -> Redir
 async def change(
     request: Request, kind: str, text: str, back: str, put: Sequence[Entry] = (), remove: Sequence[str] = ()
 ) -> RedirectResponse:
-    """Change entries of *kind*, and go back to a page that offers to undo it."""
+    """Change rules of type *kind* and redirect to a page that offers an undo."""
     console = request.app.state.console
     undo = await console.change_entries(kind, put, remove)
     return remember(request, text, partial(console.change_entries, *undo), back)
 
 
 def done_on(request: Request) -> dict[str, Any] | None:
-    """Return what a page says was done before it; ``None`` for nothing, or when that was long ago."""
+    """Return the flash message for this request, or ``None`` if there is none or it has expired."""
     token = request.query_params.get("done", "")
     done = _known(request).get(token)
     if done is None or done.until_s < time.monotonic():
@@ -79,7 +79,7 @@ def done_on(request: Request) -> dict[str, Any] | None:
 
 @router.post("/undo/{token}", name="page:undo")
 async def undo(request: Request, token: str) -> RedirectResponse:
-    """Bring back what was there."""
+    """Revert a recent action."""
     done = _known(request).pop(token, None)
     if done is None or done.undo is None:
         return RedirectResponse("/", status_code=303)

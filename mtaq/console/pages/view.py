@@ -1,6 +1,6 @@
-"""How pages are made: templates, and what stands around each page.
+"""Template rendering and the layout shared by all pages.
 
-What mail brings is escaped like everything else, and loses characters that nobody sees.
+All values are HTML-escaped, and invisible characters are replaced in text that comes from mail.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ TEMPLATES.filters |= {
     "duration": words.duration,
     "size": words.size,
     "plain": words.plain,
-    "marked": lambda text: Markup("").join(  # what stands between backticks is code
+    "marked": lambda text: Markup("").join(  # render text between backticks as code
         Markup("<code>{}</code>").format(part) if index % 2 else escape(part)
         for index, part in enumerate(text.split("`"))
     ),
@@ -52,13 +52,13 @@ TEMPLATES.filters |= {
 
 
 class MenuEntry(NamedTuple):
-    """A page in the menu.
+    """A menu item.
 
     Attributes:
-        key: Of the page, and of its number in ``Frame.badges``.
-        name: As people read it.
-        route: The name of its route.
-        letter: Pressed after ``g``.
+        key: The page's key, also used in ``Frame.badges``.
+        name: The label.
+        route: The route name.
+        letter: The keyboard shortcut, pressed after ``g``.
     """
 
     key: str
@@ -71,7 +71,7 @@ MENU: tuple[tuple[str, tuple[MenuEntry, ...]], ...] = (
     (
         "",
         (
-            MenuEntry("now", "Now", "now", letter="n"),
+            MenuEntry("now", "Dashboard", "now", letter="n"),
             MenuEntry("sites", "Sites", "sites", letter="s"),
             MenuEntry("queues", "Queues", "queues", letter="q"),
             MenuEntry("messages", "Messages", "messages", letter="m"),
@@ -83,41 +83,41 @@ MENU: tuple[tuple[str, tuple[MenuEntry, ...]], ...] = (
         (
             MenuEntry("limits", "Limits and warm-up", "limits", letter="l"),
             MenuEntry("pauses", "Pauses", "pauses"),
-            MenuEntry("replies", "Replies", "replies"),
+            MenuEntry("replies", "Reply patterns", "replies"),
             MenuEntry("rewrites", "Rewrites", "rewrites"),
-            MenuEntry("suppressed", "Suppressed", "suppressed"),
+            MenuEntry("suppressed", "Suppression list", "suppressed"),
         ),
     ),
     (
         "Identity",
         (
             MenuEntry("sources", "Sources and pools", "sources"),
-            MenuEntry("signing", "Signing and TLS", "dkim"),
+            MenuEntry("signing", "DKIM and TLS", "dkim"),
             MenuEntry("clients", "Clients", "clients"),
         ),
     ),
     ("", (MenuEntry("reports", "Reports", "reports"), MenuEntry("settings", "Settings", "settings"))),
 )
-"""The same on every page; who sees the mail of some domains only has the entries for that."""
+"""The main menu. Users restricted to some domains see only the pages that they can access."""
 
-_TABS = {"now": "Now", "sites": "Sites", "messages": "Find", "tail": "Tail"}
+_TABS = {"now": "Dashboard", "sites": "Sites", "messages": "Search", "tail": "Tail"}
 
 
 @cache
 def static(name: str) -> str:
-    """Return the address of a file of ours; another one when it changed, so browsers may keep it."""
+    """Return the URL of a static file, with a content hash for cache busting."""
     digest = hashlib.blake2b((STATIC / name).read_bytes(), digest_size=6).hexdigest()
     return f"/static/{name}?{digest}"
 
 
 @lru_cache(maxsize=2000)
 def _path(app: FastAPI, route: str, parts: tuple[tuple[str, str], ...]) -> str:
-    """Return the path of a page; remembered, because the library tries all routes, and a page has many links."""
+    """Return the path of a page. Cached because Starlette searches all routes for every link."""
     return quote(str(app.url_path_for(f"page:{route}", **dict(parts))), safe="/,:*@=+")
 
 
 def link(request: Request, route: str, /, query: Mapping[str, object] | None = None, **parts: str) -> str:
-    """Return the address of a page."""
+    """Return the URL of a page."""
     path = _path(request.app, route, tuple(parts.items()))
     asked = urlencode({name: value for name, value in (query or {}).items() if value not in (None, "")})
     return f"{path}?{asked}" if asked else path
@@ -126,12 +126,12 @@ def link(request: Request, route: str, /, query: Mapping[str, object] | None = N
 def back_to(
     request: Request, route: str, /, query: Mapping[str, object] | None = None, **parts: str
 ) -> RedirectResponse:
-    """Send the browser to a page after a change, so that loading it again changes nothing."""
+    """Redirect with 303, so that reloading the page does not repeat the change."""
     return RedirectResponse(link(request, route, query, **parts), status_code=303)
 
 
 def around(request: Request, frame: Frame, here: str) -> dict[str, Any]:
-    """Return what stands around a page: menu, search, who is logged in."""
+    """Return the layout's template context: menu, search box and current user."""
     menu = [
         (group, [_entry(request, place, frame, here) for place in places if _is_open(request, place, frame)])
         for group, places in MENU
@@ -144,7 +144,7 @@ def around(request: Request, frame: Frame, here: str) -> dict[str, Any]:
         "hosts": frame.summary,
         "menu": [(group, entries) for group, entries in menu if entries],
         "tabs": [entry | {"name": _TABS[entry["key"]]} for entry in menu[0][1] if entry["key"] in _TABS],
-        "user": f"{frame.user or 'No login'}, {_MAY[frame.role]}{_where(frame)}",
+        "user": f"{frame.user or 'Authentication disabled'} ({_MAY[frame.role]}{_where(frame)})",
         "role": frame.role,
         "login": frame.user,
         "now": frame.at,
@@ -156,7 +156,7 @@ def around(request: Request, frame: Frame, here: str) -> dict[str, Any]:
 
 
 def _exists(request: Request, route: str, **parts: str) -> bool:
-    """Is there such a page or button? Only what exists is shown."""
+    """Return whether a route with this name is registered."""
     try:
         _path(request.app, route, tuple(parts.items()))
     except NoMatchFound:
@@ -165,15 +165,15 @@ def _exists(request: Request, route: str, **parts: str) -> bool:
 
 
 def _is_open(request: Request, place: MenuEntry, frame: Frame) -> bool:
-    """Does a page exist, and would it answer this reader?"""
+    """Return whether a menu item's page exists and the current user can access it."""
     return _exists(request, place.route) and (frame.domains is None or is_for_domains(link(request, place.route)))
 
 
 def _where(frame: Frame) -> str:
-    return "" if frame.domains is None else f" at {', '.join(frame.domains)}"
+    return "" if frame.domains is None else f" for {', '.join(frame.domains)}"
 
 
-_MAY = {"view": "may look", "operate": "may operate", "admin": "may do everything"}
+_MAY = {"view": "read-only", "operate": "operator", "admin": "full access"}
 
 
 def _entry(request: Request, place: MenuEntry, frame: Frame, here: str) -> dict[str, Any]:
@@ -188,16 +188,16 @@ def _entry(request: Request, place: MenuEntry, frame: Frame, here: str) -> dict[
 
 
 def page(request: Request, template: str, frame: Frame, here: str, /, status: int = 200, **values: Any) -> HTMLResponse:
-    """Return a page; *here* is its key in the menu."""
+    """Render a page. *menu_key* selects the highlighted menu item."""
     shell = around(request, frame, here)
 
     def url(route: str, /, **parts: str) -> str:
         return link(request, route, None, **parts)
 
     def may(role: str) -> Markup:
-        """Return what a button has that needs *role*."""
+        """Return HTML attributes that disable a button if the user lacks *role*."""
         allowed = _ROLES.index(frame.role) >= _ROLES.index(role)
-        return Markup("") if allowed else Markup(' disabled title="Needs the role {}"').format(role)
+        return Markup("") if allowed else Markup(' disabled title="Requires the role {}"').format(role)
 
     common = {
         "shell": shell,

@@ -1,4 +1,4 @@
-"""The kinds of entries, one file each; a file put here is a kind more."""
+"""The rule types, one per module. Modules in this package are imported and registered automatically."""
 
 from importlib import import_module
 from pkgutil import iter_modules

@@ -1,7 +1,7 @@
-"""The blocked list: which clients may not connect.
+"""Block client IPs and networks.
 
-The question comes for every connection. For each length of prefix in use there is one dictionary, so the answer takes
-as many look-ups as there are lengths, however many networks are blocked; answers are remembered.
+The list is checked on every connection. There is one dictionary per prefix length in use, so lookup cost does not
+depend on the number of networks. Results are cached.
 """
 
 from __future__ import annotations
@@ -19,15 +19,19 @@ from mtaq.state.values import parse_network
 _REMEMBERED = 4096
 
 Tables = dict[int, dict[int, "Block"]]
-"""Bits behind the prefix → the prefix as a number → its entry."""
+"""Blocks by number of host bits, then by network prefix as an integer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Block(Entry):
-    """A network that may not connect."""
+    """A network whose clients may not connect."""
 
     network: str = typed(
-        "", "NETWORK", lambda text: str(parse_network(text)), "an address, or CIDR like 192.0.2.0/24", nargs="+"
+        "",
+        "NETWORK",
+        lambda text: str(parse_network(text)),
+        "an IP address, or a CIDR network such as 192.0.2.0/24",
+        nargs="+",
     )
 
     def _id(self) -> str:
@@ -35,7 +39,7 @@ class Block(Entry):
 
 
 class BlockList:
-    """A set of blocked networks. For one thread at a time."""
+    """A set of blocked networks. Not thread-safe."""
 
     def __init__(self, blocks: Iterable[Block]) -> None:
         self._tables: dict[int, Tables] = {4: {}, 6: {}}
@@ -44,14 +48,14 @@ class BlockList:
             self._insert(block)
 
     def add(self, block: Block) -> None:
-        """Block one network more, or differently."""
+        """Add or replace a block."""
         self._insert(block)
         self._answers.clear()
 
     def find(self, ip: str, now: datetime) -> Block | None:
-        """Return the entry of the smallest network that holds *ip* and has not ended at *now*, or ``None``.
+        """Return the most specific unexpired block that contains *ip*, or ``None``.
 
-        What is no IP address (a Unix socket's peer) is never blocked.
+        Peers without an IP address (Unix sockets) are never blocked.
         """
         covering = self._answers.get(ip)
         if covering is None:
@@ -77,9 +81,9 @@ class BlockList:
         return tuple(block for block in found if block is not None)
 
 
-@functools.lru_cache(maxsize=50_000)  # nearly everything is the same when the list is built anew
+@functools.lru_cache(maxsize=50_000)  # most networks are unchanged when the list is rebuilt
 def _numbers(text: str) -> tuple[int, int, int]:
-    """Return a network's IP version, the bits behind its prefix, and its prefix as a number."""
+    """Return a network's IP version, number of host bits, and prefix as an integer."""
     network = plain_network(text)
     bits = network.max_prefixlen - network.prefixlen
     return network.version, bits, int(network.network_address) >> bits
@@ -105,11 +109,11 @@ Kind(
     entry=Block,
     table=BlockList,
     verb="block",
-    adding="refuse clients from these networks; an entry that is there is replaced",
+    adding="reject connections from these networks; replaces existing blocks for them",
     each="network",
     named_by=("network",),
     said=lambda block, is_new: f"blocked {block.network}",
-    nothing="nobody is blocked",
+    nothing="no blocked networks",
     row=_row,
     order=_order,
     for_reception=True,

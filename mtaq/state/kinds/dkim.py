@@ -1,6 +1,6 @@
-"""Keys to sign with.
+"""Manage DKIM signing keys.
 
-A private key is a secret: no message of an error repeats any of it.
+Error messages never include any part of a private key.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from mtaq.state.values import MOST_ITEMS, parse_domain_only, parse_end, parse_sc
 
 Algorithm = Literal["rsa-sha256", "ed25519-sha256"]
 
-#: Verifiers need not accept less, nor more than the second (RFC 8301 §3.2).
+#: The range of key sizes that verifiers must support (RFC 8301 §3.2).
 LEAST_RSA_BITS, MOST_RSA_BITS = 1024, 4096
 GENERATED_RSA_BITS = 2048
 
-#: Longest PEM that is looked at; one of 4096 bits has 3,300 characters.
+#: A 4096-bit key takes about 3,300 characters.
 _LONGEST_PEM = 20_000
 
 _FIELD_NAME = re.compile(r"[!-9;-~]{1,76}", re.ASCII)
@@ -47,38 +47,40 @@ _LONGEST_STRING = 255
 
 
 def _field_name(text: str) -> str:
-    """Read the name of a header field (RFC 5322 §3.6.8)."""
+    """Validate and lowercase a header name (RFC 5322 §3.6.8)."""
     if not _FIELD_NAME.fullmatch(text):
-        raise ValueError(f"{text!r} is not the name of a header field")
+        raise ValueError(f"{text!r} is not a valid header name")
     return text.lower()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DkimKey(Entry):
-    """A key to sign with. Its end (``expires_at``) is when it is used no longer; its id the DNS name of its record.
+    """A DKIM signing key. Its ID is the DNS name of its TXT record.
 
     Attributes:
-        pem: The private key. Secret.
-        signs: Domains in ``From:`` that it signs for; may hold ``*.example.com``. Without any it is its own.
+        pem: The private key (secret).
+        signs: The ``From:`` domains to sign, which may be wildcards (``*.example.com``). Defaults to *domain*.
     """
 
-    domain: str = typed("", "DOMAIN", parse_domain_only, "d= of the signature")
-    selector: str = typed("", "SELECTOR", parse_word, "a name for the key, such as s2026; s= of the signature")
+    domain: str = typed("", "DOMAIN", parse_domain_only, "the signing domain (d= tag)")
+    selector: str = typed("", "SELECTOR", parse_word, "the selector (s= tag), such as s2026")
     pem: str = field(repr=False)
     algorithm: Algorithm
     signs: tuple[str, ...] = typed(
         "--signs", "DOMAIN", parse_scope_domain,
-        "sign for this domain in From:, perhaps *.example.com; default: its own domain; may be repeated",
+        "sign mail with this From: domain or wildcard (*.example.com); default: the signing domain; may be repeated",
         action="append", usually=[],
     )  # fmt: skip
     headers: tuple[str, ...] = typed(
-        "--header", "NAME", _field_name, "sign this field as well; may be repeated", action="append", default=()
+        "--header", "NAME", _field_name, "also sign this header; may be repeated", action="append", default=()
     )
-    starts_at: datetime | None = typed("--starts", "WHEN", parse_end, "not before: as --expires", default=None)
+    starts_at: datetime | None = typed(
+        "--starts", "WHEN", parse_end, "when to start signing; same format as --expires", default=None
+    )
 
     def _check(self) -> None:
         if len(self.signs) > MOST_ITEMS or len(self.headers) > MOST_ITEMS:
-            raise ValueError(f"expected at most {MOST_ITEMS} domains and fields")
+            raise ValueError(f"expected at most {MOST_ITEMS} domains and headers")
         signs = tuple(dict.fromkeys(self.signs)) or (self.domain,)
         self._set(signs=signs, headers=tuple(dict.fromkeys(self.headers)))
 
@@ -87,17 +89,19 @@ class DkimKey(Entry):
 
 
 def key_facts(pem: str) -> dict[str, Any]:
-    """Return ``pem`` and ``algorithm`` of an entry. It does not do so itself: loading a thousand keys takes seconds.
+    """Parse a private key into the ``pem`` and ``algorithm`` fields of a ``DkimKey``.
+
+    ``DkimKey`` does not do this itself, because parsing a thousand keys takes seconds.
 
     Raises:
-        ValueError: *pem* is not a key that DKIM knows.
+        ValueError: *pem* is not a valid DKIM key.
     """
     key = _private_key(pem)
     return {"pem": _pem(key), "algorithm": "rsa-sha256" if isinstance(key, RSAPrivateKey) else "ed25519-sha256"}
 
 
 def dkim_keys(control: LiveControl, domain: str) -> Sequence[DkimKey]:
-    """Return the keys that sign for *domain* in ``From:``."""
+    """Return the active signing keys for the ``From:`` domain *domain*."""
     if "dkim_keys" not in control.tables:
         return ()
     table: dict[str, list[DkimKey]] = control.tables["dkim_keys"]
@@ -114,17 +118,17 @@ def _by_domain(keys: Iterable[DkimKey]) -> dict[str, list[DkimKey]]:
 
 
 def generate(algorithm: Algorithm) -> str:
-    """Return a new private key as PEM; RSA takes up to a second."""
+    """Generate a private key in PEM format. RSA can take up to a second."""
     if algorithm == "rsa-sha256":
         return _pem(generate_private_key(public_exponent=65537, key_size=GENERATED_RSA_BITS))
     return _pem(Ed25519PrivateKey.generate())
 
 
 def record_of(pem: str) -> str:
-    """Return the content of the TXT record for a private key.
+    """Return the DNS TXT record value for a private key.
 
     Raises:
-        ValueError: *pem* is not a key that DKIM knows.
+        ValueError: *pem* is not a valid DKIM key.
     """
     key = _private_key(pem)
     if isinstance(key, RSAPrivateKey):
@@ -135,7 +139,7 @@ def record_of(pem: str) -> str:
 
 
 def zone_line(name: str, content: str) -> str:
-    """Return a record as it stands in a zone file, in strings that are short enough."""
+    """Format a TXT record for a zone file, splitting the value into strings of at most 255 characters."""
     strings = [content[place : place + _LONGEST_STRING] for place in range(0, len(content), _LONGEST_STRING)]
     quoted = " ".join(f'"{string}"' for string in strings)
     return f"{name}. IN TXT ( {quoted} )"
@@ -149,14 +153,14 @@ def _private_key(pem: str) -> RSAPrivateKey | Ed25519PrivateKey:
     except TypeError:
         raise ValueError("the key is encrypted; expected one without a password") from None
     except (ValueError, UnsupportedAlgorithm):
-        raise ValueError("not a private key in PEM; expected one for RSA or Ed25519") from None
+        raise ValueError("not a PEM private key; expected an RSA or Ed25519 key") from None
     if isinstance(key, RSAPrivateKey):
         if not LEAST_RSA_BITS <= key.key_size <= MOST_RSA_BITS:
-            raise ValueError(f"an RSA key of {key.key_size} bits; expected {LEAST_RSA_BITS} to {MOST_RSA_BITS}")
+            raise ValueError(f"the RSA key has {key.key_size} bits; expected {LEAST_RSA_BITS} to {MOST_RSA_BITS}")
         return key
     if isinstance(key, Ed25519PrivateKey):
         return key
-    raise ValueError("a key that is neither for RSA nor for Ed25519; DKIM knows no other")
+    raise ValueError("unsupported key type; DKIM supports only RSA and Ed25519")
 
 
 def _pem(key: RSAPrivateKey | Ed25519PrivateKey) -> str:
@@ -164,7 +168,7 @@ def _pem(key: RSAPrivateKey | Ed25519PrivateKey) -> str:
 
 
 def _read(values: dict[str, Any]) -> dict[str, Any]:
-    if "key" not in values:  # a new one
+    if "key" not in values:  # a newly generated key
         return values
     if values["key"] == "-":
         pem = sys.stdin.read(_LONGEST_PEM)
@@ -189,13 +193,13 @@ Kind(
     entry=DkimKey,
     table=_by_domain,
     verb="dkim",
-    adding="sign with a key that is there, in place of one with the same domain and selector",
+    adding="import a DKIM private key; replaces any key with the same domain and selector",
     one="DKIM key",
-    nothing="there is no key",
+    nothing="no DKIM keys",
     row=_row,
     arguments={
         "key": argument(
-            "--key", "FILE", None, "the private key in PEM, RSA or Ed25519; - is standard input", required=True
+            "--key", "FILE", None, "an RSA or Ed25519 private key in PEM format; - reads standard input", required=True
         )
     },
     read=_read,

@@ -1,4 +1,4 @@
-"""Mail hosts in the place of those in DNS."""
+"""Override the MX hosts of a domain."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.state.values import MOST_ITEMS, parse_host, parse_scope_domain
 
 @dataclass(frozen=True, slots=True)
 class OverrideHost:
-    """A mail host that an operator names: a name or an IP address, and a port where it is not the usual one."""
+    """A hostname or IP address to deliver to, with an optional port."""
 
     host: str
     port: int | None = None
@@ -25,24 +25,24 @@ class OverrideHost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DnsOverride(Entry):
-    """Where mail for a domain goes, whatever DNS says."""
+    """The hosts to use for a domain instead of its MX records."""
 
-    domain: str = typed("", "DOMAIN", parse_scope_domain, "a domain; *.example.com is all below it")
+    domain: str = typed("", "DOMAIN", parse_scope_domain, "a domain, or *.example.com for all subdomains")
     hosts: tuple[OverrideHost, ...] = typed(
         "", "HOST[:PORT]", lambda text: OverrideHost(*parse_host(text)),
-        "names or IP addresses, in the order to try them; an IPv6 address with a port in brackets", nargs="+",
+        "hostnames or IP addresses, in order of preference; write IPv6 with a port as [address]:port", nargs="+",
     )  # fmt: skip
 
     def _check(self) -> None:
         if not 1 <= len(self.hosts) <= MOST_ITEMS:
-            raise ValueError(f"{len(self.hosts)} mail hosts; expected 1 to {MOST_ITEMS}")
+            raise ValueError(f"{len(self.hosts)} hosts given; expected 1 to {MOST_ITEMS}")
 
     def _id(self) -> str:
         return self.domain
 
 
 def dns_override(control: LiveControl, domain: str) -> DnsOverride | None:
-    """Return where mail for *domain* goes whatever DNS says, or ``None``."""
+    """Return the most specific DNS override for *domain*, or ``None``."""
     if "dns_overrides" not in control.tables:
         return None
     table: dict[str, DnsOverride] = control.tables["dns_overrides"]
@@ -58,9 +58,9 @@ Kind(
     entry=DnsOverride,
     table=_by_domain,
     verb="dns-override",
-    adding="send mail for a domain to these hosts, in place of an entry for the same domain",
+    adding="deliver mail for a domain to these hosts; replaces any override for the same domain",
     one="DNS override",
-    nothing="DNS is not overridden",
+    nothing="no DNS overrides",
     id="DOMAIN",
     row=lambda override: {"hosts": ", ".join(map(str, override.hosts))},
 )

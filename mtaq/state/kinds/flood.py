@@ -1,4 +1,4 @@
-"""Replies that pause or slow down what goes the same way."""
+"""Back off when a server sends a matching reply."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from mtaq.state.values import end_after
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FloodPattern(ReplyRule):
-    """What follows from a reply for all that goes the same way.
+    """A rule that pauses or throttles delivery to a site after a matching reply.
 
     Attributes:
-        limits: What holds after the pause; ``None`` for no limits.
+        limits: The limits to apply after the pause, or ``None``.
     """
 
-    expires_at: datetime | None = until("--expires")  # --for is about the limits
-    pause_s: int = typed("--pause", "DURATION", seconds, "for how long nothing goes there", default=0)
+    expires_at: datetime | None = until("--expires")  # --for sets the duration of the limits here
+    pause_s: int = typed("--pause", "DURATION", seconds, "how long to pause delivery", default=0)
     limits: Limits | None = part(Limits, default=None)
     limits_s: int = typed(
-        "--limits-for --for", "DURATION", seconds, "how long the limits hold, after the pause", default=0
+        "--limits-for --for", "DURATION", seconds, "how long the limits apply after the pause", default=0
     )
     one_for_sources: bool = typed(
-        "--all-sources", "", None, "for all source addresses, not only the one that heard the reply",
+        "--all-sources", "", None, "apply to all source IPs, not only the one that received the reply",
         action="store_true", default=False,
     )  # fmt: skip
 
@@ -42,9 +42,9 @@ class FloodPattern(ReplyRule):
         if self.limits is not None:
             self.limits.check()
         if (self.limits is None) != (self.limits_s == 0):
-            raise ValueError("limits go with how long they hold; expected both or none")
+            raise ValueError("limits and their duration (--limits-for) must be given together")
         if not self.pause_s and self.limits is None:
-            raise ValueError("nothing follows; expected a pause, limits, or both")
+            raise ValueError("the rule has no effect; expected a pause, limits, or both")
 
     def _id(self) -> str:
         return digest("flood", self.reply, self.scope)
@@ -53,7 +53,7 @@ class FloodPattern(ReplyRule):
 def flood_pattern_for(
     control: LiveControl, way: Way, *, code: int | None, status: str | None, text: str
 ) -> FloodPattern | None:
-    """Return the first flood pattern that a reply, or a failure without one, matches; or ``None``."""
+    """Return the first flood pattern that matches a reply or connection failure, or ``None``."""
     if "flood_patterns" not in control.tables:
         return None
     found = rules_for(control, "flood_patterns", code=code, status=status, text=text, way=way)
@@ -62,9 +62,9 @@ def flood_pattern_for(
 
 
 def react_to_flood(control: LiveControl, pattern: FloodPattern, way: Way) -> bool:
-    """Pause or slow down what goes this way: here at once, everywhere within two seconds.
+    """Pause or throttle *path*, at once in this process and within two seconds in all others.
 
-    ``False`` when that was so already: the same reply again, as in every flood.
+    Return ``False`` if the backoff was already active, as it is for repeated replies.
     """
     scope = Scope(source=None if pattern.one_for_sources else way.source, site=way.site)
     now, reason = control.now(), pattern.reason or f"flood pattern {pattern.id}"
@@ -95,9 +95,9 @@ Kind(
     entry=FloodPattern,
     table=ReplyRules,
     verb="flood",
-    adding="pause, or limit for a time, what goes where such a reply came from",
+    adding="pause or temporarily throttle delivery to a site when it sends a matching reply",
     one="flood pattern",
-    nothing="no flood pattern",
+    nothing="no flood patterns",
     row=_row,
     test=reply_test("flood_patterns"),
 )

@@ -1,4 +1,4 @@
-"""Errors in the place of a mail host's answer."""
+"""Fail or defer mail to given recipients without sending it."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ _STATUS = re.compile(r"[45]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForcedError(Entry):
-    """What is answered in the place of a mail host.
+    """A simulated error reply, used instead of contacting the remote server.
 
     Attributes:
-        status: Enhanced status code of the same class; when it is made without one, that class and ``.0.0``.
+        status: An enhanced status code in the same class as *code*; defaults to ``4.0.0`` or ``5.0.0``.
     """
 
     pattern: str = typed(
@@ -28,16 +28,16 @@ class ForcedError(Entry):
     )
     sender_domain: str | None = only_sender()
     tag: str | None = only_tag()
-    code: int = typed("--code", "CODE", parse_count, "400-599; 4yz is tried again", required=True)
-    status: str = typed("--status", "STATUS", None, "enhanced status code; default: x.0.0 of the class", usually="")
-    text: str = typed("--text", "TEXT", None, "the text of the reply", usually="refused by the operator")
+    code: int = typed("--code", "CODE", parse_count, "SMTP reply code, 400-599; 4xx is retried", required=True)
+    status: str = typed("--status", "STATUS", None, "enhanced status code; default: 4.0.0 or 5.0.0", usually="")
+    text: str = typed("--text", "TEXT", None, "the reply text", usually="refused by the operator")
 
     def _check(self) -> None:
         if not 400 <= self.code <= 599:
-            raise ValueError(f"{self.code} is not a failure; expected a reply code from 400 to 599")
+            raise ValueError(f"{self.code} is not an error code; expected a reply code from 400 to 599")
         status = self.status or f"{self.code // 100}.0.0"
         if not _STATUS.fullmatch(status) or status[0] != str(self.code)[0]:
-            raise ValueError(f"{status!r} does not go with {self.code}; expected a status like {self.code // 100}.7.1")
+            raise ValueError(f"{status!r} does not match {self.code}; expected a status like {self.code // 100}.7.1")
         self._set(status=status, text=parse_note(self.text, "the text"))
 
     def _id(self) -> str:
@@ -47,7 +47,7 @@ class ForcedError(Entry):
 def forced_error_for(
     control: LiveControl, recipient: Address, *, sender_domain: str, tags: Sequence[str]
 ) -> ForcedError | None:
-    """Return what is answered in the place of a mail host: the most specific entry; or ``None``."""
+    """Return the most specific forced error for a message, or ``None``."""
     if "forced_errors" not in control.tables:
         return None
     found: Iterable[ForcedError] = control.tables["forced_errors"].matching(plain_text(recipient))
@@ -60,19 +60,19 @@ def forced_error_for(
 
 
 class ForcedErrors:
-    """All forced errors. Immutable."""
+    """An immutable index of forced errors."""
 
     def __init__(self, errors: Iterable[ForcedError]) -> None:
         self._errors = sorted(errors, key=lambda error: (_rank(error.pattern), error.id))
         self._patterns = AddressPatterns([(error.pattern, kind_of_recipients(error.pattern)) for error in self._errors])
 
     def matching(self, address: str) -> Iterable[ForcedError]:
-        """Return those for *address*, as ``plain_text`` spells it, the most specific first."""
+        """Return the errors that match the normalized *address*, most specific first."""
         return (self._errors[index] for index in self._patterns.matching(address))
 
 
 def _rank(pattern: str) -> tuple[int, int]:
-    """Return the place of a pattern among others: addresses, domains, domains below, others; longer ones first."""
+    """Return a sort key: addresses, domains, domain wildcards, then other wildcards, longest first."""
     if kind_of_recipients(pattern) == "exact":
         return (0 if "@" in pattern else 1), 0
     return (3 if "@" in pattern else 2), -len(pattern)
@@ -92,8 +92,8 @@ Kind(
     entry=ForcedError,
     table=ForcedErrors,
     verb="force-error",
-    adding="answer for the mail hosts of these recipients; nothing is sent to them",
+    adding="fail or defer mail to these recipients with a fixed reply, without sending it",
     one="forced error",
-    nothing="no error is forced",
+    nothing="no forced errors",
     row=_row,
 )

@@ -1,12 +1,11 @@
-"""Local addresses: whose mail is for us.
+"""Manage local recipient addresses.
 
-The question comes for every recipient while its client waits, so an answer must take microseconds whatever the operator
-wrote: exact addresses and whole domains are looked up, wildcards are kept by their domain, and patterns are RE2's
-(``patterns``).
+Every RCPT is checked while the client waits, so a lookup must take microseconds for any set of rules. Exact addresses
+and whole domains are dictionary lookups, wildcards are indexed by domain, and regular expressions use RE2 (see
+``patterns``).
 
-Letters are the same in either case, as with every server that receives mail; what RFC 5321 §2.4 allows beyond that,
-nobody uses. A pattern must match the whole address: one that only has to match somewhere in it takes
-``ann@example.com.evil.example`` as well.
+Matching is case-insensitive, as on practically every mail server, although RFC 5321 §2.4 allows otherwise. A pattern
+must match the whole address; a partial match would also accept ``ann@example.com.evil.example``.
 """
 
 from __future__ import annotations
@@ -26,18 +25,20 @@ _REMEMBERED = 4096
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalAddress(Entry):
-    """Addresses whose mail is for us.
+    """A pattern of recipient addresses that are treated as local.
 
     Attributes:
-        pattern: As ``parse_pattern`` spells it.
+        pattern: Normalized by ``parse_pattern``.
     """
 
     pattern: str = typed(
         "", "PATTERN", None,
-        "ann@example.com, *@example.com, postmaster, or with --kind regex a regular expression of RE2", nargs="+",
+        "ann@example.com, *@example.com, postmaster, or an RE2 regular expression with --kind regex", nargs="+",
     )  # fmt: skip
-    kind: PatternKind = typed("--kind", "", None, "default: * and ? make a wildcard", choices=get_args(PatternKind))
-    comment: str = typed("--comment", "TEXT", parse_reason, "a note for people who read the list", default="")
+    kind: PatternKind = typed(
+        "--kind", "", None, "pattern type; default: wildcard if it contains * or ?", choices=get_args(PatternKind)
+    )
+    comment: str = typed("--comment", "TEXT", parse_reason, "a note to show in listings", default="")
 
     def _id(self) -> str:
         return f"{self.kind} {self.pattern}"
@@ -47,7 +48,7 @@ class LocalAddresses:
     """An immutable set of patterns."""
 
     def __init__(self, entries: Iterable[LocalAddress]) -> None:
-        """Compile *entries*. One that does not compile matches nothing: it was refused when it was added."""
+        """Compile *rules*. Patterns are validated when added, so any that fail to compile here are skipped."""
         self._exact: dict[str, LocalAddress] = {}
         self._domains: dict[str, LocalAddress] = {}
         self._by_domain: dict[str, list[tuple[Matcher, LocalAddress]]] = {}
@@ -71,7 +72,7 @@ class LocalAddresses:
             (self._by_domain.setdefault(domain, []) if is_bound else self._anywhere).append((matcher, entry))
 
     def find(self, address: Address) -> LocalAddress | None:
-        """Return an entry that makes *address* local, or ``None``."""
+        """Return a rule that matches *address*, or ``None``."""
         text = plain_text(address)
         found = self._exact.get(text) or self._domains.get(address.domain)
         if found is not None or not (self._anywhere or address.domain in self._by_domain):
@@ -120,11 +121,11 @@ Kind(
     entry=LocalAddress,
     table=LocalAddresses,
     verb="local",
-    adding="take mail for these addresses as our own",
+    adding="accept mail for these addresses as local",
     each="pattern",
     named_by=("pattern", "kind"),
-    said=lambda entry, is_new: f"{'added' if is_new else 'there already:'} {entry.pattern} ({entry.kind})",
-    nothing="no address is local",
+    said=lambda entry, is_new: f"{'added' if is_new else 'already exists:'} {entry.pattern} ({entry.kind})",
+    nothing="no local addresses",
     row=lambda entry: {
         "pattern": entry.pattern,
         "kind": entry.kind,
@@ -135,9 +136,9 @@ Kind(
     without=("reason", "expires_at"),
     read=_read,
     test=Test(
-        "say which addresses are local, and why; exit status 1 when one is not",
+        "show whether addresses are local and which pattern matches; exit status 1 if any is not local",
         "",
-        {"addresses": argument("", "ADDRESS", parse_address, "as in RCPT", nargs="+")},
+        {"addresses": argument("", "ADDRESS", parse_address, "a recipient address", nargs="+")},
         _test,
         fails=lambda rows: not all(row["local"] for row in rows),
     ),

@@ -1,4 +1,4 @@
-"""What is not delivered for now."""
+"""Pause delivery."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NEVER = datetime.max.replace(tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause(Entry):
-    """What is not delivered for now."""
+    """A rule that suspends delivery of matching messages."""
 
     scope: Scope = part(Scope)
     tag: str | None = only_tag()
@@ -27,11 +27,11 @@ class Pause(Entry):
 
 
 CONDITIONS = {name: each for name, each in arguments_of(Pause).items() if name not in arguments_of(Entry)}
-"""The arguments that say what is paused."""
+"""The arguments that select the messages to pause."""
 
 
 def pause_for(control: LiveControl, way: Way, *, tags: Sequence[str], sender_domain: str) -> Pause | None:
-    """Return the pause that ends last, or ``None``. *sender_domain* is empty for the null reverse-path."""
+    """Return the matching pause that expires last, or ``None``. *sender_domain* is empty for the null sender."""
     if "pauses" not in control.tables:
         return None
     found = control.holding("pauses", way, tags, sender_domain)
@@ -40,7 +40,7 @@ def pause_for(control: LiveControl, way: Way, *, tags: Sequence[str], sender_dom
 
 def _read(values: dict[str, Any]) -> dict[str, Any]:
     if ("all" in values) == bool(values.keys() & CONDITIONS.keys()):
-        raise ValueError("expected what to pause, or --all")
+        raise ValueError("specify what to pause, or use --all")
     return values
 
 
@@ -53,7 +53,7 @@ Kind(
     entry=Pause,
     table=ScopeTable,
     verb="pause",
-    adding="deliver nothing that goes this way, until the pause ends or `mtaq resume`",
+    adding="pause delivery of matching messages until the pause expires or is lifted with `mtaq resume`",
     one="pause",
     nothing="nothing is paused",
     row=_row,

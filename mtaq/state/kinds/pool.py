@@ -1,4 +1,4 @@
-"""Weighted sets of source addresses."""
+"""Manage pools of source IPs."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ _weight = integer(1, 1_000_000)
 
 @dataclass(frozen=True, slots=True)
 class PoolMember:
-    """A source address in a pool, and its share of the mail among the others' weights (≥ 1)."""
+    """A source IP in a pool, with its relative share of the traffic (at least 1)."""
 
     ip: str
     weight: int = 1
 
 
 def parse_member(text: str) -> PoolMember:
-    """Read a member of a pool: ``192.0.2.1``, or with its weight ``192.0.2.1=3``."""
+    """Parse a pool member with an optional weight: ``192.0.2.1`` or ``192.0.2.1=3``."""
     ip, equals, weight = text.partition("=")
     return PoolMember(parse_ip(ip), _weight(weight) if equals else 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pool(Entry):
-    """A weighted set of source addresses."""
+    """A weighted set of source IPs."""
 
-    name: str = typed("", "NAME", parse_word, "as messages name it")
+    name: str = typed("", "NAME", parse_word, "the pool name that messages refer to")
     members: tuple[PoolMember, ...] = typed(
         "", "IP[=WEIGHT]", parse_member,
-        "a source address; one with weight 3 gets three times the mail of one with 1; default: 1", nargs="+",
+        "a source IP; weight 3 sends three times as much mail as the default weight of 1", nargs="+",
     )  # fmt: skip
 
     def _check(self) -> None:
         if not 1 <= len(self.members) <= MOST_ITEMS:
-            raise ValueError(f"{len(self.members)} members; expected 1 to {MOST_ITEMS} source addresses")
+            raise ValueError(f"{len(self.members)} members given; expected 1 to {MOST_ITEMS} source IPs")
         if len({member.ip for member in self.members}) < len(self.members):
-            raise ValueError("an address is there twice; expected each once, with its weight")
+            raise ValueError("an IP address is listed twice; list it once, with a weight")
 
     def _id(self) -> str:
         return self.name
@@ -55,7 +55,7 @@ def pool_named(control: LiveControl, name: str) -> Pool | None:
 
 
 class Pools:
-    """Pools by their names, and the names by members."""
+    """An index of pools by name and of pool names by source IP."""
 
     def __init__(self, pools: Iterable[Pool]) -> None:
         self.by_name = {pool.name: pool for pool in pools}
@@ -70,9 +70,9 @@ Kind(
     entry=Pool,
     table=Pools,
     verb="pool",
-    adding="make a pool, in place of the one with its name",
+    adding="create an IP pool; replaces any pool with the same name",
     one="pool",
-    nothing="there is no pool",
+    nothing="no IP pools",
     id="NAME",
     row=lambda pool: {"members": ", ".join(f"{member.ip}={member.weight}" for member in pool.members)},
 )

@@ -1,4 +1,4 @@
-"""Replies after which a message is treated in another way."""
+"""Override how SMTP replies are handled."""
 
 from __future__ import annotations
 
@@ -20,21 +20,27 @@ ResponseAction = Literal["retry", "fail", "other-source"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResponsePattern(ReplyRule):
-    """What follows from a reply for the message.
+    """A rule that changes how a message is handled after a matching reply.
 
     Attributes:
-        action: ``None`` leaves what the reply says.
+        action: ``None`` keeps the outcome that the reply code implies.
     """
 
     state: str | None = typed(
-        "--state", "STATE", None, "where in the session: rcptto, data …", default=None, choices=get_args(State)
+        "--state",
+        "STATE",
+        None,
+        "the stage of the SMTP session, such as rcptto or data",
+        default=None,
+        choices=get_args(State),
     )
     tag: str | None = only_tag()
     action: ResponseAction | None = typed(
-        "--action", "", None, "try again, give up, or try again at once from another source", default=None,
+        "--action", "", None,
+            "retry later, fail permanently, or retry immediately from another source IP", default=None,
         choices=get_args(ResponseAction),
     )  # fmt: skip
-    delay_s: int | None = typed("--delay", "DURATION", seconds, "with retry: when", default=None)
+    delay_s: int | None = typed("--delay", "DURATION", seconds, "the delay before a retry", default=None)
     add_tags: tuple[str, ...] = new_tags()
     properties: Mapping[str, Any] = new_properties()
 
@@ -42,9 +48,9 @@ class ResponsePattern(ReplyRule):
         if self.state is None:
             ReplyRule._check(self)
         if self.action is None and not self.add_tags and not self.properties:
-            raise ValueError("nothing follows; expected an action, a tag or a property")
+            raise ValueError("the rule has no effect; expected an action, a tag or a property")
         if self.delay_s is not None and self.action != "retry":
-            raise ValueError("a delay goes with the action retry")
+            raise ValueError("a delay requires the retry action")
 
     def _id(self) -> str:
         return digest("response", self.reply, self.scope, self.state, self.tag)
@@ -53,7 +59,7 @@ class ResponsePattern(ReplyRule):
 def response_for(
     control: LiveControl, way: Way, *, code: int | None, status: str | None, text: str, state: str, tags: Sequence[str]
 ) -> ResponsePattern | None:
-    """Return the first response pattern that a reply, or a failure without one, matches; or ``None``."""
+    """Return the first response pattern that matches a reply or connection failure, or ``None``."""
     if "response_patterns" not in control.tables:
         return None
     found: Iterator[ResponsePattern] = rules_for(
@@ -84,9 +90,9 @@ Kind(
     entry=ResponsePattern,
     table=ReplyRules,
     verb="response",
-    adding="say what becomes of a message after such a reply",
+    adding="retry, fail or modify a message when a server sends a matching reply",
     one="response pattern",
-    nothing="no response pattern",
+    nothing="no response patterns",
     row=_row,
     test=reply_test("response_patterns"),
 )

@@ -1,7 +1,7 @@
-"""Changes of messages before they are delivered.
+"""Rewrite addresses, tags and properties before delivery.
 
-Rules are applied in order; each sees what those before it have made, and each is applied at most once, so they always
-come to an end. After a change only later rules are looked for again.
+Rules apply in order, each to the result of the previous ones. After a match only later rules are considered, so each
+rule applies at most once and rewriting always terminates.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from mtaq.state.entry import (
 from mtaq.state.patterns import AddressPatterns, Matcher, PatternKind, compiled
 from mtaq.state.values import parse_note, parse_pattern, parse_tag
 
-#: Most rules applied to one message; whoever needs more has written a loop by hand.
+#: Maximum number of rules applied to one message; more than this suggests a mistake.
 MOST_APPLIED = 50
-#: Longest path that is rewritten, before and after; SMTP knows none that is longer (RFC 5321 §4.5.3.1.3).
+#: Maximum address length before and after rewriting (RFC 5321 §4.5.3.1.3).
 LONGEST_PATH = 320
 
 _find_references = re.compile(r"\\(?:([0-9])|(\\))").sub
@@ -42,56 +42,60 @@ _find_references = re.compile(r"\\(?:([0-9])|(\\))").sub
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RewriteRule(Entry):
-    """A change of messages before they are delivered. All conditions must hold; one of the patterns is there.
+    """A rule that modifies messages before delivery. It needs at least one pattern, and all conditions must match.
 
     Attributes:
-        recipient: Pattern of forward-paths; ``None`` for any.
-        envelope: Pattern of reverse-paths; ``None`` for any; the null reverse-path is the empty text.
-        new_recipient: The new forward-path, ``\\1`` … for what the ``*``, ``?`` or groups of *recipient* matched;
-            ``None`` leaves it.
-        new_envelope: The new reverse-path, likewise with *envelope*, or with *recipient* when there is no pattern of
-            reverse-paths.
+        recipient: The recipient pattern; ``None`` matches all.
+        envelope: The envelope sender pattern; ``None`` matches all, and an empty string matches the null sender.
+        new_recipient: The replacement recipient, in which ``\\1`` etc. refer to the wildcards or groups of *recipient*.
+            ``None`` keeps the recipient.
+        new_envelope: The replacement sender. References are to *envelope*, or to *recipient* if there is no sender
+            pattern.
     """
 
     position: int = in_order()
     kind: PatternKind = typed(
-        "--kind", "", None, "how both patterns are read; default: wildcard", usually="wildcard",
+        "--kind", "", None, "the type of both patterns; default: wildcard", usually="wildcard",
         choices=get_args(PatternKind),
     )  # fmt: skip
-    recipient: str | None = typed("--recipient", "PATTERN", None, "recipients: *@example.com", default=None)
+    recipient: str | None = typed("--recipient", "PATTERN", None, "recipient pattern: *@example.com", default=None)
     envelope: str | None = typed(
-        "--envelope", "PATTERN", None, "reverse-paths; an empty one is the null reverse-path", default=None
+        "--envelope", "PATTERN", None, "envelope sender pattern; empty matches the null sender", default=None
     )
     tag: str | None = only_tag()
     new_recipient: str | None = typed(
-        "--new-recipient", "ADDRESS", None, r"\1, \2 … are what * and ?, or the groups, of the pattern matched",
+        "--new-recipient", "ADDRESS", None, r"the new recipient; \1, \2 … insert the matched wildcards or groups",
         default=None,
     )  # fmt: skip
     new_envelope: str | None = typed(
-        "--new-envelope", "ADDRESS", None, "likewise; an empty one is the null reverse-path", default=None
+        "--new-envelope",
+        "ADDRESS",
+        None,
+        "the new envelope sender, in the same format; empty for the null sender",
+        default=None,
     )
     properties: Mapping[str, Any] = new_properties()
     add_tags: tuple[str, ...] = new_tags()
     remove_tags: tuple[str, ...] = typed(
-        "--remove-tag", "TAG", parse_tag, "take a tag off; may be repeated", action="append", default=()
+        "--remove-tag", "TAG", parse_tag, "remove a tag; may be repeated", action="append", default=()
     )
     is_last: bool = typed(
-        "--last", "", None, "look at no further rule after this one", action="store_true", default=False
+        "--last", "", None, "skip all later rules if this one matches", action="store_true", default=False
     )
 
     def _check(self) -> None:
         if self.recipient is None and self.envelope is None:
-            raise ValueError("no pattern; expected one for recipients, one for reverse-paths, or both")
+            raise ValueError("no pattern given; expected a recipient pattern, an envelope sender pattern, or both")
         news = (self.new_recipient, self.new_envelope)
         if not (self.properties or self.add_tags or self.remove_tags or self.is_last) and news == (None, None):
-            raise ValueError("nothing changes; expected a new path, a property, a tag, or that no further rule follows")
+            raise ValueError("the rule has no effect; expected a new address, a property, a tag, or --last")
         recipient, to_recipient = _checked(self.recipient, self.kind)
         envelope, to_envelope = _checked(self.envelope, self.kind)
         if self.new_recipient is not None and recipient is None:
-            raise ValueError("a new recipient goes with a pattern of recipients")
+            raise ValueError("a new recipient requires a recipient pattern")
         for template, groups in ((self.new_recipient, to_recipient), (self.new_envelope, to_envelope or to_recipient)):
             if template is not None:
-                _check_template(parse_note(template, "the new path"), groups)
+                _check_template(parse_note(template, "the new address"), groups)
         self._set(recipient=recipient, envelope=envelope)
 
     def _id(self) -> str:
@@ -99,7 +103,7 @@ class RewriteRule(Entry):
 
 
 def _checked(pattern: str | None, kind: PatternKind) -> tuple[str | None, int]:
-    """Return a pattern in its one spelling, and how many parts a new path may take from it."""
+    """Return the normalized pattern and its number of capture groups."""
     if pattern is None:
         return None, 0
     if len(pattern) > LONGEST_PATH:
@@ -109,29 +113,29 @@ def _checked(pattern: str | None, kind: PatternKind) -> tuple[str | None, int]:
     elif kind == "wildcard" and pattern == "*":
         pattern = "*@*"
     elif kind != "regex" and pattern:
-        raise ValueError(f"{pattern!r} has no @; expected a pattern of whole addresses like *@example.com")
+        raise ValueError(f"{pattern!r} has no @; expected a full address pattern like *@example.com")
     else:
         parse_note(pattern, "the pattern")
     return pattern, compiled(pattern, kind, captures=True).groups
 
 
 def _check_template(template: str, groups: int) -> None:
-    """Refuse a template that names groups beyond *groups*."""
+    """Raise ``ValueError`` if *template* refers to a group number above *groups*."""
     highest = max((int(found[0]) for found in re.findall(r"\\(?:([0-9])|(\\))", template) if found[0]), default=0)
     if highest > groups:
-        raise ValueError(f"{template!r} asks for \\{highest}, but the pattern has {groups} parts to take from")
+        raise ValueError(f"{template!r} refers to \\{highest}, but the pattern has {groups} wildcards or groups")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rewritten:
-    """A message after the rules. It belongs to one attempt: at the next one they see the message as it was.
+    """The result of rewriting. It applies to one attempt only; a retry starts from the original message.
 
     Attributes:
-        envelope: Reverse-path as text; empty for the null one.
-        recipient: Forward-path as text.
-        tags: All of its tags.
-        properties: Property → its new value; ``None`` takes it out.
-        rules: The ids of the rules that were applied, in order.
+        envelope: The envelope sender; empty for the null sender.
+        recipient: The recipient address.
+        tags: The complete list of tags.
+        properties: The properties to set; a value of ``None`` removes the property.
+        rules: The IDs of the applied rules, in order.
     """
 
     envelope: str
@@ -142,13 +146,13 @@ class Rewritten:
 
 
 def rewrite(control: LiveControl, envelope: str, recipient: str, *, tags: Sequence[str]) -> Rewritten | None:
-    """Apply the rewrite rules to both paths as text; ``None`` when none applies. What comes back is not validated."""
+    """Apply the rewrite rules, or return ``None`` if none matches. The resulting addresses are not validated."""
     rules: RewriteRules | None = control.tables.get("rewrite_rules")
     return None if rules is None else rules.apply(envelope, recipient, tags, control.now())
 
 
 class RewriteRules:
-    """All rewrite rules. Immutable."""
+    """An immutable index of rewrite rules."""
 
     def __init__(self, rules: Iterable[RewriteRule]) -> None:
         self._rules = sorted(rules, key=lambda rule: (rule.position, rule.id))
@@ -157,7 +161,7 @@ class RewriteRules:
         self._of_envelope = _Side(by_envelope, self._rules)
 
     def apply(self, envelope: str, recipient: str, tags: Sequence[str], now: datetime) -> Rewritten | None:
-        """Return what becomes of a message; ``None`` when no rule applies."""
+        """Rewrite a message, or return ``None`` if no rule matches."""
         draft = _Draft(envelope, recipient, tags)
         place = -1
         while len(draft.rules) < MOST_APPLIED:
@@ -168,13 +172,13 @@ class RewriteRules:
         return draft.result() if draft.rules else None
 
     def _candidates(self, draft: _Draft, after: int) -> list[int]:
-        """Return the numbers of the rules behind *after* whose first pattern holds."""
+        """Return the indexes, greater than *after*, of the rules whose first pattern matches."""
         found = {*self._of_recipient.matching(draft.recipient), *self._of_envelope.matching(draft.envelope)}
         return sorted(index for index in found if index > after)
 
 
 class _Side:
-    """The patterns of one path."""
+    """An index of either the recipient patterns or the sender patterns."""
 
     def __init__(self, patterns: Sequence[str | None], rules: Sequence[RewriteRule]) -> None:
         self._indexes = [index for index, pattern in enumerate(patterns) if pattern is not None]
@@ -187,7 +191,7 @@ class _Side:
 
 
 class _Draft:
-    """A message while rules are applied to it."""
+    """The mutable state of a message during rewriting."""
 
     def __init__(self, envelope: str, recipient: str, tags: Sequence[str]) -> None:
         self.envelope = envelope
@@ -197,7 +201,7 @@ class _Draft:
         self._properties: dict[str, Any] = {}
 
     def take(self, rule: RewriteRule, now: datetime) -> bool:
-        """Apply *rule* if all of its conditions hold; did they?"""
+        """Apply *rule* if all its conditions match, and return whether they did."""
         if rule.is_over(now) or (rule.tag is not None and rule.tag not in self._tags):
             return False
         to_recipient = _match(rule, rule.recipient, self.recipient)
@@ -233,7 +237,7 @@ def _match(rule: RewriteRule, pattern: str | None, path: str) -> Matcher | None:
 
 
 def _filled(template: str | None, match: Matcher | None, unchanged: str) -> str:
-    """Return *template* with what the groups of *match* hold in place of ``\\1`` …, and ``\\\\`` for a backslash."""
+    """Expand group references (``\\1``) and escaped backslashes (``\\\\``) in *template*."""
     if template is None:
         return unchanged
 
@@ -278,17 +282,17 @@ Kind(
     entry=RewriteRule,
     table=RewriteRules,
     verb="rewrite",
-    adding="change messages whose addresses match, in place of a rule with the same conditions",
+    adding="rewrite messages with matching addresses; replaces any rule with the same conditions",
     one="rewrite rule",
-    nothing="nothing is rewritten",
+    nothing="no rewrite rules",
     row=_row,
     test=Test(
-        "print what the rules make of a message; exit status 1 when none applies",
+        "show how a message would be rewritten; exit status 1 if no rule applies",
         "no rule applies",
         {
-            "recipient": argument("", "RECIPIENT", None, "its recipient"),
-            "envelope": argument("--envelope", "ADDRESS", None, "its reverse-path; default: the null one"),
-            "tags": argument("--tag", "TAG", None, "one of its tags; may be repeated", action="append"),
+            "recipient": argument("", "RECIPIENT", None, "the recipient address"),
+            "envelope": argument("--envelope", "ADDRESS", None, "the envelope sender; default: the null sender"),
+            "tags": argument("--tag", "TAG", None, "a message tag; may be repeated", action="append"),
         },
         _test,
     ),

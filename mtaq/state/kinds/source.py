@@ -1,4 +1,4 @@
-"""Our addresses and the names that go with them."""
+"""Set the EHLO names of source IPs."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from mtaq.state.values import parse_ip, parse_name
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source(Entry):
-    """One of our addresses and the name that goes with it."""
+    """A local IP address and its EHLO name."""
 
-    ip: str = typed("", "IP", parse_ip, "an address of this host")
-    ehlo_name: str = typed("", "NAME", parse_name, "the name in greeting and EHLO", default="")
+    ip: str = typed("", "IP", parse_ip, "an IP address of this host")
+    ehlo_name: str = typed("", "NAME", parse_name, "the hostname for EHLO and the SMTP greeting", default="")
 
     def _id(self) -> str:
         return self.ip
@@ -36,11 +36,11 @@ Kind(
     table=_names,
     verb="source",
     add="set",
-    adding="name an address of ours, in place of the name it had",
+    adding="set the EHLO name of a source IP",
     each="ip",
     named_by=("ip",),
     said=lambda source, is_new: f"{source.ip} is {source.ehlo_name}",
-    nothing="no address has a name of its own",
+    nothing="no EHLO names configured",
     row=lambda source: {"ip": source.ip, "name": source.ehlo_name, "set": source.created_at},
     order=_order,
     without=("reason", "expires_at"),

@@ -1,7 +1,7 @@
-"""Limits of delivery.
+"""Limit delivery rates and connections.
 
-For each limit the most specific throttle that says something about it counts. What mtaq added by itself, after a flood
-pattern, can only lower that.
+Each limit comes from the most specific throttle that sets it. Automatic throttles, which flood patterns create, can
+only lower a limit.
 """
 
 from __future__ import annotations
@@ -22,38 +22,38 @@ _REMEMBERED = 4096
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What a throttle says. ``None`` says nothing, 0 says that there is no limit."""
+    """The limits of a throttle. ``None`` means unset and 0 means unlimited."""
 
     messages_per_minute: float | None = typed(
-        "--messages", "RATE", parse_rate, "messages a minute; or a number with /s, /h, /d", default=None
+        "--messages", "RATE", parse_rate, "messages per minute, or a number with /s, /h or /d", default=None
     )
     messages_burst: int | None = typed(
-        "--burst", "N", parse_count, "how many of them may go at once after a silence", default=None
+        "--burst", "N", parse_count, "messages that may be sent in a burst after an idle period", default=None
     )
     bytes_per_minute: int | None = typed(
-        "--bytes", "SIZE", parse_bytes, "bytes of content a minute; KB, MB, GB", default=None
+        "--bytes", "SIZE", parse_bytes, "message bytes per minute; accepts KB, MB and GB", default=None
     )
     connections_per_minute: float | None = typed(
-        "--new-connections", "RATE", parse_rate, "connections opened a minute", default=None
+        "--new-connections", "RATE", parse_rate, "new connections per minute", default=None
     )
-    connections: int | None = typed("--connections", "N", parse_count, "connections at once", default=None)
+    connections: int | None = typed("--connections", "N", parse_count, "concurrent connections", default=None)
     messages_per_connection: int | None = typed(
-        "--messages-per-connection", "N", parse_count, "then a connection is closed", default=None
+        "--messages-per-connection", "N", parse_count, "messages to send before closing a connection", default=None
     )
     ready_messages: int | None = typed(
-        "--ready", "N", parse_count, "messages held ready in memory, for each process", default=None
+        "--ready", "N", parse_count, "messages buffered in memory per process", default=None
     )
 
     def check(self) -> None:
-        """Refuse limits that say nothing.
+        """Validate the limits.
 
         Raises:
-            ValueError: They do, or a burst lets nothing go.
+            ValueError: No limit is set, or the burst is 0.
         """
         if self == Limits():
-            raise ValueError("nothing is limited; expected at least one limit")
+            raise ValueError("no limits given; expected at least one limit")
         if self.messages_burst == 0:
-            raise ValueError("a burst of 0 lets nothing go; expected at least 1")
+            raise ValueError("a burst of 0 would block all mail; expected at least 1")
 
     def __str__(self) -> str:
         said = {each.name.replace("_", " "): getattr(self, each.name) for each in fields(self)}
@@ -62,11 +62,11 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """One limit as it holds for a message.
+    """One effective limit and its counter.
 
     Attributes:
-        amount: Per minute, or at once; 0 is no limit.
-        counter: Whatever shares this limit has the same key, in every process, at most 100 bytes.
+        amount: A per-minute rate or a concurrency limit; 0 means unlimited.
+        counter: The key (at most 100 bytes) of the counter that all processes share for this limit.
     """
 
     amount: float
@@ -75,7 +75,7 @@ class Limit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsInForce:
-    """What holds from one source address to one destination; ``None`` where no throttle says anything."""
+    """The effective limits from one source IP to one destination; ``None`` if no throttle sets the limit."""
 
     messages_per_minute: Limit | None = None
     messages_burst: Limit | None = None
@@ -91,14 +91,14 @@ NO_LIMITS = LimitsInForce()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Throttle(Entry):
-    """Limits for a scope.
+    """A rule that limits delivery within a scope.
 
     Attributes:
-        scope: Where they hold.
-        limits: What holds.
-        one_for_sources: Are all source addresses of the scope counted as one? Otherwise each by itself.
-        one_for_sites: Are all destinations of the scope counted as one? Otherwise each by itself: each domain when the
-            scope names domains, each site when it does not.
+        scope: The sources and destinations that the limits apply to.
+        limits: The limits.
+        one_for_sources: Whether all source IPs share one counter instead of having one each.
+        one_for_sites: Whether all destinations share one counter. Otherwise there is one per domain if the scope
+            selects domains, and one per site if not.
     """
 
     scope: Scope = part(Scope)
@@ -114,30 +114,30 @@ class Throttle(Entry):
 
 
 def limits_for(control: LiveControl, way: Way) -> LimitsInForce:
-    """Return what holds, each limit with the key that it is counted under."""
+    """Return the effective limits for *path*, each with its counter key."""
     throttles: Throttles | None = control.tables.get("throttles")
     return NO_LIMITS if throttles is None else throttles.limits(control.placed(way), control.now)
 
 
 class Throttles:
-    """All throttles. For one thread at a time."""
+    """An index of throttles. Not thread-safe."""
 
     def __init__(self, throttles: Iterable[Throttle]) -> None:
         self._table = ScopeTable(throttles)
         self._answers: dict[Way, tuple[LimitsInForce, datetime | None]] = {}
 
     def add(self, throttle: Throttle) -> None:
-        """Add one, in place of the one with its ``id``."""
+        """Add a throttle, replacing any with the same ID."""
         self._table.add(throttle)
         self._answers.clear()
 
     def holding(self, way: Way, now: datetime) -> list[Throttle]:
-        """Return all that hold there, the most specific first and those that mtaq added last."""
+        """Return the active throttles for *path*, most specific first and automatic ones last."""
         found = [throttle for throttle in self._table.find(way) if not throttle.is_over(now)]
         return sorted(found, key=lambda throttle: throttle.automatic)
 
     def limits(self, way: Way, clock: Callable[[], datetime]) -> LimitsInForce:
-        """Return what holds at the time of *clock*."""
+        """Return the current effective limits for *path*."""
         answer = self._answers.get(way)
         if answer is not None and (answer[1] is None or clock() < answer[1]):
             return answer[0]
@@ -152,7 +152,7 @@ class Throttles:
 
 
 def _merged(throttles: Sequence[Throttle], way: Way) -> LimitsInForce:
-    """Merge *throttles*, as ``Throttles.holding`` returns them."""
+    """Merge *throttles*, which must be ordered as by ``Throttles.find_matching``."""
     found: dict[str, Limit] = {}
     for throttle in throttles:
         counted = _counted(throttle, way)
@@ -167,7 +167,7 @@ def _merged(throttles: Sequence[Throttle], way: Way) -> LimitsInForce:
 
 
 def _counted(throttle: Throttle, way: Way) -> str:
-    """Return the end of the counter's key: what is counted by itself under this throttle."""
+    """Return the counter key suffix that separates sources and destinations under this throttle."""
     own_source = "" if throttle.one_for_sources else way.source or ""
     by_domain = throttle.scope.domain is not None or way.site is None
     destination = "" if throttle.one_for_sites else f"@{way.domain}" if by_domain else way.site or ""
@@ -197,7 +197,7 @@ def _test(control: LiveControl, values: Mapping[str, Any]) -> list[Row]:
 
 
 def _compared(control: LiveControl, way: Way, name: str, winner: Row) -> Iterator[Row]:
-    """Yield the row of the limit that counts, then those of throttles that lose against it, each with its reason."""
+    """Yield a row for the effective limit and one for each throttle that it overrides, with the reasons."""
     throttles: Throttles = control.tables["throttles"]
     said = [
         throttle
@@ -206,7 +206,7 @@ def _compared(control: LiveControl, way: Way, name: str, winner: Row) -> Iterato
     ]
     counts = next(throttle for throttle in said if throttle.id == winner["throttle"])
     if counts.automatic:
-        because = "set after replies of the site, and lower"
+        because = "automatic backoff with a lower limit"
     else:
         because = "the most specific" if len(said) > 1 else "the only one"
     yield {**winner, "counts": True, "because": because, **counts.scope.row()}
@@ -214,7 +214,7 @@ def _compared(control: LiveControl, way: Way, name: str, winner: Row) -> Iterato
         if throttle is counts:
             continue
         if throttle.automatic:
-            because = "set after replies of the site, but not lower"
+            because = "automatic backoff, but its limit is not lower"
         else:
             because = f"{counts.id} is {'lower' if counts.automatic else 'more specific'}"
         amount = f"{getattr(throttle.limits, name):.12g}"
@@ -237,25 +237,25 @@ Kind(
     entry=Throttle,
     table=Throttles,
     verb="throttle",
-    adding="limit what goes somewhere, in place of an entry with the same scope",
+    adding="limit the rate or connections to a destination; replaces any throttle with the same scope",
     one="throttle",
-    nothing="nothing is throttled",
+    nothing="no throttles",
     row=_row,
     arguments={
         "together": argument(
             "--together",
             "",
             None,
-            "count all source addresses, or all destinations, of this throttle as one",
+            "share the limits across all matching source IPs, destinations, or both",
             choices=("sources", "destinations", "both"),
         )
     },
     read=_read,
     test=Test(
-        "print the limits that hold from here to there",
-        "no throttle holds there",
+        "show the effective limits for a source IP and destination",
+        "no throttle applies",
         way_arguments(needs_domain=True)
-        | {"why": argument("--why", "", None, "also print the limits that do not count, and why", action="store_true")},
+        | {"why": argument("--why", "", None, "also show overridden limits, with the reason", action="store_true")},
         _test,
         fails=lambda rows: False,
     ),

@@ -1,4 +1,4 @@
-"""Encryption of delivery, by domain or site."""
+"""Set the outbound TLS level for a domain or site."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from mtaq.state.entry import Entry, Kind, Row, Test, digest, part, typed
 from mtaq.state.scopes import Scope, ScopeTable, Way, way_arguments, way_of
 
 DemandedSecurity = Literal["optional", "opportunistic", "required", "verified", "dane-only"]
-"""What can be demanded of a connection to a mail host, the weakest first."""
+"""TLS security levels for outbound connections, weakest first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsLevel(Entry):
-    """How connections to a destination are encrypted. Of several that hold, the most specific one counts."""
+    """The TLS security level for a destination. The most specific matching rule applies."""
 
     scope: Scope = part(Scope, without=("source", "pool"))
     level: DemandedSecurity = typed(
-        "", "", None, "as delivery-security; dane-only: no host without DANE", choices=get_args(DemandedSecurity)
+        "", "", None, "a delivery-security value, or dane-only to require DANE", choices=get_args(DemandedSecurity)
     )
 
     def _check(self) -> None:
         if self.scope.source is not None or self.scope.pool is not None:
-            raise ValueError("a source; expected a domain, a site, or neither")
+            raise ValueError("a TLS level cannot be restricted to a source; expected a domain, a site, or neither")
 
     def _id(self) -> str:
         return digest("tls", self.scope)
 
 
 def tls_level(control: LiveControl, way: Way) -> TlsLevel | None:
-    """Return how connections there are encrypted, or ``None`` when no entry says so."""
+    """Return the most specific TLS rule for *path*, or ``None``."""
     return next(control.holding("tls_levels", way), None) if "tls_levels" in control.tables else None
 
 
@@ -46,13 +46,13 @@ Kind(
     entry=TlsLevel,
     table=ScopeTable,
     verb="tls",
-    adding="say how mail that goes somewhere is encrypted, in place of an entry for the same destination",
+    adding="set the TLS level for a destination; replaces any rule for the same destination",
     one="TLS level",
-    nothing="no destination has a level of its own",
+    nothing="no TLS rules",
     row=lambda entry: {"to": entry.scope.row()["to"], "level": entry.level},
     test=Test(
-        "print the level that holds there; exit status 1 without one",
-        "no level holds there; delivery-security does",
+        "show the TLS level for a destination; exit status 1 if no rule matches",
+        "no TLS rule matches; delivery-security applies",
         {name: each for name, each in way_arguments(needs_domain=True).items() if name in ("domain", "site")},
         _test,
     ),

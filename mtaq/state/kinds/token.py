@@ -1,4 +1,4 @@
-"""Programs that may use the API of the web console, each by its token."""
+"""Manage API tokens."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from mtaq.state.entry import Entry, Kind, Row, digest, typed
 from mtaq.state.values import parse_word
 
 SCOPES = ("view", "send", "inject", "operate", "admin")
-"""What a token may be for: read; send mail; route it too; change entries and queues; tokens and keys as well."""
+"""Token scopes, in order: read; send mail; also set its routing; change rules and queues; manage tokens and keys."""
 
 _PREFIX = "mtaq_"
 _SHA256 = re.compile("[0-9a-f]{64}")
 
 
 def _parse_digest(text: str) -> str:
-    """Read the digest of a token."""
+    """Validate and lowercase a token's SHA-256 digest."""
     if not _SHA256.fullmatch(text.lower()):
         raise ValueError("expected the SHA-256 digest of a token, 64 hexadecimal digits")
     return text.lower()
@@ -28,14 +28,14 @@ def _parse_digest(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApiToken(Entry):
-    """A program that may use the API. The token itself is nowhere kept: its 256 bits of chance need no slow hash."""
+    """An API token. Only its SHA-256 digest is stored; with 256 bits of entropy it needs no slow hash."""
 
-    name: str = typed("", "NAME", parse_word, "what people call the program")
+    name: str = typed("", "NAME", parse_word, "a name for the API client")
     scopes: tuple[str, ...] = typed(
-        "--scope", "", choice(*SCOPES), "what it may do; may be repeated; without it view", action="append",
+        "--scope", "", choice(*SCOPES), "a permission to grant; may be repeated; default: view", action="append",
         choices=SCOPES, default=(),
     )  # fmt: skip
-    sha256: str = typed("--sha256", "DIGEST", _parse_digest, "SHA-256 digest of its token", required=True)
+    sha256: str = typed("--sha256", "DIGEST", _parse_digest, "SHA-256 digest of the token", required=True)
 
     def _check(self) -> None:
         self._set(scopes=tuple(scope for scope in SCOPES if scope in self.scopes) or ("view",))
@@ -45,12 +45,12 @@ class ApiToken(Entry):
 
 
 def new_token() -> str:
-    """Return a token that nobody can guess."""
+    """Generate a cryptographically random token."""
     return _PREFIX + secrets.token_urlsafe(32)
 
 
 def digest_of_token(token: str) -> str:
-    """Return what is kept of *token*."""
+    """Return the digest under which *token* is stored."""
     return hashlib.sha256(token.encode()).hexdigest()
 
 
@@ -67,9 +67,9 @@ Kind(
     entry=ApiToken,
     table=_by_digest,
     verb="token",
-    adding="let a program use the API by a token that you have, in place of the one with its name",
+    adding="register an existing API token by its digest; replaces any token with the same name",
     one="token",
-    nothing="no program may use the API",
+    nothing="no API tokens",
     row=_row,
     order=lambda token: token.name,
     more="mtaq.cli.token",

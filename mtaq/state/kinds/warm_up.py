@@ -1,4 +1,4 @@
-"""Daily numbers of messages from new source addresses."""
+"""Warm up new source IPs with daily sending caps."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ def _factor(text: str) -> float:
     try:
         return _GROWTH[text] if text in _GROWTH else float(text)
     except ValueError:
-        raise ValueError(f"{text!r} is not a growth; expected a number, double, steady or gentle") from None
+        raise ValueError(f"{text!r} is not a growth factor; expected a number, double, steady or gentle") from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WarmUp(Entry):
-    """How many messages a day from addresses that nobody knows yet.
+    """A schedule of daily message caps for source IPs that have no reputation yet.
 
     Attributes:
-        scope: The source or pool, and the domain or site when it is about one; each source address is counted by
-            itself, and all that the destination covers together.
+        scope: The source IP or pool, and optionally a domain or site. Each source IP has its own counter, which all
+            matching destinations share.
     """
 
     scope: Scope = part(Scope)
     starts_on: date = typed("--starts", "DAY", parse_day, "the first day, in UTC; default: today")
     steps: tuple[int, ...] = typed(
-        "--steps", "N,N,…", _steps, "messages on the first day, the second, …; the last repeats"
+        "--steps", "N,N,…", _steps, "message caps for day 1, day 2 and so on; the last one repeats"
     )
 
     def _check(self) -> None:
         if self.scope.source is None and self.scope.pool is None:
-            raise ValueError("no source; expected a source address or a pool that is new")
+            raise ValueError("no source given; expected the source IP or pool to warm up")
         steps = self.steps
         if not 1 <= len(steps) <= MOST_ITEMS or any(step < 1 for step in steps[:-1]) or steps[-1] < 0:
-            raise ValueError(f"expected 1 to {MOST_ITEMS} numbers of messages above 0; only the last may be 0: no cap")
+            raise ValueError(f"expected 1 to {MOST_ITEMS} daily caps above 0; only the last may be 0 (no cap)")
 
     def _id(self) -> str:
         return digest("warm-up", self.scope)
@@ -54,11 +54,11 @@ class WarmUp(Entry):
 
 @dataclass(frozen=True, slots=True)
 class DailyCap:
-    """How many messages may go today.
+    """The warm-up cap for one day.
 
     Attributes:
-        messages: At least 1.
-        counter: What shares this cap has the same key, in every process; another one each day.
+        messages: The number of messages allowed; at least 1.
+        counter: The key of the counter that all processes share. It changes every day.
     """
 
     messages: int
@@ -66,7 +66,7 @@ class DailyCap:
 
 
 def daily_cap(control: LiveControl, way: Way, *, today: date) -> DailyCap | None:
-    """Return how many messages may go on *today* (UTC), or ``None`` for any number."""
+    """Return the warm-up cap for *today* (UTC), or ``None`` if there is none."""
     if "warm_ups" not in control.tables:
         return None
     for warm_up in control.holding("warm_ups", way):
@@ -78,16 +78,16 @@ def daily_cap(control: LiveControl, way: Way, *, today: date) -> DailyCap | None
 
 
 def messages_on(today: date, warm_up: WarmUp) -> int | None:
-    """Return how many messages *warm_up* lets go, 0 for any number; ``None`` before it begins."""
+    """Return the cap of *warm_up* for *today*: 0 if unlimited, or ``None`` before the start date."""
     day = (today - warm_up.starts_on).days
     return warm_up.steps[min(day, len(warm_up.steps) - 1)] if day >= 0 else None
 
 
 def growth(first: int, factor: float, most: int) -> tuple[int, ...]:
-    """Return steps that begin with *first*, grow by *factor* a day, and end with the first that is not below *most*.
+    """Return daily caps that start at *first* and grow by *factor* until they reach *target*.
 
     Raises:
-        ValueError: They do not grow, or take more than ``MOST_ITEMS`` days.
+        ValueError: The caps do not reach *target* within ``MAX_ITEMS`` days.
     """
     steps = [first]
     while steps[-1] < most and len(steps) <= MOST_ITEMS:
@@ -95,14 +95,14 @@ def growth(first: int, factor: float, most: int) -> tuple[int, ...]:
         if steps[-1] <= steps[-2]:
             break
     if first < 1 or steps[-1] < most or len(steps) > MOST_ITEMS:
-        raise ValueError(f"{first} does not grow to {most} by {factor:g} a day; expected that within {MOST_ITEMS} days")
+        raise ValueError(f"{first} does not grow to {most} within {MOST_ITEMS} days at a daily factor of {factor:g}")
     return tuple(steps)
 
 
 def _read(values: dict[str, Any]) -> dict[str, Any]:
     grown = [values[name] for name in ("first", "growth", "to") if name in values]
     if grown and "steps" in values:
-        raise ValueError("--steps and growth; expected one of them")
+        raise ValueError("--steps cannot be combined with --first, --growth or --to")
     if "steps" not in values and len(grown) < 3:
         raise ValueError("expected --steps, or all of --first, --growth and --to")
     steps = values["steps"] if "steps" in values else growth(*grown)
@@ -125,18 +125,18 @@ Kind(
     entry=WarmUp,
     table=ScopeTable,
     verb="warm-up",
-    adding="let a new source address, or each of a pool, send more from day to day",
+    adding="gradually raise the daily volume of a new source IP, or of each IP in a pool",
     one="warm-up",
-    nothing="nothing is warmed up",
+    nothing="no warm-up schedules",
     row=_row,
     arguments={
-        "first": argument("--first", "N", parse_count, "instead: messages on the first day,"),
+        "first": argument("--first", "N", parse_count, "the cap on the first day (instead of --steps)"),
         "growth": argument(
-            "--growth", "FACTOR", _factor, "how many times more each day: a number, double, steady (1.5), gentle (1.2),"
+            "--growth", "FACTOR", _factor, "the daily growth factor: a number, double, steady (1.5) or gentle (1.2)"
         ),
-        "to": argument("--to", "N", parse_count, "until as many are reached"),
+        "to": argument("--to", "N", parse_count, "the final daily cap"),
         "then_unlimited": argument(
-            "--then-unlimited", "", None, "after the last step there is no cap", action="store_true"
+            "--then-unlimited", "", None, "remove the cap after the last step", action="store_true"
         ),
     },
     read=_read,

@@ -103,7 +103,7 @@ def test_what_does_not_exist_is_named(capsys, typed, named, meant):
     """A wrong verb or option is called by its name, with the nearest one; nothing else is said to be missing."""
     assert main.main(typed.split()) == exits.USAGE
     last = capsys.readouterr().err.splitlines()[-1]
-    assert f"no {'option' if named.startswith('-') else 'verb'} {named}" in last
+    assert f"unknown {'option' if named.startswith('-') else 'command'} {named}" in last
     assert ("did you mean" in last) == (meant is not None)
     assert meant is None or f"did you mean {meant}?" in last
 

@@ -104,7 +104,7 @@ def test_who_logs_in_may_do_what_the_role_says(console: Open) -> None:
     frame = client.get("/api/v1/frame").json()
     assert (frame["user"], frame["role"]) == ("bob", "operate")
     assert client.post("/api/v1/pauses", json={"all": True}).status_code == 200
-    assert client.post("/api/v1/tokens", json={"name": "x"}).json()["detail"] == "Needs the role admin."
+    assert client.post("/api/v1/tokens", json={"name": "x"}).json()["detail"] == "Requires the role admin."
     [change] = client.get("/api/v1/changes").json()["rows"]
     assert (change["user"], change["way"], change["before"]) == ("bob", "console", None)
     assert change["what"].startswith("Added pause ")

@@ -57,7 +57,7 @@ def test_the_first_shows_at_once_and_the_others_when_they_hold(known: Known) -> 
     concerns = Concerns()
     known.queues.depths = {"inbox": Depth(7, 0), "dead": Depth(0, 0)}
     concerns.look(known, NOW)
-    assert [concern.title for concern in concerns.shown(NOW)] == ["Nobody reads the inbox"]
+    assert [concern.title for concern in concerns.shown(NOW)] == ["The inbox has no consumer"]
     known.queues.depths = {"inbox": Depth(7, 0), "dead": Depth(14, 0)}
     concerns.look(known, NOW + HOLDS_S)
     assert len(concerns.shown(NOW + HOLDS_S)) == 1
@@ -66,7 +66,7 @@ def test_the_first_shows_at_once_and_the_others_when_they_hold(known: Known) -> 
     known.queues.depths = {"inbox": Depth(0, 1), "dead": Depth(14, 0)}
     concerns.look(known, NOW + 3 * HOLDS_S + 1)
     assert [concern.title for concern in concerns.shown(NOW + 3 * HOLDS_S + 1)] == [
-        "14 messages could not be understood"
+        "14 messages could not be processed"
     ]
 
 
@@ -98,7 +98,7 @@ def test_what_ends_soon_is_told(known: Known) -> None:
     found = titles(known)
     assert len(found) == 2
     assert any(title.startswith("/a.pem ends in") for title in found)
-    assert "The disk is full in 2 h" in found
+    assert "The disk will be full in 2 h" in found
 
 
 def test_a_disk_is_full_when_its_trend_says_so() -> None:

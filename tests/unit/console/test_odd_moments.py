@@ -12,7 +12,7 @@ def test_removing_what_is_gone_says_so(client: TestClient) -> None:
     there = f"/pauses?edit={pause['id']}&new=1"
     assert "Removed pause" in client.post(there, data={"do": "remove"}).text
     again = client.post(there, data={"do": "remove"})
-    assert "not there any more" in again.text
+    assert "no longer exists" in again.text
     assert "data-editor" not in again.text
 
 

@@ -59,11 +59,11 @@ def test_the_answer_outlives_the_console(tmp_path: Path) -> None:
     for name in (b"done", b"begun"):
         assert once.begin(name, b"x") is None
     once.end(b"done", GivenAnswer(200, b'{"ids": ["a"]}'))
-    with pytest.raises(FieldError, match="being carried out"):
+    with pytest.raises(FieldError, match="in progress"):
         once.begin(b"begun", b"x")
     after = OnceOnly(tmp_path / "requests.db", lasts_s=60)
     assert after.begin(b"done", b"x") == GivenAnswer(200, b'{"ids": ["a"]}')
-    with pytest.raises(FieldError, match="may be done"):
+    with pytest.raises(FieldError, match="may have completed"):
         after.begin(b"begun", b"x")
 
 

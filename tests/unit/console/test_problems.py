@@ -15,7 +15,7 @@ MAIL = {"envelope": "me@example.org", "recipient": "you@example.com", "mime": "S
     [
         ({"json": {"domain": "a.example", "expires": "1h"}}, "expires", "expires_at"),
         ({"json": {"domain": "a.example", "all": "perhaps"}}, "all", "boolean"),
-        ({"json": {}}, "", "what to pause, or “all”"),
+        ({"json": {}}, "", "what to pause, or use “all”"),
         ({"content": b"{bad", "headers": {"Content-Type": "application/json"}}, "", "not JSON"),
         ({"data": {"domain": "a.example"}}, "", "Content-Type: application/json"),
         ({"content": b'{"domain": "a.example"}'}, "", "Content-Type: application/json"),

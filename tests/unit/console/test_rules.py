@@ -99,11 +99,11 @@ def scene(tmp_path: Path) -> Scene:
 @pytest.mark.parametrize(
     ("event", "fields", "title"),
     [
-        (vocabulary.LOGIN_BACK_END_LOST, {"reason": "no answer"}, "Logins get no answer"),
-        (vocabulary.SPAM_FILTER_LOST, {"reason": "no answer"}, "The spam filter gives no answer"),
-        (vocabulary.WORKER_DIED, {"role": "deliver", "pid": 7}, "A process died and was started again"),
+        (vocabulary.LOGIN_BACK_END_LOST, {"reason": "no answer"}, "An authentication backend is unavailable"),
+        (vocabulary.SPAM_FILTER_LOST, {"reason": "no answer"}, "The spam filter is not responding"),
+        (vocabulary.WORKER_DIED, {"role": "deliver", "pid": 7}, "A worker crashed and was restarted"),
         (vocabulary.CERTIFICATE_REFUSED, {"file": "a.pem", "error": "x"}, "A new certificate cannot be used"),
-        (vocabulary.SPOOL_HELD, {"file": "a", "reason": "x"}, "The spool directory cannot be worked on"),
+        (vocabulary.SPOOL_HELD, {"file": "a", "reason": "x"}, "The spool directory cannot be processed"),
     ],
 )
 def test_what_the_log_says_is_told_for_a_while(scene: Scene, event: Event, fields: dict[str, Any], title: str) -> None:
@@ -121,7 +121,7 @@ def test_an_outage_is_told_until_its_end(scene: Scene, lost: Event, restored: Ev
     """The log says both, whatever its level is."""
     scene.say(lost, reason="disk full")
     [title] = titles(scene.known, NOW + 3600)
-    assert title in ("The journal cannot be written", "The database is away")
+    assert title in ("The journal cannot be written", "The database is unavailable")
     scene.say(restored)
     assert titles(scene.known, NOW + 3600) == []
 
@@ -135,7 +135,7 @@ def test_a_script_that_takes_less_than_comes_in_falls_behind(scene: Scene) -> No
     scene.known.queues.depths = {"inbox": Depth(900, 1)}
     scene.known.queues._past.extend([(time.time() - 60, {"inbox": 500}), (time.time(), {"inbox": 900})])
     [title] = titles(scene.known, NOW)
-    assert title.startswith("Your script falls behind: ")
+    assert title.startswith("Your script is falling behind: ")
     scene.known.queues._past.append((time.time(), {"inbox": 400}))
     assert titles(scene.known, NOW) == []
 
@@ -170,7 +170,7 @@ def test_a_flood_pattern_that_holds_much_mail_is_told(scene: Scene) -> None:
     scene.history("parked", 1001, reason="throttle")
     assert titles(scene.known, NOW) == []
     scene.add(Throttle(scope=Scope(site=SITE), limits=limits, created_at=AT, automatic=True, reason="too fast"))
-    assert titles(scene.known, NOW) == [f"{SITE} is slowed down"]
+    assert titles(scene.known, NOW) == [f"{SITE} is throttled"]
 
 
 def test_connections_are_told_before_they_run_out(scene: Scene) -> None:
@@ -204,5 +204,5 @@ def test_dead_letters_are_told_with_their_reason(scene: Scene) -> None:
     concerns = Concerns()
     concerns.look(scene.known, NOW)
     [concern] = concerns.shown(NOW + HOLDS_S)
-    assert concern.title == "Two messages could not be understood"
+    assert concern.title == "Two messages could not be processed"
     assert "“no recipient”" in concern.text

@@ -44,7 +44,7 @@ def test_the_log_marks_outages_and_their_end() -> None:
     traffic.take(frame | {"notes": [{"event": "broker.lost"}, {"event": "delivery.flood", "site": "mx.test"}]})
     traffic.take(frame | {"at": int(NOW) + 400, "notes": [{"event": "broker.restored"}, {"event": "config.loaded"}]})
     traffic.take(frame | {"at": int(NOW) + 500, "pid": 2})
-    assert texts(traffic.timeline) == ["Broker away", "mx.test is slowed down", "Broker back", "relay2 restarted"]
+    assert texts(traffic.timeline) == ["Broker down", "mx.test throttled", "Broker restored", "relay2 restarted"]
 
 
 def test_marks_do_not_lie_over_each_other() -> None:

@@ -112,7 +112,7 @@ def test_the_tester_names_winner_and_losers():
         (wide.id, True, "the only one"),
     ]
     assert told(narrow, flood) == [
-        (flood.id, True, "set after replies of the site, and lower"),
+        (flood.id, True, "automatic backoff with a lower limit"),
         (narrow.id, False, f"{flood.id} is lower"),
     ]
     assert [row["throttle"] for row in test.answer(control(wide, narrow), values)] == [narrow.id, wide.id]

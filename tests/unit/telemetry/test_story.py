@@ -41,26 +41,26 @@ SAID = {"at": DELIVERED["at"], "message_id": f"{ID}.1", "attempt": 2, "pieces": 
 def test_a_message_with_two_attempts():
     """Reception, script and attempts are told in order, and the answer has the receipt of the other host."""
     (story,) = tell([DELIVERED, SAID, ACCEPTED, DEFERRED])
-    assert story.headline == "Delivered at the second attempt, 4 min 11 s after it came in."
+    assert story.headline == "Delivered on the second attempt, 4 min 11 s after it was received."
     assert [step.title for step in story.steps] == [
-        "Came in", "Your script passed it on", "Attempt 1: deferred", "Attempt 2: delivered",
+        "Received", "Processed by your script", "Attempt 1: deferred", "Attempt 2: delivered",
     ]  # fmt: skip
     came_in, script, first, second = story.steps
     assert came_in.text == (
-        "From app7.shop.example, 198.51.100.7, logged in as shop. SPF and DKIM: pass. DMARC: none. Safe in inbox."
+        "From app7.shop.example, 198.51.100.7, authenticated as shop. SPF and DKIM: pass. DMARC: none. Queued in inbox."
     )
-    assert script.text == "In 9 ms. It set pool to fast and added x-a."
+    assert script.text == "Took 9 ms. It set pool to fast and added x-a."
     assert "mx1.example.com [203.0.113.25] from 192.0.2.10, after RCPT: 450 4.2.0 Greylisted" in first.text
     assert (first.dialogue, second.dialogue) == (DEFERRED["dialogue"], [(0, "<", "250 Ok")])
     assert "“Your invoice” to ann@example.com was accepted by mx1.example.com on" in story.answer
-    assert "on 15 December at 14:02:14 UTC. Its receipt is 4dKq2T1yYz." in story.answer
+    assert "on 15 December at 14:02:14 UTC. The server's reference is 4dKq2T1yYz." in story.answer
 
 
 @pytest.mark.parametrize(
     ("events", "outcome", "answer"),
     [
         ([ACCEPTED], "waiting", "is being processed"),
-        ([ACCEPTED, DEFERRED], "deferred", "is on its way. It is tried again on 15 December at 14:02:13 UTC"),
+        ([ACCEPTED, DEFERRED], "deferred", "is delayed and will be retried on 15 December at 14:02:13 UTC"),
         (
             [{**DELIVERED, "outcome": "failed", "event": "delivery.failed", "enhanced_code": "5.2.2"}],
             "failed",
@@ -69,25 +69,25 @@ def test_a_message_with_two_attempts():
         (
             [{**DELIVERED, "outcome": "failed", "event": "delivery.failed", "enhanced_code": "5.7.1", "mx_host": None}],
             "failed",
-            "we do not send it",
+            "our mail policy blocked it",
         ),
         (
             [ACCEPTED, {**DEFERRED, "event": "delivery.parked", "outcome": None, "reason": "pause"}],
             "waiting",
-            "waits here",
+            "is queued",
         ),
         (
             [ACCEPTED, {"at": DEFERRED["at"], "event": "outbox.dead", "message_id": f"{ID}.1", "queue": "dead",
                         "forward_path": "ann@example.com", "reason": "ips: an array is expected"}],
             "waiting",
-            "because of a fault here",
+            "because of a problem on our side",
         ),
-        ([{**ACCEPTED, "event": "message.dropped", "hook": "drop.py"}], "dropped", "not passed on by our own rules"),
+        ([{**ACCEPTED, "event": "message.dropped", "hook": "drop.py"}], "dropped", "discarded by our mail policy"),
         (
             [{"at": ACCEPTED["at"], "event": "message.refused", "forward_path": "ann@example.com", "reply_code": 550,
               "reason": "no such user"}],
             "refused",
-            "A message to ann@example.com was not accepted here",
+            "A message to ann@example.com was rejected by our server",
         ),
     ],
 )  # fmt: skip
@@ -117,7 +117,7 @@ def test_a_script_may_change_ids():
     """The trace joins what the script has called differently."""
     (story,) = tell([ACCEPTED, {**DELIVERED, "message_id": "mine"}])
     assert story.message_id == "mine"
-    assert story.steps[0].title == "Came in"
+    assert story.steps[0].title == "Received"
 
 
 def test_a_message_without_an_id():
