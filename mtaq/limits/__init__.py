@@ -1,1 +1,1 @@
-"""Back-off and limits; every function takes the time as an argument."""
+"""Retry backoff and rate limiting algorithms. The current time is always an argument."""

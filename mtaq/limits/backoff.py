@@ -1,7 +1,6 @@
-"""When is a deferred message tried again, and when is it given up?
+"""The retry schedule for deferred messages.
 
-Decides only; publishing it back is ``deliver.results``'s work and the failure notice is ``reports.dsn``'s. No I/O and
-no clock, and chance is an argument, so a four-day retry history is tested in microseconds.
+The time and random generator are arguments, so days of retries can be tested instantly.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-#: Times in the JSON are to the second; a shorter wait would be no wait.
+#: JSON times have one-second resolution, so a shorter interval would round to zero.
 SHORTEST = timedelta(seconds=1)
 
 
@@ -24,7 +23,7 @@ class RetryAt:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Do not try again; ``reason`` is fit for the notice."""
+    """Stop retrying; ``reason`` appears in the bounce."""
 
     reason: str
 
@@ -39,24 +38,23 @@ def next_attempt(
     jitter: float = 0.0,
     rng: random.Random,
 ) -> RetryAt | GiveUp:
-    """
-    Decide what follows a transient failure (RFC 5321 §4.5.4.1).
+    """Decide whether and when to retry after a transient failure (RFC 5321 §4.5.4.1).
 
     Args:
-        attempts: Attempts made so far, the one that just failed included; ≥ 1.
-        deadline: Moment after which the message is returned to its sender.
-        intervals: Wait after the first, second, … failure. The last repeats; never empty.
-        max_attempts: Attempts after which to give up; 0 is unlimited.
-        jitter: How far a wait may vary either way, as a share of it: 0.1 is ten per cent.
-        rng: Where chance comes from.
+        attempts: Attempts so far, including the one that just failed.
+        deadline: When the message expires.
+        intervals: The wait after each failure; the last one repeats. Must not be empty.
+        max_attempts: Attempt limit; 0 means unlimited.
+        jitter: Random variation as a fraction of the wait; 0.1 means ±10%.
+        rng: The source of jitter.
 
     Returns:
-        ``RetryAt`` not later than *deadline*, else ``GiveUp``. Chance alone never makes it give up.
+        ``RetryAt`` no later than *deadline*, or ``GiveUp``. Jitter never causes ``GiveUp``.
     """
     if max_attempts and attempts >= max_attempts:
-        return GiveUp(f"not delivered in {attempts} attempt{'s' if attempts > 1 else ''}")
+        return GiveUp(f"giving up after {attempts} attempt{'s' if attempts > 1 else ''}")
     wait = max(intervals[min(attempts, len(intervals)) - 1], SHORTEST)
     if now + wait > deadline:
-        return GiveUp(f"not delivered before {deadline:%Y-%m-%d %H:%M} UTC")
+        return GiveUp(f"giving up: could not be delivered by {deadline:%Y-%m-%d %H:%M} UTC")
     varied = max(wait * (1 + rng.uniform(-jitter, jitter)), SHORTEST)
     return RetryAt(min(now + varied, deadline))

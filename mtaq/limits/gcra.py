@@ -1,9 +1,8 @@
-"""May one more go now, under so many a minute? The generic cell rate algorithm (ITU-T I.371), in whole nanoseconds.
+"""Rate limiting with the generic cell rate algorithm (GCRA, ITU-T I.371).
 
-What is remembered is one number, the theoretical arrival time: when the next one would be due if all came evenly. With
-a burst of 1 no window of 60 s, wherever it begins, holds more than the rate; a burst of *n* adds *n* - 1 to that.
-Reserved turns go into a line of their own: each begins where the one before it ends, and may lie far ahead.
-No clock, and no rounding that could add up to one too many.
+The only state is the theoretical arrival time of the next event. With a burst of *n*, any 60-second window holds at
+most the rate plus *n* - 1 events. Reservations use a separate schedule of back-to-back slots. Integer nanoseconds keep
+rounding errors from exceeding the limit.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ _MINUTE_NS = 60_000_000_000
 
 
 class Turn(NamedTuple):
-    """What follows.
+    """The result of a rate check.
 
     Attributes:
-        due_ns: The number to remember.
-        wait_ns: 0 to go now; else how long until one may, and nothing was counted.
+        due_ns: The new state to store.
+        wait_ns: 0 if the event is allowed; otherwise the time to wait, and the event was not counted.
     """
 
     due_ns: int
@@ -26,13 +25,12 @@ class Turn(NamedTuple):
 
 
 def next_turn(due_ns: int, *, per_minute: float, burst: int, now_ns: int) -> Turn:
-    """
-    Decide for one more.
+    """Decide whether another event is allowed.
 
     Args:
-        due_ns: What was remembered; 0 at first.
-        per_minute: Above 0.
-        burst: How many may go at once after a long silence; ≥ 1.
+        due_ns: The stored state; initially 0.
+        per_minute: The rate; must be positive.
+        burst: Events allowed at once after an idle period; at least 1.
     """
     interval_ns = int(-(-_MINUTE_NS // per_minute))
     wait_ns = due_ns - (burst - 1) * interval_ns - now_ns
@@ -42,16 +40,15 @@ def next_turn(due_ns: int, *, per_minute: float, burst: int, now_ns: int) -> Tur
 
 
 def next_place(due_ns: int, *, takes_ns: int, from_ns: int, until_ns: int) -> Turn | None:
-    """
-    Decide when the next in a line of reserved turns may come; ``None`` when that is after *until_ns*: none is taken.
+    """Reserve the next slot, or return ``None`` if it would start after *until_ns*.
 
     Args:
-        due_ns: What was remembered: the end of the line; 0 at first.
-        takes_ns: How long its turn is.
-        from_ns: Not before this moment.
+        due_ns: The end of the last reserved slot; initially 0.
+        cost_ns: The slot's length.
+        from_ns: The earliest start.
 
     Returns:
-        What to remember, and how long after *from_ns* its turn begins.
+        The new state, and the slot's start relative to *from_ns*.
     """
     at_ns = max(due_ns, from_ns)
     return None if at_ns > until_ns else Turn(at_ns + takes_ns, at_ns - from_ns)

@@ -1,12 +1,11 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""How much content may be held at once? A budget in bytes that sessions draw on, in the order in which they began.
+"""A memory budget for message content, granted to sessions in FIFO order.
 
-A session has a lease. It begins with the first content that it holds, grows as content arrives, and ends when the
-content is stored or given up. What would exceed the budget waits, and later leases behind it, however little they need.
-The oldest lease never waits: else sessions that all hold a part and want more would wait for each other for ever, and
-one message that is larger than the budget for nothing. So the budget is exceeded by one message at most.
+Each session holds a lease that grows as content arrives. A request that exceeds the budget waits and blocks all newer
+leases. The oldest lease never waits, which prevents deadlock and admits messages larger than the budget, so the budget
+can be exceeded by at most one message.
 
-For one event loop; a budget over several processes is divided among them.
+A budget belongs to one event loop; an instance divides its total among its processes.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from typing import NamedTuple
 
 
 class MemoryBudget:
-    """*limit_bytes* for all leases together.
+    """A byte limit shared by all leases.
 
     Attributes:
-        used_bytes: What all leases hold.
-        is_full: A new lease would have to wait, however little it wanted.
+        used_bytes: The total held by all leases.
+        is_full: Whether any new lease would have to wait.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -34,7 +33,7 @@ class MemoryBudget:
         self._waiting: list[_Waiter] = []
 
     def _grant(self, lease: Lease, size_bytes: int) -> bool:
-        """Let *lease* hold so much more, if there is room or it is the oldest."""
+        """Grow *lease* by *size_bytes* if that fits or if it is the oldest lease."""
         is_oldest = next(iter(self._leases)) == lease.number
         if not is_oldest and self.used_bytes + size_bytes > self.limit_bytes:
             return False
@@ -44,10 +43,10 @@ class MemoryBudget:
         return True
 
     def _wake(self) -> None:
-        """Room has come free, or somebody waits no more: it may have been too large for what those behind it fit in."""
+        """Grant waiting requests in order, after memory is freed or a waiter leaves."""
         while self._waiting:
             waiter = self._waiting[0]
-            if not waiter.granted.done():  # else its time was over a moment ago
+            if not waiter.granted.done():  # otherwise it has just timed out
                 if not self._grant(waiter.lease, waiter.size_bytes):
                     break
                 waiter.granted.set_result(None)
@@ -56,11 +55,11 @@ class MemoryBudget:
 
 
 class Lease:
-    """What the content of one session holds.
+    """One session's share of the budget.
 
     Attributes:
-        number: Its place in the order of beginning; 0 while it holds nothing.
-        held_bytes: So much.
+        number: Its position in FIFO order; 0 while inactive.
+        held_bytes: The bytes reserved.
     """
 
     def __init__(self, budget: MemoryBudget) -> None:
@@ -69,7 +68,7 @@ class Lease:
         self._budget = budget
 
     def hold(self, size_bytes: int) -> bool:
-        """Hold *size_bytes* in all, if that is possible without waiting; nothing is given back before ``release``."""
+        """Try to grow the lease to *size_bytes* without waiting. It shrinks only on ``release``."""
         budget = self._budget
         if size_bytes <= self.held_bytes:
             return True
@@ -81,7 +80,7 @@ class Lease:
         return budget._grant(self, size_bytes - self.held_bytes)
 
     async def wait(self, size_bytes: int, *, timeout_s: float) -> bool:
-        """Hold *size_bytes* in all once there is room; false, and nothing is held, when there was none in time."""
+        """Wait to grow the lease to *size_bytes*; on timeout, release it and return false."""
         if self.hold(size_bytes):
             return True
         budget = self._budget
@@ -103,7 +102,7 @@ class Lease:
         return not granted.cancelled()
 
     def release(self) -> None:
-        """Give everything back. May be called twice; nobody may be inside ``wait`` then."""
+        """Release the lease. Safe to call twice, but not during ``wait``."""
         if self.number:
             del self._budget._leases[self.number]
             self._budget.used_bytes -= self.held_bytes
@@ -112,7 +111,7 @@ class Lease:
 
 
 class _Waiter(NamedTuple):
-    """Numbers differ, so the order of waiters is that of their leases."""
+    """A pending request. Lease numbers are unique, so waiters sort by lease age."""
 
     number: int
     size_bytes: int

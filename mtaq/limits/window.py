@@ -1,8 +1,7 @@
-"""How many in the last so many seconds? A sliding window, kept as counts of equal parts of it.
+"""A sliding window counter with fixed-size buckets.
 
-The window moves on by a part at a time and holds one part more than its length, so no window of that length, wherever
-it begins, holds more than what is counted here. What is counted may be older by a part, 1/12 of the window. A client
-may use its whole allowance at once, and has it again when it is over; evenly spread it loses 1/13.
+One extra bucket is kept, so the count never underestimates but may include events up to 1/12 of the window too old. A
+client may use its whole allowance at once; a client with a steady rate gets 12/13 of it.
 """
 
 from __future__ import annotations
@@ -10,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-#: Counts kept: twelve whole parts and the one that is not over yet.
+#: Twelve complete buckets plus the current one.
 PARTS = 13
 
 MOST = 2**32 - 1
 
 
 class Window(NamedTuple):
-    """Counts up to some moment.
+    """Event counts for the most recent buckets.
 
     Attributes:
-        part: Number of the newest part: time divided by the length of a part.
-        counts: The newest first, ``PARTS`` of them.
+        bucket: Index of the newest bucket: the time divided by the bucket length.
+        counts: ``BUCKET_COUNT`` counts, newest first.
     """
 
     part: int
@@ -29,25 +28,25 @@ class Window(NamedTuple):
 
     @property
     def total(self) -> int:
-        """How many there were."""
+        """The number of events in the window."""
         return sum(self.counts)
 
     def at(self, part: int) -> Window:
-        """Return the window as it is in *part*. Time that went back stands still."""
+        """Return the window advanced to *bucket*. It never moves backwards."""
         passed = min(part - self.part, PARTS)
         if passed <= 0:
             return self
         return Window(part, (*(0,) * passed, *self.counts[: PARTS - passed]))
 
     def with_more(self, count: int = 1) -> Window:
-        """Return the window with *count* more, now."""
+        """Return the window with *count* added to the current bucket."""
         newest, *others = self.counts
         return Window(self.part, (min(newest + count, MOST), *others))
 
     def parts_until_room(self, limit: int, count: int = 1) -> int:
-        """Return after how many parts there is room for *count* more under *limit* (≥ 1), if none is added; 0: now.
+        """Return how many buckets must expire before *count* more events fit under *limit* (at least 1).
 
-        More than the limit itself have room when nothing else is there.
+        A count larger than the limit is allowed once the window is empty.
         """
         left = self.total + min(count, limit)
         for passed in range(PARTS):

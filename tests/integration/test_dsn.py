@@ -166,7 +166,7 @@ async def test_an_expired_message_is_a_failure():
         stored, recipient = notice(world)
         assert (recipient["action"], recipient["status"]) == ("failed", "5.4.7")
         assert "mailbox busy" in recipient["diagnostic-code"]
-        assert "not delivered before 2026-01-02 03:04 UTC" in " ".join(stored.json["mime"].split())
+        assert "could not be delivered by 2026-01-02 03:04 UTC" in " ".join(stored.json["mime"].split())
 
 
 async def test_a_message_that_comes_out_too_late_is_a_failure_as_well():

@@ -63,8 +63,8 @@ ORDERS: dict[str, tuple[Mapping[str, str], Check]] = {
     "pool": ({}, lambda seen: seen.notes["pool"]["remote-ip"] == "127.0.0.6"),
     "tag": ({}, lambda seen: seen.results["tag"][0]["tags"] == ["spring"]),
     "delayed": ({}, lambda seen: _second(seen.notes["delayed"]["time"]) >= _second(seen.delayed_until)),
-    "maxdelivertime": ({}, lambda seen: "not delivered before" in seen.last("maxdelivertime")["description"]),
-    "maxattempts": ({}, lambda seen: seen.last("maxattempts")["description"].startswith("not delivered in 1 attempt")),
+    "maxdelivertime": ({}, lambda seen: "could not be delivered by" in seen.last("maxdelivertime")["description"]),
+    "maxattempts": ({}, lambda seen: seen.last("maxattempts")["description"].startswith("giving up after 1 attempt")),
     "retries": ({"maxattempts": "2"}, lambda seen: seen.last("retries")["attempt"] == 2),
     "idempotency-key": ({}, lambda seen: sorted(
         item["results"][-1]["result"] for item in seen.results["idempotency-key"]) == ["accepted", "invalid"]),

@@ -188,7 +188,7 @@ async def _deadline(folder: Path) -> None:
     async with scene(folder, LATER) as here:
         soon = format_time(START + timedelta(seconds=10))
         result = await here.outcome("failure", maxdelivertime=soon)
-        assert (result["code"], "not delivered before" in result["description"]) == (451, True)
+        assert (result["code"], "could not be delivered by" in result["description"]) == (451, True)
         expired = await here.outcome("failure", maxdelivertime=format_time(START))
         assert (expired["state"], expired["result"]) == ("process", "timeout")
 
