@@ -1,1 +1,1 @@
-"""Nouns: what mail is made of here. All frozen; no I/O."""
+"""Immutable domain types shared by all layers. No I/O."""

@@ -1,6 +1,6 @@
-"""What the operator's own code decided about a session, a recipient or a message.
+"""A hook's decision about a session, recipient or message.
 
-Holds only. Whoever made it may have been anybody's program, so ``mtaq.hooks.answer`` judges it before it counts.
+Decisions come from user code, so ``mtaq.hooks`` validates them before they are applied.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from typing import Any, Literal
 from mtaq.model.reply import Reply
 
 Action = Literal["accept", "reject", "defer", "drop"]
-"""Take it; refuse it for good; refuse it for now; take it and deliver it to nobody."""
+"""Accept, reject permanently, reject temporarily, or accept and discard."""
 
 FACTS = (
     "message-id", "received", "hostname", "connection", "spool", "size", "body", "smtputf8", "requiretls", "checks",
 )  # fmt: skip
-"""Properties of a received message that nobody's code changes: they say what the client did, and what was found."""
+"""Properties that hooks cannot change, because they record the session and the check results."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A decision, and what the client is told of it.
+    """A hook's decision and the resulting SMTP reply.
 
     Attributes:
-        action: What happens.
-        code: Reply code; 250 unless the client is refused.
-        status: Enhanced status code (RFC 3463) that fits the code.
-        text: Text of the reply.
-        message: The whole JSON as it is from now on; ``None`` when nothing was changed.
-        decided_by: Whose decision it is, as logs name it; empty until that is known.
+        action: What to do with the message.
+        code: The reply code; 250 unless rejected or deferred.
+        status: The matching enhanced status code (RFC 3463).
+        text: The reply text.
+        message: The complete modified JSON, or ``None`` if unchanged.
+        decided_by: The hook's name for logs; filled in by mtaq.
     """
 
     action: Action
@@ -41,27 +41,27 @@ class Decision:
 
     @property
     def reply(self) -> Reply:
-        """The refusal, ready to be sent."""
+        """The SMTP reply for this decision."""
         return Reply(self.code, self.status, (self.text,))
 
 
 def accept(message: dict[str, Any] | None = None) -> Decision:
-    """Take it; *message* is the changed JSON, when there is one."""
+    """Accept, optionally replacing the JSON with *message*."""
     return Decision("accept", message=message)
 
 
-def reject(text: str = "not accepted here", *, code: int = 550, status: str | None = None) -> Decision:
-    """Refuse it for good (5yz, RFC 5321 §4.2.1); *status* is 5.7.1 unless given."""
+def reject(text: str = "rejected by local policy", *, code: int = 550, status: str | None = None) -> Decision:
+    """Reject permanently (5xx, RFC 5321 §4.2.1); *status* defaults to 5.7.1."""
     return Decision("reject", code, status or f"{code // 100}.7.1", text)
 
 
 def defer(
-    text: str = "cannot be decided now, try again later", *, code: int = 451, status: str | None = None
+    text: str = "temporarily rejected, try again later", *, code: int = 451, status: str | None = None
 ) -> Decision:
-    """Refuse it for now (4yz): the client keeps it and tries again; *status* is 4.7.1 unless given."""
+    """Reject temporarily (4xx), so that the client retries; *status* defaults to 4.7.1."""
     return Decision("defer", code, status or f"{code // 100}.7.1", text)
 
 
 def drop() -> Decision:
-    """Answer 250 and deliver it to nobody."""
+    """Reply 250 but discard the message."""
     return Decision("drop")

@@ -1,7 +1,7 @@
-"""The ``dkim`` property of a message: which signatures it asks for.
+"""Parse a message's ``dkim`` property, which requests signatures.
 
-Form only: whether a key can be used, and for that domain, shows when it is used. A private key is a secret: no error
-repeats any of it, and ``without_keys`` is what a result shows.
+Only the structure is validated here; keys are checked when they are used. Private keys never appear in errors, and
+``without_keys`` removes them from results.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ Canonicalizations = Literal["relaxed/relaxed", "relaxed/simple", "simple/relaxed
 
 PROTOCOLS: tuple[str, ...] = get_args(SigningProtocol)
 CANONICALIZATIONS: tuple[str, ...] = get_args(Canonicalizations)
-#: More signatures of one message are not made, and not looked at by anybody.
+#: Maximum signatures per message; verifiers ignore more anyway.
 MAX_REQUESTS = 8
-#: Further fields that one signature covers.
+#: Maximum additional headers per signature.
 MAX_NAMES = 100
-#: Numbers up to this (31 years) are seconds from the signature on, larger ones seconds since 1970.
+#: ``expire`` values up to this (31 years) are lifetimes in seconds; larger ones are Unix timestamps.
 MAX_LIFETIME_S = 10**9
-#: RFC 6376 §3.5 has twelve digits, ``datetime`` fewer.
+#: RFC 6376 §3.5 allows twelve digits, which would overflow ``datetime``.
 _LATEST_S = 10**11
 
-# What may stand in ``h=``: the name of a field (RFC 5322 §3.6.8), but no semicolon (RFC 6376 §3.5).
+# Valid in ``h=``: a header name (RFC 5322 §3.6.8) without semicolons (RFC 6376 §3.5).
 _is_name = re.compile(r"[!-9<-~]{1,76}").fullmatch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DkimRequest:
-    """One signature that a message asks for, as written.
+    """A signature requested by a message.
 
     Attributes:
-        where: Which part of the property it is, for errors: ``dkim`` or ``dkim[1]``.
-        domain: ``d=``.
-        selector: ``s=``.
+        json_path: Its location for error messages, such as ``dkim[1]``.
+        domain: The ``d=`` tag.
+        selector: The ``s=`` tag.
         key: The private key in PEM. Secret.
-        headers: Fields to sign beside the usual ones.
-        oversign: Fields that nobody may add; all that are signed when ``True``. From is one always.
-        expires_at: ``x=``; ``None`` for what *lifetime* says.
-        lifetime: From the signature to ``x=``; ``None`` for no ``x=``.
+        headers: Headers to sign in addition to the defaults.
+        oversign: Headers to oversign, or ``True`` for all signed headers. From is always oversigned.
+        expires_at: An absolute ``x=`` tag; if ``None``, ``lifetime`` applies.
+        lifetime: Validity from the time of signing; ``None`` omits ``x=``.
         protocols: A DKIM signature, an ARC seal, or both.
     """
 
@@ -62,23 +62,22 @@ class DkimRequest:
 
 
 def decode_dkim(value: object) -> tuple[DkimRequest, ...]:
-    """
-    Return what the value of the property asks for, in its order.
+    """Parse the property into signing requests, in order.
 
     Raises:
-        BadMessage: It has another form.
+        BadMessage: The property is malformed.
     """
     if isinstance(value, dict):
         return (_request(value, "dkim"),)
     if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
-        raise BadMessage("dkim: an object is expected, or an array of objects")
+        raise BadMessage("dkim: expected an object or an array of objects")
     if len(value) > MAX_REQUESTS:
-        raise BadMessage(f"dkim: at most {MAX_REQUESTS} signatures are expected")
+        raise BadMessage(f"dkim: expected at most {MAX_REQUESTS} signatures")
     return tuple(_request(item, f"dkim[{number}]") for number, item in enumerate(value))
 
 
 def without_keys(value: Any) -> Any:
-    """Return the property as a result shows it: without the private keys."""
+    """Return the property with its private keys removed."""
     if isinstance(value, dict):
         return {name: part for name, part in value.items() if name != "key"}
     return [without_keys(item) for item in value] if isinstance(value, list) else value
@@ -103,7 +102,7 @@ def _request(item: Mapping[str, Any], where: str) -> DkimRequest:
 def _text(item: Mapping[str, Any], name: str, where: str) -> str:
     value = item.get(name)
     if not isinstance(value, str) or not value:
-        raise BadMessage(f"{where}.{name}: a string is expected")
+        raise BadMessage(f"{where}.{name}: expected a string")
     return value
 
 
@@ -111,10 +110,10 @@ def _names(value: Any, where: str) -> tuple[str, ...]:
     if value is None:
         return ()
     if not isinstance(value, list) or len(value) > MAX_NAMES:
-        raise BadMessage(f"{where}: an array of at most {MAX_NAMES} names of header fields is expected")
+        raise BadMessage(f"{where}: expected an array of at most {MAX_NAMES} header names")
     for name in value:
         if not isinstance(name, str) or not _is_name(name):
-            raise BadMessage(f"{where}: an array of names of header fields is expected")
+            raise BadMessage(f"{where}: expected an array of header names")
     return tuple(name.lower() for name in value)
 
 
@@ -135,7 +134,7 @@ def _end(item: Mapping[str, Any], where: str) -> tuple[datetime | None, timedelt
     try:
         return parse_time(value), None
     except (ValueError, TypeError, AttributeError) as error:
-        raise BadMessage(f"{where}.expire: a time as YYYY-MM-DD HH:MM:SS, or seconds, is expected") from error
+        raise BadMessage(f"{where}.expire: expected a time as YYYY-MM-DD HH:MM:SS, or seconds") from error
 
 
 def _canonicalization(value: Any, where: str) -> Canonicalizations:
@@ -143,7 +142,7 @@ def _canonicalization(value: Any, where: str) -> Canonicalizations:
         return "relaxed/relaxed"
     known: Canonicalizations | None = next((word for word in get_args(Canonicalizations) if word == value), None)
     if known is None:
-        raise BadMessage(f"{where}: one of {', '.join(CANONICALIZATIONS)} is expected")
+        raise BadMessage(f"{where}: expected one of {', '.join(CANONICALIZATIONS)}")
     return known
 
 
@@ -151,5 +150,5 @@ def _protocols(value: Any, where: str) -> tuple[SigningProtocol, ...]:
     if value is None:
         return ("dkim",)
     if not isinstance(value, list) or not value or not all(word in PROTOCOLS for word in value):
-        raise BadMessage(f"{where}: an array of {' and '.join(PROTOCOLS)} is expected")
+        raise BadMessage(f"{where}: expected an array of {' and '.join(PROTOCOLS)}")
     return tuple(dict.fromkeys(value))

@@ -1,7 +1,4 @@
-"""DNS as those see it who ask and do not send: a question, and the answer to it.
-
-Records are plain values, so that nobody but the resolver knows the library it is made with.
-"""
+"""DNS queries and answers as plain values, independent of the resolver library."""
 
 from __future__ import annotations
 
@@ -18,37 +15,32 @@ RecordType = Literal["A", "AAAA", "CNAME", "MX", "PTR", "TXT", "TLSA"]
 
 
 class Question(NamedTuple):
-    """One question.
-
-    Attributes:
-        name: A domain name, A-labels, without the last dot; case does not matter.
-    """
+    """A DNS query. ``name`` is case-insensitive, in A-labels, without a trailing dot."""
 
     name: str
     kind: RecordType
 
 
 class Found(enum.Enum):
-    """What an answer says."""
+    """The status of a DNS answer."""
 
     RECORDS = "records"
     NO_DATA = "no data"  #: the name exists, without records of that type
     NO_NAME = "no such name"
-    FAILED = "failed"  #: silence, SERVFAIL, REFUSED, nonsense
+    FAILED = "failed"  #: timeout, SERVFAIL, REFUSED or a malformed response
 
 
 @dataclass(frozen=True, slots=True)
 class DnsAnswer:
-    """The answer to one question, aliases followed.
+    """The answer to a query, after following CNAMEs.
 
     Attributes:
-        records: Empty unless ``found`` is ``RECORDS``. ``A`` and ``AAAA`` are IP addresses as text; ``CNAME`` and
-            ``PTR`` names in lower case without the last dot; ``MX`` pairs of preference and name, which is
-            empty for a null MX (RFC 7505); ``TXT`` tuples of
-            the strings as bytes; ``TLSA`` tuples of usage, selector, matching type and data.
-        secure: A resolver that the operator trusts says that DNSSEC proved it (AD, RFC 4035 §3.2.3).
-        reason: Why it failed.
-        unasked: It failed because no socket could be made to ask with.
+        records: Empty unless ``status`` is ``RECORDS``. ``A`` and ``AAAA``: IP strings. ``CNAME`` and ``PTR``:
+            lowercase names without a trailing dot. ``MX``: (preference, name), with an empty name for a null MX (RFC
+            7505). ``TXT``: tuples of byte strings. ``TLSA``: (usage, selector, matching type, data).
+        secure: Whether a trusted resolver validated it with DNSSEC (AD flag, RFC 4035 §3.2.3).
+        reason: Why the query failed.
+        out_of_sockets: Whether it failed because no socket could be opened.
     """
 
     found: Found
@@ -58,17 +50,16 @@ class DnsAnswer:
     unasked: bool = False
 
     def failure(self, what: str) -> ResolverTimeout:
-        """Return the exception that says why *what* is not known."""
+        """Return the exception for a failed lookup of *subject*."""
         return (OutOfFiles if self.unasked else ResolverTimeout)(f"{what}: {self.reason}")
 
 
 @dataclass(frozen=True, slots=True)
 class Located(Generic[T]):
-    """Mail hosts, or addresses.
+    """Resolved MX hosts or IP addresses.
 
     Attributes:
-        secure: A resolver that the operator trusts says that DNSSEC proved every answer they come from, absence of
-            records included.
+        secure: Whether every answer involved, including negative ones, was DNSSEC-validated.
     """
 
     found: tuple[T, ...]
@@ -76,16 +67,16 @@ class Located(Generic[T]):
 
 
 Ask = Callable[[Question], Awaitable[DnsAnswer]]
-"""Answers a question; a failure is an answer, nothing is raised."""
+"""Resolves a query. Failures are returned as answers, never raised."""
 
 
 class MailHost(NamedTuple):
-    """One MX host (RFC 5321 §5.1).
+    """An MX host (RFC 5321 §5.1).
 
     Attributes:
-        preference: Lower is tried first; hosts of equal preference are shuffled.
-        name: Its domain, lower case A-labels, or an IP address where the operator or an address literal named one.
-        port: Where the operator named one.
+        preference: Lower values are tried first; ties are shuffled.
+        name: Lowercase A-labels, or an IP address from the configuration or an address literal.
+        port: A configured port, if any.
     """
 
     preference: int

@@ -1,7 +1,7 @@
-"""What a sender wants to be told about a message (RFC 3461): the ``dsn`` property, understood.
+"""Parse a message's ``dsn`` property: the sender's DSN parameters (RFC 3461).
 
-Values are decoded, as the JSON has them; ``mtaq.smtp`` writes them for the wire. What is absent is ``None``: relays
-must tell the difference between nothing asked and the default asked for.
+Values are decoded; ``mtaq.smtp`` encodes them for the wire. Absent parameters are ``None``, because a relay must
+distinguish them from explicit defaults.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 Ret = Literal["FULL", "HDRS"]
-"""How much of a message its notice returns (RFC 3461 §4.3)."""
+"""How much of the original message a DSN returns (RFC 3461 §4.3)."""
 
 NOTIFY_WORDS = ("FAILURE", "DELAY", "SUCCESS")
-"""What NOTIFY asks for, but for ``NEVER``, which stands alone (RFC 3461 §4.1)."""
+"""NOTIFY keywords that can be combined; ``NEVER`` must appear alone (RFC 3461 §4.1)."""
 
 #: RFC 3461 §4.4, §4.2.
 _ENVID_MAX, _ORCPT_MAX = 100, 500
@@ -26,13 +26,13 @@ _find_unprintable = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DsnRequest:
-    """What was asked.
+    """The sender's DSN parameters.
 
     Attributes:
-        notify: ``("NEVER",)``, or some of the other words.
-        ret: How much comes back.
-        orcpt: The recipient as the sender named it, with its type: ``rfc822;user@example.test``.
-        envid: The sender's own name for the transaction.
+        notify: ``("NEVER",)`` or a combination of ``NOTIFY_KEYWORDS``.
+        ret: Whether to return the full message or only its headers.
+        orcpt: The original recipient with its type, such as ``rfc822;user@example.test``.
+        envid: The sender's envelope ID.
     """
 
     notify: tuple[str, ...] | None = None
@@ -45,35 +45,33 @@ NOTHING_ASKED = DsnRequest()
 
 
 def parse_notify_words(text: str) -> tuple[str, ...]:
-    """
-    Read the words of NOTIFY, separated by commas, in any case.
+    """Parse comma-separated NOTIFY keywords, ignoring case.
 
     Raises:
-        ValueError: They are neither ``NEVER`` nor some of the others, each once.
+        ValueError: A keyword is unknown, repeated, or combined with ``NEVER``.
     """
     words = tuple(word.strip().upper() for word in text.split(","))
     if words != ("NEVER",) and (len(set(words)) < len(words) or not set(words) <= set(NOTIFY_WORDS)):
-        raise ValueError("NEVER is expected, or FAILURE, DELAY and SUCCESS with commas")
+        raise ValueError("expected NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS")
     return words
 
 
 def parse_dsn(properties: Mapping[str, Any]) -> DsnRequest:
-    """
-    Understand ``dsn``; ``null`` counts as absent.
+    """Parse the ``dsn`` object, treating ``null`` as absent.
 
     Raises:
-        ValueError: A value of the wrong form, naming it.
+        ValueError: A value is malformed.
     """
     for name in ("notify", "ret", "orcpt", "envid"):
         if not isinstance(properties.get(name), str | None):
-            raise ValueError(f"{name}: a string is expected")
+            raise ValueError(f"{name}: expected a string")
     notify, ret = properties.get("notify"), properties.get("ret")
     try:
         words = None if notify is None else parse_notify_words(notify)
     except ValueError as error:
         raise ValueError(f"notify: {error}") from None
     if ret is not None and ret.upper() not in ("FULL", "HDRS"):
-        raise ValueError("ret: FULL or HDRS is expected")
+        raise ValueError("ret: expected FULL or HDRS")
     return DsnRequest(
         notify=words,
         ret=None if ret is None else ("FULL" if ret.upper() == "FULL" else "HDRS"),
@@ -87,11 +85,11 @@ def _orcpt(text: str | None) -> str | None:
         return None
     match = _match_orcpt(text)
     if match is None or len(text) > _ORCPT_MAX or _find_unprintable(text):
-        raise ValueError("orcpt: a type, a semicolon and an address are expected, such as rfc822;ada@example.com")
-    return text if text.isascii() else f"utf-8;{match[2]}"  # RFC 6533 §3: no other type holds it
+        raise ValueError("orcpt: expected type;address, such as rfc822;ada@example.com")
+    return text if text.isascii() else f"utf-8;{match[2]}"  # RFC 6533 §3: non-ASCII requires type utf-8
 
 
 def _envid(text: str | None) -> str | None:
     if text is not None and not (0 < len(text) <= _ENVID_MAX and text.isascii() and text.isprintable()):
-        raise ValueError(f"envid: 1 to {_ENVID_MAX} printable ASCII characters are expected")
+        raise ValueError(f"envid: expected 1 to {_ENVID_MAX} printable ASCII characters")
     return text

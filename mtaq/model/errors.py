@@ -1,7 +1,6 @@
-"""What can go wrong, by who must act on it.
+"""The exception hierarchy.
 
-Expected answers are values (``mtaq.model.outcome``); these exceptions are for surprises and for refusals that end
-a step. Foreign exceptions stop at the adapter that met them and are re-raised as one of these, ``from`` the original.
+Expected outcomes are return values (``mtaq.model.outcome``). Adapters wrap library exceptions in one of these classes.
 """
 
 from __future__ import annotations
@@ -14,17 +13,17 @@ if TYPE_CHECKING:
 
 
 class MtaqError(Exception):
-    """The root: catching it catches everything mtaq raises on purpose."""
+    """Base class for mtaq's exceptions."""
 
 
 class ConfigError(MtaqError):
-    """One mistake in the configuration, in words for the operator.
+    """An invalid configuration value.
 
     Attributes:
-        source: Where the value stands: a file's path, ``environment`` or ``command line``.
-        line: Line in that file, or ``None`` outside a file.
-        key: The option's published spelling, or ``None`` when the line has none.
-        problem: What is wrong and what is expected.
+        source: A file path, ``environment`` or ``command line``.
+        line: The line number, if the source is a file.
+        key: The configuration key, if known.
+        problem: What is wrong and what was expected.
     """
 
     def __init__(self, problem: str, *, source: str = "", line: int | None = None, key: str | None = None) -> None:
@@ -37,18 +36,18 @@ class ConfigError(MtaqError):
 
 
 class ProtocolError(MtaqError):
-    """Somebody left the SMTP protocol."""
+    """An SMTP protocol violation."""
 
 
 class LocalProtocolError(ProtocolError):
-    """Our own illegal step: a bug."""
+    """A protocol violation by mtaq itself, which is a bug."""
 
 
 class RemoteProtocolError(ProtocolError):
-    """The peer's illegal step.
+    """A protocol violation by the peer.
 
     Attributes:
-        reply: What to answer, or ``None`` when the peer is a server or must only be dropped.
+        reply: The reply to send; ``None`` if the peer is a server or should just be disconnected.
     """
 
     def __init__(self, message: str, reply: Reply | None = None) -> None:
@@ -57,62 +56,62 @@ class RemoteProtocolError(ProtocolError):
 
 
 class BrokerError(MtaqError):
-    """The queue did not do what was asked."""
+    """A queue operation failed."""
 
 
 class BrokerUnavailable(BrokerError):
-    """No broker, a blocked one, or none in time. The same call may succeed later."""
+    """The broker is down, blocked or timing out. A retry may succeed."""
 
 
 class QueueFull(BrokerUnavailable):
-    """The disk of the queues has room left for emptying them only; ``str()`` says how much, and what helps."""
+    """The queue's disk is nearly full; the remaining space is reserved for draining the queues."""
 
 
 class UnconfirmedPublish(BrokerError):
-    """The broker refused, returned or did not confirm a message: it must count as not stored."""
+    """The broker rejected, returned or did not confirm a message, so it must be treated as not stored."""
 
 
 class TooLarge(UnconfirmedPublish):
-    """A message is larger than the broker takes: the same one will never be stored."""
+    """A message exceeds the broker's size limit. A retry cannot succeed."""
 
 
 class TopologyMismatch(BrokerError):
-    """A queue or exchange exists with other arguments than ours; says which, and how to mend it."""
+    """A queue or exchange already exists with incompatible arguments."""
 
 
 class AccessRefused(TopologyMismatch):
-    """The broker does not let this user look at a queue, or make it; says which, in the broker's words."""
+    """The broker user lacks permission to inspect or declare a queue."""
 
 
 class StoreError(MtaqError):
-    """The message store did not do what was asked."""
+    """A message store operation failed."""
 
 
 class StoreUnavailable(StoreError):
-    """No store, a full one, or none in time. The same call may succeed later."""
+    """The store is down, full or timing out. A retry may succeed."""
 
 
 class StoreFull(StoreUnavailable):
-    """The store has no room left."""
+    """The store is out of space."""
 
 
 class ContentLost(StoreError):
-    """The store answers, and has nothing under a key, or other content than was put there."""
+    """The store is reachable, but the content is missing or corrupt."""
 
 
 class BadMessage(MtaqError):
-    """A message in the outbox that cannot be understood; ``str()`` is the reason for ``rabbitmq-dead``."""
+    """An outbox message is invalid; the error text becomes its dead-letter reason."""
 
 
 class ResolverError(MtaqError):
-    """DNS gave no usable answer."""
+    """A DNS lookup returned no usable answer."""
 
 
 class NoSuchDomain(ResolverError):
-    """The name does not exist or has no mail host.
+    """The domain does not exist or has no mail server.
 
     Attributes:
-        null_mx: The domain says that it takes no mail (RFC 7505).
+        null_mx: Whether the domain publishes a null MX (RFC 7505).
     """
 
     def __init__(self, message: str, *, null_mx: bool = False) -> None:
@@ -121,17 +120,17 @@ class NoSuchDomain(ResolverError):
 
 
 class ResolverTimeout(ResolverError):
-    """DNS was silent or failed (SERVFAIL): the same question may be answered later."""
+    """A DNS query timed out or returned SERVFAIL. A retry may succeed."""
 
 
 class SourceUnusable(OSError):
-    """A source address is not one of this host's."""
+    """A source IP cannot be bound on this host."""
 
 
 class OutOfFiles(ResolverTimeout):
-    """No socket could be made: this says nothing of who was to be asked or reached, and passes soon."""
+    """No socket could be opened. This is a temporary local failure, unrelated to the remote host."""
 
 
 def is_out_of_files(error: OSError) -> bool:
-    """Did the system refuse a descriptor, or memory for a socket?"""
+    """Return whether *error* means that file descriptors or socket memory ran out."""
     return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

@@ -1,37 +1,34 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The ids that join a message's story: ``<server-id>.<time-ordered 128 bits in base32>.<n>``.
-
-Pure: time and chance are arguments.
-"""
+"""Message IDs, in the form ``<server-id>.<time-ordered 128 bits in base32>.<n>``, and trace IDs."""
 
 from __future__ import annotations
 
 from datetime import datetime
 from typing import Final
 
-#: Longest ``server-id``: id, two dots, 26 characters of base32 and up to five digits stay within 64 characters.
+#: Keeps a message ID (server ID, two dots, 26 base32 characters and up to five digits) within 64 characters.
 MAX_SERVER_ID: Final = 31
 
 
-#: What ``transaction_id`` wants of chance.
+#: Random bytes needed by ``transaction_id``.
 RANDOM_BYTES: Final = 16
 
 _DIGITS: Final = "0123456789abcdefghijklmnopqrstuv"
-#: Two base32 digits at a time: the library's encoder takes three times as long as all else here.
+#: Lookup table of base32 digit pairs; the standard encoder costs three times as much as the rest of the ID.
 _PAIRS: Final = [high + low for high in _DIGITS for low in _DIGITS]
-#: A random octet as one digit.
+#: Maps a random byte to a base32 digit.
 _TO_DIGIT: Final = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
 
 
 def transaction_id(server_id: str, *, now: datetime, random: bytes) -> str:
-    """Return the part of the message-id that all recipients of one mail transaction share.
+    """Return the message ID prefix shared by all recipients of a transaction.
 
-    48 bits of time and 80 of chance in base32hex (RFC 4648 §7), which keeps the order: ids of a server sort by time.
+    It encodes a 48-bit timestamp and 80 random bits in base32hex (RFC 4648 §7), so a server's IDs sort by time.
 
     Args:
-        server_id: Name of this server, at most ``MAX_SERVER_ID`` characters.
-        now: Time of reception.
-        random: So many random bytes as ``RANDOM_BYTES`` says.
+        server_id: At most ``MAX_SERVER_ID`` characters.
+        now: When the message was received.
+        random: ``RANDOM_BYTES`` random bytes.
     """
     time = int(now.timestamp() * 1000) << 2 & 0x3_FFFF_FFFF_FFFF
     high, middle, low = _PAIRS[time >> 40], _PAIRS[time >> 30 & 1023], _PAIRS[time >> 20 & 1023]
@@ -44,15 +41,15 @@ def recipient_id(transaction: str, number: int) -> str:
     return f"{transaction}.{number}"
 
 
-#: What ``trace_parent`` wants of chance: 16 bytes for the trace, 8 for its first span.
+#: Random bytes needed by ``trace_parent``: 16 for the trace ID and 8 for the first span ID.
 TRACE_RANDOM_BYTES: Final = 24
 
 
 def trace_parent(random: bytes, *, share: int = 0) -> str:
-    """Return a ``traceparent`` (W3C Trace Context §3.2) that begins a trace.
+    """Return the ``traceparent`` of a new trace (W3C Trace Context §3.2).
 
     Args:
-        random: So many random bytes as ``TRACE_RANDOM_BYTES`` says.
-        share: Of 256 traces, so many say that they are to be recorded ("sampled").
+        random: ``TRACE_RANDOM_BYTES`` random bytes.
+        share: How many of every 256 traces are sampled.
     """
     return f"00-{random[:16].hex()}-{random[16:].hex()}-{'01' if random[15] < share else '00'}"

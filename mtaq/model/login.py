@@ -1,4 +1,4 @@
-"""What a back end of logins says of a user and a password."""
+"""The result of a credential check by an authentication backend."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ import enum
 
 
 class LoginVerdict(enum.Enum):
-    """
-    May this user log in with this password?
+    """Whether a username and password are valid.
 
     Attributes:
-        ACCEPTED: Yes.
-        REFUSED: No: no such user, another password, or an account that is closed.
-        UNAVAILABLE: Nobody could say; never to be taken for yes.
+        ACCEPTED: The credentials are valid.
+        REFUSED: Unknown user, wrong password, or disabled account.
+        UNAVAILABLE: The backend failed; this must never grant access.
     """
 
     ACCEPTED = "accepted"

@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Where a message came from, and what delivery finds in the outbox."""
+"""Types for a message's origin and for parsed outbox messages."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Security = Literal["optional", "opportunistic", "required", "verified"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientCertificate:
-    """The certificate that a client showed.
+    """A TLS client certificate.
 
     Attributes:
-        subject: Whom it names, as text for people.
-        verified: Signed by one of the authorities that the port trusts, and in date.
+        subject: The human-readable subject.
+        verified: Whether it is currently valid and signed by a CA that the port trusts.
     """
 
     subject: str
@@ -31,12 +31,12 @@ class ClientCertificate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFacts:
-    """What TLS the session has.
+    """The TLS parameters of a session.
 
     Attributes:
-        version: Such as ``TLSv1.3``.
-        cipher: Its name in OpenSSL.
-        client_cert: ``None`` when the client showed none, or was not asked.
+        version: For example, ``TLSv1.3``.
+        cipher: The OpenSSL cipher name.
+        client_cert: The client certificate, if one was presented.
     """
 
     version: str
@@ -46,13 +46,13 @@ class TlsFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConnectionFacts:
-    """The session a message came by; ``connection`` in the JSON.
+    """The connection that a message arrived on; ``connection`` in the JSON.
 
     Attributes:
-        helo: The client's name for itself, as it stood in EHLO or HELO.
-        tls: ``None`` when the session is in clear.
-        user: Who logged in, or ``None``.
-        proxy: IP address and port of the proxy that told us the rest; ``None`` without one.
+        helo: The client's EHLO or HELO name.
+        tls: ``None`` for plaintext sessions.
+        user: The authenticated user, if any.
+        proxy: The IP and port of the PROXY protocol peer, if any.
     """
 
     local_ip: str
@@ -67,13 +67,10 @@ class ConnectionFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpoolFacts:
-    """The file that a message came in; ``spool`` in the JSON.
+    """The spool file that a message came from; ``spool`` in the JSON.
 
     Attributes:
-        directory: The spool directory.
-        file: The file's name in it.
-        user: Who owned it: a name, or a number without one.
-        size_bytes: Size of the file.
+        user: The file owner's username, or the UID if it has none.
     """
 
     directory: str
@@ -84,12 +81,12 @@ class SpoolFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Smarthost:
-    """Where a message goes instead of its recipient's mail hosts.
+    """A relay host to use instead of the recipient's MX hosts.
 
     Attributes:
-        username: For a login (RFC 4954); ``None`` for none.
-        password: Likewise. Secret.
-        security: What is demanded there; ``None`` for what holds otherwise.
+        username: The SMTP AUTH user (RFC 4954), if any.
+        password: The SMTP AUTH password. Secret.
+        security: The required TLS level; ``None`` for the default.
     """
 
     hostname: str
@@ -100,13 +97,13 @@ class Smarthost:
 
 
 class StoredBody(NamedTuple):
-    """What follows the header section of a message whose content is in the message store: fetched while it is used.
+    """A message body that is streamed from the message store on demand.
 
     Attributes:
-        size_bytes: Octets.
-        blocks: Begins to fetch it, for a thread. ``StoreError`` comes at the latest in the place of the last block, so
-            what ends without one is what was put there.
-        stream: The same, for a task.
+        size_bytes: The body size.
+        blocks: Returns a blocking iterator. Corruption raises ``StoreError`` before the last block is yielded, so a
+            complete read is always intact.
+        stream: The async equivalent of ``blocks``.
     """
 
     size_bytes: int
@@ -116,38 +113,37 @@ class StoredBody(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutboxMessage:
-    """One message of the outbox, understood.
+    """A parsed outbox message.
 
     Attributes:
-        properties: The whole JSON object, unknown properties included, without the content's. It may hold secrets.
-        envelope: Reverse-path as written; empty for the null one. Not yet validated.
-        recipient: Forward-path as written, likewise.
-        content: The bytes to send, line ends as the JSON had them. With ``key`` it is the header section, and empty as
-            long as only the message store has that.
-        key: What the message store has of it; ``None`` when the JSON has all.
-        stored: What follows ``content``; ``None`` when nothing does, and before it was asked for.
-        attempts: Attempts made so far (items of ``results``).
-        due_at: Not before this moment; ``None`` for at once.
-        seen_at: First pick-up by delivery; ``None`` when this is it.
-        expires_at: ``maxdelivertime``; ``None`` for what the configuration says.
-        max_attempts: ``None`` for what the configuration says; 0 is unlimited.
-        retries_s: Seconds after the first, second … failure; ``None`` for the configuration's.
-        ips: Source addresses asked for.
-        pool: Name of the set of source addresses asked for, when there are no ``ips``.
-        tags: Words of the sender's.
-        local_ip: Address the message was accepted on (``connection.local-ip``), or ``None``.
-        body: ``binarymime`` content goes out by BDAT only, and its line ends are its own.
-        queues: ``queues``: a name, or ``None`` for off; what is absent is as configured.
-        requiretls: It may only go by TLS, to servers that promise the same (RFC 8689).
-        header_edits: ``headers``: the edits to make before sending.
-        dkim: Signatures that it asks for.
-        dsn: What the sender wants to be told (RFC 3461).
-        idempotency_key: Another message with the same one is not sent; ``None`` for none.
-        idempotency_scope: Namespace of ``idempotency_key``; empty for the global one.
-        template: What the content is yet to be made of, as the JSON has it: a message with templates, or an object that
-            describes one. It stays when the content is made. ``None`` when the JSON has the content itself.
-        data: Values for its templates; ``None`` when its texts are none.
-        inline_css: Are the styles of its HTML to be moved to the elements?
+        properties: The full JSON object except the content, including unknown properties. May contain secrets.
+        envelope: The unvalidated envelope sender; empty for the null sender.
+        recipient: The unvalidated recipient.
+        content: The bytes to send, with their original line endings. With ``key``, only the headers, or empty until
+            they are loaded.
+        key: The message store key, if the content is stored.
+        stored: The stored body that follows ``content``, once it is resolved.
+        attempts: Attempts so far (the length of ``results``).
+        due_at: The earliest delivery time; ``None`` means immediately.
+        seen_at: When delivery first saw the message; ``None`` if that is now.
+        expires_at: ``maxdelivertime``; ``None`` for the configured default.
+        max_attempts: ``None`` for the configured default; 0 means unlimited.
+        retries_s: Retry intervals; ``None`` for the configured default.
+        ips: The requested source IPs.
+        pool: The requested IP pool, used if ``ips`` is empty.
+        tags: Sender-defined labels.
+        local_ip: The IP that the message was received on (``connection.local-ip``).
+        body: The BODY type. ``binarymime`` requires BDAT and keeps its line endings.
+        queues: Result queue overrides; a ``None`` value disables that queue.
+        requiretls: Whether REQUIRETLS applies (RFC 8689).
+        header_edits: The ``headers`` edits to apply before sending.
+        dkim: The requested signatures.
+        dsn: The sender's DSN parameters (RFC 3461).
+        idempotency_key: Suppresses later messages with the same key.
+        idempotency_scope: The namespace of ``idempotency_key``; empty for the global one.
+        template: The unrendered MIME template or message object, kept after rendering; ``None`` for literal content.
+        data: Template variables; ``None`` disables templating.
+        inline_css: Whether to inline CSS into the HTML elements.
     """
 
     properties: Mapping[str, Any] = field(repr=False)
@@ -186,7 +182,7 @@ class OutboxMessage:
 
     @property
     def size_bytes(self) -> int:
-        """Octets of the content, about."""
+        """The approximate content size."""
         if self.key is None or self.key.size_bytes is None:
             return len(self.content)
         return len(self.content) + self.key.size_bytes - self.key.header_bytes

@@ -1,7 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The JSON of the outbox as delivery reads it, and as it writes it again: for another attempt, and as a result.
+"""Decode outbox JSON, and encode it again as a retry or a result.
 
-Reading raises ``BadMessage`` with the reason that ``rabbitmq-dead`` shows the operator.
+Decoding raises ``BadMessage``, whose text becomes the dead-letter reason.
 """
 
 from __future__ import annotations
@@ -38,26 +38,24 @@ from mtaq.model.times import parse_time
 MAX_IDEMPOTENCY_KEY: Final = 1000
 #: Longest user name and password for a smarthost, in characters.
 MAX_CREDENTIAL: Final = 512
-#: What a result shows in the place of a password.
+#: Replaces passwords in results.
 _MASK: Final = "***"
 
 
 def decode_outbox(body: bytes) -> OutboxMessage:
-    """
-    Understand one message of the outbox.
+    """Parse an outbox message, coercing loosely typed values (see ``model.coercion``).
 
-    Addresses are not judged here: a bad one is a result (``process``/``invalid``), not a dead message. Other spellings
-    of a property are understood as ``model.spellings`` has them, and are in their published form from then on.
+    Addresses are not validated here, because a bad address is a delivery failure rather than a dead letter.
 
     Raises:
-        BadMessage: Not JSON, not an object, no recipient, no content, or a property of the wrong form.
+        BadMessage: The body is not a JSON object, lacks a recipient or content, or has a malformed property.
     """
     try:
         properties = orjson.loads(body)
     except orjson.JSONDecodeError as error:
         properties = _marked_json(body, error)
     if not isinstance(properties, dict):
-        raise BadMessage(f"a JSON object is expected, not {kind_of(properties)}")
+        raise BadMessage(f"expected a JSON object, not {kind_of(properties)}")
     mime = properties.get("mime")
     structure = mime if isinstance(mime, dict) else None
     key = None
@@ -73,7 +71,7 @@ def decode_outbox(body: bytes) -> OutboxMessage:
 
 
 def _stored(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
-    """Return the header section, if it is there, and the key; without it the key is for the whole content."""
+    """Return the inline headers and the key. Without inline headers, the key covers the whole content."""
     text, header = properties["key"], stored_header_of(properties)
     try:
         key = parse_key(text if isinstance(text, str) else "")
@@ -83,14 +81,14 @@ def _stored(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
 
 
 def _marked_json(body: bytes, error: orjson.JSONDecodeError) -> Any:
-    """Read JSON that begins with a byte-order mark, or is UTF-16: editors and Windows save it so."""
+    """Parse JSON with a byte order mark or in UTF-16, as some Windows tools write it."""
     try:
         return orjson.loads(body.decode(json.detect_encoding(body)))
     except ValueError:
         raise BadMessage(f"not JSON: {error}") from error
 
 
-#: What no rule changes: what a message is, what became of it, and private keys, which the journal would keep.
+#: Properties that rules cannot change: identity, content, history, and private keys, which would reach the journal.
 _FIXED: Final = frozenset(
     {
         *CONTENT_PROPERTIES,
@@ -114,11 +112,10 @@ def change_outbox(
     envelope: str | None = None,
     recipient: str | None = None,
 ) -> OutboxMessage:
-    """
-    Return *message* with other paths, if given, and with *changes* laid over its properties; ``None`` takes one out.
+    """Return *message* with *changes* and any new addresses applied; a ``None`` value removes a property.
 
     Raises:
-        BadMessage: A property of the wrong form.
+        BadMessage: A resulting property is malformed.
     """
     properties = dict(message.properties)
     for name, value in changes.items():
@@ -140,7 +137,7 @@ _Template = bytes | Mapping[str, Any] | None
 def _outbox_message(
     properties: dict[str, Any], content: bytes, template: _Template, key: StoredKey | None
 ) -> OutboxMessage:
-    """Most messages have the published form: only those that have not pay for the others."""
+    """Try the strict parser first, so that only non-canonical messages pay for coercion."""
     try:
         return _published_message(properties, content, template, key)
     except BadMessage:
@@ -154,7 +151,7 @@ def _published_message(
         text = properties.get(name)
         if text is None:
             properties[name] = ""
-        elif isinstance(text, str) and (text[:1] <= " " or text[-1:] in "> \t\r\n"):  # not the address alone
+        elif isinstance(text, str) and (text[:1] <= " " or text[-1:] in "> \t\r\n"):  # not a bare address
             properties[name] = plain_path(text)
     if properties["recipient"] == "":
         raise BadMessage("no recipient")
@@ -164,7 +161,7 @@ def _published_message(
             continue
         field, form, read = _FIELDS[name]
         if not isinstance(value, form):
-            raise BadMessage(f"{name}: {_FORMS[form]} is expected, not {kind_of(value)}")
+            raise BadMessage(f"{name}: expected {_FORMS[form]}, not {kind_of(value)}")
         fields[field] = value if read is None else read(name, value)
     if "nextattempt" in properties or "delayed" in properties:
         fields["due_at"] = _due_at(properties)
@@ -174,17 +171,17 @@ def _published_message(
 
 
 def encode_outbox(message: OutboxMessage, changes: Mapping[str, Any]) -> bytes:
-    """Return *message* as JSON for another trip through the outbox, with *changes* laid over its properties."""
+    """Encode *message* for republishing to the outbox, with *changes* applied."""
     return orjson.dumps({**message.properties, **changes, **_content_as_it_came(message)})
 
 
 def _content_as_it_came(message: OutboxMessage) -> dict[str, Any]:
-    """A template goes on as one: what was made of it holds values, in which braces mean nothing."""
+    """Return the content properties, keeping templates unrendered so that values are never expanded twice."""
     template, key = message.template, message.key
     if isinstance(template, Mapping):
         return {"mime": template}
     if key is not None:
-        # A header section that was read from the store stands in front of what is known to follow it, or nowhere.
+        # Inline the headers only if the key records where the body starts.
         return stored_properties(message.content, str(key)) if key.sha256 and message.content else {"key": str(key)}
     name, text = content_property(message.content if template is None else template)
     return {name: text}
@@ -208,14 +205,14 @@ def encode_result(
 
 def _count(name: str, value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-        raise BadMessage(f"{name}: a whole number from 0 is expected")
+        raise BadMessage(f"{name}: expected a non-negative whole number")
     return value
 
 
 def _one_of(words: tuple[str, ...]) -> Callable[[str, object], object]:
     def read(name: str, value: object) -> object:
         if value not in words:
-            raise BadMessage(f"{name}: one of {', '.join(words)} is expected")
+            raise BadMessage(f"{name}: expected one of {', '.join(words)}")
         return value
 
     return read
@@ -226,18 +223,18 @@ _security: Final = _one_of(get_args(Security))
 
 def _time(name: str, value: Any) -> datetime:
     try:
-        if len(value) > 8 and value.isdecimal():  # seconds since 1970, which may look like a date without its dashes
+        if len(value) > 8 and value.isdecimal():  # a Unix timestamp could be misread as a compact date
             raise ValueError(value)
         return parse_time(value)
     except (ValueError, TypeError, AttributeError) as error:
-        raise BadMessage(f"{name}: a time as YYYY-MM-DD HH:MM:SS is expected") from error
+        raise BadMessage(f"{name}: expected a time as YYYY-MM-DD HH:MM:SS") from error
 
 
 def _due_at(properties: Mapping[str, Any]) -> datetime | None:
-    """``nextattempt.time`` was written by delivery, and goes before the sender's ``delayed``."""
+    """Return the due time; delivery's ``nextattempt.time`` overrides the sender's ``delayed``."""
     next_attempt, delayed = properties.get("nextattempt"), properties.get("delayed")
     if next_attempt is not None and not isinstance(next_attempt, dict):
-        raise BadMessage(f"nextattempt: {_FORMS[dict]} is expected, not {kind_of(next_attempt)}")
+        raise BadMessage(f"nextattempt: expected {_FORMS[dict]}, not {kind_of(next_attempt)}")
     if next_attempt is not None and "time" in next_attempt:
         moment = next_attempt["time"]
         return None if moment is None else _time("nextattempt.time", moment)
@@ -246,14 +243,14 @@ def _due_at(properties: Mapping[str, Any]) -> datetime | None:
 
 def _retries(name: str, values: list[Any]) -> tuple[int, ...]:
     if not values or any(isinstance(value, bool) or not isinstance(value, int) or value < 0 for value in values):
-        raise BadMessage(f"{name}: an array of seconds is expected")
+        raise BadMessage(f"{name}: expected an array of seconds")
     return tuple(values)
 
 
 def _texts(name: str, values: list[Any]) -> tuple[str, ...]:
     for value in values:
         if not isinstance(value, str):
-            raise BadMessage(f"{name}: an array of strings is expected")
+            raise BadMessage(f"{name}: expected an array of strings")
     return tuple(values)
 
 
@@ -263,15 +260,15 @@ def _local_ip(_: str, connection: Mapping[str, Any]) -> str | None:
 
 
 def _header_edits(_: str, edits: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Look at the forms alone: ``mime.edit`` knows the operations, and what a field can hold."""
+    """Check the types only; ``mime.edit`` validates operations and header values."""
     for operation, wanted in edits.items():
         if operation == "remove" or wanted is None:
             continue
         if not isinstance(wanted, dict):
-            raise BadMessage(f"headers.{operation}: an object of names and values is expected")
+            raise BadMessage(f"headers.{operation}: expected an object of names and values")
         for name, value in wanted.items():
             if not isinstance(value, str) and (operation in ("replace", "update") or not _are_texts(value)):
-                raise BadMessage(f"headers.{operation}.{name}: a string is expected")
+                raise BadMessage(f"headers.{operation}.{name}: expected a string")
     return edits
 
 
@@ -282,12 +279,12 @@ def _are_texts(value: object) -> bool:
 def _smarthost(_: str, named: Mapping[str, Any]) -> Smarthost:
     hostname, port, security = named.get("hostname"), named.get("port", 25), named.get("security")
     if not isinstance(hostname, str) or not _is_host(hostname):
-        raise BadMessage("smarthost.hostname: the name or IP address of a host is expected")
+        raise BadMessage("smarthost.hostname: expected a hostname or IP address")
     if isinstance(port, bool) or not isinstance(port, int) or not 0 < port < 65536:
-        raise BadMessage("smarthost.port: a number from 1 to 65535 is expected")
+        raise BadMessage("smarthost.port: expected a number from 1 to 65535")
     username, password = _credential(named, "username"), _credential(named, "password")
     if (username is None) != (password is None):
-        raise BadMessage("smarthost: username and password go together")
+        raise BadMessage("smarthost: username and password must be set together")
     if security is not None:
         _security("smarthost.security", security)
     return Smarthost(
@@ -299,9 +296,9 @@ def _credential(named: Mapping[str, Any], name: str) -> str | None:
     value = named.get(name)
     if value is None:
         return None
-    # RFC 4616 §2: no NUL; and nothing that could end a line of a log.
+    # Reject NUL (RFC 4616 §2) and anything that could inject a log line.
     if not isinstance(value, str) or not value.isprintable() or not 0 < len(value) <= MAX_CREDENTIAL:
-        raise BadMessage(f"smarthost.{name}: a text without control characters is expected")
+        raise BadMessage(f"smarthost.{name}: expected a string without control characters")
     return value
 
 
@@ -317,7 +314,7 @@ def _dsn(_: str, asked: Mapping[str, Any]) -> DsnRequest:
 
 def _idempotency_key(name: str, key: str) -> str:
     if not 0 < len(key) <= MAX_IDEMPOTENCY_KEY:
-        raise BadMessage(f"{name}: 1 to {MAX_IDEMPOTENCY_KEY} characters are expected")
+        raise BadMessage(f"{name}: expected 1 to {MAX_IDEMPOTENCY_KEY} characters")
     return key
 
 
@@ -328,7 +325,7 @@ def _queues(_: str, overrides: Mapping[str, Any]) -> dict[str, str | None]:
             continue
         value = overrides[name]
         if value is not None and (not isinstance(value, str) or not value or value.startswith("amq.")):
-            raise BadMessage(f"queues.{name}: the name of a queue is expected, or null")
+            raise BadMessage(f"queues.{name}: expected a queue name or null")
         chosen[name] = value
     return chosen
 
@@ -364,4 +361,4 @@ _FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]]
     "data": ("data", dict, None),
     "inlinecss": ("inline_css", bool, None),
 }
-"""Property → field of ``OutboxMessage``, the form that it must have, and what reads it."""
+"""Maps each JSON property to its ``OutboxMessage`` field, required type and parser."""

@@ -1,4 +1,4 @@
-"""What became of one attempt to deliver to one forward-path, and the words for it."""
+"""The outcome of a delivery attempt for one recipient."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ State = Literal[
     "process", "suppression", "storage", "rewrite", "dns", "bind", "connect", "handshake", "intro", "ehlo",
     "starttls", "auth", "mailfrom", "rcptto", "data", "message",
 ]  # fmt: skip
-"""Where an attempt ended, in the order of an attempt."""
+"""The stages of an attempt, in order; ``state`` in results."""
 
 ResultWord = Literal["accepted", "timeout", "lost", "invalid", "error"]
 
 
 class Outcome(TypedDict):
-    """What an attempt means for its message, as the journal keeps it: all that follows is made of it alone.
+    """The journaled outcome of an attempt, from which retries, bounces and results are derived.
 
     Attributes:
-        outcome: ``parked`` is no attempt: the message went back to the delay queues.
-        result: The item of ``results[]``, as docs/schema/result.json describes it.
-        seen: First pick-up by delivery.
-        next: When the message comes again, if it does.
-        site: Where a deferred message was tried; left out when it did not come so far.
-        changes: Properties of the message that are different from now on; ``None`` takes one out.
-        key: Where the content is in the message store, if it was put there for the next attempt.
-        notice: What the notice to its sender is made of (``deliver.notices``).
-        headers: What a parked message has to remember.
-        number: Of equal messages without AMQP ``message_id``, which share their entry, this is that many-th.
-        identity: Names it among those, in hexadecimal.
+        outcome: ``parked`` means that the message was delayed without an attempt.
+        result: The new ``results[]`` item (docs/schema/result.json).
+        seen: When delivery first saw the message.
+        next: When a deferred or parked message returns.
+        site: The site that a deferred message was routed to, if any.
+        changes: Lasting property changes; a ``None`` value removes a property.
+        key: The message store key, if the content was offloaded for the retry.
+        notice: The fields of the DSN to send.
+        headers: AMQP headers for a parked message.
+        number: The ordinal among identical messages without an AMQP ``message_id``.
+        identity: A hexadecimal ID that is unique among those messages.
     """
 
     outcome: Literal["delivered", "deferred", "failed", "parked"]

@@ -1,8 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What goes onto a queue and what comes off it: a JSON body with its AMQP properties.
-
-Both adapters of the broker port (``mtaq.broker``) and both services speak in these.
-"""
+"""Broker-independent queue types: a JSON body with its AMQP properties."""
 
 from __future__ import annotations
 
@@ -18,19 +15,18 @@ RESULT_TYPE: Final = "mtaq.result.v1"
 REPORT_TYPE: Final = "mtaq.report.v1"
 DSN_TYPE: Final = "mtaq.dsn.v1"
 
-#: AMQP header of what belongs to one trace (W3C Trace Context).
+#: AMQP header carrying the W3C Trace Context.
 TRACE_HEADER: Final = "traceparent"
 
-#: AMQP header of what a script has returned: when it took the message and when it returned it, in milliseconds since
-#: 1970 with a dash between them.
+#: AMQP header set by consumer scripts: ``<consumed>-<published>``, both in Unix milliseconds.
 SCRIPT_HEADER: Final = "script"
 
 #: AMQP header of a result: ``delivered``, ``deferred`` or ``failed``.
 OUTCOME_HEADER: Final = "outcome"
 
-#: From this AMQP priority on a message is urgent: it passes what waits in the outbox.
+#: Messages with at least this AMQP priority go ahead of the rest of the outbox.
 URGENT: Final = 5
-#: While others wait, so many urgent messages go before one of them.
+#: A waiting normal message gets a turn after this many urgent ones.
 URGENT_TURNS: Final = 4
 
 
@@ -40,23 +36,23 @@ def urgent_queue(outbox: str) -> str:
 
 
 def is_part_of(name: str, outbox: str) -> bool:
-    """Is *name* one of the queues that come with *outbox*: that of urgent messages, or a delay queue?"""
+    """Return whether *name* is the urgent queue or a delay queue of *outbox*."""
     return name == urgent_queue(outbox) or name.startswith(f"{outbox}.delay.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parcel:
-    """One message to publish.
+    """A message to publish.
 
     Attributes:
-        body: The JSON object, UTF-8, not compressed.
-        type: AMQP ``type``: ``mtaq.inbox.v1`` and its siblings.
-        correlation_id: Our ``message-id``, or empty when the message has none.
-        publish_id: AMQP ``message_id``. ``None`` (nearly always) has the adapter make a fresh UUID. A fixed one names a
-            publish that may have to be repeated after a crash and must then be recognised (delivery's retry copies).
-        priority: AMQP ``priority``; 0 when there is none. From ``URGENT`` on it passes others in the outbox.
-        headers: AMQP headers: ``traceparent``, the reason on ``rabbitmq-dead`` and the like.
-        others: What another program said beyond that: ``Waiting.others``.
+        body: Uncompressed UTF-8 JSON.
+        type: AMQP ``type``, such as ``mtaq.inbox.v1``.
+        correlation_id: The mtaq ``message-id``, or empty.
+        publish_id: AMQP ``message_id``; ``None`` generates a UUID. Set it so that a publish repeated after a crash is
+            recognized.
+        priority: AMQP ``priority``; see ``URGENT_PRIORITY``.
+        headers: AMQP headers, such as ``traceparent`` or a dead-letter reason.
+        extra_properties: See ``ScannedMessage.extra_properties``.
     """
 
     body: bytes
@@ -69,7 +65,7 @@ class Parcel:
 
 
 class Consumed(Protocol):
-    """One message taken from a queue and not yet settled. Exactly one of ``ack`` and ``requeue`` ends it."""
+    """A consumed, unacknowledged message. Call exactly one of ``ack`` and ``requeue``."""
 
     @property
     def queue(self) -> str:
@@ -81,11 +77,11 @@ class Consumed(Protocol):
 
     @property
     def redelivered(self) -> bool:
-        """Has the broker handed it out before? That consumer may have acted on it."""
+        """Whether the broker has delivered it before, in which case it may have been processed."""
 
     @property
     def is_stale(self) -> bool:
-        """Has the connection it came by been lost? Settling does nothing any more, and it is handed out again."""
+        """Whether its connection was lost, so that it cannot be acknowledged and will be redelivered."""
 
     @property
     def type(self) -> str:
@@ -105,36 +101,36 @@ class Consumed(Protocol):
 
     @property
     def headers(self) -> Mapping[str, str | int | bool]:
-        """AMQP headers that hold plain values."""
+        """AMQP headers with scalar values."""
 
     def ack(self) -> None:
-        """Settle it: the queue forgets it. Does not wait and does not fail.
+        """Acknowledge the message. Never blocks or raises.
 
-        When the connection it came by is gone, nothing is acked and the broker will hand it out again, redelivered.
+        If its connection was lost, this does nothing and the broker redelivers the message.
         """
 
     def requeue(self) -> None:
-        """Give it back, to be handed out again soon, redelivered."""
+        """Return the message to its queue for redelivery."""
 
 
 class BrokerState(enum.Enum):
-    """How the broker is, seen from this process."""
+    """The broker's health as seen by this process."""
 
     UP = "up"
-    BLOCKED = "blocked"  #: it takes nothing now (memory or disk alarm)
-    SILENT = "silent"  #: it is there, and confirms nothing: a cluster without its majority, or a host that stands still
+    BLOCKED = "blocked"  #: publishing is blocked by a memory or disk alarm
+    SILENT = "silent"  #: connected but not confirming: quorum lost or host frozen
     DOWN = "down"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueSpec:
-    """A queue that must exist.
+    """A queue to declare.
 
     Attributes:
-        name: The queue's name.
-        ladder: Also build the delay ladder ``<name>.delay.*`` that leads to it.
-        dead_letter_to: Queue that takes what the broker gives up on (delivery limit); ``None`` for that queue itself.
-        keeps_nothing: What is published there is confirmed like anything else, and dropped.
+        name: The queue name.
+        ladder: Whether to also declare its delay queues, ``<name>.delay.*``.
+        dead_letter_to: Receives messages over the delivery limit; ``None`` for the dead-letter queue itself.
+        discards_messages: Whether messages are confirmed and then dropped.
     """
 
     name: str
@@ -144,11 +140,11 @@ class QueueSpec:
 
 
 class Waiting(Protocol):
-    """One message that waits in a queue, or in the delay ladder of one."""
+    """A message found while scanning a queue or its delay queues."""
 
     @property
     def queue(self) -> str:
-        """Name of the queue it is in; that of a rung, where there are such."""
+        """The queue that holds it, which may be a delay queue."""
 
     @property
     def body(self) -> bytes:
@@ -172,19 +168,19 @@ class Waiting(Protocol):
 
     @property
     def headers(self) -> Mapping[str, str | int | bool]:
-        """AMQP headers that hold plain values."""
+        """AMQP headers with scalar values."""
 
     @property
     def others(self) -> bytes:
-        """What another program said beyond that, in AMQP's own form: other properties, and headers of any type."""
+        """Other AMQP properties and non-scalar headers set by the publisher, in wire format."""
 
     @property
     def delay_s(self) -> float:
-        """Seconds until it may be consumed; 0 when it may be now."""
+        """Seconds until the message is due; 0 if it is ready."""
 
 
 def copied(waiting: Waiting, headers: Mapping[str, str | int | bool], *, type: str = "") -> Parcel:
-    """Return *waiting* to be published again, with *headers* for its own, and with *type* if it has none."""
+    """Copy a scanned message for republishing, with new *headers* and *type* as its default type."""
     return Parcel(
         body=waiting.body,
         type=waiting.type or type,
@@ -198,12 +194,12 @@ def copied(waiting: Waiting, headers: Mapping[str, str | int | bool], *, type: s
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """What looking through a queue came to.
+    """The counts from a queue scan.
 
     Attributes:
-        seen: Messages looked at; one may have been looked at twice.
-        moved: Of those, how many were published elsewhere, or removed.
-        refused: Messages that were to be moved, and stayed because their new queue does not take them.
+        seen: Messages examined; some may be counted twice.
+        moved: Messages republished elsewhere or deleted.
+        refused: Messages left in place because the destination rejected them.
     """
 
     seen: int = 0
@@ -216,13 +212,12 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True)
 class Depth:
-    """How many messages wait in a queue.
+    """The message and consumer counts of a queue.
 
     Attributes:
-        ready: Messages that may be handed out now.
-        consumers: Who takes them: processes, or consumers where the broker counts those.
-        delayed: Messages in its delay ladder by rung, the lowest first, empty ones left out. The embedded queue has no
-            rungs, and counts as if it had.
+        ready: Messages available for consumption.
+        consumers: Consumers or consuming processes, depending on the broker.
+        delayed: Messages per non-empty delay level, shortest first. The embedded queue emulates the levels.
     """
 
     ready: int

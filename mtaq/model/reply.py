@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True, unsafe_hash=True)
 class Reply:
-    """A reply, ours or a peer's. Sessions share it, so nobody changes one.
+    """An SMTP reply. Instances are shared between sessions and must not be modified.
 
     Attributes:
-        code: Reply code, 200-599.
-        status: Enhanced status code such as ``2.1.0``; ``None`` where RFC 2034 §4 wants none (greeting, EHLO, 354) or
-            the peer sent none.
-        lines: Text of each line, without code, status and line end; at least one.
+        code: The reply code, 200-599.
+        status: The enhanced status code, such as ``2.1.0``; ``None`` if the peer sent none or RFC 2034 §4 omits it
+            (greeting, EHLO, 354).
+        lines: One or more lines of text, without codes or line endings.
     """
 
     code: int
@@ -24,27 +24,27 @@ class Reply:
 
     @property
     def text(self) -> str:
-        """The text of all lines, joined by one blank."""
+        """All lines joined with spaces."""
         return " ".join(self.lines)
 
     @property
     def is_positive(self) -> bool:
-        """2yz or 3yz."""
+        """Whether the code is 2xx or 3xx."""
         return self.code < 400
 
     @property
     def is_transient(self) -> bool:
-        """4yz: a transient failure."""
+        """Whether this is a transient failure (4xx)."""
         return 400 <= self.code < 500
 
     @property
     def is_permanent(self) -> bool:
-        """5yz: a permanent failure."""
+        """Whether this is a permanent failure (5xx)."""
         return self.code >= 500
 
     @property
     def wire(self) -> bytes:
-        """The bytes for the wire, the enhanced status code repeated on every line (RFC 2034 §3)."""
+        """The encoded reply, with the enhanced status code on every line (RFC 2034 §3)."""
         if not self._wire:
             status = "" if self.status is None else f"{self.status} "
             text = ""

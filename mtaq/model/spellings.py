@@ -1,7 +1,7 @@
-"""Properties of the outbox that are spelled in another way, but mean one thing only, in their published form.
+"""Coerce loosely typed outbox properties to their documented form.
 
-PHP writes an empty map as ``[]`` and numbers from forms and databases as strings, scripts for MailerQ have its older
-names. What cannot be read that way is left as it is: ``outbox`` refuses it, and says what it expects. Never fails.
+PHP encodes an empty map as ``[]`` and often sends numbers as strings, and MailerQ scripts use older names. Ambiguous
+values are left unchanged for ``outbox`` to reject. Nothing here raises.
 """
 
 from __future__ import annotations
@@ -22,28 +22,27 @@ _NO = {0: False, "0": False, "false": False, "no": False, "off": False}
 _BOOLEANS: dict[Any, bool] = {**_YES, **_NO}  # True == 1, and 1.0 == 1
 
 _whole_number = re.compile(r"([0-9]{1,15})(?:\.0+)?", re.ASCII).fullmatch
-# A display name, quoted or not, and the address in its brackets. Quoted strings may hold any character.
+# An optional display name and an address in angle brackets. Quoted strings may contain any character.
 _named_address = re.compile(
     r'((?>(?:"(?:[^"\\]|\\.)*+"|[^"<>]++)*))<((?>(?:"(?:[^"\\]|\\.)*+"|[^"<>]++)*))>', re.DOTALL
 ).fullmatch
 _quoted = re.compile(r'"(?:[^"\\]|\\.)*+"', re.DOTALL)
 _host_and_port = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5})", re.ASCII).fullmatch
 
-#: From 2001 to 5138 in seconds since 1970, and the same in milliseconds, as JavaScript has them. What is less may as
-#: well be meant as a duration.
+#: Unix timestamps from 2001 to 5138, in seconds or JavaScript milliseconds. Smaller numbers could be durations.
 _SECONDS, _MILLISECONDS = range(10**9, 10**11), range(10**12, 10**14)
 
 
 def published_form(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """Return *properties* with each value in the form that ``docs/schema/outbox.json`` has, where its meaning is plain.
+    """Coerce *properties* to the types in ``docs/schema/outbox.json`` where the meaning is unambiguous.
 
-    What says nothing (``""`` for a number, ``[]`` for an object) is left out, as if it were ``null``.
+    Blank values (``""`` for a number, ``[]`` for an object) are omitted.
     """
     return _object(_READERS)(properties) or {}
 
 
 def _object(readers: Mapping[str, _Reader]) -> _Reader:
-    """An object whose properties are read by *readers*; others stay. An empty one, in any spelling, is ``None``."""
+    """Return a reader that applies *readers* to an object's known keys and maps blank objects to ``None``."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, Mapping):
@@ -64,7 +63,7 @@ def _says_nothing(value: Any) -> bool:
 
 
 def _text(value: Any) -> Any:
-    """A string; a number is one that lost its quotes, an array of one value that value."""
+    """Coerce a number or single-item array to a string."""
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -73,7 +72,7 @@ def _text(value: Any) -> Any:
 
 
 def _name(value: Any) -> Any:
-    """As ``_text``, and an empty one is none."""
+    """Coerce to a string, treating an empty one as absent."""
     return _text(value) or None
 
 
@@ -86,7 +85,7 @@ def _boolean(value: Any) -> Any:
 
 
 def _count(value: Any) -> Any:
-    """A whole number, also as ``"5"`` or ``5.0``."""
+    """Coerce values such as ``"5"`` and ``5.0`` to an integer."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, str) and (match := _whole_number(value.strip())) is not None:
@@ -100,7 +99,7 @@ def _word(value: Any) -> Any:
 
 
 def _time(value: Any) -> Any:
-    """A time, also as seconds or milliseconds since 1970; that of nobody, as MySQL writes it, is none."""
+    """Coerce Unix seconds or milliseconds to a timestamp, treating MySQL's zero date as absent."""
     number = _count(value)
     if number in (0, None) or (isinstance(value, str) and value.startswith("0000-00-00")):
         return None
@@ -110,7 +109,7 @@ def _time(value: Any) -> Any:
 
 
 def _next_attempt(value: Any) -> Any:
-    """``nextattempt`` is an object; a time alone can only be its ``time``."""
+    """Wrap a bare timestamp in a ``nextattempt`` object."""
     moment = None if isinstance(value, Mapping) else _time(value)
     if isinstance(moment, str):
         try:
@@ -122,7 +121,7 @@ def _next_attempt(value: Any) -> Any:
 
 
 def plain_path(value: Any) -> Any:
-    """An address; a display name and angle brackets go. More than one address stays, to be refused as a whole."""
+    """Strip the display name and angle brackets. An address list is left unchanged, to be rejected later."""
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
     if not isinstance(value, str):
@@ -136,7 +135,7 @@ def plain_path(value: Any) -> Any:
 
 
 def _items(value: Any, separators: str) -> Any:
-    """An array; a lone value is one of one item, or of several with separators. PHP's with gaps are objects."""
+    """Coerce a scalar, delimited string, or sparse PHP array (encoded as an object) to a list."""
     if isinstance(value, str):
         return [item for item in re.split(separators, value.strip()) if item] if separators else [value]
     if isinstance(value, Mapping) and all(name.isdecimal() for name in value):
@@ -157,7 +156,7 @@ def _results(value: Any) -> Any:
 
 
 def _tags(value: Any) -> Any:
-    """Tags only mark a message: what cannot be one is left out, and never a reason to hold mail back."""
+    """Coerce tags to strings, dropping invalid ones rather than rejecting the message."""
     if _says_nothing(value):
         return None
     items = list(value.values()) if isinstance(value, Mapping) else _items(value, "")
@@ -165,14 +164,14 @@ def _tags(value: Any) -> Any:
 
 
 def _queues(value: Any) -> Any:
-    """Only here ``null`` means something: nowhere. So does ``false``."""
+    """Coerce queue overrides, where ``null`` or ``false`` disables a queue."""
     if not isinstance(value, Mapping):
         return None if _says_nothing(value) else value
     return {name: None if part is False else _text(part) or part for name, part in value.items()}
 
 
 def _smarthost(value: Any) -> Any:
-    """``name`` is MailerQ's older ``hostname``; a text alone is the host, or ``host:port``."""
+    """Accept a ``host`` or ``host:port`` string, and MailerQ's legacy ``name`` for ``hostname``."""
     if isinstance(value, str) and value.strip():
         match = _host_and_port(value.strip())
         value = {"hostname": value.strip()} if match is None else {"hostname": match[1], "port": match[2]}
@@ -189,7 +188,7 @@ def _notify(value: Any) -> Any:
 
 
 def _original_recipient(value: Any) -> Any:
-    """The address alone has no type: it is one of Internet mail (RFC 3461 §4.2)."""
+    """Add the missing address type to a bare ORCPT address (RFC 3461 §4.2)."""
     text = plain_path(value)
     if not isinstance(text, str) or ";" in text or "@" not in text:
         return text or None
@@ -197,7 +196,7 @@ def _original_recipient(value: Any) -> Any:
 
 
 def _field_value(value: Any) -> Any:
-    """What a header field says: any value that is neither an array nor an object has a text."""
+    """Coerce a scalar header value to a string."""
     return value if value is None or isinstance(value, str | list | dict) else orjson.dumps(value).decode()
 
 
@@ -212,7 +211,7 @@ def _values(value: Any) -> Any:
 
 
 def _fields(read_value: _Reader) -> _Reader:
-    """Name → value. A field without a value is none."""
+    """Return a reader for an object of headers that drops null values."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, Mapping):
@@ -224,14 +223,14 @@ def _fields(read_value: _Reader) -> _Reader:
 
 
 def _signatures(value: Any) -> Any:
-    """One request, or an array of them."""
+    """Coerce one signing request or an array of them."""
     if isinstance(value, list):
         return [_object(_DKIM)(item) for item in value] or None
     return _object(_DKIM)(value)
 
 
 def _data(value: Any) -> Any:
-    """Without values the texts are templates all the same; ``[]`` is PHP's empty map."""
+    """Keep empty ``data``, which still enables templating; ``[]`` is PHP's empty map."""
     return {} if value in ([], {}) else None if _says_nothing(value) else value
 
 
@@ -297,4 +296,4 @@ _READERS: dict[str, _Reader] = {
     "inlinecss": _boolean,
     "data": _data,
 }
-"""Every property that ``outbox`` reads, but the content → how its other spellings are read."""
+"""The coercion for each outbox property other than the content."""

@@ -1,7 +1,7 @@
-"""The ``key`` of a message: which object of the store its content is, and how to know that it is still the same.
+"""Message store keys, which name an object and allow its integrity to be checked.
 
-``object.copies.header.size.sha256``. Keys of other forms are those of scripts that put content into the store
-themselves: they name the object, and nothing is known of it.
+The format is ``object.copies.header.size.sha256``. Any other key is a plain object name, from a script that writes to
+the store itself.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import secrets
 from typing import NamedTuple
 
 _match = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
-#: What no name may be in a folder: something outside of it, or hidden in it.
+#: Rejects path traversal and hidden files.
 _is_foreign_name = re.compile(
     r"(?!.*(?:^|/)\.)[^/\\\x00-\x1f\x7f]{1,200}(?:/[^/\\\x00-\x1f\x7f]{1,200}){0,8}"
 ).fullmatch
@@ -23,14 +23,14 @@ _match_tagged_name = re.compile(rf"[0-9a-f]{{18}}{_NAME_TAG}([0-9a-f]{{8}})").fu
 
 
 class StoredKey(NamedTuple):
-    """A key, understood.
+    """A parsed message store key.
 
     Attributes:
-        name: Of the object.
-        copies: How many messages were first published with the key, or 0. Only earlier releases read it.
-        header_bytes: Octets at the beginning of the object that are not sent: the header section as it came.
-        size_bytes: Of the object; ``None`` when that is not known.
-        sha256: Of the object, in hexadecimal; empty when that is not known.
+        name: The object name.
+        copies: Number of messages first published with the key, or 0. Only earlier releases read it.
+        header_bytes: Length of the original headers at the start of the object, which are skipped when sending.
+        size_bytes: The object size; ``None`` if unknown.
+        sha256: The object's hexadecimal digest; empty if unknown.
     """
 
     name: str
@@ -41,7 +41,7 @@ class StoredKey(NamedTuple):
 
     @property
     def body_bytes(self) -> int:
-        """Octets that are sent of the object; 0 when that is not known."""
+        """The size of the body; 0 if unknown."""
         return 0 if self.size_bytes is None else self.size_bytes - self.header_bytes
 
     def __str__(self) -> str:
@@ -62,18 +62,17 @@ def origin_store_id(name: str) -> str | None:
 
 
 def parse_key(text: str) -> StoredKey:
-    """
-    Understand the ``key`` of a message.
+    """Parse a message's ``key``.
 
     Raises:
-        ValueError: No object can have that name.
+        ValueError: It is not a valid object name.
     """
     match = _match(text)
     if match is not None:
         name, copies, header_bytes, size_bytes, sha256 = match.groups()
         return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), sha256)
     if not _is_foreign_name(text):
-        raise ValueError("the name of an object in the message store is expected")
+        raise ValueError("expected the name of an object in the message store")
     encoded = text.encode()
     if len(encoded) > _MAX_NAME_BYTES or max(map(len, encoded.split(b"/"))) > _MAX_SEGMENT_BYTES:
         raise ValueError(f"the name is too long (at most {_MAX_SEGMENT_BYTES} bytes per path segment)")

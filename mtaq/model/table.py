@@ -1,7 +1,7 @@
-"""Text files that people bring: lists and tables saved by editors and spreadsheets.
+"""Read CSV files and plain lists as saved by editors and spreadsheets.
 
-``decode`` is for small files that are read whole. ``Table`` reads rows one by one, in steady memory: it finds encoding,
-separator and header by itself. What can be meant in two ways is an error that says how to write it, never a guess.
+``decode`` handles small files. ``Table`` streams rows in constant memory and detects the encoding, delimiter and
+header. Ambiguous input is an error rather than a guess.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _find_separator = re.compile(f"[{_SEPARATORS}]").search
 
 
 def encoding_of(head: bytes) -> str | None:
-    """Return the encoding that the first bytes show: a byte order mark, or UTF-16 without one; ``None`` otherwise."""
+    """Detect the encoding from a byte order mark or a UTF-16 byte pattern; otherwise return ``None``."""
     for mark, name in _MARKS:
         if head.startswith(mark):
             return name
@@ -43,7 +43,7 @@ def encoding_of(head: bytes) -> str | None:
 
 
 def in_utf8(content: bytes) -> bytes:
-    """Return a file's text in UTF-8, without byte order mark; what is in no encoding of Unicode stays as it is."""
+    """Convert Unicode text to UTF-8 without a byte order mark. Other encodings are left unchanged."""
     encoding = encoding_of(content[:4])
     if encoding is None or encoding == "utf-8-sig":
         return content.removeprefix(codecs.BOM_UTF8)
@@ -51,7 +51,7 @@ def in_utf8(content: bytes) -> bytes:
 
 
 def decode(content: bytes) -> str:
-    """Return a file's text without byte order mark; lines that are not UTF-8 are taken as Windows-1252."""
+    """Decode a file, dropping any byte order mark. Lines that are not UTF-8 are read as Windows-1252."""
     encoding = encoding_of(content)
     if encoding is not None:
         return content.decode(encoding, "replace")
@@ -70,11 +70,7 @@ def _decode_line(line: bytes) -> tuple[str, bool]:
 
 
 class TableError(ValueError):
-    """A table that cannot be read as a whole.
-
-    Attributes:
-        line: Where the reason stands.
-    """
+    """An error that makes the whole table unreadable; ``line`` is its line number."""
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(problem)
@@ -82,15 +78,13 @@ class TableError(ValueError):
 
 
 class Column(NamedTuple):
-    """A column that a table may have.
-
-    Names are compared by their letters and digits, in either case.
+    """An expected column. Names are matched ignoring case and punctuation.
 
     Attributes:
-        name: The one that mistakes mention.
-        synonyms: Names that mean the same.
-        weaker: Names that mean it where there is no better one: an ``address`` beside an ``email`` is a street.
-        resembling: Regular expression of names that may be meant for it; they are refused.
+        name: The canonical name, used in error messages.
+        synonyms: Equivalent names.
+        weaker: Names used only if there is no better match: next to ``email``, ``address`` is a postal address.
+        resembling: Regular expression for ambiguous names, which are rejected.
     """
 
     name: str
@@ -100,12 +94,12 @@ class Column(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A row of data.
+    """A data row.
 
     Attributes:
-        line: Its number in the file, from 1.
-        cells: One for each column asked for; empty where the file has none.
-        mistake: Why the row cannot be read; empty when it can.
+        line: The 1-based line number.
+        cells: One per requested column; empty if the file lacks it.
+        mistake: The parse error, or empty.
     """
 
     line: int
@@ -120,27 +114,26 @@ class _Line(NamedTuple):
 
 
 class Table:
-    """A table whose cells are separated by commas, semicolons, tabs or ``|``; its first column is the key.
+    """A table delimited by commas, semicolons, tabs or ``|``. The first requested column is the key.
 
-    Without a header the columns are in the order asked for, so a plain list is a table too. Empty lines, lines that
-    begin with ``#``, and what stands above the header are passed over.
+    Without a header, columns are read in the requested order, so a plain list works too. Blank lines, ``#`` comments
+    and lines above the header are skipped.
 
     Attributes:
-        notes: What the operator should know about how the file was read; complete after the last row.
+        notes: Warnings for the operator; complete after the last row.
     """
 
     def __init__(
         self, file: IO[bytes], columns: Sequence[Column], is_key: Callable[[str], bool], *, encoding: str | None = None
     ) -> None:
-        """
-        Read up to the first row of data.
+        """Read up to the first data row.
 
         Args:
-            is_key: Is this certainly a value of the first column, not a name or a title?
-            encoding: Of a file that does not show it; ``None`` for UTF-8.
+            is_key: Returns whether a cell is definitely a key value rather than a heading.
+            encoding: Used if none is detected; defaults to UTF-8.
 
         Raises:
-            TableError: The columns are not known.
+            TableError: The columns cannot be identified.
         """
         self.notes: list[str] = []
         self._columns = columns
@@ -155,11 +148,10 @@ class Table:
         self._find_header()
 
     def rows(self) -> Iterator[Row]:
-        """
-        Give out the rows of data, once.
+        """Yield the data rows. Can be called only once.
 
         Raises:
-            TableError: Other columns begin here.
+            TableError: A different header appears partway through the file.
         """
         nothing = ("",) * len(self._columns)
         for above in self._above:
@@ -179,7 +171,7 @@ class Table:
                 yield Row(line.number, nothing, str(error))
 
     def _next_line(self) -> _Line | None:
-        """Return the next row as one line, even if a cell has several; ``None`` at the end."""
+        """Return the next row, joining multi-line cells, or ``None`` at the end of the file."""
         line = self._waiting.popleft() if self._waiting else next(self._lines, None)
         if line is None or not self._header or not _is_open(line.text):
             return line
@@ -190,7 +182,7 @@ class Table:
         ):
             more.append(following)
             keys += self._place_of_key(following.text) is not None
-            if keys > 1:  # a quote was forgotten, and these are rows of their own
+            if keys > 1:  # a missing closing quote: these are separate rows
                 break
             if _is_open(following.text):
                 return _Line(
@@ -204,7 +196,7 @@ class Table:
         return self._columns[0].name
 
     def _ordered(self, line: _Line, cells: list[str]) -> tuple[str, ...]:
-        """Return the cells in the order of the columns asked for."""
+        """Return the cells in the requested column order."""
         names = self._header or [column.name for column in self._columns]
         number = len(cells)
         if number > len(names) and any(cells[len(names) :]):
@@ -217,23 +209,25 @@ class Table:
             found = (*cells[: len(names)], *[""] * (len(names) - number))
             if "@" in found[1] and self._is_key(found[1].strip()):
                 raise ValueError(
-                    f"{found[1]!r} stands where the {names[1]} belongs; write one {self._key} a line, or add a header"
+                    f"found {found[1]!r} in the {names[1]} column; put one {self._key} on each line, or add a header"
                 )
         if (line.is_guessed and not found[0].isascii()) or "\ufffd" in found[0]:
             raise ValueError(
-                f"{found[0]!r} may be misread, because it is not in UTF-8; save the file as UTF-8, or say --encoding"
+                f"{found[0]!r} is not valid UTF-8 and may be misread; save the file as UTF-8, or use --encoding"
             )
         return found
 
     def _repeats_header(self, line: _Line, cells: list[str]) -> bool:
-        """Is this the header again, as in files that were joined?"""
+        """Return whether this row repeats the header, as in concatenated files."""
         if "@" in cells[0] or "." in cells[0]:
             return False
         names = [plain for cell in cells if (plain := _plain(cell))]
         if self._header and names == [plain for cell in self._header if (plain := _plain(cell))]:
             return True
         if len(names) > (1 if self._header else 0) and all(self._column_of(name) is not None for name in names):
-            raise TableError(line.number, f"{line.text!r} is a header below data; import the parts one by one")
+            raise TableError(
+                line.number, f"{line.text!r} is a header in the middle of the data; import each part separately"
+            )
         return False
 
     # Lines
@@ -243,7 +237,7 @@ class Table:
             text, is_guessed = _decode_line(octets)
             text = text.strip("\r\n\ufeff")
             if number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
-                self._separator = match[1]  # a line for Excel
+                self._separator = match[1]  # Excel's delimiter hint
                 continue
             bare = text.strip()
             if not bare or bare.startswith("#"):
@@ -251,14 +245,14 @@ class Table:
             if is_guessed and not self._is_noted:
                 self._is_noted = True
                 self.notes.append(
-                    f"line {number} is not in UTF-8, and was read as Windows-1252; --encoding names another"
+                    f"line {number} is not valid UTF-8 and was read as Windows-1252; use --encoding to override"
                 )
             yield _Line(number, text.rstrip() if text.startswith("\t") else bare, is_guessed)
 
     _is_noted = False
 
     def _in_utf8(self, file: IO[bytes]) -> Iterator[bytes]:
-        """Give out blocks of the file, in UTF-8 where its encoding is known."""
+        """Yield blocks of the file, converted to UTF-8 if the encoding is known."""
         first = file.read(_BLOCK_BYTES)
         encoding = encoding_of(first) or self._encoding
         blocks = chain([first], iter(lambda: file.read(_BLOCK_BYTES), b""))
@@ -289,7 +283,7 @@ class Table:
         return _cells(text, self._separator)
 
     def _place_of_key(self, text: str) -> _Place | None:
-        """Return where a line of data has its key: the first cell if possible, whatever separates them."""
+        """Find the leftmost key cell in a line, trying each possible delimiter."""
         if self._is_key(text):
             return _Place(None, 0)
         places = []
@@ -326,13 +320,13 @@ class Table:
             known = ", ".join(column.name for column in self._columns)
             raise TableError(
                 line.number,
-                f"{line.text!r} does not say which column is the {self._key}; write a header with these names: {known}",
+                f"cannot identify the {self._key} column in {line.text!r}; add a header with these names: {known}",
             )
         self._above = above
         self._waiting.append(first)
 
     def _take_header(self, line: _Line) -> bool:
-        """Is this the header? Then its columns are known."""
+        """Map the columns if *line* is the header; return whether it is."""
         headers = [(separator, _cells_or_none(line.text, separator)) for separator in self._separator or _SEPARATORS]
         separator, header = max(
             headers, key=lambda found: sum(self._column_of(_plain(cell)) is not None for cell in found[1])
@@ -346,7 +340,7 @@ class Table:
         for name in unread:
             self._check_unread(name, line)
         if unread:
-            self.notes.append(f"columns that were not read: {', '.join(unread)}")
+            self.notes.append(f"ignored columns: {', '.join(unread)}")
         return True
 
     def _place_of(self, column: Column, line: _Line) -> int | None:
@@ -356,7 +350,9 @@ class Table:
             places = [place for place, name in enumerate(plain) if name in wanted]
             if len(places) > 1:
                 both = " and ".join(repr(self._header[place]) for place in places)
-                raise TableError(line.number, f"{both} may all be the {column.name}; rename or remove the others")
+                raise TableError(
+                    line.number, f"{both} could each be the {column.name} column; rename or remove all but one"
+                )
             if places:
                 return places[0]
         return None
@@ -369,7 +365,7 @@ class Table:
             if not is_weaker and (re.search(column.resembling, plain) or get_close_matches(plain, names, 1, 0.85)):
                 raise TableError(
                     line.number,
-                    f"the column {name!r} is not known; name it {column.name} if that is meant, or remove it",
+                    f"unknown column {name!r}; rename it to {column.name} or remove it",
                 )
 
     def _column_of(self, plain: str) -> Column | None:
@@ -393,11 +389,11 @@ def _plain(name: str) -> str:
 
 
 def _split_lines(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    """Give out lines, whatever ends them; of one that is too long only the beginning is kept."""
+    """Yield lines with any line ending, truncating overlong ones."""
     rest = b""
     for block in blocks:
         lines = (rest + block).splitlines(keepends=True)
-        # The last line may go on in the next block, or have the second half of its CR LF there.
+        # The last line, or its CRLF, may continue in the next block.
         rest = lines.pop() if lines and not lines[-1].endswith(b"\n") else b""
         yield from lines
         if len(rest) > _LONGEST_LINE_BYTES and not rest.endswith(b"\r"):
@@ -407,7 +403,7 @@ def _split_lines(blocks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _is_open(text: str) -> bool:
-    """Does a quote begin or end here that has its other half on another line?"""
+    """Return whether the line has an odd number of quotes."""
     return '"' in text and text.count('"') % 2 == 1
 
 
@@ -415,11 +411,11 @@ def _cells(text: str, separator: str) -> list[str]:
     if '"' not in text:
         return text.split(separator)
     try:
-        # A blank before the quote is how people type lists.
+        # Hand-typed lists often have a space before the quote.
         skip = f'{separator} "' in text
         return next(csv.reader([text], delimiter=separator, strict=True, skipinitialspace=skip))
     except csv.Error as error:
-        raise ValueError(f"no CSV: {error}; a cell with quotes in it is quoted, and they are doubled") from None
+        raise ValueError(f"invalid CSV: {error}; enclose the cell in quotes and double any quotes inside it") from None
 
 
 def _cells_or_none(text: str, separator: str) -> list[str]:

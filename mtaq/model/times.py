@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Times as the JSON writes them, UTC, ``YYYY-MM-DD HH:MM:SS``; and durations as people read them."""
+"""JSON timestamps (``YYYY-MM-DD HH:MM:SS`` in UTC) and human-readable durations."""
 
 from __future__ import annotations
 
@@ -12,33 +12,32 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def format_time(moment: datetime) -> str:
-    """Return *moment* (timezone-aware) in UTC, to the second."""
-    # Far from 1970 a float has no room for microseconds, and may have been rounded up to the next second.
+    """Format a timezone-aware *moment* in UTC, truncated to the second."""
+    # Far from 1970, a float loses microsecond precision and may round up to the next second.
     return _second_text(floor(moment.timestamp() - moment.microsecond / 1e6 + 0.5))
 
 
 @lru_cache(maxsize=4)
 def _second_text(seconds: int) -> str:
-    # Busy servers write the same one hundreds of times.
+    # Cached because a busy server formats the same second hundreds of times.
     return (_EPOCH + timedelta(seconds=seconds)).isoformat(" ", "seconds")[:19]
 
 
 def parse_time(text: str) -> datetime:
-    """
-    Read a time of the JSON.
+    """Parse a JSON timestamp. ISO 8601's ``T``, fractions and offsets are accepted too.
 
     Raises:
-        ValueError: *text* has another form; ISO 8601's ``T``, fractions and offsets are understood too.
+        ValueError: *text* is not a valid timestamp.
     """
     moment = datetime.fromisoformat(text.strip())
     try:
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
     except OverflowError as error:
-        raise ValueError(f"{text} is beyond the years 1 to 9999 in UTC") from error
+        raise ValueError(f"{text} is outside the years 1 to 9999 in UTC") from error
 
 
 def duration_text(seconds: float) -> str:
-    """Return how long something takes, in at most two units: ``9 ms``, ``1.2 s``, ``4 min 11 s``, ``3 d 2 h``."""
+    """Format a duration in at most two units: ``9 ms``, ``1.2 s``, ``4 min 11 s``, ``3 d 2 h``."""
     if seconds < 0.95:
         return f"{seconds * 1000:.0f} ms" if seconds else "0 s"
     if seconds < 9.95:
@@ -54,5 +53,5 @@ def duration_text(seconds: float) -> str:
     return " ".join(parts)
 
 
-#: The clock of the services: the time of day in UTC.
+#: The services' wall clock, in UTC.
 utc_now: Final = partial(datetime.now, UTC)

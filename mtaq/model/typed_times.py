@@ -1,6 +1,6 @@
-"""Times as people type them and spreadsheets save them.
+"""Parse dates typed by people or exported by spreadsheets.
 
-A day that may be two, such as 01/02/2036, is refused and not guessed.
+Ambiguous dates such as 01/02/2036 are rejected.
 """
 
 from __future__ import annotations
@@ -25,11 +25,10 @@ _EXCEL_BEGINS = datetime(1899, 12, 30, tzinfo=UTC)
 
 
 def parse_typed_time(text: str) -> datetime:
-    """
-    Read a day, with or without a time in UTC, as people and spreadsheets write it.
+    """Parse a date with an optional UTC time.
 
     Raises:
-        ValueError: It is none, or may be two; says how to write it.
+        ValueError: The date is invalid or ambiguous.
     """
     text = " ".join(text.split())
     if re.fullmatch(r"\d+([.,]\d+)?", text):
@@ -45,13 +44,13 @@ def parse_typed_time(text: str) -> datetime:
             first, other = int(match["first"]), int(match["other"])
             if first <= 12 and other <= 12 and first != other:
                 either = [f"{match['year']}-{month:02}-{day:02}" for month, day in ((first, other), (other, first))]
-                raise _Ambiguous(f"{text!r} may be {either[0]} or {either[1]}; write it like these")
+                raise _Ambiguous(f"{text!r} is ambiguous; write {either[0]} or {either[1]}")
             return _moment(match, min(first, other) if max(first, other) > 12 else first, max(first, other))
     except _Ambiguous:
         raise
     except ValueError:
         pass
-    raise ValueError(f"{text!r} is not a time; expected one like 2036-12-31 or 2036-12-31 18:00:00")
+    raise ValueError(f"{text!r} is not a valid date; expected a format like 2036-12-31 or 2036-12-31 18:00:00")
 
 
 class _Ambiguous(ValueError):
@@ -59,14 +58,12 @@ class _Ambiguous(ValueError):
 
 
 def _about_number(text: str) -> str:
-    """Say what a bare number may mean: Excel counts days since 1900, our durations are seconds."""
+    """Return the error for a bare number, which could be an Excel serial date or a duration."""
     number = float(text.replace(",", "."))
     if 20_000 <= number < 110_000:
         day = _EXCEL_BEGINS + timedelta(seconds=round(number * 86_400))
-        return (
-            f"{text!r} may be the day {day:%Y-%m-%d %H:%M:%S} of a spreadsheet, or seconds; write that day, or {text}s"
-        )
-    return f"{text!r} has no unit; write a day like 2036-12-31, or {text}s, {text}m, {text}h or {text}d"
+        return f"{text!r} is ambiguous; write {day:%Y-%m-%d %H:%M:%S} for a spreadsheet date, or {text}s for seconds"
+    return f"{text!r} has no unit; write a date like 2036-12-31, or {text}s, {text}m, {text}h or {text}d"
 
 
 def _moment(match: re.Match[str], month: str | int, day: str | int) -> datetime:

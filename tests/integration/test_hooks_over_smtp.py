@@ -153,7 +153,7 @@ def test_ports_of_their_own_and_a_reload(start: Callable[..., Relay], tmp_path: 
 
     assert reply(relay.port).startswith("250")
     reload()
-    wait_until(lambda: reply(relay.port) == "550 5.7.1 not accepted here", "the hook to be asked")
+    wait_until(lambda: reply(relay.port) == "550 5.7.1 rejected by local policy", "the hook to be asked")
     assert reply(other_port(relay)).startswith("250")
     relay.options[f"smtp-hook@{relay.port}"] = "python://no_such_module:x"
     reload()
@@ -212,7 +212,7 @@ def test_a_module_of_the_operator(start: Callable[..., Relay], tmp_path: Path) -
         relay.wait_ready()
         with Wire(relay.port) as client:
             client.say("EHLO client.test")
-            assert sent(client, "ada@example.org", "x@example.com") == "550 5.7.1 not accepted here"
+            assert sent(client, "ada@example.org", "x@example.com") == "550 5.7.1 rejected by local policy"
             client.say("RSET")
             assert sent(client, "ada@example.org", "y@example.com", "postmaster").startswith("250")
         message, postmasters = inbox(tmp_path, 2)

@@ -13,8 +13,8 @@ from mtaq.model.errors import BadMessage
 @pytest.mark.parametrize(
     ("properties", "said"),
     [
-        ({}, "neither mime nor mime-base64"),
-        ({"mime": ["a"]}, "mime: a string is expected, not an array"),
+        ({}, "no content"),
+        ({"mime": ["a"]}, "mime: expected a string, not an array"),
         ({"mime": {"subject": "Hello"}}, "mtaq render"),
         ({"mime-base64": "a"}, "mime-base64"),
     ],

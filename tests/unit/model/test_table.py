@@ -65,8 +65,8 @@ def test_the_same_table(content):
 @pytest.mark.parametrize(
     ("text", "line", "words"),
     [
-        ("Contact;Why\nada@example.com;x\n", 1, "'Contact;Why' does not say"),
-        ("Ada,ada@example.com\n", 1, "does not say"),
+        ("Contact;Why\nada@example.com;x\n", 1, "cannot identify"),
+        ("Ada,ada@example.com\n", 1, "cannot identify"),
         ("email,mail\nada@example.com,grace@example.com\n", 1, "'email' and 'mail'"),
         ("\nemail,mail 2\nada@example.com,grace@example.com\n", 2, "'mail 2'"),
         ("email,Valid to\nada@example.com,2036-01-02\n", 1, "name it until"),
@@ -85,7 +85,7 @@ def test_other_columns_further_down(text):
     """Where other columns begin, reading ends."""
     rows = table(text).rows()
     assert next(rows).cells[0] == "ada@example.com"
-    with pytest.raises(TableError, match="header below data"):
+    with pytest.raises(TableError, match="header in the middle"):
         next(rows)
 
 
@@ -123,7 +123,7 @@ def test_columns_that_are_not_read():
     """Other columns do no harm, and are named."""
     read = table("name,email\nAda,ada@example.com\n")
     assert list(read.rows()) == [Row(2, ("ada@example.com", "", ""))]
-    assert read.notes == ["columns that were not read: name"]
+    assert read.notes == ["ignored columns: name"]
 
 
 def test_a_table_larger_than_a_block():

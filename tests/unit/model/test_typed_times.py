@@ -35,12 +35,12 @@ def test_times(text, expected):
         ("49676", "2036-01-02 00:00:00"),
         ("49738,5", "2036-03-04 12:00:00"),
         ("90", "90d"),
-        ("13/13/2036", "is not a time"),
-        ("30.02.2036", "is not a time"),
-        ("1/2/36", "is not a time"),
-        ("2 Mars 2036", "is not a time"),
-        ("0:30 pm", "is not a time"),
-        ("soon", "is not a time"),
+        ("13/13/2036", "is not a valid date"),
+        ("30.02.2036", "is not a valid date"),
+        ("1/2/36", "is not a valid date"),
+        ("2 Mars 2036", "is not a valid date"),
+        ("0:30 pm", "is not a valid date"),
+        ("soon", "is not a valid date"),
     ],
 )
 def test_what_is_no_time_or_two(text, words):
