@@ -1,4 +1,4 @@
-"""Reports: notices about our mail that others send, recognised and read, and those that we write."""
+"""Parse incoming reports (DSN, MDN, ARF, DMARC, TLS-RPT) and compose outgoing bounces and TLS reports."""
 
 from mtaq.reports.recognise import may_be_report, recognise
 from mtaq.reports.report import Report, ReportType

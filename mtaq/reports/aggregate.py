@@ -1,8 +1,8 @@
-"""DMARC aggregate reports (RFC 9990; the older form of RFC 7489 App. C), from XML to JSON.
+"""Convert DMARC aggregate reports from XML to JSON (RFC 9990, RFC 7489 Appendix C).
 
-Faithful: elements keep their names, without namespaces, and their order; what the standards count is a number, what
-they repeat is an array even when it occurs once. Attributes are left out. Nothing outside of the octets is ever looked
-at: a document that declares entities is no report, and depth, elements and texts are bounded.
+Element names and order are preserved; namespaces and attributes are dropped. Numeric elements become numbers, and
+repeatable elements are always arrays. To prevent XXE and resource exhaustion, entity declarations are rejected and
+depth, element count and text length are limited.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ from mtaq.reports.report import VALUE_LIMIT, NotAReport, Report
 ELEMENTS_LIMIT = 200_000
 DEPTH_LIMIT = 30
 RECORDS_LIMIT = 5_000
-#: Octets of one tag, with its attributes: they are held all together.
+#: Size limit for a tag with its attributes, which expat buffers in full.
 TAG_BYTES = 262_144
 
 _NAME_LIMIT = 100
-#: Repeated by the standards, wherever they stand.
+#: Elements that are always arrays.
 _ARRAYS = frozenset(("record", "reason", "error", "extension"))
-#: Repeated inside ``auth_results``; elsewhere these are words.
+#: Elements that are arrays inside ``auth_results`` and strings elsewhere.
 _RESULTS = frozenset(("dkim", "spf"))
 _NUMBERS = frozenset(("begin", "end", "count", "pct"))
 _is_number = re.compile(r"[0-9]{1,15}").fullmatch
 _NEEDED = ("report_metadata", "policy_published")
 
-#: What some documents have before the first letter, and expat does not take.
+#: Some reports start with whitespace, which expat rejects.
 _BEFORE_XML = b" \t\r\n"
 _UTF8_MARK = b"\xef\xbb\xbf"
 
 
 class _Read(Exception):
-    """Nothing more needs to be read."""
+    """Stops the parser once the report is complete or truncated."""
 
 
 class _Element:
-    """An element that is not at its end yet."""
+    """An open XML element."""
 
     __slots__ = ("children", "name", "text")
 
@@ -49,7 +49,7 @@ class _Element:
         self.children: dict[str, Any] = {}
 
     def add(self, name: str, value: Any) -> None:
-        """Take a child in."""
+        """Add a child element."""
         known = self.children.get(name)
         if isinstance(known, list):
             known.append(value)
@@ -61,7 +61,7 @@ class _Element:
 
     @property
     def value(self) -> Any:
-        """What it is in the JSON."""
+        """The element's JSON value."""
         if self.children:
             return self.children
         text = self.text.strip()
@@ -69,7 +69,7 @@ class _Element:
 
 
 class _Reader:
-    """Follows the parser; ``feedback`` is the element of that name, once it is complete or long enough."""
+    """Expat event handler that collects the ``feedback`` element."""
 
     def __init__(self) -> None:
         self.feedback: dict[str, Any] = {}
@@ -83,8 +83,8 @@ class _Reader:
         self._elements += 1
         if len(self._open) == DEPTH_LIMIT or len(name) > _NAME_LIMIT:
             raise NotAReport("elements are nested too deep")
-        if not self._open and name not in ("feedback", "schema"):  # some wrap it into its own schema
-            raise NotAReport("another document")
+        if not self._open and name not in ("feedback", "schema"):  # some reporters wrap it in a schema element
+            raise NotAReport("unexpected root element")
         if self._elements > ELEMENTS_LIMIT or self._records == RECORDS_LIMIT:
             self._cut()
         self._open.append(_Element(name))
@@ -105,7 +105,7 @@ class _Reader:
             self._open[-1].text = (self._open[-1].text + text)[:VALUE_LIMIT]
 
     def refuse(self, *_: Any) -> NoReturn:
-        raise NotAReport("entities are declared")
+        raise NotAReport("XML entities are not allowed")
 
     def _cut(self) -> NoReturn:
         self.truncated = True
@@ -114,18 +114,17 @@ class _Reader:
 
 
 def read_aggregate(pieces: Iterable[bytes]) -> Report:
-    """
-    Read an XML document that comes in *pieces*.
+    """Parse an aggregate report from chunks of XML.
 
     Raises:
-        NotAReport: It is another document, broken before its end, or declares entities.
+        NotAReport: The document is not a report, is malformed, or declares entities.
     """
     reader = _Reader()
     try:
         _parse(pieces, reader)
     except _Read:
         pass
-    except (expat.ExpatError, ValueError, LookupError) as error:  # the latter two: encodings it does not know
+    except (expat.ExpatError, ValueError, LookupError) as error:  # the last two mean an unknown encoding
         raise NotAReport(f"not XML: {error}") from error
     if not all(isinstance(reader.feedback.get(name), dict) for name in _NEEDED):
         raise NotAReport("not an aggregate report")
@@ -152,5 +151,5 @@ def _parse(pieces: Iterable[bytes], reader: _Reader) -> None:
         parser.Parse(piece, False)
         fed += len(piece)
         if fed - parser.CurrentByteIndex > TAG_BYTES:
-            raise NotAReport("a tag that is too long")
+            raise NotAReport("XML tag too long")
     parser.Parse(b"", True)

@@ -12,21 +12,21 @@ from mtaq.reports.parts import Part
 from mtaq.reports.report import NotAReport, Report
 
 FEEDBACK = "message/feedback-report"
-"""Media type of the part that says what it is about."""
+"""Media type of the machine-readable part."""
 
-#: Fields that may occur again (RFC 5965 §3.2, RFC 6590 §3); always arrays.
+#: Repeatable fields (RFC 5965 §3.2, RFC 6590 §3), which are always arrays.
 REPEATED = frozenset(
     ("authentication-results", "original-rcpt-to", "redacted-address", "reported-domain", "reported-uri")
 )
-#: Addresses and words, which stand in brackets or in capitals here and there.
+#: Fields whose angle brackets or capitalization vary between reporters.
 _ADDRESSES = frozenset(("original-mail-from", "original-rcpt-to"))
 _WORDS = frozenset(("feedback-type", "auth-failure", "delivery-result", "identity-alignment"))
 
-#: Other fields than those of the standards are kept as well, so many of all.
+#: Non-standard fields are kept too, up to this total.
 _FIELDS_LIMIT = 100
 _VALUES_LIMIT = 100
 
-#: Names that have another form in the JSON of reports.
+#: Names with a different meaning in the report JSON.
 _TAKEN = frozenset(
     (
         "type", "original", "truncated", "recipients", "recognised-by", "modifiers", "failure", "error", "warning",
@@ -36,19 +36,18 @@ _TAKEN = frozenset(
 
 
 def read_arf(feedback: Part, parts: Sequence[Part]) -> Report:
-    """
-    Read the part *feedback* of a mail with these *parts*.
+    """Parse the *feedback* part of a message made of *parts*.
 
     Raises:
-        NotAReport: It does not say what it is about.
+        NotAReport: It has none of the identifying fields.
     """
     found = groups(feedback.octets())
     group: Group = {}
-    for one in found:  # some have a blank line among their fields
+    for one in found:  # some reporters put blank lines between fields
         for name, values in one.items():
             group.setdefault(name, values)
     if not {"feedback-type", "auth-failure", "source-ip", "original-mail-from"} & group.keys():
-        raise NotAReport("a feedback report without fields of one")
+        raise NotAReport("feedback report has no identifying fields")
     properties = {
         name: _value(name, values) for name, values in islice(group.items(), _FIELDS_LIMIT) if name not in _TAKEN
     }
@@ -67,7 +66,7 @@ def _cleaned(name: str, value: str) -> str:
     if name in _ADDRESSES:
         return value.removeprefix("<").removesuffix(">").strip()
     if name == "source-ip":
-        return value.partition(" ")[0]  # some add the name in a comment
+        return value.partition(" ")[0]  # strip a trailing hostname comment
     if name == "reporting-mta":
         return untyped(value) or value
     return value.lower() if name in _WORDS else value

@@ -1,4 +1,4 @@
-"""What a report about many messages or sessions comes to: numbers by domain, for the history and the console."""
+"""Per-domain pass and fail counts from DMARC and TLS reports, for the history and console."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-#: Domains that are told of one report, those with the most failures first.
+#: Domains kept per report, those with the most failures first.
 MOST_DOMAINS = 100
-#: A larger number is nonsense.
+#: Clamps implausible counts.
 _MOST = 10**12
 _MOST_TEXT = 200
 
 
 class DomainCount(NamedTuple):
-    """What one report says of a domain.
+    """One report's totals for a domain.
 
     Attributes:
-        passed: Messages that were from the domain, or sessions that were safe.
-        failed: The others.
-        why: Where most failures came from (DMARC), or what they were (TLS).
+        passed: Messages that passed DMARC, or successful TLS sessions.
+        failed: Messages or sessions that failed.
+        why: The top failing source IP (DMARC) or failure type (TLS).
     """
 
     domain: str
@@ -29,7 +29,7 @@ class DomainCount(NamedTuple):
 
 
 def counts_of(report: Mapping[str, Any]) -> list[DomainCount]:
-    """Return the numbers of a DMARC or TLS report, the ``report`` property; none for other kinds, or for an odd one."""
+    """Summarize a DMARC or TLS ``report`` property; other or malformed reports give an empty list."""
     read = {"dmarc": _dmarc, "tlsrpt": _tls}.get(str(report.get("type")))
     numbers: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
     reasons: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -40,7 +40,7 @@ def counts_of(report: Mapping[str, Any]) -> list[DomainCount]:
             numbers[domain][1] += min(failed, _MOST)
             if failed and why:
                 reasons[domain][why[:_MOST_TEXT]] += failed
-    except (KeyError, TypeError, ValueError, AttributeError):  # anybody may write one
+    except (KeyError, TypeError, ValueError, AttributeError):  # reports are untrusted input
         return []
     found = [
         DomainCount(domain, passed, failed, next((why for why, _ in reasons[domain].most_common(1)), ""))

@@ -1,6 +1,6 @@
-"""Delivery status notifications (RFC 3464; with addresses beyond ASCII RFC 6533).
+"""Parse delivery status notifications (RFC 3464, RFC 6533).
 
-Lenient where senders are: recipients' fields may stand in the first group, actions may carry comments.
+Common deviations are tolerated: recipient fields in the first group, and comments in actions.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mtaq.reports.parts import Part
 from mtaq.reports.report import NotAReport, Report
 
 STATUS = frozenset(("message/delivery-status", "message/global-delivery-status"))
-"""Media types of the part that says what happened."""
+"""Media types of the machine-readable part."""
 
 _OF_MESSAGE = {
     "original-envelope-id": str.strip,
@@ -38,18 +38,17 @@ _MARKS = ("final-recipient", "original-recipient", "action")
 
 
 def read_dsn(status: Part, parts: Sequence[Part], *, without_recipients: bool = False) -> Report:
-    """
-    Read the part *status* of a mail with these *parts*.
+    """Parse the *status* part of a message made of *parts*.
 
     Raises:
-        NotAReport: It names no recipient; or, when it may be *without_recipients*, says nothing at all.
+        NotAReport: It names no recipient or, with *without_recipients*, has no known fields.
     """
     octets = status.octets()
     found = groups(octets)
     recipients = [_chosen(group, _OF_RECIPIENT) for group in found if any(name in group for name in _MARKS)]
     properties: dict[str, Any] = _chosen(found[0], _OF_MESSAGE) if found else {}
     if not recipients and not (without_recipients and properties):
-        raise NotAReport("a delivery status without recipients")
+        raise NotAReport("delivery status has no recipients")
     properties["recipients"] = recipients
     if len(octets) > GROUPS_BYTES or len(found) == GROUPS_LIMIT:
         properties["truncated"] = True

@@ -1,8 +1,7 @@
-"""Writes delivery status notifications (RFC 3464, RFC 3461, RFC 6522; beyond ASCII RFC 6533).
+"""Compose delivery status notifications (RFC 3464, RFC 3461, RFC 6522, RFC 6533).
 
-Pure: the same arguments give the same octets. Decides neither whether a notice is due nor where it goes; NOTIFY, the
-null reverse-path and that nobody is told twice are the caller's work. Whatever peers and senders wrote is cleaned, so
-no value can add a field, a part or a line.
+The output is deterministic. The caller decides whether a DSN is due. Untrusted values are sanitized so that they cannot
+inject headers, parts or lines.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from mtaq.reports.fields import first, group_of
 from mtaq.reports.notice import Action, Kind, Original, RecipientStatus
 from mtaq.reports.notice_text import notice_subject, notice_text, shown
 
-#: A larger original comes back as its header section alone, whatever RET says (RFC 3461 §4.3 allows it).
+#: For larger messages only the headers are returned, regardless of RET (RFC 3461 §4.3).
 RETURN_BYTES = 2**20
-#: Of a header section so much comes back.
+#: Returned headers are truncated to this size.
 RETURN_HEADER_BYTES = 65_536
 
 ACTIONS: dict[Kind, frozenset[Action]] = {
@@ -29,7 +28,7 @@ ACTIONS: dict[Kind, frozenset[Action]] = {
     "delay": frozenset(("delayed",)),
     "success": frozenset(("delivered", "relayed", "expanded")),
 }
-"""What each kind of notice tells."""
+"""The recipient actions that are valid in each type of DSN."""
 
 _LINE = 76
 _WORD_MAX = 900
@@ -38,12 +37,12 @@ _VALUE_MAX = 2_000
 _is_message_id = re.compile(r"<[!-;=?-~]{1,250}>").fullmatch
 _LINE_END = re.compile(rb"\r?\n")
 _NOT_IN_LINES = re.compile(rb"\r(?!\n)|\0|[^\r\n]{999}")
-#: What stands for itself in an address of type utf-8 (RFC 6533 §3: QCHAR).
+#: Characters other than QCHAR, which must be escaped in a utf-8 address (RFC 6533 §3).
 _NOT_PLAIN = re.compile(r"[^!-*,-<>-\[\]-~]")
 
 
 class _Part(NamedTuple):
-    """A part of the notice: its type with parameters, its octets, and how they are encoded."""
+    """A MIME part of the DSN."""
 
     content_type: str
     octets: bytes
@@ -51,7 +50,7 @@ class _Part(NamedTuple):
 
 
 def is_internationalised(original: Original, recipients: Sequence[RecipientStatus]) -> bool:
-    """Must the notice be sent with SMTPUTF8? So when it has addresses beyond ASCII for who can read them."""
+    """Return whether the DSN must be sent with SMTPUTF8."""
     if not original.envelope.isascii():
         return True
     header = original.content[: header_end(original.content, RETURN_HEADER_BYTES)]
@@ -70,26 +69,25 @@ def compose_notice(
     now: datetime,
     max_return_bytes: int = RETURN_BYTES,
 ) -> bytes:
-    """
-    Return a notice to the sender of *original*; its own reverse-path is the null one (RFC 3464 §2).
+    """Compose a DSN for the sender of *original*. It must be sent with the null sender (RFC 3464 §2).
 
     Args:
-        kind: What is told; each of *recipients* has an action that goes with it (``ACTIONS``).
-        original: The message.
-        recipients: Whom it is about; never empty.
-        hostname: Our name.
-        sender: Address in ``From:``.
-        identity: A new id for the notice: its ``Message-ID`` and its boundary are made of it.
+        kind: The DSN type; each recipient's action must match it (``ACTIONS``).
+        original: The message being reported on.
+        recipients: At least one recipient status.
+        hostname: The reporting MTA's name.
+        sender: The ``From:`` address.
+        identity: A unique ID for the ``Message-ID`` and MIME boundary.
         now: Timezone-aware.
-        max_return_bytes: A larger original comes back as its header section.
+        max_return_bytes: For larger messages, only the headers are returned.
 
     Raises:
-        ValueError: The original has the null reverse-path, or a recipient's action is of another kind.
+        ValueError: The original has the null sender, or an action does not match *kind*.
     """
     if not original.envelope:
-        raise ValueError("no notice goes to the null reverse-path")
+        raise ValueError("cannot send a DSN to the null sender")
     if not recipients or any(one.action not in ACTIONS[kind] for one in recipients):
-        raise ValueError(f"a notice of {kind} is about recipients that are {', '.join(sorted(ACTIONS[kind]))}")
+        raise ValueError(f"a {kind} DSN needs recipients with one of these actions: {', '.join(sorted(ACTIONS[kind]))}")
     utf8 = is_internationalised(original, recipients)
     parts = [
         _text_part(notice_text(kind, original, recipients, hostname)),
@@ -121,7 +119,7 @@ def _header(
 
 def _top(boundary: str, *, eight_bit: bool) -> Iterator[bytes]:
     yield f'Content-Type: multipart/report; report-type=delivery-status;\r\n boundary="{boundary}"\r\n'.encode()
-    if eight_bit:  # a multipart is as its parts are (RFC 2045 §6.4)
+    if eight_bit:  # a multipart must declare its parts' widest encoding (RFC 2045 §6.4)
         yield b"Content-Transfer-Encoding: 8bit\r\n"
     yield b"\r\n"
 
@@ -152,7 +150,7 @@ def _text_part(text: str) -> _Part:
 
 
 def _status_part(original: Original, recipients: Sequence[RecipientStatus], hostname: str, *, utf8: bool) -> _Part:
-    """Return what machines read: a group of fields of the message, and one of each recipient (RFC 3464 §2.1)."""
+    """Build the machine-readable part: per-message fields, then per-recipient fields (RFC 3464 §2.1)."""
     groups = [_of_message(original, hostname), *(_of_recipient(one, utf8=utf8) for one in recipients)]
     octets = b"\r\n".join(b"".join(_field(name, _plain(value, utf8=utf8)) for name, value in group) for group in groups)
     kind = "message/global-delivery-status" if utf8 else "message/delivery-status"
@@ -187,14 +185,14 @@ def _of_recipient(one: RecipientStatus, *, utf8: bool) -> Iterator[tuple[str, st
 
 
 def _typed(kind: str, address: str, *, utf8: bool) -> str:
-    """Return an address with its type, in ASCII where the notice is (RFC 6533 §3: utf-8-addr-xtext)."""
+    """Format ``type; address``, using utf-8-addr-xtext in an ASCII DSN (RFC 6533 §3)."""
     if kind.lower() == "utf-8" and not utf8:
         address = _NOT_PLAIN.sub(lambda match: f"\\x{{{ord(match[0]):X}}}", address)
     return f"{kind}; {address}"
 
 
 def _returned_part(kind: Kind, original: Original, max_bytes: int, *, utf8: bool) -> _Part:
-    """Return the original, or its header section: always when nothing failed (RFC 3461 §4.3)."""
+    """Build the returned message part. Only failure DSNs can include the body (RFC 3461 §4.3)."""
     content = original.content
     if kind == "failure" and original.ret == "FULL" and len(content) <= max_bytes and not _NOT_IN_LINES.search(content):
         octets, media_type = content, "message/global" if utf8 else "message/rfc822"
@@ -205,7 +203,7 @@ def _returned_part(kind: Kind, original: Original, max_bytes: int, *, utf8: bool
 
 
 def _header_section(content: bytes) -> bytes:
-    """Return the header section, cut before the field that goes beyond what can come back."""
+    """Return the headers, stopping before the first one that is invalid or exceeds the size limit."""
     section = content[: header_end(content)]
     broken = _NOT_IN_LINES.search(section)
     end = min(broken.start() if broken else len(section), RETURN_HEADER_BYTES)
@@ -218,7 +216,7 @@ def _header_section(content: bytes) -> bytes:
 
 
 def _field(name: str, value: str) -> bytes:
-    """Return a field, folded at blanks; a word that no line can hold is cut (RFC 5322 §2.1.1)."""
+    """Format a header folded at spaces, truncating words too long for a line (RFC 5322 §2.1.1)."""
     octets = line = f"{name}:".encode()
     for number, word in enumerate(shown(value, _VALUE_MAX).encode("utf-8", "replace").split(b" ")):
         if len(word) > _WORD_MAX:

@@ -1,6 +1,6 @@
-"""Groups of fields, as machine-readable parts of reports have them (RFC 3464 §2.1, RFC 8098 §3.1, RFC 5965 §3.1).
+"""Parse the field groups in machine-readable report parts (RFC 3464 §2.1, RFC 8098 §3.1, RFC 5965 §3.1).
 
-Reading never fails; comments and types are taken off values by whoever knows that they may be there.
+Parsing never fails. Callers strip comments and type prefixes where a field allows them.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from mtaq.mime.words import text_of
 from mtaq.reports.report import VALUE_LIMIT
 
 Group = dict[str, list[str]]
-"""Names in lower case → values in order, unfolded."""
+"""Maps lowercase field names to their unfolded values, in order."""
 
-#: Groups of one part: a message of theirs, and a recipient each.
+#: One per-message group and up to 1,000 per-recipient groups.
 GROUPS_LIMIT = 1_001
 GROUPS_BYTES = 2**20
 
@@ -26,14 +26,14 @@ _COMMENT = re.compile(r"\([^()]*\)")
 
 
 def groups(octets: bytes) -> list[Group]:
-    """Return the groups of fields, which blank lines part; within the limits above."""
+    """Parse groups separated by blank lines, up to the size and count limits."""
     texts = _BETWEEN_GROUPS.split(octets[:GROUPS_BYTES].lstrip(b"\r\n \t"), GROUPS_LIMIT)
     found = (group_of(text) for text in texts[:GROUPS_LIMIT])
     return [{name: list(map(_on_one_line, values)) for name, values in group.items()} for group in found if group]
 
 
 def _on_one_line(value: str) -> str:
-    """Folding is all that blanks beyond one mean here."""
+    """Collapse the whitespace left by unfolding."""
     return _BLANKS.sub(" ", value)
 
 
@@ -54,7 +54,7 @@ def first(group: Group, name: str) -> str | None:
 
 
 def word_of(value: str | None) -> str | None:
-    """Return a value that is one word, in lower case and without comments."""
+    """Return a keyword value in lowercase, without comments."""
     return (_COMMENT.sub("", value).strip().lower() or None) if value else None
 
 
@@ -67,7 +67,7 @@ def untyped(value: str | None) -> str | None:
 
 
 def address_of(value: str | None) -> str | None:
-    """Return the address in a typed value: without type, brackets and, for ``utf-8``, escapes (RFC 6533 §3)."""
+    """Extract the address from ``type; address``, removing brackets and decoding escapes (RFC 6533 §3)."""
     if value is None:
         return None
     match = _TYPED.fullmatch(value)

@@ -1,4 +1,4 @@
-"""Message disposition notifications (RFC 8098): what became of a message at its reader's."""
+"""Parse message disposition notifications, or read receipts (RFC 8098)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from mtaq.reports.parts import Part
 from mtaq.reports.report import NotAReport, Report
 
 DISPOSITION = frozenset(("message/disposition-notification", "message/global-disposition-notification"))
-"""Media types of the part that says what happened."""
+"""Media types of the machine-readable part."""
 
 _READERS: dict[str, Any] = {
     "reporting-ua": str.strip,
@@ -26,11 +26,10 @@ _ERRORS = ("failure", "error", "warning")
 
 
 def read_mdn(disposition: Part, parts: Sequence[Part]) -> Report:
-    """
-    Read the part *disposition* of a mail with these *parts*.
+    """Parse the *disposition* part of a message made of *parts*.
 
     Raises:
-        NotAReport: It says neither what happened nor to whom.
+        NotAReport: It has neither a disposition nor a recipient.
     """
     group = next(iter(groups(disposition.octets())), {})
     properties: dict[str, Any] = {}
@@ -39,7 +38,7 @@ def read_mdn(disposition: Part, parts: Sequence[Part]) -> Report:
         if value is not None and read(value):
             properties[name] = read(value)
     if "disposition" not in group and "final-recipient" not in properties:
-        raise NotAReport("a disposition notification that says nothing")
+        raise NotAReport("disposition notification has no disposition or recipient")
     properties |= _disposition(first(group, "disposition") or "")
     properties |= {name: group[name] for name in _ERRORS if name in group}
     original = original_of(parts)
@@ -49,7 +48,7 @@ def read_mdn(disposition: Part, parts: Sequence[Part]) -> Report:
 
 
 def _disposition(value: str) -> dict[str, Any]:
-    """Take the ``Disposition`` field apart (RFC 8098 §3.2.6)."""
+    """Parse the ``Disposition`` field (RFC 8098 §3.2.6)."""
     match = _DISPOSITION.fullmatch(value)
     if match is None:
         return {"disposition": value} if value else {}

@@ -1,7 +1,6 @@
-"""What a notice of ours is about: the original message, and what became of its recipients.
+"""Inputs for composing a DSN: the original message and the status of its recipients.
 
-Values as the JSON in the queues has them: ENVID and ORCPT decoded, addresses as text. Nothing here is judged; whoever
-composes cleans what peers and senders wrote.
+ENVID and ORCPT are decoded. Values are untrusted; ``dsn_compose`` sanitizes them.
 """
 
 from __future__ import annotations
@@ -11,27 +10,27 @@ from datetime import datetime
 from typing import Literal
 
 Kind = Literal["failure", "delay", "success"]
-"""The words of NOTIFY (RFC 3461 §4.1)."""
+"""DSN types, named after the NOTIFY keywords (RFC 3461 §4.1)."""
 
 Action = Literal["failed", "delayed", "delivered", "relayed", "expanded"]
-"""RFC 3464 §2.3.3."""
+"""Values of the Action field (RFC 3464 §2.3.3)."""
 
 Ret = Literal["FULL", "HDRS"]
-"""RFC 3461 §4.3."""
+"""Values of the RET parameter (RFC 3461 §4.3)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Original:
-    """The message that a notice is about.
+    """The message that a DSN reports on.
 
     Attributes:
-        envelope: Its reverse-path, where the notice goes; never empty.
-        content: As it was to be sent.
-        ret: How much of it comes back.
-        envelope_id: ENVID, decoded; ``None`` when the sender gave none.
-        arrived_at: When we took it; timezone-aware.
-        received_from: The name that its client gave, or ``None``.
-        smtputf8: Its sender asked for SMTPUTF8, and so can read a notice that needs it.
+        envelope: The envelope sender, who receives the DSN; never empty.
+        content: The message content.
+        ret: Whether to return the full message or only its headers.
+        envelope_id: The decoded ENVID, if any.
+        arrived_at: When the message was received; timezone-aware.
+        received_from: The client's EHLO name, if known.
+        smtputf8: Whether the sender used SMTPUTF8 and can receive an internationalized DSN.
     """
 
     envelope: str
@@ -45,18 +44,18 @@ class Original:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecipientStatus:
-    """What became of one recipient.
+    """The delivery status of one recipient.
 
     Attributes:
-        recipient: The forward-path.
-        action: What is told.
-        status: Enhanced status code (RFC 3463), of the same class as the action.
-        original_recipient: ORCPT, decoded, with its type: ``rfc822;user@example.test``; ``None`` without one.
-        diagnostic: The peer's reply, code and text; ``None`` when no peer replied.
-        remote_mta: Name of the host that replied, or that took it.
-        explanation: What went wrong, in our own words, where no peer replied; a clause without a full stop.
+        recipient: The envelope recipient.
+        action: The DSN action.
+        status: An enhanced status code (RFC 3463) whose class matches the action.
+        original_recipient: The decoded ORCPT with its type, such as ``rfc822;user@example.test``.
+        diagnostic: The remote server's reply, if any.
+        remote_mta: The remote server's hostname.
+        explanation: Our own description of the failure, without a final period.
         last_attempt_at: When the last attempt ended; timezone-aware.
-        will_retry_until: When it is given up; for what is delayed.
+        will_retry_until: When a delayed message expires.
     """
 
     recipient: str

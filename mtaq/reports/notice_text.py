@@ -1,7 +1,7 @@
-"""The part of a notice that people read (RFC 3464 §2.1): plain, exact, and in English.
+"""The human-readable part of a DSN (RFC 3464 §2.1).
 
-Says what happened, to whom, why, and whether there is anything to do. What peers and senders wrote is quoted, on one
-line and cut where it is long, so that nobody can put words into our mouth.
+It states what happened, why, and what the sender can do. Untrusted text is flattened to one line and truncated so that
+it cannot pass for our own.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _WIDTH = 72
 _QUOTED_MAX = 600
 _SUBJECT_MAX = 150
 
-#: Blanks, C0, DEL, C1, line and paragraph separators, signs that turn the direction of text, lone surrogates.
+#: Whitespace, control characters, Unicode line separators, bidirectional overrides and lone surrogates.
 _UNSHOWN = re.compile("[\\s\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]+")
 
 _SUBJECTS: dict[Kind, str] = {
@@ -29,54 +29,55 @@ _SUBJECTS: dict[Kind, str] = {
 }
 
 _BEGIN: dict[Kind, str] = {
-    "failure": "Your message could not be delivered to {whom} below, and will not be tried again.",
-    "delay": "Your message could not be delivered yet to {whom} below. It is tried again until it is delivered or its "
-    "time is over. You need not do anything, and need not send it again.",
-    "success": "You asked to be told what became of your message.",
+    "failure": "Sorry, your message could not be delivered to {whom} below. This is a permanent failure; no "
+    "further attempts will be made.",
+    "delay": "Your message has not yet been delivered to {whom} below. This is only a warning: we will keep "
+    "trying, and you do not need to resend it.",
+    "success": "This is the delivery notification that you requested.",
 }
 
-#: What a status means, without its class (RFC 3463 §3).
+#: Descriptions of enhanced status codes, without the class digit (RFC 3463 §3).
 _MEANINGS = {
-    "1.1": "there is no such mailbox",
-    "1.2": "there is no such domain",
-    "1.3": "the address is malformed",
-    "1.6": "the mailbox has moved",
-    "1.10": "the domain takes no mail",
-    "2.1": "the mailbox is disabled",
-    "2.2": "the mailbox is full",
-    "2.3": "the message is too large for the mailbox",
-    "3.4": "the message is too large",
-    "4.1": "the host does not answer",
-    "4.2": "the connection broke",
-    "4.4": "no way to the domain's mail host was found",
-    "4.6": "the message went in a circle",
-    "4.7": "it could not be delivered in time",
-    "6.7": "the address needs SMTPUTF8, which the host does not offer",
-    "7.1": "the host does not accept the message",
-    "7.10": "the host does not offer the encryption that is asked for",
+    "1.1": "This mailbox does not exist. Check the address for typos.",
+    "1.2": "This domain could not be found. Check the address for typos.",
+    "1.3": "This is not a valid email address.",
+    "1.6": "This mailbox has moved. Ask the recipient for their new address.",
+    "1.10": "This domain does not accept email.",
+    "2.1": "The recipient's mailbox is disabled.",
+    "2.2": "The recipient's mailbox is full.",
+    "2.3": "The message is too large for the recipient's mailbox.",
+    "3.4": "The message is too large. Try removing attachments.",
+    "4.1": "The recipient's mail server is not responding.",
+    "4.2": "The connection to the recipient's mail server was interrupted.",
+    "4.4": "No mail server could be found for this domain.",
+    "4.6": "The message was caught in a mail loop.",
+    "4.7": "The message could not be delivered within the time limit.",
+    "6.7": "The recipient's mail server does not support internationalized addresses (SMTPUTF8).",
+    "7.1": "The message was blocked by a delivery policy.",
+    "7.10": "The recipient's mail server does not provide the required encryption.",
 }
 _DONE = {
-    "delivered": "delivered to the mailbox",
-    "relayed": "handed on to {host}, which tells nothing further: this is the last notice",
-    "expanded": "sent on to several addresses, of which nothing further is told",
+    "delivered": "Delivered to the recipient's mailbox.",
+    "relayed": "Relayed to {host}. You will not receive a confirmation of final delivery.",
+    "expanded": "Forwarded to multiple addresses. You will not receive further confirmations.",
 }
 
 
 def notice_subject(kind: Kind, recipients: Sequence[RecipientStatus]) -> str:
-    """Return the subject; what was not delivered to a mailbox is not called so."""
+    """Return the subject, which says "delivered" only if the message reached every mailbox."""
     if kind == "success" and any(one.action != "delivered" for one in recipients):
-        return "Your message was handed on"
+        return "Your message was relayed"
     return _SUBJECTS[kind]
 
 
 def shown(text: str, limit: int = _QUOTED_MAX) -> str:
-    """Return *text* on one line, without characters that cannot be seen, and not longer than *limit*."""
+    """Flatten *text* to one line, remove invisible characters, and truncate it to *limit*."""
     line = _UNSHOWN.sub(" ", text).strip()
     return line if len(line) <= limit else line[: limit - 1] + "…"
 
 
 def notice_text(kind: Kind, original: Original, recipients: Sequence[RecipientStatus], hostname: str) -> str:
-    """Return the text, its lines ended by LF."""
+    """Return the human-readable text, with LF line endings."""
     whom = "the recipient" if len(recipients) == 1 else "the recipients"
     paragraphs = [
         _filled(f"This is the mail system at {shown(hostname)}."),
@@ -85,7 +86,7 @@ def notice_text(kind: Kind, original: Original, recipients: Sequence[RecipientSt
         "\n".join(_message(original)),
     ]
     if kind == "failure":
-        paragraphs.append(_filled("Whoever runs the recipient's mail system can say more. Quote this notice to them."))
+        paragraphs.append(_filled("If you need help, forward this report to your email administrator."))
     return "\n\n".join(paragraph for paragraph in paragraphs if paragraph) + "\n"
 
 
@@ -96,31 +97,31 @@ def _about(recipient: RecipientStatus) -> Iterator[str]:
 
 
 def _what(recipient: RecipientStatus) -> Iterator[str]:
-    host = shown(recipient.remote_mta) if recipient.remote_mta else "its mail host"
+    host = shown(recipient.remote_mta) if recipient.remote_mta else "the recipient's mail server"
     if recipient.action in _DONE:
         yield _DONE[recipient.action].format(host=host)
         return
-    reason = recipient.explanation or _MEANINGS.get(recipient.status.partition(".")[2])
-    if reason:
-        yield f"{shown(reason)} ({shown(recipient.status)})"
+    if meaning := _MEANINGS.get(recipient.status.partition(".")[2]):
+        yield meaning
+    if recipient.explanation:
+        yield f"Details: {shown(recipient.explanation)}"
     if recipient.diagnostic:
         yield f"{host} said: {shown(recipient.diagnostic)}"
-    elif not reason:
-        yield f"status {shown(recipient.status)}"
+    yield f"Status code: {shown(recipient.status)}"
     if recipient.action == "delayed" and recipient.will_retry_until is not None:
-        yield f"It is tried until {_time(recipient.will_retry_until)}."
+        yield f"We will keep trying until {_time(recipient.will_retry_until)}."
 
 
 def _message(original: Original) -> Iterator[str]:
-    """Say which message it is, by what its sender sees of it."""
+    """Identify the original message by the headers that its sender will recognize."""
     header = group_of(original.content)
     rows = [("Subject", "subject"), ("Date", "date"), ("Message-ID", "message-id"), ("To", "to")]
     found = [(label, first(header, name)) for label, name in rows]
     lines = [f"  {label}: {shown(decode_words(value), _SUBJECT_MAX)}" for label, value in found if value]
     if original.arrived_at is not None:
-        lines.append(f"  Taken by us: {_time(original.arrived_at)}")
+        lines.append(f"  Received: {_time(original.arrived_at)}")
     if lines:
-        yield "Your message:"
+        yield "Original message:"
         yield ""
         yield from lines
 

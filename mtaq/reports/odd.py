@@ -1,8 +1,7 @@
-"""Bounces that follow no standard, recognised by flufl.bounce, which is an optional package, or by their recipient.
+"""Recognize non-standard bounces with the optional flufl.bounce package, or by their VERP address.
 
-Only for mail that can hardly be anything else: with the null reverse-path, or from a mail system by its own words. Of
-such a bounce nothing is known but whom it is about, and what flufl.bounce takes for temporary. Its patterns are for
-short lines of text, so it is given just the beginning of a mail, and no long lines.
+Only mail with the null sender or from a mailer daemon is examined. The result lists just the recipients and whether
+each failure is temporary.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from mtaq.reports.parts import Part
 from mtaq.reports.report import NotAReport, Report
 from mtaq.reports.verp import verp_recipient
 
-#: What is shown to the patterns of flufl.bounce, some of which take quadratic time for a line.
+#: Input limits for flufl.bounce, some of whose patterns are quadratic in the line length.
 SHOWN_BYTES = 32 * 1024
 LINE_BYTES = 400
 
 RECIPIENTS_LIMIT = 100
 
-#: Names that mail systems give themselves; looked for before the field, because most mail has none of them.
+#: Common mailer daemon names. A substring test rules out most mail before the regex runs.
 _SYSTEMS = (b"mailer-daemon", b"mailerdaemon", b"postmaster", b"mail delivery", b"postoffice", b"post_office")
 _is_from_system = re.compile(rb"^from:[^\n]*(?:" + b"|".join(_SYSTEMS) + rb")", re.MULTILINE).search
 _is_automatic_answer = re.compile(rb"^auto-submitted:[ \t]*auto-replied", re.MULTILINE).search
@@ -41,32 +40,31 @@ class _Scan(Protocol):
 
 @cache
 def _scan() -> _Scan | None:
-    """Return flufl.bounce's function, if the package is there."""
+    """Return the flufl.bounce scanner, or ``None`` if it is not installed."""
     try:
-        from flufl.bounce import all_failures  # an extra: absent, nothing is recognised by it
+        from flufl.bounce import all_failures  # optional dependency
     except ImportError:
         return None
-    logging.getLogger("flufl.bounce").setLevel(logging.CRITICAL + 1)  # it tells of each mail that it stumbles over
+    logging.getLogger("flufl.bounce").setLevel(logging.CRITICAL + 1)  # it logs every unparsable message
     found: _Scan = all_failures
     return found
 
 
 def lowered_header(content: bytes) -> bytes:
-    """Return the header section in lower case, or how it begins: enough to find words in."""
+    """Return the start of the header section in lowercase, for keyword searches."""
     return content[: header_end(content, SHOWN_BYTES)].lower()
 
 
 def may_be_bounce(header: bytes, envelope: str) -> bool:
-    """Can mail with this header section, in lower case, hardly be anything else?"""
+    """Return whether the message has the null sender or its lowercase *header* names a mailer daemon."""
     return not envelope or (any(word in header for word in _SYSTEMS) and _is_from_system(header) is not None)
 
 
 def read_odd(content: bytes, parts: Iterable[Part], recipient: Address | None) -> Report:
-    """
-    Recognise *content* for which ``may_be_bounce`` is true.
+    """Parse a message for which ``may_be_bounce`` is true.
 
     Raises:
-        NotAReport: It is no bounce that anybody knows.
+        NotAReport: The format is not recognized.
     """
     temporary, permanent = _failures(content)
     found = [_recipient(address, "delayed") for address in temporary]
@@ -86,11 +84,11 @@ def _recipient(address: str, action: str) -> dict[str, str]:
 
 
 def _named(content: bytes, recipient: Address | None) -> str:
-    """Return whom the return address names, if a mail system writes to it."""
+    """Return the recipient encoded in the VERP address, if the message is from a mailer daemon."""
     header = lowered_header(content)
     named = verp_recipient(recipient)
     if named is None or not _is_from_system(header) or _is_automatic_answer(header):
-        raise NotAReport("not a bounce that anybody knows")
+        raise NotAReport("unrecognized bounce format")
     return named
 
 
@@ -101,7 +99,7 @@ def _failures(content: bytes) -> tuple[list[str], list[str]]:
     shown = _LONG_LINE.sub(rb"\1", content[:SHOWN_BYTES])
     try:
         temporary, permanent = scan(email.message_from_bytes(shown))
-    except Exception as error:  # its patterns and the email package meet what nobody thought of
+    except Exception as error:  # third-party parsers can raise anything on malformed mail
         raise NotAReport(f"flufl.bounce: {error}") from error
     return _addresses(temporary), _addresses(permanent)
 

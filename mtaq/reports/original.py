@@ -1,4 +1,4 @@
-"""The message that a report is about, as far as it came back with it."""
+"""Identify the original message from the copy attached to a report."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ RETURNED = frozenset(
         "message/global", "message/global-headers",
     )
 )  # fmt: skip
-"""Media types of a message, or of its header section, that came back (RFC 6522 §3, §4; RFC 6533 §4)."""
+"""Media types of a returned message or its headers (RFC 6522 §3, §4; RFC 6533 §4)."""
 
-#: Of what came back, a header section fits into this; the rest is not decoded into fields.
+#: Only this much of a returned message is parsed for headers.
 _HEADER_BYTES = 262_144
 
-#: The id that our ``Received`` field gives a message: the ``message-id`` of its JSON without the recipient's number.
+#: The transaction ID in our ``Received`` header: the ``message-id`` without its recipient number.
 _OUR_ID = re.compile(r"\bid ([A-Za-z0-9-]{1,31}\.[0-9a-v]{26})\b")
 
 
 def original_of(parts: Sequence[Part]) -> dict[str, Any] | None:
-    """Return what is known of the original message, from the first part that has it; ``None`` when none has."""
+    """Summarize the first returned message in *parts*, or return ``None`` if there is none."""
     for part in parts:
         if part.media_type in RETURNED:
             return described(group_of(part.octets()[:_HEADER_BYTES].lstrip(b"\r\n"))) or None
@@ -34,7 +34,7 @@ def original_of(parts: Sequence[Part]) -> dict[str, Any] | None:
 
 
 def described(header: Group) -> dict[str, Any]:
-    """Return what identifies the message with this header section."""
+    """Return the identifying headers and the mtaq ID, where present."""
     found: dict[str, Any] = {}
     for name in ("message-id", "from", "to", "subject", "date"):
         value = first(header, name)

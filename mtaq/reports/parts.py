@@ -1,7 +1,7 @@
-"""The parts of a mail that may be a report's: found, bounded, decoded.
+"""Walk the MIME parts of a possible report, decoding them on demand.
 
-A message inside of the mail is not looked into: who forwards a report does not make one. Beyond ``PARTS_LIMIT`` or
-``DEPTH_LIMIT`` the mail is no report; content is decoded only when somebody asks for it.
+Attached messages are not entered, because a forwarded report is ordinary mail. So is a message that exceeds
+``PARTS_LIMIT`` or ``DEPTH_LIMIT``.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from mtaq.reports.report import NotAReport
 DEPTH_LIMIT = 30
 PARTS_LIMIT = 1_000
 
-#: Encoded octets from which the first decoded ones come: enough for line ends and blanks before them.
+#: Encoded bytes read when peeking; enough to get past leading whitespace.
 _PEEK_BYTES = 400
 
 
 class Part(NamedTuple):
-    """A part that holds no further parts.
+    """A leaf MIME part.
 
     Attributes:
-        content: The mail that it is part of.
-        entity: Its place in it.
-        media_type: In lower case.
+        content: The whole message.
+        entity: The part's position in the message.
+        media_type: Lowercase.
     """
 
     content: bytes
@@ -35,27 +35,26 @@ class Part(NamedTuple):
 
     @property
     def filename(self) -> str:
-        """Its file's name in lower case, or nothing."""
+        """The lowercase file name, or an empty string."""
         disposition = parameters(self.entity.text(b"content-disposition"))
         name = disposition.get("filename") or parameters(self.entity.text(b"content-type")).get("name", "")
         return name.strip().lower()
 
     def octets(self) -> bytes:
-        """Return what it carries, its transfer encoding undone."""
+        """Return the body with its transfer encoding removed."""
         return decoded(self.content[self.entity.body : self.entity.end], self.entity.encoding)
 
     def first_octets(self) -> bytes:
-        """Return how that begins."""
+        """Return the start of the decoded body."""
         end = min(self.entity.end, self.entity.body + _PEEK_BYTES)
         return decoded(self.content[self.entity.body : end], self.entity.encoding)
 
 
 def parts(content: bytes) -> Iterator[Part]:
-    """
-    Yield the parts of *content* that hold no further parts, in order.
+    """Yield the leaf parts of *content* in order.
 
     Raises:
-        NotAReport: There are too many, or they are nested too deep.
+        NotAReport: The parts are too numerous or too deeply nested.
     """
     waiting = [(0, len(content), 0)]
     for _ in range(PARTS_LIMIT):

@@ -1,8 +1,7 @@
-"""Is a mail a report, and what does it say?
+"""Detect whether a message is a report, and parse it.
 
-Two questions: ``may_be_report`` costs microseconds and is for every mail to a local address; ``recognise`` decodes,
-unpacks and parses, and is a matter for a thread. Whatever the octets are, the answer is a report or ``None``: a broken
-report, a bomb and a forwarded report are ordinary mail. Pure; where a report then goes is ``receive``'s work.
+``may_be_report`` takes microseconds and runs on all local mail. ``recognise`` decompresses and parses, so it belongs in
+a thread. Malformed reports, decompression bombs and forwarded reports are treated as ordinary mail.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from mtaq.reports.tlsrpt import read_tlsrpt
 from mtaq.reports.unpack import UnpackBudget, is_packed, unpacked
 from mtaq.reports.verp import verp_recipient
 
-#: Looking for the parts of more than this is a matter for a thread as well.
+#: Larger multipart messages are too slow to walk on the event loop and are left to ``recognise``.
 LARGE_BYTES = 64 * 1024
 
-#: Carriers that are tried; a report comes in one.
+#: Maximum attachments tried per message.
 CARRIERS_LIMIT = 10
 
 _MACHINE_READABLE = frozenset((*STATUS, *DISPOSITION, FEEDBACK))
@@ -38,19 +37,19 @@ _CARRIERS = frozenset(
     )
 )  # fmt: skip
 _NAMES = (".xml", ".gz", ".gzip", ".zip", ".json")
-#: One of these stands in each type and each name above, or the name is written in another way (RFC 2231). Looking for
-#: them costs less than reading the fields, and most mail has none.
+#: Substrings that cover every type and extension above, plus RFC 2231 names. They rule out most mail without parsing
+#: headers.
 _HINTS = (
     b"-status", b"-notification", b"feedback-report", b"zip", b"xml", b"json", b".gz", b"octet-stream",
     b"compressed", b"tlsrpt", b"name*",
 )  # fmt: skip
 _BEFORE_TEXT = b" \t\r\n\xef\xbb\xbf"
-#: How XML begins in UTF-8 and its relatives, and in UTF-16.
+#: The first bytes of XML in ASCII-compatible encodings and in UTF-16.
 _XML = (b"<", b"\xff\xfe<\0", b"\xfe\xff\0<", b"<\0", b"\0<")
 
 
 def may_be_report(content: bytes, envelope: str) -> bool:
-    """Is *content* worth ``recognise``? *envelope* is the reverse-path; empty for the null one."""
+    """Return whether *content* is worth passing to ``recognise``; *envelope* is the envelope sender."""
     header = lowered_header(content)
     if may_be_bounce(header, envelope):
         return True
@@ -71,13 +70,12 @@ def may_be_report(content: bytes, envelope: str) -> bool:
 
 
 def recognise(content: bytes, *, envelope: str, recipient: Address | None = None) -> Report | None:
-    """
-    Return the report that *content* is, or ``None``.
+    """Parse *content* as a report, or return ``None``.
 
     Args:
-        content: The whole mail.
-        envelope: Its reverse-path; empty for the null one.
-        recipient: The local address that it came to, when there is just one: it may name whom a bounce is about.
+        content: The whole message.
+        envelope: The envelope sender; empty for the null sender.
+        recipient: The sole local recipient, if any, for VERP decoding.
     """
     try:
         report = _read(content, list(parts(content)), envelope, recipient)
@@ -108,7 +106,7 @@ def _read(content: bytes, found: list[Part], envelope: str, recipient: Address |
     for part in found:
         if part.media_type in STATUS:
             return read_dsn(part, found, without_recipients=True)
-    raise NotAReport("nothing of a report in it")
+    raise NotAReport("no report found")
 
 
 def _read_fields(part: Part, found: list[Part]) -> Report:
@@ -118,7 +116,7 @@ def _read_fields(part: Part, found: list[Part]) -> Report:
 
 
 def _read_wrapped(found: list[Part]) -> Report | None:
-    """Return the notice in an attached message, as filters that look into bounces send it on."""
+    """Parse a DSN inside an attached message, as some content filters forward bounces."""
     for part in [part for part in found if part.media_type == "message/rfc822"][:CARRIERS_LIMIT]:
         inner = list(parts(part.octets()))
         for status in [one for one in inner if one.media_type in STATUS]:
@@ -127,7 +125,7 @@ def _read_wrapped(found: list[Part]) -> Report | None:
 
 
 def _is_candidate(part: Part) -> bool:
-    """Is it machine-readable, or may it carry a document that is?"""
+    """Return whether *part* is machine-readable or may contain a report document."""
     if part.media_type in _MACHINE_READABLE:
         return True
     if part.media_type not in _CARRIERS and not part.filename.endswith(_NAMES):
@@ -140,7 +138,7 @@ def _is_candidate(part: Part) -> bool:
 
 def _read_document(part: Part, budget: UnpackBudget) -> Report:
     if part.media_type in _MACHINE_READABLE:
-        raise NotAReport("it was tried")
+        raise NotAReport("this part already failed to parse")
     pieces: Any = unpacked(part.octets(), budget)
     begin = next(pieces, b"")
     return (read_tlsrpt if begin.lstrip(_BEFORE_TEXT).startswith(b"{") else read_aggregate)(_chained(begin, pieces))

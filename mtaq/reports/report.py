@@ -1,8 +1,7 @@
-"""What a report says, bounded so that it always fits beside the content it was found in.
+"""A parsed report, limited in size so that it fits in the message JSON.
 
-A reader of one kind of report returns a ``Report``, or raises ``NotAReport``: what cannot be read, or goes beyond a
-bound that keeps readers safe, is ordinary mail. A report that is merely long is cut where its list of recipients,
-records or policies goes on, and says ``truncated``.
+Parsers raise ``NotAReport`` for malformed or unsafe input, which is then treated as ordinary mail. A valid but long
+report has its recipients, records or policies cut short and is marked ``truncated``.
 """
 
 from __future__ import annotations
@@ -15,25 +14,25 @@ import orjson
 
 ReportType = Literal["dsn", "mdn", "arf", "dmarc", "tlsrpt"]
 
-#: Bytes of JSON.
+#: Maximum size of the ``report`` property.
 REPORT_BYTES = 2**20
 
-#: Characters of one value: what is longer is no address, status or diagnostic.
+#: Maximum characters per value.
 VALUE_LIMIT = 2_000
 
 
 class NotAReport(Exception):
-    """It is no report, or none that can be read safely; the text says why."""
+    """The message is not a report, or cannot be parsed safely."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A recognised report.
+    """A parsed report.
 
     Attributes:
-        type: What kind.
-        properties: The others of the ``report`` object.
-        long: Path to the list that may be cut short, as keys; empty when there is none.
+        type: The report type.
+        properties: The remaining keys of the ``report`` object.
+        truncatable_path: Keys leading to the list that may be truncated; empty if there is none.
     """
 
     type: ReportType
@@ -41,7 +40,7 @@ class Report:
     long: tuple[str, ...] = ()
 
     def to_json(self, max_bytes: int = REPORT_BYTES) -> dict[str, Any]:
-        """Return the ``report`` property: at most *max_bytes* of JSON, or just that there was more than that."""
+        """Return the ``report`` property, truncated to *max_bytes* of JSON."""
         whole = {"type": self.type, **self.properties}
         room = max_bytes - len(orjson.dumps(whole))
         if room >= 0:
@@ -51,7 +50,7 @@ class Report:
         return self._cut(whole, self.long, room) if self.long else _least(self.type)
 
     def _cut(self, whole: dict[str, Any], path: tuple[str, ...], room: int) -> dict[str, Any]:
-        """Take items off the end of the long list until there is *room* again."""
+        """Drop items from the end of the list at *path* until the report fits."""
         *outer, last = path
         holder = whole
         for name in outer:

@@ -1,7 +1,7 @@
-"""SMTP TLS reports (RFC 8460), as the JSON that they are.
+"""Parse SMTP TLS reports (RFC 8460).
 
-Faithful but for what is too long. Texts of more than ``DOCUMENT_BYTES`` are no report: what Python makes of JSON may
-take thirty times the room.
+The JSON is passed through, apart from truncation. Its size is limited because parsed JSON can take thirty times as much
+memory.
 """
 
 from __future__ import annotations
@@ -15,18 +15,17 @@ from mtaq.reports.report import NotAReport, Report
 
 DOCUMENT_BYTES = 2 * 1024 * 1024
 DEPTH_LIMIT = 30
-#: Failures told of one policy.
+#: Maximum failure details kept per policy.
 FAILURES_LIMIT = 1_000
 
 _NEEDED = ("organization-name", "report-id", "date-range", "contact-info")
 
 
 def read_tlsrpt(pieces: Iterable[bytes]) -> Report:
-    """
-    Read a JSON document that comes in *pieces*.
+    """Parse a TLS report from chunks of JSON.
 
     Raises:
-        NotAReport: It is too long, nested too deep, broken, or another document.
+        NotAReport: The document is too large, too deeply nested, malformed, or not a report.
     """
     document = _parsed(_gathered(pieces))
     policies = document.get("policies")
@@ -46,17 +45,17 @@ def _gathered(pieces: Iterable[bytes]) -> bytes:
     for piece in pieces:
         octets += piece
         if len(octets) > DOCUMENT_BYTES:
-            raise NotAReport("a long JSON document")
+            raise NotAReport("JSON document too large")
     return bytes(octets)
 
 
 def _parsed(octets: bytes) -> dict[str, Any]:
     try:
         document = orjson.loads(octets.decode("utf-8-sig"))
-    except ValueError as error:  # orjson's error and UnicodeDecodeError are some
+    except ValueError as error:  # includes JSONDecodeError and UnicodeDecodeError
         raise NotAReport(f"not JSON: {error}") from error
     if not isinstance(document, dict) or _is_deep(document):
-        raise NotAReport("another document")
+        raise NotAReport("not a JSON object, or nested too deep")
     return document
 
 

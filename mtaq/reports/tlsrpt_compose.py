@@ -1,7 +1,6 @@
-"""Writes reports on TLS to the owners of domains (RFC 8460): the JSON, and the mail that carries it.
+"""Compose SMTP TLS reports and the messages that carry them (RFC 8460).
 
-Pure: the same arguments give the same octets. Who wants a report and what was counted is the caller's to know. What
-hosts call themselves, and what their owners ask for, was written by strangers and is cleaned here.
+The output is deterministic. Server names and ``rua`` destinations are untrusted and are sanitized here.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from urllib.parse import unquote
 
 import orjson
 
-#: Destinations of one domain's reports that are looked at.
+#: Maximum report destinations per domain.
 MAX_DESTINATIONS = 5
-#: What a host calls itself, and why a handshake failed, is cut at so many characters.
+#: Server names and failure reasons are truncated to this length.
 MAX_TEXT = 250
 
 _RECORD = re.compile(rb"v=TLSRPTv1[ \t]*;", re.ASCII)
@@ -30,7 +29,7 @@ _HTTPS = re.compile(r"https://[!-~]{1,500}", re.ASCII | re.IGNORECASE)
 
 
 class Failing(NamedTuple):
-    """One way in which sessions failed (RFC 8460 §4.3); what is not known is empty."""
+    """A distinct session failure (RFC 8460 §4.3); unknown fields are empty."""
 
     result_type: str
     sending_ip: str = ""
@@ -55,14 +54,14 @@ class Failing(NamedTuple):
 
 @dataclass(slots=True)
 class PolicyCount:
-    """What came of the sessions that were judged by one policy.
+    """Session counts for one policy.
 
     Attributes:
         type: ``tlsa``, ``sts`` or ``no-policy-found``.
-        strings: The policy.
-        patterns: Of MX hosts.
-        successes: Sessions.
-        failures: Sessions, by how they failed.
+        strings: The policy text.
+        patterns: The policy's MX patterns.
+        successes: Number of successful sessions.
+        failures: Number of sessions per distinct failure.
     """
 
     type: str
@@ -90,11 +89,11 @@ class PolicyCount:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Submitter:
-    """Who reports.
+    """The reporting organization.
 
     Attributes:
-        name: The domain that reports, and signs: that of *contact* (RFC 8460 §5.3).
-        contact: An address; ``From:`` of the mail.
+        name: The reporting and signing domain, which is that of ``contact`` (RFC 8460 §5.3).
+        contact: The ``From:`` address.
     """
 
     name: str
@@ -102,10 +101,9 @@ class Submitter:
 
 
 def destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
-    """
-    Return where a domain wants its reports, by the TXT records of ``_smtp._tls.<domain>`` (RFC 8460 §3).
+    """Return the report destinations in the TXT records of ``_smtp._tls.<domain>`` (RFC 8460 §3).
 
-    ``mailto:`` is left off; what begins with ``https://`` is a URL. Empty when it wants none, or nothing that is known.
+    Each is an email address or an ``https://`` URL; unsupported schemes are ignored.
     """
     texts = [text for strings in records if _RECORD.match(text := b"".join(strings))]
     if len(texts) != 1:
@@ -126,12 +124,7 @@ def _destination(uri: str) -> str:
 def compose_report(
     domain: str, day: datetime, policies: Iterable[PolicyCount], *, submitter: Submitter, report_id: str
 ) -> dict[str, Any]:
-    """
-    Return the report for the owner of *domain* (RFC 8460 §4.4).
-
-    Args:
-        day: Its first moment, UTC.
-    """
+    """Return the report for *domain* (RFC 8460 §4.4); *day* is midnight UTC."""
     begin, end = _range(day)
     return {
         "organization-name": submitter.name,
@@ -145,10 +138,9 @@ def compose_report(
 def compose_mail(
     report: Mapping[str, Any], domain: str, recipient: str, *, day: datetime, now: datetime, submitter: Submitter
 ) -> bytes:
-    """
-    Return the mail that carries *report* to *recipient* (RFC 8460 §5.3).
+    """Compose the message that carries *report* to *recipient* (RFC 8460 §5.3).
 
-    It says ``TLS-Required: No``: a report on TLS that is broken must not wait until it is mended (RFC 8689 §5).
+    It has ``TLS-Required: No`` so that broken TLS cannot block its own report (RFC 8689 §5).
     """
     identity, host = report["report-id"], submitter.name
     boundary = f"=_tlsrpt.{identity}"
@@ -168,8 +160,8 @@ def compose_mail(
         f"--{boundary}",
         "Content-Type: text/plain; charset=us-ascii",
         "",
-        f"This is a report on TLS of mail from {host}",
-        f"to {domain}, of {day:%Y-%m-%d} UTC (RFC 8460).",
+        f"This is an aggregate TLS report from {host}",
+        f"for {domain}, covering {day:%Y-%m-%d} UTC (RFC 8460).",
         "",
         f"--{boundary}",
         *_attachment(report, f"{host}!{domain}!{_seconds(day, 0)}!{_seconds(day, 86_399)}!{identity}.json.gz"),

@@ -1,6 +1,6 @@
-"""The recipient that a return address names (variable envelope return paths).
+"""Decode variable envelope return paths (VERP).
 
-Two forms are read: ``bounces+user=example.com@us`` and ezmlm's ``list-return-17-user=example.com@us``.
+Two forms are supported: ``bounces+user=example.com@us`` and ezmlm's ``list-return-17-user=example.com@us``.
 """
 
 from __future__ import annotations
@@ -15,6 +15,6 @@ _match_verp = re.compile(
 
 
 def verp_recipient(address: Address | None) -> str | None:
-    """Return whom *address*, to which a bounce came, was made for; ``None`` when it names nobody."""
+    """Return the original recipient encoded in *address*, or ``None`` if it is not a VERP address."""
     match = _match_verp(address.local_part) if address is not None else None
     return f"{match[1]}@{match[2]}" if match else None

@@ -142,9 +142,9 @@ def test_the_text_says_what_happened() -> None:
     text = text_of(compose())
     for said in (
         "could not be delivered",
-        "will not be tried again",
+        "permanent failure",
         "gone@remote.example",
-        "there is no such mailbox (5.1.1)",
+        "This mailbox does not exist",
         "mail.remote.example said: 550 5.1.1 no such user",
         "Subject: café",
         "2026-03-01 09:00 UTC",
@@ -156,17 +156,17 @@ def test_a_delay() -> None:
     """Until when it is tried stands in both parts, and nothing needs to be done."""
     content = compose("delay", ORIGINAL, DELAYED)
     assert told(content)["recipients"][0]["will-retry-until"] == "Mon, 02 Mar 2026 12:00:30 +0000"
-    assert "need not" in text_of(content)
+    assert "do not need to resend" in text_of(content)
     assert "2026-03-02 12:00 UTC" in text_of(content)
-    assert "the mailbox is full (4.2.2)" in text_of(content)
+    assert "mailbox is full" in text_of(content)
 
 
 @pytest.mark.parametrize(
     ("action", "said"),
     [
-        ("delivered", "delivered to the mailbox"),
-        ("relayed", "handed on to mail.remote.example"),
-        ("expanded", "sent on"),
+        ("delivered", "Delivered to the recipient's mailbox"),
+        ("relayed", "Relayed to mail.remote.example"),
+        ("expanded", "Forwarded"),
     ],
 )
 def test_a_success(action: Any, said: str) -> None:
@@ -283,12 +283,12 @@ def test_plain_addresses_need_no_smtputf8() -> None:
 
 def test_no_notice_about_a_notice() -> None:
     """The null reverse-path gets none (RFC 3464 §2), and a kind is about its own actions."""
-    with pytest.raises(ValueError, match="null reverse-path"):
+    with pytest.raises(ValueError, match="null sender"):
         compose("failure", replace(ORIGINAL, envelope=""))
     for kind, recipient in (("failure", DELAYED), ("delay", FAILED), ("success", FAILED)):
-        with pytest.raises(ValueError, match="recipients that are"):
+        with pytest.raises(ValueError, match="needs recipients"):
             compose(kind, ORIGINAL, recipient)  # type: ignore[arg-type]  # one of the kinds
-    with pytest.raises(ValueError, match="recipients that are"):
+    with pytest.raises(ValueError, match="needs recipients"):
         compose_notice("failure", ORIGINAL, [], hostname="x", sender="x@y", identity="1", now=NOW)
 
 
