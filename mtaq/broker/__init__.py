@@ -1,4 +1,4 @@
-"""The queues: RabbitMQ, or the embedded queue of a single host, behind one port."""
+"""Message queues behind one interface: RabbitMQ, or the single-host embedded queue."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ["Broker", "BrokerOptions", "open_broker"]
 
 
 def open_broker(options: BrokerOptions) -> Broker:
-    """Return the adapter that *options* ask for, not started."""
+    """Create the broker adapter selected by *options*, without starting it."""
     if isinstance(options.addresses, EmbeddedAddress):
-        from mtaq.broker.embedded import EmbeddedBroker  # each adapter's library is loaded only where it is used
+        from mtaq.broker.embedded import EmbeddedBroker  # import only the adapter in use
 
         return EmbeddedBroker(
             options.addresses.path,

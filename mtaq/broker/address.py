@@ -1,7 +1,6 @@
-"""Where the queues are: ``rabbitmq-address``, read.
+"""Parse ``rabbitmq-address``.
 
-Decides nothing else; who connects, and how, is the adapters' work. A mistake is a ``ConfigError`` whose text never
-repeats the address, because the password stands in it.
+Error messages never include the address, because it contains the password.
 """
 
 from __future__ import annotations
@@ -14,20 +13,20 @@ from mtaq.model.errors import ConfigError
 
 _KEY = "rabbitmq-address"
 _DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671}
-_EXPECTED = "expected amqp://user:password@host:port/vhost, amqps://… or embedded:///path/to/folder"
+_EXPECTED = "expected amqp://user:password@host:port/vhost, amqps://… or embedded:///path/to/directory"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RabbitMQAddress:
-    """One RabbitMQ cluster.
+    """The address of a RabbitMQ cluster.
 
     Attributes:
-        nodes: Host and port of each node, in the order they are tried; never empty.
-        tls: Is every connection TLS from its first byte (``amqps``)?
-        user: Login name.
-        password: Its password; left out of ``repr`` and ``str``.
-        vhost: Virtual host, ``/`` unless named.
-        parameters: What followed ``?``, for the client library (``cafile``, ``certfile``, ``keyfile``).
+        nodes: The host and port of each node, in connection order; never empty.
+        tls: Whether to use TLS (``amqps``).
+        user: The username.
+        password: Omitted from ``repr`` and ``str``.
+        vhost: The virtual host.
+        parameters: Query parameters for the client library (``cafile``, ``certfile``, ``keyfile``).
     """
 
     nodes: tuple[tuple[str, int], ...]
@@ -45,11 +44,7 @@ class RabbitMQAddress:
 
 @dataclass(frozen=True, slots=True)
 class EmbeddedAddress:
-    """The built-in queue of a single host.
-
-    Attributes:
-        path: Its folder; absolute.
-    """
+    """The absolute path of an embedded queue's directory."""
 
     path: Path
 
@@ -61,12 +56,12 @@ BrokerAddress = RabbitMQAddress | EmbeddedAddress
 
 
 def parse_addresses(text: str) -> BrokerAddress:
-    """Read the value of ``rabbitmq-address``: one address, or the nodes of one cluster separated by commas.
+    """Parse one address, or a comma-separated list of cluster nodes.
 
-    User, password and vhost are percent-decoded; a comma inside them is written ``%2C``.
+    The user, password and vhost are percent-decoded; commas in them must be written as ``%2C``.
 
     Raises:
-        ConfigError: Not such an address, or nodes that differ in more than host and port.
+        ConfigError: An address is invalid, or the nodes differ in more than host and port.
     """
     parts = [part.strip() for part in text.split(",")]
     if parts[0].startswith("embedded:"):
@@ -75,7 +70,7 @@ def parse_addresses(text: str) -> BrokerAddress:
     first = clusters[0]
     for position, other in enumerate(clusters[1:], 2):
         if _login(other) != _login(first):
-            raise _mistake("nodes of one cluster differ only in host and port", position)
+            raise _mistake("cluster nodes may differ only in host and port", position)
     return RabbitMQAddress(
         nodes=tuple(node for cluster in clusters for node in cluster.nodes),
         tls=first.tls,
@@ -88,10 +83,10 @@ def parse_addresses(text: str) -> BrokerAddress:
 
 def _embedded(parts: list[str]) -> EmbeddedAddress:
     if len(parts) > 1:
-        raise _mistake("the embedded queue stands alone, it has no other nodes", 2)
+        raise _mistake("the embedded queue cannot be combined with other addresses", 2)
     split = _split(parts[0], 1)
     if split.netloc or not split.path.startswith("/") or split.query or split.fragment:
-        raise _mistake("expected embedded:///path/to/folder, with three slashes", 1)
+        raise _mistake("expected embedded:///path/to/directory, with three slashes", 1)
     return EmbeddedAddress(Path(unquote(split.path)))
 
 
@@ -100,7 +95,7 @@ def _cluster(text: str, position: int) -> RabbitMQAddress:
     if split.scheme not in _DEFAULT_PORTS or not split.hostname or split.fragment:
         raise _mistake(_EXPECTED, position)
     if "/" in split.path[1:]:
-        raise _mistake("a slash inside the name of a virtual host is written %2F", position)
+        raise _mistake("a slash in a virtual host name must be written as %2F", position)
     return RabbitMQAddress(
         nodes=((split.hostname, _port(split, position)),),
         tls=split.scheme == "amqps",
@@ -122,9 +117,9 @@ def _port(split: SplitResult, position: int) -> int:
     try:
         port = split.port
     except ValueError:
-        raise _mistake("the port is not a number from 1 to 65535", position) from None
+        raise _mistake("the port must be a number from 1 to 65535", position) from None
     if port == 0:
-        raise _mistake("the port is not a number from 1 to 65535", position)
+        raise _mistake("the port must be a number from 1 to 65535", position)
     return port if port is not None else _DEFAULT_PORTS[split.scheme]
 
 

@@ -1,15 +1,15 @@
-"""Who is working on this right now? One attempt is made by one process at a time, on this host.
+"""Host-wide claims, which ensure that only one process delivers a message at a time.
 
-A claim is a lock on one byte of a file, at an offset that is the key's first 62 bits; the kernel frees it the moment
-its process dies. Two keys that meet at one offset (about once in 10^12 at a million claims) only mean that the second
-waits until the first is released.
+A claim locks one byte of a file, at the offset given by the key's first 62 bits, and the kernel releases it if the
+process dies. A collision (about 1 in 10^12 at a million claims) only makes the second message wait.
 
-Four tables stand beside it. One of bytes notes whose content is going out: if the broker hands out such a key again and
-the journal has nothing, it may be sent twice. It is in memory, so a crash leaves it and a loss of power does not. A
-table of bits remembers which keys may have a twin: a copy that says so marks the key, and another copy, which may not
-say it, is looked at twice. The table forgets everything when an eighth of it is marked. The third counts equal messages
-that nothing distinguishes, the fourth knows what was handed to this host at all; a place there belongs to the key that
-came last.
+Four lossy shared-memory tables accompany the locks. They survive a crash but not a power loss:
+
+- *sending* marks content in transmission. A redelivery with this mark and no journal entry may be sent twice.
+- *twins* marks keys that may have a duplicate, so that an unflagged copy also checks the journal. It is cleared when
+  one eighth full.
+- *equal* counts identical messages without an ID.
+- *here* records the keys consumed on this host. In this table and the previous one, the newest key wins a collision.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from pathlib import Path
 
 from mtaq.broker.file_locks import RangeLocks, open_private
 
-#: Bits of the table of twins, and how many marks it takes before it is begun anew.
+#: Size of the duplicate bitmap, and the number of marks after which it is cleared.
 _TWINS = 1 << 23
 _MOST_TWINS = _TWINS // 8
 _COUNT_BYTES = 8
-#: Places in the table of what is going out; there are never more than a few thousand at once.
+#: Slots in the sending table; only a few thousand are in use at once.
 _SENDING = 1 << 20
-#: Places in the table of what was handed out, four bytes of a key each.
+#: Slots in the table of consumed keys, each a four-byte fingerprint.
 _HERE = 1 << 20
-#: A place in the table of equal messages: four bytes of a key, and how many there were; and how many places there are.
+#: A slot in the table of identical messages (fingerprint and count), and the number of slots.
 _EQUAL = struct.Struct("<4sI")
 _EQUALS = 1 << 20
 
 
 class Claims:
-    """The claims that this process holds. For one thread; open it after forking."""
+    """The claims held by this process. Not thread-safe; create it after forking."""
 
     def __init__(self, path: Path) -> None:
         self._locks = RangeLocks(path)
@@ -46,11 +46,7 @@ class Claims:
         self._equal = _shared_bytes(path.with_name(f"{path.name}.equal"), _EQUALS * _EQUAL.size)
 
     def take(self, key: bytes) -> bool:
-        """Claim *key* (32 bytes, a digest).
-
-        Returns:
-            False when another living process, or this one, holds it: ask again later.
-        """
+        """Claim *key*, a 32-byte digest; return false if any process, including this one, holds it."""
         offset = int.from_bytes(key[:8], "big") >> 2
         if offset in self._held or not self._locks.try_lock(offset):
             return False
@@ -58,13 +54,13 @@ class Claims:
         return True
 
     def release(self, key: bytes) -> None:
-        """Let go of *key*, which this object holds."""
+        """Release a claim held by this object."""
         offset = int.from_bytes(key[:8], "big") >> 2
         self._held.remove(offset)
         self._locks.unlock(offset)
 
     def expect_twin(self, key: bytes) -> None:
-        """Remember, for all processes and also after a crash, that there may be another copy under *key*."""
+        """Record for all processes that another copy of *key* may exist."""
         number = int.from_bytes(key[8:16], "big") % _TWINS
         place, bit = _COUNT_BYTES + (number >> 3), 1 << (number & 7)
         if self._twins[place] & bit:
@@ -77,25 +73,25 @@ class Claims:
         self._twins[place] |= bit
 
     def expects_twin(self, key: bytes) -> bool:
-        """May there be, or have been, another copy? Sometimes true for no reason."""
+        """Return whether another copy may exist. False positives are possible."""
         number = int.from_bytes(key[8:16], "big") % _TWINS
         place, bit = _COUNT_BYTES + (number >> 3), 1 << (number & 7)
         return bool(self._twins[place] & bit)
 
     def note_sending(self, key: bytes) -> None:
-        """Note that content is going out under *key*."""
+        """Record that the message's content is being transmitted."""
         self._sending[int.from_bytes(key[16:24], "big") % _SENDING] = 1
 
     def note_sent(self, key: bytes) -> None:
-        """Its outcome has been noted elsewhere."""
+        """Clear the sending mark once the outcome is journaled."""
         self._sending[int.from_bytes(key[16:24], "big") % _SENDING] = 0
 
     def was_sending(self, key: bytes) -> bool:
-        """Was content going out under *key*, and nobody came to note its outcome? Once in a million times wrong."""
+        """Return whether transmission began without an outcome being journaled (error rate about one in a million)."""
         return bool(self._sending[int.from_bytes(key[16:24], "big") % _SENDING])
 
     def note_here(self, key: bytes) -> bool:
-        """Note that *key* was handed to a process of this host; return whether it had been before."""
+        """Record that this host consumed *key*; return whether it had done so before."""
         place = int.from_bytes(key[28:32], "big") % _HERE * 4
         known = self._here[place : place + 4] == key[24:28]
         self._here[place : place + 4] = key[24:28]
@@ -106,12 +102,12 @@ class Claims:
         _EQUAL.pack_into(self._equal, _equal(key), key[24:28], (self.counted(key) + 1) & 0xFFFFFFFF)
 
     def counted(self, key: bytes) -> int:
-        """How many were there under *key*? 0 when another key has had its place since."""
+        """Return the number of messages counted under *key*, or 0 if its slot was reused."""
         owner, count = _EQUAL.unpack_from(self._equal, _equal(key))
         return int(count) if owner == key[24:28] else 0
 
     def close(self) -> None:
-        """Let go of everything."""
+        """Release all claims and close the tables."""
         self._here.close()
         self._equal.close()
         self._twins.close()
@@ -125,7 +121,7 @@ def _equal(key: bytes) -> int:
 
 
 def _shared_bytes(path: Path, size: int) -> mmap.mmap:
-    """Map a file of *size* bytes, all of which have their place on the disk: a store that finds none ends a process."""
+    """Map a fully preallocated file; writing to a sparse mapping on a full disk would raise SIGBUS."""
     fd = open_private(path)
     try:
         os.posix_fallocate(fd, 0, size)

@@ -30,7 +30,7 @@ async def connection(settings: Settings) -> AsyncIterator[Broker]:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await broker.start()
         except TimeoutError:
-            raise BrokerUnavailable(f"the broker did not answer within {CONNECT_TIMEOUT_S:g} s") from None
+            raise BrokerUnavailable(f"the broker did not respond within {CONNECT_TIMEOUT_S:g} s") from None
         yield broker
     finally:
         await broker.close()

@@ -1,7 +1,6 @@
-"""How full a disk is, and how much of it is kept for emptying the queues.
+"""Free disk space, and the reserve needed to drain the queues.
 
-A queue that has filled its disk can only be emptied while there is room to write: that a message was taken, that it is
-done, the copy that is tried again later. So new mail is refused while some room is left.
+Consuming, acknowledging and retrying all write to disk, so new mail is rejected before the disk is completely full.
 """
 
 from __future__ import annotations
@@ -11,17 +10,17 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-#: Kept free for consumers and delivery: this part of the disk, and no more than so many bytes.
+#: The reserve is the disk size divided by this number, up to the maximum.
 _PART = 8
 _MOST_BYTES = 256 << 20
 
 
 class DiskSpace(NamedTuple):
-    """One look at a disk.
+    """A disk space measurement.
 
     Attributes:
-        free_bytes: What may still be written.
-        reserve_bytes: What new mail may not use.
+        free_bytes: The available space.
+        reserve_bytes: Space that new mail may not use.
     """
 
     free_bytes: int
@@ -29,13 +28,13 @@ class DiskSpace(NamedTuple):
 
     @property
     def is_short(self) -> bool:
-        """Is new mail refused, or soon?"""
+        """Whether free space is near or below the reserve."""
         return self.free_bytes < self.reserve_bytes * 5 // 4
 
 
 def look_at_disk(folder: Path) -> DiskSpace:
-    """Measure the disk on which *folder* is."""
+    """Measure the file system that contains *directory*."""
     found = os.statvfs(folder)
-    if not found.f_blocks:  # a file system that does not say
+    if not found.f_blocks:  # the file system does not report its size
         return DiskSpace(sys.maxsize, 0)
     return DiskSpace(found.f_bavail * found.f_frsize, min(found.f_blocks * found.f_frsize // _PART, _MOST_BYTES))

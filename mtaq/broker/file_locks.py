@@ -1,11 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Locks on bytes of a file, which the kernel frees when their holder dies.
+"""Byte-range file locks that the kernel releases when their holder dies.
 
-They are "open file description" locks: each ``RangeLocks`` excludes every other one, in this process and elsewhere,
-and nothing else that happens to the file in this process (another open, another close) touches them, which plain
-POSIX locks cannot say. A process forked off without ``exec`` shares them: open after the fork.
-
-Linux, local file systems. Fails with ``OSError`` when the file cannot be opened.
+These are open file description (OFD) locks. Unlike POSIX locks, they also conflict within a process and survive
+unrelated closes of the file. A forked child shares them, so open them after forking. They require Linux and a local
+file system.
 """
 
 from __future__ import annotations
@@ -17,17 +15,14 @@ import struct
 from pathlib import Path
 from typing import Final
 
-#: ``struct flock`` as the 64-bit calls take it: type, whence, start, length, pid.
+#: The 64-bit ``struct flock``: type, whence, start, length, pid.
 _FLOCK: Final = struct.Struct("@hhqqi")
 
 
 def open_private(path: Path) -> int:
-    """Open *path* to read and write, made if missing: readable by its owner alone, whatever the umask.
+    """Open *path* read-write and close-on-exec, creating it with mode 0600 regardless of the umask.
 
-    Root hands a file it makes to the owner of the folder, so that the daemon can use what a root shell touched first.
-
-    Returns:
-        The file descriptor, not inherited by programs started later.
+    A file created by root is given to the directory's owner, so that the daemon can still use it.
     """
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -41,12 +36,12 @@ def open_private(path: Path) -> int:
 
 
 def try_lock_shared(fd: int, offset: int, size: int) -> bool:
-    """Lock *size* bytes for reading, as *fd*'s own, unless somebody else has locked one of them for writing."""
+    """Try to take a shared lock on *size* bytes; return whether it succeeded."""
     return _try(fd, fcntl.F_RDLCK, offset, size)
 
 
 def unlock_all(fd: int) -> None:
-    """Free all that *fd* has locked."""
+    """Release all locks held through *fd*."""
     fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
 
 
@@ -61,28 +56,28 @@ def _try(fd: int, kind: int, offset: int, size: int) -> bool:
 
 
 class RangeLocks:
-    """The locks that one holder has on one file. Not for use by several threads at once."""
+    """One holder's locks on a file. Not thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self._fd = open_private(path)
 
     def try_lock(self, offset: int) -> bool:
-        """Lock the byte at *offset* (0 to 2^63 - 2; it need not exist) unless somebody else holds it.
+        """Try to lock the byte at *offset* (0 to 2^63 - 2), which may be beyond the end of the file.
 
-        What this object holds already it gets again.
+        Locking a byte that this object already holds succeeds.
         """
         return _try(self._fd, fcntl.F_WRLCK, offset, 1)
 
     def unlock(self, offset: int) -> None:
-        """Free the byte at *offset*, held or not."""
+        """Unlock the byte at *offset*, if it is held."""
         fcntl.fcntl(self._fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, offset, 1, 0))
 
     def is_locked(self, offset: int) -> bool:
-        """Does somebody other than this object hold the byte at *offset*?"""
+        """Return whether another holder has locked the byte at *offset*."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
         answer = fcntl.fcntl(self._fd, fcntl.F_OFD_GETLK, asked)
         return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
-        """Free everything."""
+        """Release all locks."""
         os.close(self._fd)

@@ -1,12 +1,10 @@
-"""Many small writes, one sync: a thread that carries out whatever has come together as one transaction.
+"""Group commit: a thread that batches many small writes into one synced transaction.
 
-Decides when a batch begins and ends, who is informed, and what happens while the disk refuses; what an operation is and
-how it is written is the ``Store``'s. There is no waiting for company: while one batch is being synced the next gathers,
-so a lone write costs one sync and fifty at once cost one as well.
+There is no batching delay. The next batch accumulates while the current one syncs, so one write or fifty cost a single
+sync. A ``BatchStore`` defines the operations.
 
-An operation is either waited for (``submit``) or owed (``post``). When a batch fails, who waits gets
-``BrokerUnavailable`` and what is owed is kept; the store is closed, and opened and tried anew every half second
-until it works again.
+Operations are either awaited (``submit``) or fire-and-forget (``post``). If a batch fails, awaited operations raise
+``BrokerUnavailable`` and posted ones are retained. The store is then reopened every half second until it works.
 """
 
 from __future__ import annotations
@@ -31,44 +29,44 @@ _ResultOut = TypeVar("_ResultOut", covariant=True)
 _RETRY_S = 0.5
 _CLOSE_S = 15.0
 
-#: Called, in the event loop, at each change of state and its reason (empty when it is UP again).
+#: Called in the event loop with each new state and its reason, which is empty for UP.
 OnState = Callable[[BrokerState, str], None]
 
 
 class Store(Protocol[_OpIn, _ResultOut]):
-    """What is written to. Every method runs in the one thread, and may raise anything: then ``close`` follows."""
+    """A storage backend. All methods run in the commit thread; any exception is followed by ``close``."""
 
     @property
     def patience_s(self) -> float:
-        """Longest time without an operation until ``idle`` is called."""
+        """How long to wait for an operation before calling ``idle``."""
 
     def open(self) -> None:
-        """Make ready, and prove by a write that writing works."""
+        """Open the store and verify that it is writable."""
 
     def carry_out(self, operations: Sequence[_OpIn]) -> Sequence[_ResultOut | Exception]:
-        """Do all of it in one synced transaction, and return one result each; an exception fails that one alone."""
+        """Run *operations* in one synced transaction; return a result or exception for each."""
 
     def idle(self) -> None:
-        """Nothing came for ``patience_s``."""
+        """Do housekeeping after ``idle_timeout_s`` without operations."""
 
     def close(self) -> None:
-        """Something failed, ``open`` included: let go of the file; ``open`` will be called again."""
+        """Close the file after a failure; ``open`` will be called again."""
 
     def end(self) -> None:
-        """Close for good."""
+        """Close the store permanently."""
 
 
 class _Item(NamedTuple, Generic[Op, Result]):
     op: Op
-    future: asyncio.Future[Result] | None  # None: owed
+    future: asyncio.Future[Result] | None  # None for posted operations
     size_bytes: int
 
 
 class GroupCommit(Generic[Op, Result]):
-    """The thread of one store, driven from one event loop.
+    """The commit thread of one store, used from one event loop.
 
     Attributes:
-        state: UP; or DOWN before the start, after the end, and while writing fails. To be read.
+        state: UP while running and writable, otherwise DOWN. Read-only.
     """
 
     def __init__(
@@ -80,14 +78,14 @@ class GroupCommit(Generic[Op, Result]):
         max_operations: int = 1000,
         max_bytes: int = 16 << 20,
     ) -> None:
-        """Prepare; nothing runs before ``start``.
+        """Create the committer; nothing runs until ``start``.
 
         Args:
-            store: What is written to.
-            name: For the thread and for error messages.
-            on_state: Called at changes of state.
-            max_operations: Most operations in one transaction.
-            max_bytes: Size at which a transaction takes no more.
+            store: The storage backend.
+            name: Used for the thread and in error messages.
+            on_state: Called on each state change.
+            max_operations: Maximum operations per transaction.
+            max_bytes: A transaction takes no more operations once it reaches this size.
         """
         self._store = store
         self._name = name
@@ -104,11 +102,11 @@ class GroupCommit(Generic[Op, Result]):
         self._stopping = False
 
     async def start(self) -> None:
-        """Open the store.
+        """Start the thread and open the store.
 
         Raises:
-            ConfigError: As the store says.
-            BrokerUnavailable: It cannot be opened.
+            ConfigError: Propagated from the store.
+            BrokerUnavailable: The store cannot be opened.
         """
         self._loop = asyncio.get_running_loop()
         self._opened: asyncio.Future[None] = self._loop.create_future()
@@ -118,12 +116,12 @@ class GroupCommit(Generic[Op, Result]):
         self._accepting = True
 
     def submit(self, op: Op, *, size_bytes: int = 0) -> asyncio.Future[Result]:
-        """Have *op* carried out; the future is done when it is on the disk.
+        """Queue *op* and return a future that completes once it is durable.
 
-        Cancelling the future takes the operation back, if it was not begun.
+        Cancelling the future withdraws the operation if it has not started.
 
         Raises:
-            BrokerUnavailable: Not started, or closed; by the future: writing fails.
+            BrokerUnavailable: The store is not open. Write failures are raised by the future.
         """
         if not self._accepting:
             raise BrokerUnavailable(f"{self._name} is not open")
@@ -132,10 +130,10 @@ class GroupCommit(Generic[Op, Result]):
         return future
 
     async def ask(self, op: Op, *, timeout_s: float, size_bytes: int = 0) -> Result:
-        """``submit``, and wait for the result, *timeout_s* at most.
+        """Submit *op* and wait up to *timeout_s* for its result.
 
         Raises:
-            BrokerUnavailable: As for ``submit``, or too slow: then it may be carried out nevertheless.
+            BrokerUnavailable: The write failed or timed out; after a timeout it may still be applied.
         """
         future = self.submit(op, size_bytes=size_bytes)
         deadline = self._loop.time() + timeout_s
@@ -151,14 +149,16 @@ class GroupCommit(Generic[Op, Result]):
             if deadline > now:
                 self._alarm.set(deadline)
             elif not future.done():
-                future.set_exception(BrokerUnavailable(f"{self._name}: nothing was written within {timeout_s:g} s"))
+                future.set_exception(
+                    BrokerUnavailable(f"{self._name}: the write did not complete within {timeout_s:g} s")
+                )
 
     def post(self, op: Op) -> None:
-        """Have *op* carried out some time, in order, without waiting; it survives everything but the process's end."""
+        """Queue *op* without waiting. It is applied in order and retried until the process exits."""
         self._inbox.put(_Item(op, None, 0))
 
     async def close(self) -> None:
-        """Carry out what was handed in so far, then close the store; gives up after 15 s."""
+        """Flush queued operations and close the store, waiting at most 15 s."""
         if not self._accepting:
             return
         self._accepting = False
@@ -168,7 +168,7 @@ class GroupCommit(Generic[Op, Result]):
                 await self._ended
             self._alarm.cancel()
 
-    # The thread.
+    # The commit thread.
 
     def _run(self) -> None:
         try:
@@ -186,7 +186,7 @@ class GroupCommit(Generic[Op, Result]):
         self._call_soon(_settle, [(self._ended, None)])
 
     def _collect(self) -> list[_Item[Op, Result]]:
-        """Wait for work, and take all there is, up to the bounds."""
+        """Wait for an operation, then drain the queue up to the batch limits."""
         batch: list[_Item[Op, Result]] = []
         size_bytes = 0
         patience_s = self._store.patience_s if self.state is BrokerState.UP else _RETRY_S
@@ -206,7 +206,7 @@ class GroupCommit(Generic[Op, Result]):
         self._owed += [item.op for item in batch if item.future is None]
         try:
             results = self._write([*self._owed, *(item.op for item in waiting)])
-        # The top of a worker: whatever went wrong, nothing counts as stored, and the thread lives on.
+        # Top-level handler: treat the whole batch as failed and keep the thread alive.
         except Exception as error:
             self._call_soon(_settle, [(item.future, self._failure(error)) for item in waiting])
             return
@@ -217,7 +217,7 @@ class GroupCommit(Generic[Op, Result]):
 
     def _write(self, operations: Sequence[Op]) -> Sequence[Result | Exception]:
         if self.state is BrokerState.DOWN and time.monotonic() < self._retry_at:
-            raise BrokerUnavailable("writing failed a moment ago")
+            raise BrokerUnavailable("a recent write failed; waiting to retry")
         try:
             results = self._drive_store(operations)
         except Exception as error:
@@ -250,13 +250,13 @@ class GroupCommit(Generic[Op, Result]):
                 self._call_soon(self._on_state, state, reason)
 
     def _call_soon(self, function: Callable[..., None], *args: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is waiting any more
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(function, *args)
 
 
 def _settle(outcomes: Sequence[tuple[asyncio.Future[Any], object]]) -> None:
     for future, outcome in outcomes:
-        if future.done():  # its waiter gave up meanwhile
+        if future.done():  # cancelled or timed out
             continue
         if isinstance(outcome, Exception):
             future.set_exception(outcome)

@@ -1,4 +1,4 @@
-"""How the broker is: waiting until it is there, telling the log when it is not, and trying whether it confirms."""
+"""Broker health: connect with retries, log outages, and probe for publisher confirms."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from mtaq.model.parcel import BrokerState, Parcel, QueueSpec
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import BROKER_LOST, BROKER_RESTORED
 
-#: Least and longest wait between attempts to reach the broker.
+#: Initial and maximum delay between connection attempts.
 CONNECT_FIRST_S = 0.5
 CONNECT_LAST_S = 5.0
 
-#: Where it is tried whether messages are confirmed; it holds none.
+#: The queue for health probes, which discards its messages.
 TRIAL = QueueSpec(name="mtaq.trial", keeps_nothing=True)
-#: Without a confirm for so long it is tried, and given up after so long: the election of a leader takes seconds.
+#: Probe after this long without a confirm. The timeout allows for a leader election.
 QUIET_S = 5.0
 TRIAL_S = 5.0
 
 
 class Outage:
-    """Tells the log that the broker is away, once for each reason, and that it is back."""
+    """Logs a broker outage once per distinct reason, and its recovery."""
 
     def __init__(self, events: EventLog) -> None:
         self._events = events
@@ -31,7 +31,7 @@ class Outage:
         self._since_s = 0.0
 
     def began(self, broker: Broker, reason: str) -> None:
-        """It is away, or away still."""
+        """Record that the broker is unavailable."""
         if not self._reason:
             self._since_s = time.monotonic()
         if reason != self._reason:
@@ -39,7 +39,7 @@ class Outage:
             self._reason = reason
 
     def ended(self, broker: Broker) -> None:
-        """It works, whether it was away or not."""
+        """Record that the broker is available, logging the recovery if it was down."""
         if self._reason:
             duration_ms = round((time.monotonic() - self._since_s) * 1000)
             self._events.write(BROKER_RESTORED, broker=broker.node, duration_ms=duration_ms)
@@ -47,7 +47,7 @@ class Outage:
 
 
 async def connected(broker: Broker, events: EventLog, outage: Outage | None = None) -> None:
-    """Start *broker*, again and again until it answers; who gives an *outage* says himself when that is over."""
+    """Start *broker*, retrying indefinitely. A caller that passes *outage* must report the recovery itself."""
     mine = outage or Outage(events)
     wait_s = CONNECT_FIRST_S
     while True:
@@ -63,20 +63,20 @@ async def connected(broker: Broker, events: EventLog, outage: Outage | None = No
 
 
 class BrokerWatch:
-    """How the broker is, as reception sees it: down until the queues are declared, silent while it confirms nothing.
+    """Broker health for inbound SMTP: DOWN until the queues are declared, SILENT while nothing is confirmed.
 
-    A connection that stands says little: a quorum queue without its majority takes messages and confirms none. So what
-    counts is the last answer to a publish, and when there was none for a while, that to one to ``TRIAL``.
+    An open connection is not enough, because a quorum queue without a majority accepts publishes but never confirms
+    them. Health is therefore based on the last confirm, with a probe when there is no traffic.
     """
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._opened = False
-        self._doubted_at = 0.0  # only answers since then say that it works
+        self._doubted_at = 0.0  # only later confirms prove that the broker works
 
     @property
     def state(self) -> BrokerState:
-        """How the broker is."""
+        """The broker's current state."""
         if not self._opened:
             return BrokerState.DOWN
         state = self._broker.state
@@ -87,7 +87,7 @@ class BrokerWatch:
         return self._broker.answered_at < self._doubted_at
 
     async def open(self) -> None:
-        """Wait until the broker answers a publish, and let mail through from then on."""
+        """Wait until the broker answers a probe, then start reporting its state."""
         self._doubted_at = asyncio.get_running_loop().time()
         while self._is_silent:
             await self._try()
@@ -96,12 +96,12 @@ class BrokerWatch:
         self._opened = True
 
     async def watch(self) -> None:
-        """Find out how the broker is, for as long as this runs."""
+        """Monitor the broker until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(CONNECT_FIRST_S)
             if self._broker.state is not BrokerState.UP:
-                self._doubted_at = loop.time()  # a connection is soon there again
+                self._doubted_at = loop.time()  # reconnecting alone does not prove recovery
             elif self._is_silent or loop.time() - self._broker.answered_at >= QUIET_S:
                 await self._try()
 
@@ -109,7 +109,7 @@ class BrokerWatch:
         asked_at = asyncio.get_running_loop().time()
         try:
             await self._broker.publish(TRIAL.name, Parcel(body=b"{}", type="mtaq.trial"), timeout_s=TRIAL_S)
-        except UnconfirmedPublish:  # it was not allowed to be declared, say: the broker has answered, which must do
+        except UnconfirmedPublish:  # the probe queue may be missing, but the broker did respond
             self._doubted_at = 0.0
         except BrokerError:
             self._doubted_at = max(self._doubted_at, asked_at)

@@ -1,8 +1,7 @@
-"""Who claimed an ``idempotency-key`` first? Exact for all processes of a host, and kept through ``kill -9``.
+"""A durable, host-wide store of claimed idempotency keys.
 
-A claim is on the disk before ``claim`` returns, so before anything is sent. It lasts as long as its claimant said; the
-file is made when the first key is asked about, so without any it costs nothing. The machinery is the journal's. A
-full disk or an I/O error is ``BrokerUnavailable``; writing is tried again by itself.
+A claim is synced to disk before anything is sent, and lasts for its TTL. The database is created on first use and uses
+group commit, like the journal. Disk errors raise ``BrokerUnavailable`` and are retried automatically.
 """
 
 from __future__ import annotations
@@ -41,14 +40,14 @@ class _Claim(NamedTuple):
 
 
 class IdempotencyKeys:
-    """One process's access to the claims in a folder. Make it after forking."""
+    """One process's access to the idempotency key store. Create it after forking."""
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.time) -> None:
-        """Prepare; nothing is touched before the first claim.
+        """Create the store; no I/O happens until it is used.
 
         Args:
-            folder: Holds the file; made if missing.
-            clock: Seconds since 1970.
+            directory: The database directory, created if missing.
+            clock: Returns Unix time.
         """
         self._folder = folder
         self._clock = clock
@@ -57,25 +56,24 @@ class IdempotencyKeys:
         self._starting: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Open the file, if there is one: what is wrong with it shows now.
+        """Open the database if it exists, so that errors surface at startup.
 
         Raises:
             BrokerUnavailable: It cannot be opened.
-            ConfigError: It was written by a newer program.
+            ConfigError: It was written by a newer version.
         """
         if (self._folder / _FILE).exists():
             await self._started()
 
     async def claim(self, key: bytes, owner: str, *, ttl_s: int) -> str:
-        """
-        Claim *key* (32 bytes, a digest) for *owner*, unless it is claimed; return whose it is.
+        """Claim *key* (a 32-byte digest) for *owner* unless it is taken; return the actual owner.
 
         Args:
-            ttl_s: How long a new claim lasts; one that is there keeps its own time.
+            ttl_s: The lifetime of a new claim. Existing claims are not extended.
 
         Raises:
-            BrokerUnavailable: It is not known whether it is claimed.
-            ConfigError: The file was written by a newer program.
+            BrokerUnavailable: The claim's state is unknown.
+            ConfigError: The database was written by a newer version.
         """
         await self._started()
         return await self._engine.ask(_Claim(key, owner, int(self._clock()) + ttl_s), timeout_s=_TIMEOUT_S)
@@ -86,14 +84,14 @@ class IdempotencyKeys:
         await asyncio.shield(self._starting)
 
     async def close(self) -> None:
-        """Let go of the file."""
+        """Close the database."""
         if self._starting is not None:
             await asyncio.wait([self._starting])
         await self._engine.close()
 
 
 class _ClaimStore:
-    """The thread of the claims; fits ``group_commit.Store``."""
+    """The ``BatchStore`` for idempotency claims."""
 
     patience_s = _PRUNE_EVERY_S
 
@@ -132,7 +130,7 @@ class _ClaimStore:
             self._prune(connection)
 
     def _prune(self, connection: sqlite3.Connection) -> None:
-        """Forget claims that are over: a thousand at most, so that nobody waits long."""
+        """Delete up to 1,000 expired claims, keeping the transaction short."""
         if (now := time.monotonic()) >= self._prune_at:
             connection.execute(_PRUNE, (int(self._clock()),))
             connection.execute("PRAGMA incremental_vacuum(256)").fetchall()

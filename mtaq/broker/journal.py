@@ -1,12 +1,11 @@
-"""The delivery journal: what was already done with a queue message, kept through ``kill -9`` and power loss.
+"""The delivery journal: a record of outcomes that survives ``kill -9`` and power loss.
 
-The order of safety: the remote host's 250, ``record``, result messages confirmed, ``settle``, outbox ack. For a
-message that the broker calls redelivered ``look_up`` comes first: an entry that is not settled says what to
-publish (again), a settled one that only the ack is missing, none that nothing was done.
+The safe order is: remote 250, ``record``, result confirms, ``settle``, outbox ack. A redelivered message is looked up
+first. An unsettled entry means that its results must be published again; a settled one needs only the ack.
 
-One file, shared by the processes of this host. Entries are forgotten after seven days, unsettled ones after sixty, but
-none in the first hour: a host that was off for weeks, or got its clock right only after the start, is handed out first
-what was in flight there. A full disk or an I/O error is ``BrokerUnavailable``; writing is tried again by itself.
+All processes of a host share one file. Entries expire after 7 days, or 60 if unsettled. Nothing expires in the first
+hour after startup, so that redeliveries after long downtime or a clock correction are still recognized. Disk errors
+raise ``BrokerUnavailable`` and are retried automatically.
 """
 
 from __future__ import annotations
@@ -30,8 +29,7 @@ KEEP_S = 7 * 86400
 KEEP_UNSETTLED_S = 60 * 86400
 _TIMEOUT_S = 30.0
 
-#: Keys are random, so only their index is written all over; the rows are appended. A file whose table is WITHOUT ROWID
-#: has the same format: every statement means the same there.
+#: Keys are random, so a rowid table limits random writes to the index. Files created WITHOUT ROWID are compatible.
 _SCHEMA = """
 CREATE TABLE entries (
     key BLOB PRIMARY KEY,
@@ -45,7 +43,7 @@ INSERT INTO probe VALUES (zeroblob(65536));
 """
 _INSERT = "INSERT OR REPLACE INTO entries VALUES {}"
 _SETTLE = "UPDATE entries SET settled = 1 WHERE key IN ({})"
-#: In one statement; Python keeps 128 statements prepared, and each number of rows is one.
+#: Rows per statement. Each row count needs its own entry in Python's cache of 128 prepared statements.
 _MOST_ROWS = 50
 _PRUNE = """
     DELETE FROM entries WHERE key IN (
@@ -53,17 +51,17 @@ _PRUNE = """
         ORDER BY recorded_at LIMIT ?)"""
 _PRUNE_ROWS = 1000
 _PRUNE_EVERY_S = 10.0
-#: While there are more: entries must be forgotten at least as fast as they were made.
+#: Prune interval while there is a backlog, so that pruning keeps up with writes.
 _PRUNE_MORE_S = 0.1
 _PRUNE_FIRST_S = 3600.0
 
 
 class JournalEntry(NamedTuple):
-    """What the journal knows of a message.
+    """A journal entry.
 
     Attributes:
-        data: What was recorded.
-        settled: What follows from it is confirmed too.
+        data: The recorded outcome.
+        settled: Whether its retries, bounces and results are confirmed.
     """
 
     data: Outcome
@@ -88,50 +86,48 @@ _Operation = _Record | _Settle | _LookUp
 
 
 class Journal(GroupCommit[_Operation, JournalEntry | None]):
-    """One process's access to the journal in a folder. Open it after forking."""
+    """One process's access to the journal. Open it after forking."""
 
     def __init__(
         self, folder: Path, *, on_state: OnState | None = None, clock: Callable[[], float] = time.time
     ) -> None:
-        """Prepare; nothing is touched before ``start``.
+        """Create the journal; no I/O happens until ``start``.
 
         Args:
-            folder: Holds the file; made if missing.
-            on_state: Called when writing fails and when it works again.
-            clock: Seconds since 1970; ages are counted by it.
+            directory: The database directory, created if missing.
+            on_state: Called when writes fail and when they recover.
+            clock: Returns Unix time, for retention.
         """
         super().__init__(_JournalStore(folder, clock), name=f"delivery journal {folder}", on_state=on_state)
 
     def record(self, key: bytes, outcome: Mapping[str, object], *, settled: bool = False) -> Awaitable[object]:
-        """Note under *key* (32 bytes) what was done; once awaited, it is on the disk.
-
-        An earlier entry of that key is replaced.
+        """Durably record an outcome, replacing any earlier entry.
 
         Args:
-            key: Digest that names the message.
-            outcome: What JSON can hold.
-            settled: Nothing follows from it.
+            key: The message's 32-byte digest.
+            outcome: Must be JSON-serializable.
+            settled: Whether there is nothing to publish for it.
 
         Raises:
-            BrokerUnavailable: Writing failed.
+            BrokerUnavailable: The write failed.
         """
         return self.ask(_Record(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
 
     def settle(self, key: bytes) -> None:
-        """What follows from *key*'s entry is confirmed. Written some time, without waiting."""
+        """Mark an entry's publishes as confirmed, without waiting for the write."""
         self.post(_Settle(key))
 
     def look_up(self, key: bytes) -> Awaitable[JournalEntry | None]:
-        """Return the entry of *key*, whichever process recorded it; ``None`` when there is none.
+        """Return the entry recorded for *key* by any process, or ``None``.
 
         Raises:
-            BrokerUnavailable: Reading failed: it is not known whether there is one.
+            BrokerUnavailable: The read failed, so it is unknown whether an entry exists.
         """
         return self.ask(_LookUp(key), timeout_s=_TIMEOUT_S)
 
 
 class _JournalStore:
-    """The journal's thread; fits ``group_commit.Store``."""
+    """The ``BatchStore`` for the journal."""
 
     patience_s = _PRUNE_EVERY_S
 
@@ -162,9 +158,9 @@ class _JournalStore:
             return self._do(connection, operations)
 
     def _do(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[JournalEntry | None]:
-        """Carry out *operations* in their order, neighbours of a kind by one statement.
+        """Apply *operations* in order, combining consecutive ones of the same type.
 
-        Behind each statement this thread has to wait until the event loop lets go of the interpreter.
+        Fewer statements matter because the thread must reacquire the GIL after each one.
         """
         results: list[JournalEntry | None] = []
         for kind, neighbours in groupby(operations, type):
@@ -186,7 +182,7 @@ class _JournalStore:
             self._prune(connection)
 
     def _prune(self, connection: sqlite3.Connection) -> None:
-        """Forget old entries: a thousand at most, so that nobody waits long."""
+        """Delete up to 1,000 old entries, keeping the transaction short."""
         if (now := time.monotonic()) >= self._prune_at:
             today = int(self._clock())
             pruned = connection.execute(_PRUNE, (today - KEEP_S, today - KEEP_UNSETTLED_S, _PRUNE_ROWS)).rowcount

@@ -1,4 +1,4 @@
-"""What an adapter of the broker port must know; filled in from the ``rabbitmq-*`` settings."""
+"""Broker adapter options, derived from the ``rabbitmq-*`` settings."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from mtaq.broker.address import BrokerAddress
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerOptions:
-    """Everything about the queues except their names.
+    """Broker settings other than queue names.
 
-    The embedded queue looks at ``addresses``, ``declare``, ``max_priority`` and ``max_size_bytes`` only.
+    The embedded queue uses only ``addresses``, ``declare``, ``max_priority`` and ``max_size_bytes``.
 
     Attributes:
-        addresses: Where they are (``mtaq.broker.address.parse_addresses``).
-        verify: Check the broker's certificate.
+        addresses: The parsed ``rabbitmq-address``.
+        verify: Whether to verify the broker's certificate.
         management_url: RabbitMQ's management API; ``None`` for its default port.
-        exchange: Publish through this direct exchange, the queue's name as routing key; empty = the default exchange.
-        declare: Create and verify queues; otherwise only look whether they exist.
-        type: Kind of queue declared. The delay ladder is always quorum.
-        durable: Classic queues survive a restart of the broker. Quorum queues always do.
-        persistent: Messages are written to disk.
-        max_priority: Highest priority of a queue; ``None`` = no priorities.
-        encoding: How bodies are compressed when published; what is consumed says itself how it is.
-        throttle: Most unconfirmed publishes per channel; further ones wait their turn.
-        max_size_bytes: Largest body published, as sent.
-        heartbeat_s: AMQP heartbeat.
-        connect_timeout_s: Longest time for one attempt to connect, all nodes together.
-        settle_within_s: How long the broker may not know that a message was settled: it is told of many at once.
-            What it does not know it hands out again if we die, so this is for who would recognise that. 0 = at once.
-        name: What the broker's own console calls our connections.
+        exchange: A direct exchange to publish through, with the queue name as routing key; empty for the default.
+        declare: Whether to create and verify queues, or only check that they exist.
+        type: The queue type. Delay queues are always quorum queues.
+        durable: Whether classic queues survive a broker restart. Quorum queues always do.
+        persistent: Whether messages are written to disk.
+        max_priority: The highest queue priority; ``None`` disables priorities.
+        encoding: Compression for published bodies. Consumed messages declare their own.
+        throttle: Maximum unconfirmed publishes per channel.
+        max_size_bytes: The body size limit, after compression.
+        heartbeat_s: The AMQP heartbeat interval.
+        connect_timeout_s: Timeout for one connection attempt across all nodes.
+        settle_within_s: Maximum delay for batching acks; 0 sends them immediately. Use only if the consumer detects
+            redeliveries.
+        name: The connection name shown in RabbitMQ's management UI.
     """
 
     addresses: BrokerAddress

@@ -1,7 +1,7 @@
-"""The broker port: what the queues promise, whichever adapter is behind them.
+"""The ``Broker`` interface.
 
-Two adapters fit it, ``mtaq.broker.rabbitmq`` and ``mtaq.broker.embedded``, and pass one suite of contract tests.
-Every wait is bounded; every failure is a ``BrokerError``.
+``mtaq.broker.rabbitmq`` and ``mtaq.broker.embedded`` implement it and share one contract test suite. Every wait has a
+timeout, and every failure is a ``BrokerError``.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ NO_HEADERS: Mapping[str, bool] = MappingProxyType({})
 
 
 class Removal(enum.Enum):
-    """Has one member, so that it is told from a parcel by its type."""
+    """The type of the ``REMOVE`` sentinel."""
 
     REMOVE = enum.auto()
 
 
-#: For ``Choose``: the message is deleted, and nothing comes in its place.
+#: Returned by a scan callback to delete the message.
 REMOVE: Final = Removal.REMOVE
 
-#: Says what is to be published instead of a message that waits; ``None`` leaves it where it is. Called in the event
-#: loop; must not block, and must not fail on anything a stranger may have published.
+#: Returns the message to publish in place of a scanned one, or ``None`` to leave it. It runs in the event loop, so it
+#: must not block, and it must not raise on malformed messages.
 Choose = Callable[[Waiting], Parcel | Removal | None]
 
 
 class Consumer(Protocol):
-    """One running consumption of a queue."""
+    """An active queue consumer."""
 
     async def stop(self) -> None:
-        """Take nothing more. What was handed out may still be settled until the broker is closed."""
+        """Stop consuming. Delivered messages can be acknowledged until the broker is closed."""
 
 
 class Broker(Protocol):
@@ -42,63 +42,62 @@ class Broker(Protocol):
 
     @property
     def state(self) -> BrokerState:
-        """How the broker is now, without asking it: kept up to date by the adapter."""
+        """The broker's last known state; reading it does no I/O."""
 
     @property
     def node(self) -> str:
-        """Where the queues are, without a password: of a cluster the node that is away, else those in use."""
+        """The address without credentials. For a cluster: the failed node, or else the nodes in use."""
 
     @property
     def trouble(self) -> str:
-        """What is wrong while ``state`` is not ``UP``, for the operator."""
+        """A description of the failure while ``state`` is not ``UP``."""
 
     @property
     def answered_at(self) -> float:
-        """When it last confirmed or refused a publish, by the loop's clock; ``-inf`` for never.
+        """Event loop time of the last publisher confirm or nack; ``-inf`` if none.
 
-        Infinity where ``state`` says all there is to know.
+        It is ``inf`` for adapters whose ``state`` alone reflects their health.
         """
 
     async def start(self) -> None:
-        """Connect; afterwards the adapter reconnects by itself, consumers included.
+        """Connect. Connections and consumers then recover automatically.
 
         Raises:
-            BrokerUnavailable: No broker answered in time.
+            BrokerUnavailable: No broker responded in time.
         """
 
     async def declare(self, queues: Sequence[QueueSpec]) -> bool:
-        """Create what is missing and verify the rest.
+        """Create missing queues and verify existing ones.
 
         Returns:
-            Whether anything was created: a fresh quorum queue needs a moment before it survives a crash.
+            Whether anything was created. A new quorum queue takes a moment to become crash-safe.
 
         Raises:
-            TopologyMismatch: A queue exists with other arguments; the text names queue, argument and cure.
-            BrokerUnavailable: As for ``start``.
+            TopologyMismatch: A queue exists with different arguments.
+            BrokerUnavailable: No broker responded in time.
         """
 
     async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
-        """Store *parcel* in *queue*; when this returns it is safe (confirmed by a majority, or synced to disk).
+        """Publish a message, returning once it is confirmed by a majority or synced to disk.
 
         Args:
-            queue: Where it goes. A queue that does not exist is a failure, never a silent loss.
-            parcel: What is published.
-            timeout_s: Longest wait for the confirmation.
-            delay_s: Seconds until it may be consumed; > 0 only for a queue declared with ``ladder=True``. Longer than
-                the ladder's longest trip comes out early: the consumer looks at the time in the JSON and parks again.
+            queue: The destination. A missing queue raises rather than dropping the message.
+            timeout_s: How long to wait for the confirm.
+            delay_s: Seconds until the message is due; requires ``ladder=True``. Messages over the maximum delay arrive
+                early, and the consumer must delay them again.
 
         Raises:
-            BrokerUnavailable: Not connected, blocked, lost meanwhile, or not confirmed in time. It may be stored
-                nevertheless. ``QueueFull`` when the embedded queue keeps the rest of its disk for being emptied.
-            UnconfirmedPublish: Refused or unroutable, or with properties that cannot be written.
-            TooLarge: More than the broker takes.
+            BrokerUnavailable: The broker is down, blocked, out of disk (``QueueFull``) or timed out. The message may
+                still have been stored.
+            UnconfirmedPublish: The message was rejected, is unroutable, or has properties that cannot be encoded.
+            TooLarge: The message exceeds the broker's size limit.
         """
 
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> Consumer:
-        """Hand each message of *queue* to *on_message*, at most *prefetch* unsettled at a time.
+        """Call *on_message* for each message, with at most *prefetch* unacknowledged.
 
-        *on_message* is called in the event loop and must not block; it may settle at once or any time later.
-        Consumption survives a lost connection; what was unsettled then is handed out again with ``redelivered``.
+        The callback runs in the event loop and must not block; it can acknowledge at any time. Consumption resumes
+        after a reconnect, and unacknowledged messages are redelivered.
         """
 
     async def scan(
@@ -111,54 +110,54 @@ class Broker(Protocol):
         most: int | None = None,
         again: Mapping[str, bool] = NO_HEADERS,
     ) -> Scanned:
-        """Show each message that waits to *choose*, and publish what that returns in its place, due at once.
+        """Pass each waiting message to *select*, and replace it with the returned message, due immediately.
 
-        What is published is safe before the message it replaces is given up: who dies in between leaves both, never
-        none. What *choose* leaves keeps its place and its time; it may come out a second late, and be marked as
-        redelivered. What comes in meanwhile may be seen or not. On RabbitMQ, a message that has been scanned many
-        times may move to the back of its queue; see ``mtaq.broker.rabbitmq.delivery_limit``.
+        The replacement is confirmed before the original is removed, so a crash can duplicate a message but never lose
+        it. Unselected messages keep their position and due time, though they may be a second late and marked as
+        redelivered. Messages that arrive during the scan may be missed. On RabbitMQ, a message that has been scanned
+        many times may move to the back of its queue; see ``mtaq.broker.rabbitmq.delivery_limit``.
 
         Args:
-            queue: Whose messages.
-            to: Where they are published; ``None`` for *queue* itself.
-            delayed: Those in the delay ladder of *queue*, instead of those in it.
-            most: Look at no more than so many.
-            again: Headers for what has to be published once more although *choose* leaves it. RabbitMQ can hold some
-                hundred thousand messages that are left, and millions while none are taken; the others go to the end.
+            queue: The queue to scan.
+            to: The destination for replacements; defaults to *queue*.
+            delayed: Scan the delay queues of *queue* instead.
+            limit: Maximum messages to examine.
+            republish_headers: Headers for unselected messages that must be republished. RabbitMQ can hold a few hundred
+                thousand in place (millions if none are moved); the rest go to the tail.
 
         Raises:
-            BrokerUnavailable: The broker went away; what was moved until then is moved.
+            BrokerUnavailable: The connection was lost; completed moves remain.
             UnconfirmedPublish: A queue does not exist.
         """
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, Depth | None]:
-        """Return how many messages wait in each of *queues*; ``None`` for what does not exist.
+        """Return the depth of each queue, or ``None`` for missing queues.
 
         Raises:
-            BrokerUnavailable: Not connected, or no answer.
+            BrokerUnavailable: The broker is down or did not respond.
         """
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
-        """Return the nodes of the cluster that keep each of *queues*, dead ones included.
+        """Return the cluster nodes that replicate each queue, including nodes that are down.
 
-        What cannot be known is left out, and nothing is raised: it takes ten seconds at most.
+        Queues with unknown membership are omitted. This never raises and takes at most ten seconds.
         """
 
     async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:
-        """Hint something to every process that has subscribed to *exchange*, ourselves included.
+        """Send a notification to all subscribers of *exchange*, including this process.
 
-        A hint may be lost, and the embedded queue carries none: listeners must find out by themselves as well.
+        Broadcasts can be lost and the embedded queue has none, so subscribers must also poll.
 
         Raises:
-            BrokerUnavailable: Not sent, or not in time.
+            BrokerUnavailable: The send failed or timed out.
         """
 
     def subscribe(self, exchange: str, on_notice: Callable[[bytes], None]) -> Consumer:
-        """Hand the body of each hint to *on_notice*, which is called in the event loop and must not block.
+        """Call *on_broadcast* in the event loop with each broadcast's body; it must not block.
 
-        Survives a lost connection. Each time listening begins, *on_notice* gets an empty body: something may have been
-        missed before.
+        Each time the subscription starts or reconnects, it gets an empty body to signal that broadcasts may have been
+        missed.
         """
 
     async def close(self) -> None:
-        """Stop; everything handed out and not settled goes back to its queue."""
+        """Disconnect, requeuing all unacknowledged messages."""

@@ -1,4 +1,4 @@
-"""The broker and its queues, from the settings: which there are, and waiting until they are there."""
+"""Create the broker from the settings and declare its queues."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from mtaq.model.parcel import QueueSpec
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import QUEUE_FEW_MEMBERS
 
-#: Members of a queue that can lose one and still has a majority.
+#: The smallest quorum that survives the loss of one member.
 ENOUGH_MEMBERS = 3
 
-#: A node killed within a second of a quorum queue's declaration comes back with that queue empty.
+#: Wait after declaring: a node killed within a second of creating a quorum queue restarts with it empty.
 SETTLE_S = 3.0
 
 
 def is_embedded(settings: Settings) -> bool:
-    """Is the queue the built-in one?"""
+    """Return whether the embedded queue is configured."""
     return isinstance(parse_addresses(",".join(settings.queues.rabbitmq_address)), EmbeddedAddress)
 
 
 def broker_for(settings: Settings, name: str, *, settle_within_s: float = 0.0) -> Broker:
-    """Return the broker of *settings*, not yet connected; *name* is what its own console calls us."""
+    """Create an unconnected broker; *name* appears in RabbitMQ's management UI."""
     queues = settings.queues
     return open_broker(
         BrokerOptions(
@@ -52,12 +52,12 @@ def broker_for(settings: Settings, name: str, *, settle_within_s: float = 0.0) -
 
 
 def broker_max_bytes(settings: Settings) -> int | None:
-    """Return the largest JSON the queue takes; the embedded one has no limit of its own."""
+    """Return the broker's message size limit, or ``None`` for the embedded queue."""
     return None if is_embedded(settings) else settings.queues.rabbitmq_maxsize
 
 
 def topology(settings: Settings) -> list[QueueSpec]:
-    """Return the queues that must exist, each once."""
+    """Return the distinct queues that the settings require."""
     queues = settings.queues
     dead = queues.rabbitmq_dead
     specs = {dead: QueueSpec(name=dead)}
@@ -81,17 +81,16 @@ def topology(settings: Settings) -> list[QueueSpec]:
 
 
 def archive_queues(settings: Settings) -> list[str]:
-    """Return the queues that some port's ``smtp-archive`` names."""
+    """Return the ``smtp-archive`` queues of all ports."""
     archives = [options.smtp_archive for options in (settings.reception, *settings.ports.values())]
     return [archive.queue for archive in archives if archive is not None and archive.queue is not None]
 
 
 async def prepare_queues(settings: Settings, events: EventLog) -> None:
-    """
-    Declare and verify the topology, waiting for the broker as long as it takes.
+    """Declare and verify the topology, waiting indefinitely for the broker.
 
     Raises:
-        TopologyMismatch: A queue exists with other arguments.
+        TopologyMismatch: A queue exists with different arguments.
     """
     outage, wait_s = Outage(events), CONNECT_FIRST_S
     while True:
@@ -102,7 +101,7 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
             await tell_few_members(settings, broker, events)
             outage.ended(broker)
             if settings.queues.rabbitmq_declare and not is_embedded(settings):
-                with contextlib.suppress(TopologyMismatch):  # who may not declare it does without
+                with contextlib.suppress(TopologyMismatch):  # the probe queue is optional
                     await broker.declare([TRIAL])
             break
         except BrokerUnavailable as error:
@@ -116,7 +115,7 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
 
 
 async def tell_few_members(settings: Settings, broker: Broker, events: EventLog) -> None:
-    """Log the queues that one node's death would take away, when a cluster is configured to prevent just that."""
+    """Log queues that cannot survive a node failure, if several nodes are configured."""
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
     if isinstance(address, EmbeddedAddress) or len(address.nodes) == 1:
         return

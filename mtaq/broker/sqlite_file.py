@@ -1,15 +1,12 @@
-"""A SQLite file that several processes of one host write to; what is committed is on the disk.
+"""A durable SQLite database (WAL, full sync) shared by the processes of one host.
 
-Decides how it is opened (WAL, full sync), who writes next, and which formats are understood; the tables are its
-user's. All of it blocks, so it belongs into a thread of its own (``mtaq.broker.group_commit``).
+All methods block, so they run in the ``mtaq.broker.group_commit`` thread.
 
-Writers take turns by two locks of their own beside the file, for three reasons. SQLite's writers sleep and retry, and
-whoever just wrote nearly always wins again; here the one who waits is next. Waiting costs half a millisecond, not up
-to a hundred. And a write never meets another process's checkpoint, which before SQLite 3.51.3 could damage the file
-(https://sqlite.org/wal.html#walresetbug).
+Writers serialize on two external locks instead of SQLite's busy handler. This is fair, cuts the retry delay from up to
+100 ms to 0.5 ms, and keeps writes from overlapping another process's checkpoint, which could corrupt the file before
+SQLite 3.51.3 (https://sqlite.org/wal.html#walresetbug).
 
-Failures come out as ``sqlite3.Error`` or ``OSError``; after one, ``close`` and ``open`` anew. A file written by a newer
-program is a ``ConfigError``.
+After a ``sqlite3.Error`` or ``OSError``, close and reopen the file. A newer format raises ``ConfigError``.
 """
 
 from __future__ import annotations
@@ -27,28 +24,28 @@ from mtaq.broker.file_locks import RangeLocks, open_private
 from mtaq.broker.sqlite_guard import SqliteGuard
 from mtaq.model.errors import ConfigError
 
-_WRITE, _TURN = 0, 1  # bytes of the lock file; users of the same file lock from FIRST_FREE_BYTE on
+_WRITE, _TURN = 0, 1  # lock file offsets; callers may use those from FIRST_FREE_BYTE up
 FIRST_FREE_BYTE = 2**32
 
-#: What SQLite itself waits for a lock: only an operator's shell or a recovery can hold one against us.
+#: SQLite's own lock timeout, which only matters with an external sqlite3 shell or during recovery.
 _BUSY_TIMEOUT_MS = 5000
 _PRAGMAS = (
-    "auto_vacuum = INCREMENTAL",  # counts only before the first table is made
+    "auto_vacuum = INCREMENTAL",  # must precede the first table
     "journal_mode = WAL",
     "synchronous = FULL",
-    "secure_delete = OFF",  # Debian's default is ON: every freed page would be written once more
+    "secure_delete = OFF",  # Debian defaults to ON, which rewrites every freed page
     "cache_size = -16384",
 )
 
-#: Files that this process has open, and those that its parent had open when it was forked.
+#: Files open in this process, and files that its parent had open at the fork.
 _OPEN: Counter[Path] = Counter()
 _INHERITED: set[Path] = set()
-#: Most pages and bytes of the write-ahead log; it takes a small part of the reserve at most.
+#: WAL size limits, further capped to a fraction of the disk reserve.
 _LOG_PAGES, _LOG_BYTES, _PAGE_BYTES = 4000, 64 << 20, 4096
 
 
 def _forked() -> None:
-    _INHERITED.update(+_OPEN)  # without those that were closed
+    _INHERITED.update(+_OPEN)  # unary plus drops closed files
     _OPEN.clear()
 
 
@@ -56,7 +53,7 @@ os.register_at_fork(after_in_child=_forked)
 
 
 class SqliteFile:
-    """One process's way to one file; only the thread that opened it may use it."""
+    """One process's connection to a database. Only the thread that opened it may use it."""
 
     def __init__(
         self, path: Path, locks: RangeLocks, *, schema: str, format_version: int, wait_s: float = 10.0
@@ -76,21 +73,21 @@ class SqliteFile:
         return self._connection
 
     def open(self) -> None:
-        """Open the file, made with its tables if missing.
+        """Open the database, creating it and its schema if needed.
 
         Raises:
-            ConfigError: It was written by a newer program, or the parent of this process had it open.
+            ConfigError: It has a newer format, or was open in the parent process at the fork.
             sqlite3.Error, OSError: It cannot be opened.
         """
         path = self._path.resolve()
-        if path in _INHERITED:  # SQLite would go on with the locks and the memory of the parent, and lose messages
+        if path in _INHERITED:  # SQLite would reuse the parent's lock state and lose messages
             raise ConfigError(
-                "this process was forked while its parent had the queue open; connect after the fork only,"
-                " or start processes by the method 'spawn'",
+                "this process was forked while its parent had the queue open; connect only after the fork, or use "
+                "the 'spawn' start method",
                 source=str(self._path),
             )
         with self._turn():
-            if not self._path.exists():  # closing a file that is there would free SQLite's locks of this process
+            if not self._path.exists():  # closing an existing file would drop this process's SQLite locks
                 os.close(open_private(self._path))
             connection = sqlite3.connect(self._path, timeout=_BUSY_TIMEOUT_MS / 1000, isolation_level=None)
             try:
@@ -108,8 +105,8 @@ class SqliteFile:
         found = connection.execute("PRAGMA user_version").fetchone()[0]
         if found > self._format_version:
             raise ConfigError(
-                f"has format {found}, written by a newer mtaq; this one understands formats up to"
-                f" {self._format_version}: run the newer program, or another folder",
+                f"has format {found}, written by a newer mtaq; this version supports formats up to "
+                f"{self._format_version}: upgrade mtaq, or use another directory",
                 source=str(self._path),
             )
         if found == 0:
@@ -117,9 +114,9 @@ class SqliteFile:
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Write: what the block does is on the disk when it ends, or, if it raises, never happened.
+        """Run a write transaction that is synced on exit and rolled back on error.
 
-        A failed commit is the exception: what it held may come to light when the file is opened the next time.
+        If the commit itself fails, its changes may still appear when the file is reopened.
         """
         connection = self.connection
         with self._turn():
@@ -133,13 +130,13 @@ class SqliteFile:
                 raise
 
     def checkpoint(self) -> None:
-        """Move what the write-ahead log has into the database, which then shrinks if its end is unused."""
+        """Checkpoint the WAL, which also truncates vacuumed pages from the database."""
         with self._turn():
             self.connection.execute("PRAGMA wal_checkpoint").fetchall()
 
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:
-        """Be the only writer. Who waits holds the turn, so nobody who comes later can overtake."""
+        """Hold the write lock. The next writer waits holding the turnstile, so it cannot be overtaken."""
         deadline = time.monotonic() + self._wait_s
         self._wait_for(_TURN, deadline)
         try:
@@ -158,12 +155,12 @@ class SqliteFile:
             time.sleep(0.0005)
 
     def close(self) -> None:
-        """Close; does nothing when it is not open."""
+        """Close the database if it is open."""
         if self._connection is None:
             return
         connection, self._connection = self._connection, None
         _OPEN[self._path.resolve()] -= 1
-        with contextlib.suppress(TimeoutError), self._turn():  # the last one out checkpoints
+        with contextlib.suppress(TimeoutError), self._turn():  # closing the last connection checkpoints
             self._let_go(connection)
             return
         self._let_go(connection)
@@ -186,7 +183,7 @@ def _log_limits(folder: Path) -> tuple[str, str]:
 
 
 def make_private_folder(path: Path) -> None:
-    """Make *path*, and what is missing above it; a new folder is its owner's alone (mode 0700)."""
+    """Create *path* with mode 0700, and any missing parents."""
     try:
         path.mkdir(parents=True, mode=0o700)
     except FileExistsError:
@@ -194,6 +191,6 @@ def make_private_folder(path: Path) -> None:
     path.chmod(0o700)
     above = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(above)  # what is synced inside is no use if the folder itself is not
+        os.fsync(above)  # make the new directory entry durable
     finally:
         os.close(above)

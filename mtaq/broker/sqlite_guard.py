@@ -1,11 +1,9 @@
-"""Keeps other programs from taking a file in WAL mode for unused, whatever else this process does to it.
+"""Keep a WAL database marked as in use even if this process loses its POSIX locks.
 
-SQLite's own locks are POSIX record locks: a process that opens and closes the file anywhere, to copy it, say, gives up
-all of them. Whoever closes last elsewhere then deletes the journal under living connections, and what they confirm from
-then on is lost (https://sqlite.org/howtocorrupt.html, 2.2).
+Opening and closing the file anywhere in a process, for example to copy it, drops all of SQLite's locks. Another process
+may then delete the WAL under live connections and lose their commits (https://sqlite.org/howtocorrupt.html, 2.2).
 
-So each connection holds two locks of its own, of the kind that nothing but closing its descriptor frees, on the bytes
-where SQLite marks a file as used. SQLite sees them as those of one more reader.
+Each connection therefore also takes two OFD locks on SQLite's in-use bytes, which SQLite sees as one more reader.
 """
 
 from __future__ import annotations
@@ -16,16 +14,15 @@ from pathlib import Path
 
 from mtaq.broker.file_locks import try_lock_shared, unlock_all
 
-#: Where SQLite locks, part of its file format: the "shared" bytes of a database, and the "dead man's switch" of the
-#: ``-shm`` file, which says that its content is in use.
+#: Lock offsets from SQLite's file format: the database's shared range and the ``-shm`` "dead man's switch".
 _SHARED_FIRST, _SHARED_SIZE = 2**30 + 2, 510
 _IN_USE = 128
-#: Only an operator's shell that is closing the file can be in the way, and that takes milliseconds.
+#: Only an external sqlite3 shell that is closing the file can conflict, and only for milliseconds.
 _WAIT_S = 5.0
 
 
 class SqliteGuard:
-    """Says that a file in WAL mode is in use. Made while a connection has it open."""
+    """Marks a WAL database as in use. Create it while a connection is open."""
 
     def __init__(self, path: Path) -> None:
         self._fds: list[int] = []
@@ -41,12 +38,12 @@ class SqliteGuard:
             raise
 
     def release(self) -> None:
-        """Free the locks, so that the connection can be closed, and the last one clear up."""
+        """Release the locks before closing the connection, so that the last connection can clean up."""
         for fd in self._fds:
             unlock_all(fd)
 
     def close(self) -> None:
-        """Let go of the files: after the connection, which loses its own locks by this."""
+        """Close the descriptors. Do this after closing the connection, because it drops the POSIX locks."""
         for fd in self._fds:
             os.close(fd)
         self._fds.clear()

@@ -101,7 +101,7 @@ async def test_reserved_name(connect: Connect) -> None:
 async def test_impossible_name(connect: Connect, name: str) -> None:
     """A name that AMQP cannot say is a mistake of whoever wants it, and nothing else suffers."""
     broker = await connect()
-    with pytest.raises(TopologyMismatch, match="no queue can have"):
+    with pytest.raises(TopologyMismatch, match="invalid queue name"):
         await broker.declare([QueueSpec(name=name)])
     with pytest.raises(UnconfirmedPublish):
         await broker.publish(name, parcel(), timeout_s=PATIENCE_S)
@@ -115,7 +115,7 @@ async def test_properties_beyond_amqp(connect: Connect, odd: dict[str, object]) 
     """What AMQP has no room for is refused; the same channel takes the next message."""
     broker = await connect()
     queue = await fresh_queue(broker)
-    with pytest.raises(UnconfirmedPublish, match="cannot be written"):
+    with pytest.raises(UnconfirmedPublish, match="cannot encode"):
         await broker.publish(queue, parcel(**odd), timeout_s=PATIENCE_S)
     await publish_all(broker, queue, ["a"])
 
@@ -334,7 +334,7 @@ async def test_refused_by_a_full_queue(connect: Connect, channel: Channel) -> No
     broker, queue = await connect(), fresh_name()
     await channel.queue_declare(queue, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
     await publish_all(broker, queue, ["a"])
-    with pytest.raises(UnconfirmedPublish, match="refused"):
+    with pytest.raises(UnconfirmedPublish, match="rejected"):
         await broker.publish(queue, parcel("b"), timeout_s=PATIENCE_S)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)

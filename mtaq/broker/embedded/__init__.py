@@ -1,4 +1,4 @@
-"""The embedded queue: durable queues in a folder of one host."""
+"""The embedded queue: durable single-host queues in SQLite."""
 
 from mtaq.broker.embedded.broker import EmbeddedBroker
 

@@ -1,10 +1,10 @@
-"""The embedded queue, seen from the event loop: the broker port on a folder of this host.
+"""The ``Broker`` implementation for the embedded queue.
 
-Same promises as RabbitMQ for publishing (on the disk before it returns), consuming (prefetch, ack, redelivery),
-priorities and delays, for several processes of one host, each of which may be killed at any moment. What it does not
-have: a delivery limit (``dead_letter_to`` is not used), other hosts (no network file systems), and broadcasts.
+It gives the processes of one host the same guarantees as RabbitMQ for durable publishing, prefetch, acks, redelivery,
+priorities and delays, even if a process is killed. It has no delivery limit (``dead_letter_to`` is ignored) or
+broadcasts, and does not support network file systems.
 
-All work on the file is done by one thread (``store``); here is only what waits for it. Open it after forking.
+One thread does all file access (``store``). Open the broker after forking.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from mtaq.broker.port import NO_HEADERS, Choose
 from mtaq.model.errors import TooLarge
 from mtaq.model.parcel import URGENT, BrokerState, Consumed, Depth, Parcel, QueueSpec, Scanned
 
-#: Longest wait of the calls that have no limit of their own.
+#: Timeout for operations that do not take one.
 _TIMEOUT_S = 30.0
 _MAX_PRIORITY = 255
 
 
 class EmbeddedBroker:
-    """One process's access to the queues in one folder; fits ``mtaq.broker.port.Broker``."""
+    """One process's connection to an embedded queue directory."""
 
     def __init__(
         self,
@@ -59,16 +59,15 @@ class EmbeddedBroker:
         on_state: OnState | None = None,
         uptime: Callable[[], float] = uptime_s,
     ) -> None:
-        """Prepare; nothing is touched before ``start``.
+        """Create the broker; no I/O happens until ``start``.
 
         Args:
-            path: Folder of the queues, made if missing, readable by its owner alone.
-            max_size_bytes: Largest body taken.
-            max_priority: Higher priorities count as this one, but what is urgent stays so; ``None`` = up to 255, as in
-                AMQP.
-            declare: ``declare`` makes queues; otherwise it only looks for them.
-            on_state: Called when the state changes, with the reason.
-            uptime: Seconds that pass evenly; delays are measured by it.
+            path: The queue directory, created with mode 0700 if missing.
+            max_size_bytes: The body size limit.
+            max_priority: Priorities are clamped to this, but never below urgent; ``None`` allows up to 255.
+            declare: Whether ``declare`` creates queues or only checks that they exist.
+            on_state: Called with the new state and the reason.
+            uptime: Monotonic clock for delays, in seconds.
         """
         self._path = path
         self._max_size_bytes = max_size_bytes
@@ -81,64 +80,61 @@ class EmbeddedBroker:
 
     @property
     def state(self) -> BrokerState:
-        """UP; or DOWN before the start, after the end, and while the disk refuses to be written."""
+        """UP while the broker is open and the disk is writable, otherwise DOWN."""
         return self._engine.state
 
     @property
     def answered_at(self) -> float:
-        """As the port says: a disk that refuses to be written shows in ``state``."""
+        """Always infinity, because ``state`` already reflects write failures."""
         return math.inf
 
     @property
     def node(self) -> str:
-        """Its folder, as ``rabbitmq-address`` has it."""
+        """The directory, in ``rabbitmq-address`` form."""
         return f"embedded://{self._path}"
 
     @property
     def trouble(self) -> str:
-        """What is wrong, while something is."""
-        return "" if self.state is BrokerState.UP else "the queue's folder cannot be written; it is tried again"
+        """A description of the current failure, or an empty string."""
+        return "" if self.state is BrokerState.UP else "cannot write to the queue directory; retrying"
 
     async def start(self) -> None:
-        """Open the queues; afterwards failures of the disk mend themselves.
+        """Open the queues. Later disk failures are retried automatically.
 
         Raises:
-            BrokerUnavailable: The folder cannot be written.
-            ConfigError: It was written by a newer program.
+            BrokerUnavailable: The directory is not writable.
+            ConfigError: The queue was written by a newer version.
         """
         self._loop = asyncio.get_running_loop()
         await self._engine.start()
 
     async def declare(self, queues: Sequence[QueueSpec]) -> bool:
-        """Create what is missing; an existing queue gains its ladder if it has none.
-
-        Returns:
-            Whether a queue was created. It is safe at once.
+        """Create missing queues and enable delays where requested; return whether a queue was created.
 
         Raises:
-            TopologyMismatch: It may not be made, and is not there.
-            BrokerUnavailable: As for ``publish``.
+            TopologyMismatch: A queue is missing and declaring is disabled.
+            BrokerUnavailable: The write failed or timed out.
         """
         return bool(await self._engine.ask(Declare(tuple(queues), self._declare), timeout_s=_TIMEOUT_S))
 
     async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
-        """Store *parcel* in *queue*; when this returns it is on the disk.
+        """Store a message in *queue*, returning once it is synced to disk.
 
         Raises:
-            BrokerUnavailable: Writing failed or took longer than *timeout_s*. It may be stored nevertheless.
-            UnconfirmedPublish: No such queue, one without delays, or too large.
+            BrokerUnavailable: The write failed or timed out; the message may still have been stored.
+            UnconfirmedPublish: The queue is missing or has no delays, or the message is too large.
         """
         size_bytes = len(parcel.body)
         if size_bytes > self._max_size_bytes:
-            raise TooLarge(f"{size_bytes} bytes are more than the queue takes ({self._max_size_bytes})")
+            raise TooLarge(f"message of {size_bytes} bytes exceeds the queue's limit of {self._max_size_bytes}")
         priority = min(max(parcel.priority, 0), self._max_priority)
         publish = Publish(queue, priority, delay_s, encode_properties(parcel), parcel.body)
         await self._engine.ask(publish, timeout_s=timeout_s, size_bytes=size_bytes)
 
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> EmbeddedConsumer:
-        """Hand each message of *queue* to *on_message*, at most *prefetch* unsettled at a time.
+        """Call *on_message* for each message, with at most *prefetch* unacknowledged.
 
-        A queue that is not declared yet is consumed from when it is.
+        If the queue does not exist yet, consumption starts once it is declared.
         """
         consumer = EmbeddedConsumer(self._engine, queue, prefetch, on_message)
         self._engine.post(Consume(consumer.subscription))
@@ -154,7 +150,7 @@ class EmbeddedBroker:
         most: int | None = None,
         again: Mapping[str, bool] = NO_HEADERS,
     ) -> Scanned:
-        """As the port says. A message moves in one transaction, so there is never a second one."""
+        """See ``Broker.scan``. Moves are atomic, so they never create duplicates."""
         return await scan(self._engine, queue, choose, to=to or queue, delayed=delayed, most=most)
 
     async def read_all(self, visit: Callable[[bytes], None]) -> None:
@@ -171,7 +167,7 @@ class EmbeddedBroker:
             after = page.next_after
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, Depth | None]:
-        """As the port says."""
+        """Return the depth of each queue, or ``None`` for missing queues."""
         found: dict[str, Depth | None] = {}
         for queue in queues:
             depth = await self._engine.ask(Count(queue), timeout_s=_TIMEOUT_S)
@@ -179,29 +175,29 @@ class EmbeddedBroker:
         return found
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
-        """Nothing: there is no cluster."""
+        """Return no members, since there is no cluster."""
         return {}
 
     async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:
-        """Nothing: the processes of one host find out by looking."""
+        """Do nothing; processes on one host detect changes by polling."""
 
     def subscribe(self, exchange: str, on_notice: Callable[[bytes], None]) -> Silence:
-        """Hear nothing."""
+        """Return a subscription that never receives anything."""
         return Silence()
 
     def _taken(self, taken: Taken) -> None:
-        """In the thread: pass on what was fetched."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed; the messages go back with this process
+        """Pass fetched messages from the store thread to the event loop."""
+        with contextlib.suppress(RuntimeError):  # loop closed; the messages are requeued when the process exits
             self._loop.call_soon_threadsafe(_deliver, taken)
 
     async def close(self) -> None:
-        """Stop. What was settled is settled, what was not goes back to its queue, redelivered."""
+        """Flush pending acks, requeue unacknowledged messages, and close the queue."""
         self._engine.post(Leave())
         await self._engine.close()
 
 
 class EmbeddedConsumer:
-    """One running consumption."""
+    """An active consumer of one embedded queue."""
 
     def __init__(
         self,
@@ -218,7 +214,7 @@ class EmbeddedConsumer:
     def _deliver(self, rows: Sequence[QueueRow]) -> None:
         loop = asyncio.get_running_loop()
         for row in rows:
-            loop.call_soon(self._deliver_one, row)  # each on its own: what one breaks does not keep the others back
+            loop.call_soon(self._deliver_one, row)  # separate callbacks isolate failures
 
     def _deliver_one(self, row: QueueRow) -> None:
         if self._stopped:
@@ -227,24 +223,21 @@ class EmbeddedConsumer:
             self._on_message(EmbeddedMessage(self._engine, self.subscription.queue, row))
 
     async def stop(self) -> None:
-        """Take nothing more. What was handed out may still be settled until the broker is closed."""
+        """Stop consuming. Delivered messages can be acknowledged until the broker is closed."""
         if not self._stopped:
             self._stopped = True
             self._engine.post(Stop(self.subscription))
 
 
 class Silence:
-    """What there is to hear of other processes."""
+    """A broadcast subscription that never receives anything."""
 
     async def stop(self) -> None:
-        """Go on hearing nothing."""
+        """Do nothing."""
 
 
 class EmbeddedMessage:
-    """One message that was handed out; fits ``mtaq.model.parcel.Consumed``.
-
-    It is never stale: a process keeps what it was handed until it ends.
-    """
+    """A ``QueueDelivery`` from the embedded queue. It never goes stale, because there is no connection to lose."""
 
     __slots__ = (
         "_engine",
@@ -277,13 +270,13 @@ class EmbeddedMessage:
         self.publish_id, self.correlation_id, self.type, self.headers, *_ = orjson.loads(row.properties)
 
     def ack(self) -> None:
-        """Settle it: the queue forgets it, with the next batch of writes."""
+        """Delete the message with the next write batch."""
         if not self._settled:
             self._settled = True
             self._engine.post(Settle(self._id, requeue=False))
 
     def requeue(self) -> None:
-        """Give it back, to its old place, redelivered."""
+        """Return the message to its original position, marked as redelivered."""
         if not self._settled:
             self._settled = True
             self._engine.post(Settle(self._id, requeue=True))

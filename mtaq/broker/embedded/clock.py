@@ -1,7 +1,7 @@
-"""The queue's own time: what delays are measured by.
+"""The clock that measures delays in the embedded queue.
 
-Within one boot of the host it advances evenly, whatever is done to the wall clock, and is the same in every process;
-after a reboot it is set to the wall clock anew. So a delay is a duration, and survives both.
+It is monotonic and shared by all processes within a boot, and is reset from the wall clock after a reboot. Delays
+therefore survive both clock changes and reboots.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from pathlib import Path
 
 
 def uptime_s() -> float:
-    """Return the seconds since the host was started, suspension included."""
+    """Return the seconds since boot, including suspend time."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def boot_id() -> str:
-    """Return a name of this boot of the host."""
+    """Return the kernel's ID for the current boot."""
     return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
 class QueueClock:
-    """Tells the queue's time once ``set_by`` was called."""
+    """The queue's clock; valid after ``synchronize``."""
 
     def __init__(self, uptime: Callable[[], float] = uptime_s) -> None:
         self._uptime = uptime
         self._wall_minus_uptime = 0.0
 
     def set_by(self, connection: sqlite3.Connection) -> None:
-        """Agree with the other processes, inside a transaction: the first one after a boot sets the clock."""
+        """Load the shared clock offset, or set it if this is the first call since boot. Requires a transaction."""
         boot = boot_id()
         row = connection.execute("SELECT wall_minus_uptime FROM clock WHERE boot = ?", (boot,)).fetchone()
         if row is None:

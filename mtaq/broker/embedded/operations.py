@@ -1,4 +1,4 @@
-"""What the event loop asks of the queue's thread, and what it is given."""
+"""Operations that the event loop sends to the embedded queue's thread, and their results."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mtaq.model.parcel import Depth, QueueSpec
 
 
 class QueueRow(NamedTuple):
-    """One message as it is stored."""
+    """A stored message."""
 
     id: int
     redelivered: int
@@ -21,16 +21,16 @@ class QueueRow(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Subscription:
-    """One consumption of a queue. The thread alone reads and writes the last four fields.
+    """A consumer's state. Only the store thread accesses the last four fields.
 
     Attributes:
-        queue: What is consumed.
-        prefetch: Most messages handed out and not settled.
-        deliver: Takes messages, in the event loop.
-        unsettled: How many are handed out.
-        look: There may be something to fetch.
-        active: It was not stopped.
-        passed: Urgent messages fetched since one of the others was, while there were any.
+        queue: The queue name.
+        prefetch: Maximum unacknowledged messages.
+        deliver: Receives messages in the event loop.
+        unsettled: Number of unacknowledged messages.
+        needs_poll: Whether messages may be available.
+        active: False once stopped.
+        urgent_streak: Urgent messages fetched since the last normal one.
     """
 
     queue: str
@@ -43,12 +43,12 @@ class Subscription:
 
     @property
     def credit(self) -> int:
-        """How many more it may be handed."""
+        """The remaining prefetch capacity."""
         return self.prefetch - self.unsettled if self.active else 0
 
 
 class Publish(NamedTuple):
-    """Store a message. ``properties`` is the JSON of everything that only its consumer looks at."""
+    """Store a message; ``properties`` is opaque JSON for its consumer."""
 
     queue: str
     priority: int
@@ -58,38 +58,38 @@ class Publish(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """End a message that was handed out: forget it, or give it back."""
+    """Acknowledge or requeue a delivered message."""
 
     id: int
     requeue: bool
 
 
 class Declare(NamedTuple):
-    """Make queues (or only look for them); the result is whether one was missing and was made."""
+    """Create or verify queues; the result is whether any was created."""
 
     queues: Sequence[QueueSpec]
     make: bool
 
 
 class Consume(NamedTuple):
-    """Begin to hand out."""
+    """Start a subscription."""
 
     subscription: Subscription
 
 
 class Stop(NamedTuple):
-    """Hand out nothing more."""
+    """Stop a subscription."""
 
     subscription: Subscription
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Give back everything that is not settled: this process is done."""
+    """Requeue all of this process's unacknowledged messages."""
 
 
 class WaitingRow(NamedTuple):
-    """A message that waits, in its queue or for its time, and is not handed out."""
+    """A ready or delayed message that no consumer holds."""
 
     id: int
     priority: int
@@ -99,7 +99,7 @@ class WaitingRow(NamedTuple):
 
 
 class Look(NamedTuple):
-    """List messages of a queue behind the one with id ``after``: those that are delayed, or those that are not."""
+    """List a queue's delayed or ready messages with IDs above ``after``."""
 
     queue: str
     delayed: bool
@@ -122,7 +122,7 @@ class BodyPage(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What becomes of a message that moves; ``body`` is ``None`` when it stays as it is."""
+    """New values for a moved message; a ``body`` of ``None`` is left unchanged."""
 
     id: int
     priority: int
@@ -131,7 +131,7 @@ class Change(NamedTuple):
 
 
 class Move(NamedTuple):
-    """Put messages into a queue, due at once, if nobody has them yet; the result is how many."""
+    """Move unconsumed messages to a queue and make them ready; the result is the number moved."""
 
     changes: Sequence[Change]
     delayed: bool
@@ -139,14 +139,14 @@ class Move(NamedTuple):
 
 
 class Remove(NamedTuple):
-    """Delete messages by their ids, if nobody has them yet; the result is how many."""
+    """Delete unconsumed messages by ID; the result is the number deleted."""
 
     ids: Sequence[int]
     delayed: bool
 
 
 class Count(NamedTuple):
-    """Count what waits in a queue; the result is a ``Depth``, or ``None`` without such a queue."""
+    """Count a queue's messages; the result is a ``QueueDepth``, or ``None`` if the queue is missing."""
 
     queue: str
 
@@ -158,7 +158,7 @@ Operation = Look | ReadBodies | Move | Remove | Count | Publish | Settle | Decla
 
 @dataclass(slots=True)
 class Batch:
-    """The operations of one transaction by their kind, each with its place in the list of results."""
+    """The operations of one transaction, grouped by type, with their indexes in the result list."""
 
     size: int
     publishes: list[tuple[int, Publish]] = field(default_factory=list)
@@ -169,7 +169,7 @@ class Batch:
 
     @classmethod
     def sort(cls, operations: Sequence[Operation]) -> Batch:
-        """Sort *operations*; between kinds their order does not matter, within one it is kept."""
+        """Group *operations* by type, preserving their order within each group."""
         batch = cls(len(operations))
         for index, operation in enumerate(operations):
             if isinstance(operation, Publish):

@@ -1,4 +1,4 @@
-"""What only a message's consumer looks at, as the embedded queue stores it: ids, type and headers, one JSON array."""
+"""Store a message's IDs, type and headers as one JSON array."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mtaq.model.parcel import Parcel
 
 
 class StoredProperties(NamedTuple):
-    """What is stored of a message beside its body; as ``Waiting`` has them."""
+    """A message's stored properties; see ``ScannedMessage``."""
 
     publish_id: str
     correlation_id: str
@@ -24,21 +24,20 @@ class StoredProperties(NamedTuple):
 
 
 def encode_properties(parcel: Parcel) -> bytes:
-    """
-    Return what is stored of *parcel* beside its body.
+    """Serialize everything but the body and priority.
 
     Raises:
-        UnconfirmedPublish: It cannot be written.
+        UnconfirmedPublish: The properties cannot be serialized.
     """
     publish_id = parcel.publish_id or str(uuid.uuid4())
     others = (base64.b64encode(parcel.others).decode(),) if parcel.others else ()
     try:
         return orjson.dumps((publish_id, parcel.correlation_id, parcel.type, dict(parcel.headers), *others))
     except orjson.JSONEncodeError as error:
-        raise UnconfirmedPublish(f"properties that cannot be written: {error}") from error
+        raise UnconfirmedPublish(f"cannot encode the message properties: {error}") from error
 
 
 def read_properties(stored: bytes) -> StoredProperties:
-    """Return what ``encode_properties`` wrote."""
+    """Parse the output of ``encode_properties``."""
     publish_id, correlation_id, kind, headers, *others = orjson.loads(stored)
     return StoredProperties(publish_id, correlation_id, kind, headers, base64.b64decode("".join(others)))

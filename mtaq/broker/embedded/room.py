@@ -1,8 +1,7 @@
-"""Which messages find room on the disk of the embedded queue.
+"""Disk space admission control for the embedded queue.
 
-New mail leaves the reserve untouched (``mtaq.broker.disk_space``). What a process publishes while it holds messages of
-the queue replaces them sooner or later, as retries and results do, so that may use most of the reserve. Settling may
-use all of it.
+New mail may not use the reserve (``mtaq.broker.disk_space``). A process holding unacknowledged messages may use most of
+it, because its retries and results replace those messages. Acks may use all of it.
 """
 
 from __future__ import annotations
@@ -13,25 +12,25 @@ from pathlib import Path
 from mtaq.broker.disk_space import DiskSpace
 from mtaq.model.errors import QueueFull
 
-#: The part of the reserve that is left to settling alone.
+#: The reserve divided by this number is kept for acks alone.
 _SETTLING = 4
-#: Rows and properties of a message, about.
+#: Approximate row and property overhead per message.
 _AROUND_BYTES = 1024
-#: With so much more than the reserve, nobody counts the pages.
+#: With this much space beyond the reserve, exact page accounting is skipped.
 _PLENTY_BYTES = 256 << 20
 
 
 class Room:
-    """What is left for messages in one transaction."""
+    """The disk space available for messages in one transaction."""
 
     def __init__(self, connection: sqlite3.Connection, file: Path, disk: DiskSpace, *, replaces: bool) -> None:
-        """Measure.
+        """Measure the available space.
 
         Args:
-            connection: In the transaction.
-            file: The database.
-            disk: Where it is.
-            replaces: The process holds messages that were handed out.
+            connection: A connection with an open transaction.
+            file: The database file.
+            disk: Free space on its file system.
+            is_consuming: Whether the process holds unacknowledged messages.
         """
         self._disk = disk
         self._folder = file.parent
@@ -43,20 +42,20 @@ class Room:
                 connection.execute(f"PRAGMA {name}").fetchone()[0]
                 for name in ("page_count", "freelist_count", "page_size")
             )
-            # What is in the write-ahead log only still needs its place in the database.
+            # Pages that are only in the WAL will also need space in the database.
             self._left_bytes -= max(0, pages * page_bytes - file.stat().st_size)
             self._reusable_bytes = unused * page_bytes
 
     def take(self, size_bytes: int) -> QueueFull | None:
-        """Give a message its room, or return why there is none. It is written twice: to the log, then to its place."""
+        """Allocate space for a message in both the WAL and the database, or return the error if it does not fit."""
         size_bytes += _AROUND_BYTES
         reused_bytes = min(size_bytes, self._reusable_bytes)
         needed_bytes = 2 * size_bytes - reused_bytes
         if needed_bytes > self._left_bytes:
             free, reserve = (f"{number / 1e6:.1f} MB" for number in self._disk)
             return QueueFull(
-                f"the disk of {self._folder} is almost full: {free} are free, and {reserve} are kept for emptying the"
-                " queues; consume what waits there, or free space"
+                f"the disk holding {self._folder} is almost full ({free} free, {reserve} reserved for draining the "
+                "queues); consume queued messages or free up space"
             )
         self._reusable_bytes -= reused_bytes
         self._left_bytes -= needed_bytes

@@ -1,11 +1,11 @@
-"""The embedded queue's thread: what is written when, who is handed what.
+"""The embedded queue's store thread.
 
-Decides the order inside a transaction (settle, publish, release, hand out), how many messages a process may take
-while others want some too, and when a dead process's messages go back. The statements are ``tables``'s; the event
-loop's side is ``broker``'s; batching and failures are ``mtaq.broker.group_commit``'s.
+Each transaction acknowledges, publishes, releases and fetches messages, in that order. This module also shares messages
+fairly between processes and recovers those of dead ones. The SQL is in ``tables``; batching and error recovery are in
+``mtaq.broker.group_commit``.
 
-A message is handed out only after "it is yours" is on the disk: whatever dies then, the queue knows that somebody may
-have acted on it. Memory (``_out``, ``unsettled``) follows the file, never leads it, so a failed batch changes nothing.
+A message is delivered only after its ownership is committed, so it is always marked as redelivered after a crash.
+In-memory state is updated after the commit, so a failed batch changes nothing.
 """
 
 from __future__ import annotations
@@ -46,18 +46,17 @@ from mtaq.broker.sqlite_file import FIRST_FREE_BYTE, SqliteFile, make_private_fo
 from mtaq.model.errors import TopologyMismatch, UnconfirmedPublish
 from mtaq.model.parcel import URGENT, URGENT_TURNS, QueueSpec
 
-#: How often another process's commits are looked for while something could be handed out: rarely, and often for a
-#: while after one was found.
+#: Polling interval for other processes' commits; it resets to the minimum after each one.
 _POLL_MIN_S, _POLL_MAX_S = 0.002, 0.015
-#: How often dead processes are looked for.
+#: How often to check for dead processes.
 _REAP_S = 0.25
 _TIDY_S = 1.0
-#: The same while the disk is almost full, and somebody may wait for room.
+#: Vacuum interval while the disk is almost full.
 _HURRY_S = 0.1
 _IDLE_S = 1.0
-#: Most content handed out by one transaction.
+#: Maximum bytes fetched per transaction.
 _MAX_BYTES = 16 << 20
-#: Most content shown by one transaction.
+#: Maximum bytes listed per transaction.
 _LOOK_BYTES = 4 << 20
 
 _FILE = "queue.db"
@@ -66,15 +65,15 @@ Taken = list[tuple[Subscription, list[QueueRow]]]
 
 
 class QueueStore:
-    """The queue as one process's thread sees it; fits ``group_commit.Store``."""
+    """The ``BatchStore`` for one process's access to the embedded queue."""
 
     def __init__(self, folder: Path, clock: QueueClock, hand_out: Callable[[Taken], None]) -> None:
-        """Prepare.
+        """Create the store without opening it.
 
         Args:
-            folder: Holds the queue; made if missing.
-            clock: The queue's time.
-            hand_out: Takes, in this thread, what was fetched.
+            directory: The queue directory, created if missing.
+            clock: The queue's clock.
+            on_fetched: Called in the store thread with fetched messages.
         """
         self._folder = folder
         self._clock = clock
@@ -83,7 +82,7 @@ class QueueStore:
         self._file: SqliteFile | None = None
         self._owner = FIRST_FREE_BYTE + secrets.randbelow(2**62)
         self._subscriptions: list[Subscription] = []
-        self._out: dict[int, Subscription] = {}  # what is handed out and not settled
+        self._out: dict[int, Subscription] = {}  # by message ID
         self._queues: dict[str, tuple[int, bool]] = {}
         self._data_version = 0
         self._next_due_at: float | None = None
@@ -93,11 +92,11 @@ class QueueStore:
         self._tidy_at = 0.0
         self._is_hurried = False
 
-    # What group_commit calls.
+    # The BatchStore interface.
 
     @property
     def patience_s(self) -> float:
-        """Short while something could be handed out."""
+        """The polling interval, which is short while a consumer has prefetch capacity."""
         if any(one.look and one.credit for one in self._subscriptions):
             return 0.0
         if any(one.credit for one in self._subscriptions):
@@ -107,7 +106,7 @@ class QueueStore:
         return _REAP_S if self._subscriptions else _IDLE_S
 
     def open(self) -> None:
-        """Open the file, prove that it can be written, and give back what nobody has any more."""
+        """Open the database, check that it is writable, and requeue orphaned messages."""
         if self._locks is None or self._file is None:
             make_private_folder(self._folder)
             self._locks = RangeLocks(self._folder / "locks")
@@ -121,12 +120,12 @@ class QueueStore:
         with self._file.transaction() as connection:
             self._clock.set_by(connection)
             tables.prove_writable(connection)
-            # A commit that failed may have happened nevertheless: what it took for us was never handed out.
+            # A commit that reported failure may still have assigned us messages that were never delivered.
             tables.give_back_all_but(connection, self._out, self._owner)
             self._release_dead(connection)
 
     def carry_out(self, operations: Sequence[Operation]) -> Sequence[Answer | Exception]:
-        """Do it all in one transaction, then hand out what it fetched."""
+        """Run *operations* in one transaction, then deliver the fetched messages."""
         assert self._file is not None, "not open"
         batch = Batch.sort(operations)
         results: list[Answer | Exception] = [None] * batch.size
@@ -144,12 +143,12 @@ class QueueStore:
             self._out.pop(one.id).unsettled -= 1
         self._remember(taken)
         if self._is_hurried:
-            with contextlib.suppress(sqlite3.Error, TimeoutError):  # it is tried again with the next step
+            with contextlib.suppress(sqlite3.Error, TimeoutError):  # retried with the next batch
                 self._file.checkpoint()
         return results
 
     def idle(self) -> None:
-        """Look whether there is something to hand out, and write only if there is."""
+        """Poll for work, starting a write transaction only if there is some."""
         assert self._file is not None, "not open"
         connection = self._file.connection
         self._poll_s = _POLL_MIN_S if self._notice(connection) else min(self._poll_s * 2, _POLL_MAX_S)
@@ -167,20 +166,20 @@ class QueueStore:
             self._tidy_at = now + (_HURRY_S if self._is_hurried else _TIDY_S)
 
     def close(self) -> None:
-        """Close the file. What is handed out stays ours."""
+        """Close the database but keep ownership of delivered messages."""
         if self._file is not None:
             self._file.close()
 
     def end(self) -> None:
-        """Close for good; what is still ours goes to whoever looks next."""
+        """Close permanently, allowing other processes to recover our messages."""
         self.close()
         if self._locks is not None:
             self._locks.close()
 
-    # The parts of a transaction.
+    # Transaction steps.
 
     def _notice(self, connection: sqlite3.Connection) -> bool:
-        """Look for commits of other processes (and, the first time, for everything that is there)."""
+        """Return whether another process has committed since the last call, and mark subscriptions for polling."""
         if time.monotonic() >= self._look_again_at:
             self._look()
         version = connection.execute("PRAGMA data_version").fetchone()[0]
@@ -219,7 +218,7 @@ class QueueStore:
         for index, publish in publishes:
             queue = self._find(connection, publish.queue, ladder=publish.delay_s > 0)
             if queue is None:
-                results[index] = UnconfirmedPublish(f"there is no queue {publish.queue}: it must be declared first")
+                results[index] = UnconfirmedPublish(f"queue {publish.queue} does not exist; declare it first")
             elif publish.delay_s > 0 and not queue[1]:
                 results[index] = UnconfirmedPublish(f"queue {publish.queue} was declared without delays")
             elif (full := room.take(len(publish.body) + len(publish.properties))) is not None:
@@ -236,7 +235,7 @@ class QueueStore:
 
     def _find(self, connection: sqlite3.Connection, queue: str, *, ladder: bool = False) -> tuple[int, bool] | None:
         found = self._queues.get(queue)
-        if found is None or (ladder and not found[1]):  # somebody else may have declared it since
+        if found is None or (ladder and not found[1]):  # another process may have declared it
             self._queues = tables.queue_ids(connection)
             found = self._queues.get(queue)
         return found
@@ -283,7 +282,7 @@ class QueueStore:
     def _list(self, connection: sqlite3.Connection, look: Look) -> Answer | Exception:
         queue = self._find(connection, look.queue)
         if queue is None:
-            return UnconfirmedPublish(f"there is no queue {look.queue}")
+            return UnconfirmedPublish(f"queue {look.queue} does not exist")
         return tables.waiting(
             connection,
             queue[0],
@@ -297,12 +296,12 @@ class QueueStore:
     def _move(self, connection: sqlite3.Connection, move: Move) -> Answer | Exception:
         queue = self._find(connection, move.to)
         if queue is None:
-            return UnconfirmedPublish(f"there is no queue {move.to}: it must be declared first")
+            return UnconfirmedPublish(f"queue {move.to} does not exist; declare it first")
         self._look(move.to)
         return tables.move(connection, move.changes, queue[0], delayed=move.delayed)
 
     def _release(self, connection: sqlite3.Connection) -> None:
-        """What time has brought: delays that are over, dead processes, an emptied file."""
+        """Release due messages, recover those of dead processes, and vacuum."""
         if self._next_due_at is not None and (now := self._clock.now()) >= self._next_due_at:
             tables.release_due(connection, now)
             self._next_due_at = tables.next_due_at(connection)
@@ -313,9 +312,9 @@ class QueueStore:
             self._tidy(connection)
 
     def _tidy(self, connection: sqlite3.Connection) -> None:
-        """Give unused room back to the disk: at once while that is short, otherwise when there is much of it."""
+        """Return free pages to the file system if the disk is low or the database is mostly empty."""
         if self._could_shrink(connection):
-            # What is moved is written first, so a full disk takes small steps.
+            # Vacuuming writes the pages that it moves, so take small steps on a full disk.
             tables.shrink(connection, most_bytes=min(8 << 20, look_at_disk(self._folder).free_bytes // 4))
         self._tidy_at = time.monotonic() + (_HURRY_S if self._is_hurried else _TIDY_S)
 
@@ -335,7 +334,7 @@ class QueueStore:
             tables.release_owner(connection, owner)
             self._look()
 
-    # Handing out.
+    # Fetching.
 
     def _could_take(self, connection: sqlite3.Connection, one: Subscription) -> bool:
         if not one.look or not one.credit:
@@ -365,7 +364,7 @@ class QueueStore:
         return taken
 
     def _share(self, connection: sqlite3.Connection, one: Subscription, queue: int, credit: int) -> int:
-        """Leave the other consuming processes their part of a short queue; come back for it if they do not want it."""
+        """Return this process's share of a short queue, scheduling another poll in case the rest is not taken."""
         rivals = tables.consumers_of(connection, one.queue)
         if rivals <= 1:
             return credit

@@ -1,7 +1,7 @@
-"""Looking through a queue of the embedded broker, page by page, and moving some of what lies there.
+"""Scan an embedded queue page by page, moving or deleting selected messages.
 
-Nothing is taken for it: a message that a consumer, or the end of its delay, gets first is simply not moved. One that
-is moved stays the same row, changed in one transaction, so a crash leaves neither two nor none.
+Scanning locks nothing: a message that is consumed or becomes due first is skipped. A move updates the row in one
+transaction, so a crash can neither duplicate nor lose it.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from mtaq.broker.port import REMOVE, Choose, Removal
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.parcel import Depth, Scanned
 
-#: Messages shown by one transaction, in which other processes wait.
+#: Messages per transaction; kept small because other processes wait meanwhile.
 PAGE = 250
 TIMEOUT_S = 30.0
 
 
 class EmbeddedWaiting(NamedTuple):
-    """A message as ``choose`` sees it; fits ``mtaq.model.parcel.Waiting``."""
+    """A ``ScannedMessage`` from the embedded queue."""
 
     queue: str
     priority: int
@@ -38,10 +38,10 @@ class EmbeddedWaiting(NamedTuple):
 async def scan(
     engine: GroupCommit[Operation, Answer], queue: str, choose: Choose, *, to: str, delayed: bool, most: int | None
 ) -> Scanned:
-    """As ``Broker.scan``; looks at no more than there are when it begins."""
+    """Implement ``Broker.scan``, examining at most as many messages as were queued at the start."""
     depth = await engine.ask(Count(queue), timeout_s=TIMEOUT_S)
     if not isinstance(depth, Depth):
-        raise UnconfirmedPublish(f"there is no queue {queue}")
+        raise UnconfirmedPublish(f"queue {queue} does not exist")
     there = sum(depth.delayed.values()) if delayed else depth.ready
     most = there if most is None else min(most, there)
     total, after = Scanned(), 0

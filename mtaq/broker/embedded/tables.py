@@ -1,7 +1,7 @@
-"""The tables of the embedded queue, and each statement that touches them.
+"""The embedded queue's schema and SQL statements.
 
-A message is two rows: a small one that moves (taken, given back, due) and its content, written once and deleted once.
-Every function runs inside the caller's transaction.
+A message has two rows: a small mutable one for its state, and a write-once row for its content. All functions run in
+the caller's transaction.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _LIST_NOT_URGENT = """
     WHERE queue = ? AND owner IS NULL AND due_at IS NULL AND priority < ? ORDER BY priority DESC, id LIMIT ?"""
 _COUNT_READY = """
     SELECT count(*) FROM (SELECT 1 FROM messages WHERE queue = ? AND owner IS NULL AND due_at IS NULL LIMIT ?)"""
-# The ids come as a JSON array: one statement, however many there are.
+# IDs are passed as a JSON array, so one statement handles any number of them.
 _TAKE = "UPDATE messages SET owner = ? WHERE id IN (SELECT value FROM json_each(?))"
 _FORGET_CONTENTS = """
     DELETE FROM contents WHERE id IN (
@@ -58,18 +58,20 @@ _GIVE_BACK_ALL_BUT = """
     UPDATE messages SET owner = NULL, redelivered = 1
     WHERE owner = ? AND id NOT IN (SELECT value FROM json_each(?))"""
 _LYING = "owner IS NULL AND due_at IS NOT NULL", "owner IS NULL AND due_at IS NULL"
-# By the rows' own order: with an index of the queue, each page would sort all that wait.
+# Scan in rowid order; using the queue index would sort the whole queue for every page.
 _LIST_LYING, _LIST_READY_BY_ID = (
     f"""SELECT id, priority, size_bytes, due_at FROM messages NOT INDEXED
-    WHERE queue = ? AND {which} AND id > ? ORDER BY id LIMIT ?"""  # noqa: S608 - of two constants
+    WHERE queue = ? AND {which} AND id > ? ORDER BY id LIMIT ?"""  # noqa: S608 - constants only
     for which in _LYING
 )
 _MOVE_LYING, _MOVE_READY = (
-    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {which}"  # noqa: S608 - of two constants
+    # Constants only.
+    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {which}"  # noqa: S608
     for which in _LYING
 )
 _REMOVE_LYING, _REMOVE_READY = (
-    f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {which} RETURNING id"  # noqa: S608 - of two constants
+    # Constants only.
+    f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {which} RETURNING id"  # noqa: S608
     for which in _LYING
 )
 _RUNGS = 23
@@ -78,24 +80,24 @@ _COUNT_DELAYED = f"""
     SELECT CASE {_RUNG_OF} ELSE {_RUNGS - 1} END AS rung, count(*)
     FROM (SELECT due_at - ? AS left_s FROM messages WHERE queue = ? AND due_at IS NOT NULL) GROUP BY rung"""  # noqa: S608 - numbers
 
-#: From this size on, bodies are streamed in and out: SQLite would otherwise hold two more copies of them.
+#: Bodies of this size or more use blob I/O, which avoids two extra copies in memory.
 _STREAM_BYTES = 1 << 20
 
 
 def prove_writable(connection: sqlite3.Connection) -> None:
-    """Write 64 KiB, so that a full disk shows now and not at the next message."""
+    """Write 64 KiB to detect a full disk early."""
     connection.execute("UPDATE probe SET content = randomblob(65536)")
 
 
 def queue_ids(connection: sqlite3.Connection) -> dict[str, tuple[int, bool]]:
-    """Return each queue's id, and whether messages for it may be delayed, by its name."""
+    """Map each queue name to its ID and whether it supports delays."""
     return {
         name: (id_, bool(ladder)) for id_, name, ladder in connection.execute("SELECT id, name, ladder FROM queues")
     }
 
 
 def declare(connection: sqlite3.Connection, spec: QueueSpec) -> bool:
-    """Make a queue, or give an old one its ladder; return whether the queue was missing."""
+    """Create a queue or enable delays on an existing one; return whether it was created."""
     made = connection.execute("INSERT OR IGNORE INTO queues (name, ladder) VALUES (?, ?)", (spec.name, spec.ladder))
     if spec.ladder:
         connection.execute("UPDATE queues SET ladder = 1 WHERE name = ?", (spec.name,))
@@ -103,7 +105,7 @@ def declare(connection: sqlite3.Connection, spec: QueueSpec) -> bool:
 
 
 def insert(connection: sqlite3.Connection, publishes: Sequence[tuple[int, Publish]], now: float) -> None:
-    """Store messages, each for the queue whose id stands before it."""
+    """Insert messages given as ``(queue ID, publish)`` pairs."""
     first = connection.execute("SELECT coalesce(max(id), 0) + 1 FROM messages").fetchone()[0]
     connection.executemany(
         "INSERT INTO messages (id, queue, priority, size_bytes, due_at) VALUES (?, ?, ?, ?, ?)",
@@ -131,17 +133,17 @@ def _insert_large(connection: sqlite3.Connection, id_: int, publish: Publish) ->
 
 
 def count_ready(connection: sqlite3.Connection, queue: int, most: int) -> int:
-    """Return how many messages may be taken, counting up to *most*."""
+    """Count the ready messages, up to *limit*."""
     return _number(connection.execute(_COUNT_READY, (queue, most)))
 
 
 def take(
     connection: sqlite3.Connection, queue: int, owner: int, *, most: int, max_bytes: int, passed: int = 0
 ) -> tuple[list[QueueRow], bool]:
-    """Hand the next messages to *owner*: at most *most*, and none (but the first) that would pass *max_bytes*.
+    """Assign up to *limit* messages to *owner*, within *max_bytes* except for the first.
 
     Args:
-        passed: Urgent messages it was handed since one of the others; so that these have their share.
+        urgent_streak: Urgent messages fetched since the last normal one, used to prevent starvation.
 
     Returns:
         The messages, and whether there may be more.
@@ -176,7 +178,7 @@ def _content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> tuple
 def waiting(
     connection: sqlite3.Connection, queue: int, now: float, *, delayed: bool, after: int, most: int, max_bytes: int
 ) -> list[WaitingRow]:
-    """Return messages of a queue that nobody has, by their ids, at most *most* and about *max_bytes*."""
+    """List unconsumed messages in ID order, up to *limit* and roughly *max_bytes*."""
     listing = _LIST_LYING if delayed else _LIST_READY_BY_ID
     found: list[WaitingRow] = []
     for id_, priority, size, due_at in connection.execute(listing, (queue, after, most)).fetchall():
@@ -201,7 +203,7 @@ def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_b
 
 
 def move(connection: sqlite3.Connection, changes: Iterable[Change], to: int, *, delayed: bool) -> int:
-    """Put messages into the queue *to*, due at once, if they are still where they were; return how many."""
+    """Move messages that are still waiting to queue *to* and make them ready; return the number moved."""
     moved = 0
     for change in changes:
         if not connection.execute(_MOVE_LYING if delayed else _MOVE_READY, (to, change.priority, change.id)).rowcount:
@@ -215,14 +217,14 @@ def move(connection: sqlite3.Connection, changes: Iterable[Change], to: int, *, 
 
 
 def remove(connection: sqlite3.Connection, ids: Iterable[int], *, delayed: bool) -> int:
-    """Delete messages, if they are still where they were; return how many."""
+    """Delete messages that are still waiting; return the number deleted."""
     removed = connection.execute(_REMOVE_LYING if delayed else _REMOVE_READY, (_listed(ids),)).fetchall()
     connection.executemany("DELETE FROM contents WHERE id = ?", removed)
     return len(removed)
 
 
 def depth(connection: sqlite3.Connection, name: str, now: float) -> Depth | None:
-    """Return how many messages wait in a queue; ``None`` when there is none of this name."""
+    """Return a queue's depth, or ``None`` if it does not exist."""
     row = connection.execute("SELECT id FROM queues WHERE name = ?", (name,)).fetchone()
     if row is None:
         return None
@@ -234,37 +236,37 @@ def depth(connection: sqlite3.Connection, name: str, now: float) -> Depth | None
 
 
 def forget(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
-    """Delete those of the messages *ids* that *owner* has."""
+    """Delete the given messages if *owner* holds them."""
     listed = _listed(ids)
     connection.execute(_FORGET_CONTENTS, (owner, listed))
     connection.execute(_FORGET, (owner, listed))
 
 
 def give_back(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
-    """Return those of the messages *ids* that *owner* has to their queues."""
+    """Requeue the given messages if *owner* holds them."""
     connection.execute(_GIVE_BACK, (owner, _listed(ids)))
 
 
 def give_back_all_but(connection: sqlite3.Connection, kept: Iterable[int], owner: int) -> None:
-    """Return every message that *owner* has, save *kept*, to its queue."""
+    """Requeue all of *owner*'s messages except *excluded_ids*."""
     connection.execute(_GIVE_BACK_ALL_BUT, (owner, _listed(kept)))
 
 
 def release_due(connection: sqlite3.Connection, now: float) -> bool:
-    """End the delays that are over; return whether there were any."""
+    """Make due messages ready; return whether there were any."""
     return connection.execute("UPDATE messages SET due_at = NULL WHERE due_at <= ?", (now,)).rowcount > 0
 
 
 def next_due_at(connection: sqlite3.Connection) -> float | None:
-    """Return when the next delay is over."""
+    """Return when the next delayed message is due, if any."""
     due_at: float | None = connection.execute("SELECT min(due_at) FROM messages WHERE due_at IS NOT NULL").fetchone()[0]
     return due_at
 
 
 def register(connection: sqlite3.Connection, owner: int, queues: Iterable[str]) -> None:
-    """Note that *owner* takes messages, now of *queues*."""
+    """Record the queues that *owner* consumes."""
     connection.execute("DELETE FROM consumers WHERE owner = ?", (owner,))
-    rows = [(owner, None), *((owner, queue) for queue in queues)]  # the first stays while messages may be out
+    rows = [(owner, None), *((owner, queue) for queue in queues)]  # the NULL row outlives the subscriptions
     connection.executemany("INSERT INTO consumers VALUES (?, ?)", rows)
 
 
@@ -274,18 +276,18 @@ def consumers_of(connection: sqlite3.Connection, queue: str) -> int:
 
 
 def owners(connection: sqlite3.Connection) -> list[int]:
-    """Return every process that may have messages."""
+    """Return every process that may hold messages."""
     return [owner for (owner,) in connection.execute("SELECT DISTINCT owner FROM consumers")]
 
 
 def release_owner(connection: sqlite3.Connection, owner: int) -> None:
-    """Return all that *owner* has to its queues, and forget the process."""
+    """Requeue all of *owner*'s messages and unregister it."""
     connection.execute("UPDATE messages SET owner = NULL, redelivered = 1 WHERE owner = ?", (owner,))
     connection.execute("DELETE FROM consumers WHERE owner = ?", (owner,))
 
 
 def is_mostly_empty(connection: sqlite3.Connection) -> bool:
-    """Are more than 8 MB and a quarter of the file unused?"""
+    """Return whether free pages exceed both 8 MB and a quarter of the file."""
     unused = _number(connection.execute("PRAGMA freelist_count"))
     return unused > 2048 and unused * 4 > _number(connection.execute("PRAGMA page_count"))
 
@@ -299,7 +301,7 @@ def used_bytes(connection: sqlite3.Connection) -> int:
 
 
 def shrink(connection: sqlite3.Connection, *, most_bytes: int = 8 << 20) -> None:
-    """Return up to *most_bytes* of the file to the file system, once the write-ahead log is in the database."""
+    """Free up to *max_bytes*; the file shrinks at the next checkpoint."""
     connection.execute(f"PRAGMA incremental_vacuum({max(1, most_bytes // 4096)})").fetchall()
 
 

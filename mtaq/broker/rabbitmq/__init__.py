@@ -1,4 +1,4 @@
-"""The broker port on RabbitMQ."""
+"""The RabbitMQ broker adapter."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""As much of AMQP 1.0's types and frames as it takes to ask RabbitMQ 4 about a queue (``members.py``).
+"""A minimal AMQP 1.0 codec, enough to query RabbitMQ 4 for queue members (``members.py``).
 
-Bytes in, values out, no I/O. Any bytes give values or ``BadFrame``.
+It does no I/O. Malformed input raises ``BadFrame``.
 """
 
 from __future__ import annotations
@@ -8,40 +8,40 @@ from __future__ import annotations
 import struct
 from typing import Any
 
-#: Octets of a frame's header (§2.3.1).
+#: Size of a frame header (§2.3.1).
 HEADER = 8
 
 _WORDS: dict[int, Any] = {0x40: None, 0x41: True, 0x42: False, 0x45: []}
 
 
 class BadFrame(Exception):
-    """Not a frame, or more than is understood here."""
+    """A malformed or unsupported frame."""
 
 
 class Symbol(str):
-    """A name of the protocol, which is another type than text."""
+    """The AMQP symbol type, as distinct from a string."""
 
 
 class Octet(int):
-    """An unsigned number of one octet."""
+    """The AMQP unsigned byte type."""
 
 
 class Described(bytes):
-    """An encoded value that says what it describes (§1.2)."""
+    """An encoded described type (§1.2)."""
 
 
 def described(descriptor: int, value: object) -> Described:
-    """Encode *value* as a performative, a section or an end of a link."""
+    """Encode *value* as a performative, section or link terminus."""
     return Described(bytes((0x00, 0x53, descriptor)) + _encode(value))
 
 
 def frame(body: bytes, *, sasl: bool = False) -> bytes:
-    """Put the header before *body*, on channel 0."""
+    """Wrap *body* in a frame on channel 0."""
     return struct.pack(">IBBH", HEADER + len(body), 2, int(sasl), 0) + body
 
 
 def body_size(header: bytes, *, most: int) -> int:
-    """Return how many octets follow *header*; more than *most* are not taken."""
+    """Return the body size from a frame header, rejecting frames over *max_bytes*."""
     size, offset = struct.unpack(">IB", header[:5])
     if offset != 2 or not HEADER <= size <= most:
         raise BadFrame("unexpected header")
@@ -55,7 +55,7 @@ def decode(body: bytes) -> dict[int, Any]:
     try:
         while at < len(body):
             if body[at] != 0:
-                raise BadFrame("a value that is not described")
+                raise BadFrame("expected a described type")
             descriptor, at = _decode(body, at + 1)
             found[descriptor], at = _decode(body, at)
     except (ValueError, LookupError, TypeError, RecursionError) as error:
@@ -86,11 +86,11 @@ def _encode(value: object) -> bytes:
         case dict():
             items = b"".join(_encode(key) + _encode(entry) for key, entry in value.items())
             return struct.pack(">BII", 0xD1, 4 + len(items), 2 * len(value)) + items
-    raise TypeError(f"nothing to write as AMQP: {value!r}")
+    raise TypeError(f"cannot encode as AMQP: {value!r}")
 
 
 def _decode(data: bytes, at: int, code: int | None = None) -> tuple[Any, int]:
-    """Decode one value: the upper half of its code says how long it is, the lower half what it means (§1.2)."""
+    """Decode one value. The code's high nibble gives its width and the low nibble its type (§1.2)."""
     if code is None:
         code, at = data[at], at + 1
     if code == 0:
@@ -99,18 +99,18 @@ def _decode(data: bytes, at: int, code: int | None = None) -> tuple[Any, int]:
     size_class, kind = divmod(code, 16)
     if size_class < 0xA:
         end = at + (0, 1, 2, 4, 8, 16)[size_class - 4]
-        # Of fixed length only whole numbers are wanted; whatever else there is becomes a number as well.
+        # Integers are the only fixed-width types we need, so decode all of them as integers.
         return (_WORDS[code] if code in _WORDS else int.from_bytes(data[at:end], "big")), end
     width = 4 if size_class % 2 else 1
     end = at + width + int.from_bytes(data[at : at + width], "big")
     at += width
     if end > len(data):
-        raise ValueError("a value that goes on behind the frame")
+        raise ValueError("value extends past the end of the frame")
     if size_class < 0xC:
         return (data[at:end] if kind == 0 else data[at:end].decode()), end
     count, at = int.from_bytes(data[at : at + width], "big"), at + width
     if count > len(data):
-        raise ValueError("more items than octets")
+        raise ValueError("item count exceeds the frame size")
     of_items = None
     if size_class >= 0xE:
         of_items, at = data[at], at + 1

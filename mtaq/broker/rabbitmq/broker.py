@@ -1,7 +1,7 @@
-"""The broker port on RabbitMQ: two connections, one to publish and declare, one to consume.
+"""The ``Broker`` implementation for RabbitMQ.
 
-A connection that RabbitMQ blocks carries nothing, acks included: hence two. The one to consume is opened by the first
-``consume``. Both reconnect by themselves; consumption resumes, publishing is answered ``BrokerUnavailable`` meanwhile.
+Publishing and consuming use separate connections, because a blocked connection cannot even send acks. The consuming one
+is opened on first use. Both reconnect automatically; publishes raise ``BrokerUnavailable`` meanwhile.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ from mtaq.model.parcel import BrokerState, Consumed, Depth, QueueSpec, Scanned, 
 
 
 class RabbitMQBroker:
-    """One process's access to RabbitMQ. Fits ``mtaq.broker.port.Broker``."""
+    """One process's connections to RabbitMQ."""
 
     def __init__(self, options: BrokerOptions, *, ladder_unit_s: float = 1.0) -> None:
-        """*ladder_unit_s* is the delay ladder's smallest step; part of the topology, so the same in every process."""
+        """Create the adapter.
+
+        *ladder_unit_s*, the shortest delay, is part of the topology and must match everywhere.
+        """
         assert isinstance(options.addresses, RabbitMQAddress)
         quieten()
         self._options = options
@@ -51,32 +54,32 @@ class RabbitMQBroker:
 
     @property
     def state(self) -> BrokerState:
-        """``DOWN`` while a connection that is in use is away, ``BLOCKED`` once RabbitMQ has said so."""
+        """``DOWN`` if a needed connection is lost, ``BLOCKED`` during a resource alarm, otherwise ``UP``."""
         if self._links_away():
             return BrokerState.DOWN
         return BrokerState.BLOCKED if self._publishing.is_blocked else BrokerState.UP
 
     @property
     def answered_at(self) -> float:
-        """As the port says."""
+        """Event loop time of the last publisher confirm or nack."""
         return self._publisher.answered_at
 
     @property
     def node(self) -> str:
-        """As the port says."""
+        """The address of the failed node, or else of the nodes in use."""
         links = self._links_away() or [link for link in (self._publishing, self._consuming) if link.is_up]
         nodes = dict.fromkeys(node for link in links for node in link.nodes)
         return str(replace(self._address, nodes=tuple(nodes) or self._address.nodes))
 
     @property
     def trouble(self) -> str:
-        """As the port says."""
+        """A description of the current failure, or an empty string."""
         if self._links_away():
             if len(self._address.nodes) == 1:
-                return "the connection to the broker is lost; it is tried again every second"
-            return "this connection is lost, the cluster may be well: the other nodes are tried in turn"
+                return "lost the connection to the broker; retrying every second"
+            return "lost the connection to this node; trying the other nodes of the cluster"
         if self._publishing.is_blocked:
-            return f"the broker takes no messages until it has room again: {self._publishing.blocked_for}"
+            return f"the broker is blocking publishers: {self._publishing.blocked_for}"
         return ""
 
     def _links_away(self) -> list[Link]:
@@ -91,13 +94,13 @@ class RabbitMQBroker:
         await self._publishing.open()
 
     async def declare(self, queues: Sequence[QueueSpec]) -> bool:
-        """As the port says; bounded to a minute."""
+        """Create and verify the queues, with a one-minute timeout."""
         return await self._topology.declare(queues)
 
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> Consumer:
-        """As the port says. A queue that does not exist is asked for again until it does.
+        """See ``Broker.consume``. A missing queue is retried until it exists.
 
-        A quarter of *prefetch* is for urgent messages where they have a queue of their own, and at least one.
+        If there is an urgent queue, it gets a quarter of *prefetch*, and at least one message.
         """
         consumption = UrgentFirst(
             self._consuming, self._urgent, self._consume_one, queue, prefetch=prefetch, on_message=on_message
@@ -125,7 +128,7 @@ class RabbitMQBroker:
         most: int | None = None,
         again: Mapping[str, bool] = NO_HEADERS,
     ) -> Scanned:
-        """As the port says. The ladder's lowest rungs are left out: what is there comes out within seconds."""
+        """See ``Broker.scan``. The shortest delay queues are skipped, since they empty within seconds."""
         work = ScanOrder(
             queue=queue,
             choose=choose,
@@ -138,7 +141,7 @@ class RabbitMQBroker:
         return await (self._sweeper.scan_ladder(work) if delayed else self._sweeper.scan_queue(work))
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, Depth | None]:
-        """As the port says, with the queues of urgent messages beside their outboxes."""
+        """Return the depth of each queue, and of the urgent queue of each outbox."""
         found: dict[str, Depth | None] = {}
         for queue in queues:
             found[queue] = await self._depth(queue)
@@ -153,31 +156,31 @@ class RabbitMQBroker:
         delayed: dict[int, int] = {}
         for number in range(RUNGS):
             rung = await self._topology.depth(rung_name(queue, number))
-            if rung is None:  # it has no ladder
+            if rung is None:  # no delay queues
                 break
             if rung.ready:
                 delayed[number] = rung.ready
         return replace(depth, delayed=delayed)
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
-        """As the port says. RabbitMQ answers this from 4.0 on."""
+        """Return the nodes that replicate each queue. Requires RabbitMQ 4.0 or later."""
         if self._publishing.server_version < (4,):
             return {}
         assert isinstance(self._options.addresses, RabbitMQAddress)
         return await queue_members(self._publishing, self._options.addresses, queues)
 
     async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:
-        """As the port says."""
+        """Publish *body* to a fanout exchange."""
         await broadcast(self._publishing, self._options, exchange, body, timeout_s=timeout_s)
 
     def subscribe(self, exchange: str, on_notice: Callable[[bytes], None]) -> Consumer:
-        """As the port says."""
+        """Subscribe to a fanout exchange."""
         listening = Listening(self._publishing, self._options, exchange, on_notice)
         self._listenings.append(listening)
         return listening
 
     async def close(self) -> None:
-        """Stop; takes some seconds at most, whatever the broker does."""
+        """Close all connections within a few seconds, even if the broker is unresponsive."""
         consumptions, self._consumptions = self._consumptions, []
         listenings, self._listenings = self._listenings, []
         await asyncio.gather(*(listening.stop() for listening in listenings))

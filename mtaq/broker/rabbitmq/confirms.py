@@ -1,7 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""A channel in confirm mode whose publishes are written, and answered, past the library (``broker.rabbitmq.wire``).
+"""A confirm-mode channel that publishes through ``broker.rabbitmq.wire``, bypassing ``aiormq``.
 
-Opened and closed by ``aiormq``. RabbitMQ numbers the publishes of a channel as they come, and so does this.
+``aiormq`` still opens and closes the channel. Delivery tags are counted locally, mirroring RabbitMQ's numbering.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from mtaq.broker.rabbitmq.frames import (
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.net.alarm import Alarm
 
-#: What became of a publish: it is stored, the queue would not have it, or there is no queue.
+#: The result of a publish: acked, nacked, or returned as unroutable.
 Confirm = Literal["stored", "refused", "returned"]
 
 
@@ -37,10 +37,10 @@ class _Publish:
 
 
 class ConfirmChannel:
-    """One channel to publish on."""
+    """A publishing channel that tracks confirms."""
 
     def __init__(self, channel: Channel, wire: Wire) -> None:
-        """Take over *channel*, on which nothing has been published, of the connection under *wire*."""
+        """Take over *channel*, which must not have published anything yet."""
         self._channel = channel
         self._wire = wire.of(channel)
         self._loop = asyncio.get_running_loop()
@@ -55,23 +55,22 @@ class ConfirmChannel:
 
     @property
     def is_closed(self) -> bool:
-        """Can nothing be published here any more?"""
+        """Whether the channel is closed."""
         return self._wire.is_closed
 
     def publish(
         self, method: bytes, header: bytes, body: bytes, message_id: str, deadline: float = math.inf
     ) -> asyncio.Future[Confirm]:
-        """
-        Write one message.
+        """Write one message.
 
         Args:
-            method: ``frames.publish_method``.
-            header: ``frames.content_header``.
-            message_id: The one in *header*; no other message under way here has it.
-            deadline: The loop's time at which waiting ends with ``TimeoutError``.
+            method: From ``frames.publish_method``.
+            header: From ``frames.content_header``.
+            message_id: The ID in *header*; must be unique among this channel's unconfirmed messages.
+            deadline: Event loop time at which the future raises ``TimeoutError``.
 
         Returns:
-            What will become of it. It raises what ended the channel, if that comes first.
+            A future for the confirm, which raises if the channel closes first.
         """
         self._published += 1
         tag = self._published
@@ -97,7 +96,7 @@ class ConfirmChannel:
         return True
 
     def _hear_content(self, kind: int, payload: bytes) -> bool:
-        """Take what was returned; the confirm that follows comes too late to say that it is stored."""
+        """Consume a returned message, resolving its future before the ack that follows can mark it as stored."""
         if not self._returning:
             return False
         if kind == HEADER:
@@ -139,5 +138,5 @@ class ConfirmChannel:
 
 
 def _tell(publish: _Publish, confirm: Confirm) -> None:
-    if not publish.confirm.done():  # nobody waits any more, or it was returned
+    if not publish.confirm.done():  # otherwise abandoned or already returned
         publish.confirm.set_result(confirm)

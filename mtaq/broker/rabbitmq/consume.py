@@ -1,8 +1,8 @@
-"""Consuming: every message handed out once per channel, settled in batches, and consumption that comes back.
+"""RabbitMQ consumers with batched acks and automatic recovery.
 
-A channel belongs to one consumption. When it is lost, whatever was handed out by it counts as unsettled at the
-broker, which hands it out again; settling a stale message does nothing. Nothing here raises into ``on_message``'s
-callers, and an error of *on_message* itself goes to the loop's exception handler; the message then stays unsettled.
+Each consumer has its own channel. If that is lost, the broker redelivers its unacknowledged messages and acking them
+does nothing. An exception in ``on_message`` goes to the event loop's exception handler and leaves the message
+unacknowledged.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from mtaq.model.parcel import Consumed
 
 _LOG = logging.getLogger(__name__)
 
-#: What a quorum queue takes a prefetch of 0 for, which would be no limit.
+#: The cap that quorum queues apply to an unlimited prefetch.
 _MOST_PREFETCH = 2000
 
 _BACKOFF_S = (0.1, 0.5, 1.0, 2.0, 5.0)
 _CLOSE_TIMEOUT_S = 5.0
 
-#: Inflating more than this would stop the event loop for milliseconds.
+#: Larger bodies are decompressed in a thread, to avoid blocking the event loop.
 _INFLATE_ASIDE_BYTES = 256 * 1024
 
 OnMessage = Callable[[Consumed], None]
 
 
 class RabbitMQMessage:
-    """A ``Consumed`` of this adapter; bound to the channel it came by."""
+    """A ``QueueDelivery`` from RabbitMQ, bound to the channel that it arrived on."""
 
     __slots__ = (
         "_delivery_tag",
@@ -80,23 +80,23 @@ class RabbitMQMessage:
 
     @property
     def is_stale(self) -> bool:
-        """Its channel is gone."""
+        """Whether its channel has closed."""
         return self._settlements.is_closed
 
     def ack(self) -> None:
-        """Settle it."""
+        """Acknowledge the message."""
         self._settlements.settle(self._delivery_tag, requeue=False)
 
     def requeue(self) -> None:
-        """Give it back."""
+        """Return the message to its queue."""
         self._settlements.settle(self._delivery_tag, requeue=True)
 
 
 class Settlements:
-    """What one channel handed out: collects how it was settled and sends that to the broker, many at a time.
+    """Batches the acks and nacks of one channel.
 
-    Each word about it goes into the queue's own log, so the fewer the better. But it does not wait for company until
-    the prefetch is used up: the broker would have nothing to send meanwhile.
+    Each frame costs an entry in the queue's Raft log, so fewer is better. A batch is sent well before the prefetch is
+    exhausted, to keep deliveries flowing.
     """
 
     def __init__(self, channel: Channel, wire: Wire, *, prefetch: int, settle_within_s: float) -> None:
@@ -117,19 +117,19 @@ class Settlements:
 
     @property
     def is_closed(self) -> bool:
-        """Is the channel gone? What was not settled by then is handed out again."""
+        """Whether the channel has closed, so that its unacknowledged messages will be redelivered."""
         return self._wire.is_closed
 
     def asking(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
-        """As ``ChannelWire.asking``."""
+        """See ``ChannelWire.rpc_timeout``."""
         return self._wire.asking(timeout_s)
 
     def hand_out(self) -> None:
-        """Count one more message out."""
+        """Count a new unacknowledged delivery."""
         self._open += 1
 
     def settle(self, delivery_tag: int, *, requeue: bool) -> None:
-        """Note how a message ended; the broker hears of it soon."""
+        """Queue an ack or requeue for the next batch."""
         if self._ledger.settle(delivery_tag, requeue=requeue):
             self._open -= 1
             self._untold += 1
@@ -139,12 +139,12 @@ class Settlements:
                 self._telling = self._loop.call_later(self._settle_within_s, self._changed.set)
 
     def drain(self) -> None:
-        """Close the channel as soon as everything handed out is settled."""
+        """Close the channel once all deliveries are settled."""
         self._draining = True
         self._changed.set()
 
     async def leave(self) -> None:
-        """Close the channel now, settlements first: what is not settled goes back to the queue."""
+        """Flush pending acks and close the channel, which requeues the remaining deliveries."""
         self._leaving = True
         self._changed.set()
         _, unfinished = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
@@ -155,12 +155,12 @@ class Settlements:
         return self._leaving or self.is_closed or (self._draining and not self._open)
 
     async def _run(self) -> None:
-        with contextlib.suppress(BrokerUnavailable), translated("settling"):  # lost: it is all handed out again
+        with contextlib.suppress(BrokerUnavailable), translated("settling"):  # the broker will redeliver
             while not self._is_over():
                 await self._changed.wait()
                 self._changed.clear()
                 self._flush()
-        # Also after a failure: an open channel on which nothing is settled any more would keep its messages for ever.
+        # Close even after a failure, or the channel would hold its messages forever.
         with contextlib.suppress(BrokerUnavailable), translated("closing a channel"):
             await self._wire.close()
 
@@ -176,7 +176,7 @@ class Settlements:
 
 
 class RabbitMQConsumer:
-    """A ``Consumer`` of this adapter: consumes one queue until it is stopped, whatever happens to the connection."""
+    """Consumes one queue until stopped, resuming after connection failures."""
 
     def __init__(
         self,
@@ -199,11 +199,11 @@ class RabbitMQConsumer:
         self._inflating: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._told = ""
-        self._nudge = asyncio.Event()  # ends the present wait: stopping, cancelled by the broker, channel gone
+        self._nudge = asyncio.Event()  # set on stop, broker cancellation or channel close
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Take nothing more; what was handed out may still be settled."""
+        """Stop consuming; delivered messages can still be acknowledged."""
         await self._end()
         if self._settlements is not None and not self._settlements.is_closed:
             with contextlib.suppress(BrokerUnavailable), translated("cancelling a consumer"):
@@ -212,7 +212,7 @@ class RabbitMQConsumer:
             self._settlements.drain()
 
     async def close(self) -> None:
-        """Stop at once; what is not settled goes back."""
+        """Stop immediately, requeuing unacknowledged messages."""
         await self._end()
         for task in self._inflating:
             task.cancel()
@@ -221,13 +221,13 @@ class RabbitMQConsumer:
             await self._settlements.leave()
 
     def refuse(self) -> None:
-        """Hand on nothing more from this moment; ``stop`` or ``close`` must follow."""
+        """Stop dispatching deliveries immediately; ``stop`` or ``close`` must follow."""
         self._stopping = True
         self._nudge.set()
 
     async def _end(self) -> None:
         self.refuse()
-        # Left to come to its end, because aiormq gives up the channel of a method that is cancelled under way.
+        # Let the task finish, because aiormq closes the channel if a pending RPC is cancelled.
         _, unfinished = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
         if unfinished:
             self._task.cancel()
@@ -243,10 +243,10 @@ class RabbitMQConsumer:
                 self._tell_end(self._settlements)
             except BrokerUnavailable as error:
                 failures += 1
-                if self._link.is_up and str(error) != self._told:  # that it is away is logged elsewhere
+                if self._link.is_up and str(error) != self._told:  # outages are logged elsewhere
                     self._told = str(error)
-                    _LOG.warning("%s; it is tried again", error)
-            except Exception as error:  # whatever it is, consumption must not end in silence
+                    _LOG.warning("%s; retrying", error)
+            except Exception as error:  # the consumer must not die silently
                 failures += 1
                 report(f"error while consuming {self._queue}", error)
             if not self._stopping:
@@ -254,7 +254,7 @@ class RabbitMQConsumer:
                 await self._wait(_BACKOFF_S[min(failures, len(_BACKOFF_S) - 1)])
 
     async def _begin(self) -> None:
-        """Start consuming on a new channel; a nudge comes when that ends."""
+        """Start consuming on a new channel; ``_wakeup`` is set when that ends."""
         await self._link.open()
         while not self._link.is_up and not self._stopping:
             await self._wait(_BACKOFF_S[0])
@@ -273,10 +273,10 @@ class RabbitMQConsumer:
                 await channel.basic_consume(self._queue, _receive_nothing, consumer_tag=self._tag)
 
     def _tell_end(self, settlements: Settlements | None) -> None:
-        """Say why consuming has ended, unless we or the connection did."""
+        """Log why the broker cancelled the consumer, unless we stopped or the connection was lost."""
         if self._stopping or settlements is None:
             return
-        why = "the queue was deleted, its node stops, or a message was held for longer than consumer_timeout"
+        why = "the queue was deleted, its node is stopping, or a message was held for longer than consumer_timeout"
         if settlements.channel.is_closed:
             closing = settlements.channel.closing
             error = None if closing.cancelled() else closing.exception()
@@ -284,7 +284,7 @@ class RabbitMQConsumer:
                 return
             why = str(error)
         _LOG.warning(
-            "consuming %s was cancelled by the broker: %s. What it had handed out comes again, and consuming goes on",
+            "consuming %s was cancelled by the broker: %s. Resuming; unacknowledged messages will be redelivered",
             self._queue,
             why,
         )
@@ -295,7 +295,7 @@ class RabbitMQConsumer:
             await settlements.leave()
 
     async def _wait(self, most_s: float | None = None) -> None:
-        """Wait for what ends the consumption, or for *most_s* and for stop alone."""
+        """Wait until consumption ends or, if *timeout_s* is given, until the timeout or a stop."""
         if most_s is not None:
             self._nudge = asyncio.Event()
         if not self._stopping:
@@ -328,14 +328,14 @@ class RabbitMQConsumer:
             return
         try:
             self._on_message(message)
-        except Exception as error:  # a bug of the consumer must not end the consumption
-            report(f"error while handling a message of {self._queue}", error)
+        except Exception as error:  # a callback bug must not stop the consumer
+            report(f"error while handling a message from {self._queue}", error)
 
 
 async def _receive_nothing(_delivered: DeliveredMessage) -> None:
-    """For the library, which sees no delivery."""
+    """Placeholder callback; deliveries are intercepted before they reach aiormq."""
 
 
 def report(what: str, error: Exception) -> None:
-    """Hand a bug to the loop's exception handler, which logs it."""
+    """Log an unexpected error through the event loop's exception handler."""
     asyncio.get_running_loop().call_exception_handler({"message": what, "exception": error})

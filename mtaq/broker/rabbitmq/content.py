@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What is published as AMQP content: ids, headers and, if wished, gzip; and back.
+"""AMQP message IDs, headers and gzip compression.
 
-Does no I/O. What comes back is what somebody else published, so nothing here raises on it: a body that claims to be
-gzip and is not, or that would inflate beyond the bound, is handed on as it came; its consumer finds that it is no JSON.
+Consumed content is untrusted, so decoding never raises. An invalid or oversized gzip body is passed on unchanged, and
+its consumer rejects it as invalid JSON.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER
 
 GZIP: Final = "gzip"
 
-#: A body may inflate to this multiple of the largest body published.
+#: A body may decompress to this multiple of the message size limit.
 INFLATION: Final = 4
 
 #: Identifies the scan that republished a message. Hidden from readers, like the headers below.
 RENEWED_BY_HEADER: Final = "x-mtaq-renewed-by"
-#: Headers that the broker adds on the way (dead-lettering, redelivery); they are not the publisher's.
+#: Headers that the broker adds when dead-lettering or redelivering.
 BROKERS_OWN: Final = (
     "x-death",
     "x-first-death-",
@@ -37,7 +37,7 @@ _HeaderValue = str | int | bool
 
 
 def fresh_ids() -> Iterator[str]:
-    """Yield UUIDs (version 4 in form): one random start, then counted, since each publish needs one that is cheap."""
+    """Yield UUIDs in version 4 format cheaply, by counting up from a random start."""
     start = uuid.uuid4().int
     prefix = str(uuid.UUID(int=start, version=4))[:-12]
     for count in itertools.count(start & 0xFFFFFFFFFFFF | 1 << 48):
@@ -45,7 +45,7 @@ def fresh_ids() -> Iterator[str]:
 
 
 def headers_of(table: Mapping[str, object]) -> Mapping[str, _HeaderValue]:
-    """Return the publisher's own headers out of *table*: those of the plain types, save the priority."""
+    """Return the scalar headers in *table*, excluding the broker's and the priority header."""
     return {
         name: value
         for name, value in table.items()
@@ -54,12 +54,12 @@ def headers_of(table: Mapping[str, object]) -> Mapping[str, _HeaderValue]:
 
 
 def deflate(body: bytes) -> bytes:
-    """Compress *body*, quickly rather than well."""
+    """Compress *body* at the fastest gzip level."""
     return gzip.compress(body, compresslevel=1, mtime=0)
 
 
 def inflate(body: bytes, *, limit_bytes: int) -> bytes:
-    """Return what *body* holds, or *body* itself when it is not gzip, is cut off, or holds more than *limit_bytes*."""
+    """Decompress *body*; return it unchanged if it is invalid, truncated, or expands beyond *limit_bytes*."""
     stream = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
     try:
         inflated = stream.decompress(body, limit_bytes + 1)

@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Deliveries of one channel, put together from their frames past the library (``broker.rabbitmq.wire``)."""
+"""Reassemble deliveries from raw frames, bypassing ``aiormq`` (see ``broker.rabbitmq.wire``)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 from mtaq.broker.rabbitmq.frames import DELIVER, HEADER, METHOD, Properties, read_deliver, read_properties
 
-#: Gets delivery tag, ``redelivered``, properties and body.
+#: Called with the delivery tag, ``redelivered`` flag, properties and body.
 OnDelivery = Callable[[int, bool, Properties, bytes], None]
 
 
 class Deliveries:
-    """A tap for a channel with one consumer."""
+    """A frame handler for a channel with one consumer."""
 
     def __init__(self, on_delivery: OnDelivery) -> None:
         self._on_delivery = on_delivery
@@ -22,7 +22,7 @@ class Deliveries:
         self._missing_bytes = 0
 
     def hear(self, kind: int, payload: bytes) -> bool:
-        """Take a frame, unless it belongs to no delivery."""
+        """Consume a frame; return false if it is not part of a delivery."""
         if kind == METHOD:
             if payload[:4] != DELIVER:
                 return False

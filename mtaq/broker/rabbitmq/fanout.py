@@ -1,8 +1,7 @@
-"""Telling every process something: a fanout exchange, and a queue of its own for each process that listens.
+"""Broadcasts over a fanout exchange, with an exclusive queue per subscriber.
 
-A notice is a hint and nothing else: it may be lost with a connection, and nobody is told. So whoever listens gets an
-empty notice each time listening begins, for what may have been missed. The queues belong to their connection and go
-with it. Everything runs on the connection that publishes: one that RabbitMQ blocks still brings what comes in.
+Broadcasts are silently lost while disconnected, so subscribers get an empty body each time they connect. They use the
+publishing connection, which still receives messages when blocked.
 """
 
 from __future__ import annotations
@@ -21,19 +20,19 @@ from mtaq.model.errors import BrokerUnavailable
 
 _LOG = logging.getLogger(__name__)
 
-#: Between attempts to listen: while there is no connection, and while there is one that does not allow it.
+#: Retry delays while disconnected, and while the broker rejects the subscription.
 _RETRY_S, _RETRY_REFUSED_S = 0.2, 5.0
 _CLOSE_TIMEOUT_S = 5.0
 
-#: Notices for a process that does not read; the newest say as much as all of them.
+#: Queue length limit for a stalled subscriber; only the newest broadcasts matter.
 _LONGEST_QUEUE = 100
 
 OnNotice = Callable[[bytes], None]
 
 
 async def broadcast(link: Link, options: BrokerOptions, exchange: str, body: bytes, *, timeout_s: float) -> None:
-    """As ``Broker.broadcast``."""
-    doing = f"telling {exchange}"
+    """Publish *body* to a fanout exchange; see ``Broker.broadcast``."""
+    doing = f"broadcasting to {exchange}"
     with translated(doing):
         try:
             async with asyncio.timeout(timeout_s):
@@ -44,7 +43,7 @@ async def broadcast(link: Link, options: BrokerOptions, exchange: str, body: byt
                 finally:
                     await _close(channel)
         except TimeoutError as error:
-            raise BrokerUnavailable(f"{doing}: not done within {timeout_s:g} s") from error
+            raise BrokerUnavailable(f"{doing}: timed out after {timeout_s:g} s") from error
 
 
 async def _have_exchange(channel: Channel, options: BrokerOptions, exchange: str) -> None:
@@ -58,7 +57,7 @@ async def _close(channel: Channel) -> None:
 
 
 class Listening:
-    """A ``Consumer`` of this adapter: hears one exchange until it is stopped, whatever happens to the connection."""
+    """Receives an exchange's broadcasts until stopped, resuming after connection failures."""
 
     def __init__(self, link: Link, options: BrokerOptions, exchange: str, on_notice: OnNotice) -> None:
         self._link = link
@@ -69,7 +68,7 @@ class Listening:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Hear nothing more."""
+        """Cancel the subscription."""
         self._task.cancel()
         await asyncio.wait([self._task])
 
@@ -82,13 +81,13 @@ class Listening:
                 if self._link.is_up:
                     pause_s = _RETRY_REFUSED_S
                     self._tell(error)
-            except Exception as error:  # whatever it is, listening must not end in silence
+            except Exception as error:  # the subscription must not die silently
                 pause_s = _RETRY_REFUSED_S
                 self._report(f"error while listening to {self._exchange}", error)
             await asyncio.sleep(pause_s)
 
     async def _listen(self) -> None:
-        """Hear until the channel ends."""
+        """Receive broadcasts until the channel closes."""
         channel = await self._link.channel(confirms=False)
         try:
             ended = asyncio.Event()
@@ -121,16 +120,16 @@ class Listening:
     def _hand_over(self, body: bytes) -> None:
         try:
             self._on_notice(body)
-        except Exception as error:  # a bug of the listener must not end the listening
-            self._report(f"error while handling a notice of {self._exchange}", error)
+        except Exception as error:  # a callback bug must not end the subscription
+            self._report(f"error while handling a broadcast from {self._exchange}", error)
 
     def _tell(self, error: BrokerUnavailable) -> None:
-        """Say once what a connection that works does not allow; that it is away is told otherwise."""
+        """Log each distinct subscription error once. Outages are logged elsewhere."""
         if str(error) != self._told:
             self._told = str(error)
             _LOG.warning(
-                "%s. Until that works, what other processes change is found by looking, a second or two later; it is"
-                " tried again every %d s",
+                "%s. Changes from other processes will be detected by polling, a second or two later; retrying "
+                "every %d s",
                 error,
                 _RETRY_REFUSED_S,
             )

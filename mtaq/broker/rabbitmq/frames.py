@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The bytes of what mtaq says and hears most: publishes, deliveries, and what settles them (AMQP 0-9-1 §2.3, §4.2).
+"""A fast codec for the hot AMQP 0-9-1 frames: publishes, deliveries, acks and nacks (§2.3, §4.2).
 
-``pamqp`` writes and reads the same, but makes an object of each frame and asks it for every field by its name, which
-takes longer than everything else in a publish. Only what messages need is here. Writing raises ``ValueError`` for a
-name or id of more than 255 bytes; reading what is no such frame raises ``struct.error`` or ``IndexError``.
+``pamqp`` builds an object per frame, which costs more than the rest of a publish. Encoding raises ``ValueError`` for
+names or IDs over 255 bytes; decoding a malformed frame raises ``struct.error`` or ``IndexError``.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ BODY: Final = 3
 HEARTBEAT: Final = 8
 FRAME_TYPES: Final = frozenset((METHOD, HEADER, BODY, HEARTBEAT))
 
-#: Type, channel and size of a frame; behind its payload stands ``END``.
+#: The frame header: type, channel and size. ``END`` follows the payload.
 FRAME: Final = struct.Struct(">BHI")
 END: Final = b"\xce"
 HEARTBEAT_FRAME: Final = FRAME.pack(HEARTBEAT, 0, 0) + END
 
-#: Class and method, with which the payload of a method frame begins.
+#: The class and method IDs that start a method frame's payload.
 BLOCKED: Final = struct.pack(">HH", 10, 60)
 UNBLOCKED: Final = struct.pack(">HH", 10, 61)
 CHANNEL_OPEN_OK: Final = struct.pack(">HH", 20, 11)
@@ -48,7 +47,7 @@ _LONGLONG: Final = struct.Struct(">Q")
 _LONG: Final = struct.Struct(">I")
 _CONTENT: Final = struct.Struct(">HHQH")  # class, weight, size of the body, flags
 
-# Flags of a content header, in the order in which the properties follow it.
+# Content header flags, in wire order.
 _CONTENT_TYPE: Final = 1 << 15
 _CONTENT_ENCODING: Final = 1 << 14
 _HEADERS: Final = 1 << 13
@@ -64,20 +63,20 @@ _APP_ID: Final = 1 << 3
 _ALWAYS: Final = _CONTENT_TYPE | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP | _TYPE | _APP_ID
 
 
-#: Where the priority of a message stands while the broker must not order by it.
+#: Carries the original priority when the AMQP priority has to differ from it.
 PRIORITY_HEADER: Final = "priority"
 _PRIORITY_FIELD: Final = bytes((len(PRIORITY_HEADER),)) + PRIORITY_HEADER.encode()
 
 
 class Properties(NamedTuple):
-    """What a content header says, as far as anybody here asks for it.
+    """The content header fields that mtaq uses.
 
     Attributes:
-        size_bytes: Of the body.
-        table: The headers, not yet read; empty when there are none.
-        ordered_by: AMQP ``priority``; 0 when there is none.
-        time_s: When it was published, in seconds since 1970; 0 when that is not said.
-        payload: All of the content header, as it came.
+        size_bytes: The body size.
+        table: The undecoded headers table; empty if absent.
+        amqp_priority: The AMQP ``priority``; 0 if absent.
+        time_s: The Unix time of publishing; 0 if absent.
+        payload: The raw content header.
     """
 
     size_bytes: int
@@ -92,7 +91,7 @@ class Properties(NamedTuple):
 
     @property
     def headers(self) -> Mapping[str, str | int | bool]:
-        """The headers that hold plain values, the broker's own among them; none of a table that cannot be read."""
+        """All scalar headers, including the broker's; empty if the table is malformed."""
         if not self.table:
             return {}
         try:
@@ -103,7 +102,7 @@ class Properties(NamedTuple):
 
     @property
     def priority(self) -> int:
-        """With which it was published, whatever the broker ordered it by."""
+        """The publisher's original priority, which may differ from the AMQP priority."""
         if self.table.find(_PRIORITY_FIELD) >= 0:
             own = self.headers.get(PRIORITY_HEADER)
             if isinstance(own, int) and 0 <= own <= 255:
@@ -111,9 +110,9 @@ class Properties(NamedTuple):
         return self.ordered_by
 
 
-@lru_cache(maxsize=1024)  # queues are few
+@lru_cache(maxsize=1024)  # there are few distinct queues
 def publish_method(exchange: str, key: str) -> bytes:
-    """Return the payload of ``basic.publish``, mandatory."""
+    """Encode ``basic.publish`` with the mandatory flag."""
     return b"".join((_PUBLISH, _short(exchange), _short(key), _MANDATORY))
 
 
@@ -127,15 +126,14 @@ def content_header(
     encoding: str | None,
     ordered_by: int | None = None,
 ) -> bytes:
-    """
-    Return the payload of the content header of *parcel*; nothing of an earlier trip through the broker is in it.
+    """Encode a message's content header, without any broker headers from earlier deliveries.
 
     Args:
-        size_bytes: Of the body as it is sent.
-        time_s: Seconds since 1970.
-        encoding: ``content_encoding``.
-        ordered_by: AMQP ``priority`` when it is not the parcel's own, which then stands in a header. 0 is left out:
-            RabbitMQ 4.3 takes it for less than none.
+        size_bytes: The body size after compression.
+        time_s: Unix time.
+        encoding: The ``content_encoding``.
+        amqp_priority: Overrides the message's priority, which then moves to a header. 0 is omitted, because RabbitMQ
+            4.3 ranks it below no priority.
     """
     flags = _ALWAYS
     parts = [_JSON]
@@ -162,7 +160,7 @@ def content_header(
 def publish_frames(
     channel: int, method: bytes, header: bytes, body: bytes, *, piece_bytes: int
 ) -> list[bytes | memoryview]:
-    """Return the frames of one publish, in parts; no body frame carries more than *piece_bytes*."""
+    """Return the frames of a publish as buffers, with at most *chunk_bytes* per body frame."""
     begin = FRAME.pack(METHOD, channel, len(method)) + method + END + FRAME.pack(HEADER, channel, len(header)) + header
     if 0 < len(body) <= piece_bytes:
         return [begin + END + FRAME.pack(BODY, channel, len(body)), body, END]
@@ -174,12 +172,12 @@ def publish_frames(
 
 
 def ack_frame(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
-    """Return ``basic.ack``."""
+    """Encode ``basic.ack``."""
     return _SETTLEMENT.pack(METHOD, channel, 13, ACK, delivery_tag, _MULTIPLE if multiple else 0, END[0])
 
 
 def requeue_frame(channel: int, delivery_tag: int) -> bytes:
-    """Return ``basic.nack`` of one delivery, which goes back to its queue."""
+    """Encode a ``basic.nack`` that requeues one delivery."""
     return _SETTLEMENT.pack(METHOD, channel, 13, NACK, delivery_tag, _REQUEUE, END[0])
 
 
@@ -190,19 +188,19 @@ def read_confirm(payload: bytes) -> tuple[int, bool]:
 
 def read_deliver(payload: bytes) -> tuple[int, bool]:
     """Return delivery tag and ``redelivered`` of a ``basic.deliver``."""
-    at = 5 + payload[4]  # behind the consumer's tag
+    at = 5 + payload[4]  # skip the consumer tag
     return _LONGLONG.unpack_from(payload, at)[0], bool(payload[at + 8] & 1)
 
 
 def read_routing_key(payload: bytes) -> str:
     """Return the routing key of a ``basic.deliver``."""
-    at = 5 + payload[4] + 9  # behind consumer's tag, delivery tag and flags
-    at += 1 + payload[at]  # and behind the exchange
+    at = 5 + payload[4] + 9  # skip the consumer tag, delivery tag and flags
+    at += 1 + payload[at]  # skip the exchange
     return payload[at + 1 : at + 1 + payload[at]].decode(errors="replace")
 
 
 def read_properties(payload: bytes) -> Properties:
-    """Return what a content header says."""
+    """Decode a content header."""
     _, _, size_bytes, flags = _CONTENT.unpack_from(payload)
     at = _CONTENT.size
     texts: dict[int, str] = {}
@@ -239,7 +237,7 @@ def read_properties(payload: bytes) -> Properties:
     )
 
 
-#: The properties that are asked for, and those before them that must be passed over.
+#: The properties we need, plus the earlier ones that must be skipped.
 _READ: Final = (
     _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY, _CORRELATION_ID, _REPLY_TO, _EXPIRATION,
     _MESSAGE_ID, _TIMESTAMP, _TYPE,
@@ -247,11 +245,10 @@ _READ: Final = (
 
 
 def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """
-    Yield name and value of each field, the value as it is written, with its type before it.
+    """Yield each field's name and raw value, including its type byte.
 
     Raises:
-        ValueError: It is no table.
+        ValueError: The table is malformed.
     """
     at = _LONG.size
     while at < len(table):
@@ -261,16 +258,16 @@ def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:
         size = _VALUE_SIZES.get(kind)
         if size is None:
             if kind not in _WITH_LENGTH or at + 5 > len(table):
-                raise ValueError(f"not an AMQP table: {kind!r} is no type")
+                raise ValueError(f"not an AMQP table: unknown type {kind!r}")
             size = _LONG.size + _LONG.unpack_from(table, at + 1)[0]
         if at + 1 + size > len(table):
-            raise ValueError("not an AMQP table: it is cut off")
+            raise ValueError("not an AMQP table: truncated")
         yield name, table[at : at + 1 + size]
         at += 1 + size
 
 
 def plain_value(value: bytes) -> str | int | bool | None:
-    """Return the text, number or boolean that ``read_table`` gave; ``None`` for anything else."""
+    """Decode a string, integer or boolean from ``read_table``; return ``None`` for other types."""
     if value[:1] == b"S":
         try:
             return value[1 + _LONG.size :].decode()
@@ -282,7 +279,7 @@ def plain_value(value: bytes) -> str | int | bool | None:
 
 
 def write_headers(headers: Mapping[str, Any]) -> bytes:
-    """Return *headers* as a table; ``Any``, because compiled code makes 1 of ``True`` where the type is ``int``."""
+    """Encode *headers* as a table. Values are ``Any`` because mypyc would turn an ``int``-typed ``True`` into 1."""
     fields = b"".join(
         _short(name) + b"S" + _long(value) if isinstance(value, str) else write_table({name: value})[_LONG.size :]
         for name, value in sorted(headers.items())
@@ -298,11 +295,11 @@ def _long(text: str) -> bytes:
 def _short(text: str) -> bytes:
     encoded = text.encode()
     if len(encoded) > 255:
-        raise ValueError(f"a name or id of {len(encoded)} bytes, where AMQP has room for 255")
+        raise ValueError(f"name or ID of {len(encoded)} bytes exceeds the AMQP limit of 255")
     return _OCTETS[len(encoded)] + encoded
 
 
-#: Numbers and booleans in tables by their types, as RabbitMQ has them; then how long other values are.
+#: Formats of integer and boolean table values in RabbitMQ's dialect, then the sizes of the other types.
 _NUMBERS: Final = {
     kind.encode(): struct.Struct(f">{form}")
     for kind, form in zip("tbBsuIilL", "?bBhHiIqq", strict=True)

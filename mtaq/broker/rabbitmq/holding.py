@@ -1,4 +1,4 @@
-"""What one channel of a scan is handed, and holds until the end; see ``broker.rabbitmq.sweep``."""
+"""A channel that holds unacknowledged messages for the duration of a scan; see ``broker.rabbitmq.scan``."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from mtaq.broker.rabbitmq.ledger import Ledger, Settlement
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S
 from mtaq.broker.rabbitmq.wire import Wire
 
-#: Longest wait for what the broker has on its way to a channel.
+#: Maximum wait for deliveries that are already in transit.
 LONGEST_IDLE_S = 60.0
-#: Times of publishing are known to the second; and what came back too early is not given back again at once.
+#: Publish times have one-second resolution, and a message that was requeued too early waits before the next try.
 _LATE_S, _AGAIN_S = 1.2, 0.5
 
 Leaves = tuple[float, float]
-"""When a message leaves its rung, and when it will have reached the target; seconds since 1970."""
+"""The Unix times at which a message leaves its current delay queue and reaches its target."""
 
 
 class HandedOut(NamedTuple):
-    """What a channel was handed."""
+    """A raw delivery received during a scan."""
 
     tag: int
     redelivered: bool
@@ -37,7 +37,7 @@ class HandedOut(NamedTuple):
 
 
 class Holder:
-    """One channel with one consumer, and what it holds."""
+    """A channel with one consumer and the messages that it holds."""
 
     def __init__(
         self,
@@ -66,32 +66,32 @@ class Holder:
 
     @property
     def is_closed(self) -> bool:
-        """Is the channel gone, and with it everything that it held?"""
+        """Whether the channel has closed, releasing its messages."""
         return self._wire.is_closed
 
     @property
     def held_count(self) -> int:
-        """How many messages it holds."""
+        """The number of messages held."""
         return self._held_count
 
     @property
     def is_full(self) -> bool:
-        """Does it hold so much that little more fits?
+        """Whether the channel is close enough to its prefetch limit to switch to a new one.
 
-        RabbitMQ shuffles what is on its way to a consumer that is cancelled, so one that was never acked gets it all.
-        The last one goes on with the rest.
+        RabbitMQ reorders deliveries in transit to a cancelled consumer, so a channel without acks fills its whole
+        prefetch first. The last channel keeps spare capacity for the remaining messages.
         """
         is_whole = self._acks.are_none and not self._is_last
         return self._held_count >= (self._prefetch if is_whole else 0.75 * self._prefetch)
 
     async def start(self, queue: str) -> None:
-        """Be handed what lies in *queue*."""
+        """Start consuming *queue*."""
         async with self._wire.asking(RPC_TIMEOUT_S):
             await self._channel.basic_qos(prefetch_count=self._prefetch)
             await self._channel.basic_consume(queue, _receive_nothing, consumer_tag=self._tag)
 
     async def stop(self) -> None:
-        """Be handed nothing more; what is held stays."""
+        """Cancel the consumer but keep the held messages."""
         if self._is_stopped:
             return
         self._is_stopped = True
@@ -99,16 +99,16 @@ class Holder:
             await self._channel.basic_cancel(self._tag)
 
     async def wait_for_answer(self) -> None:
-        """Wait until the broker has answered something: what was on its way to us is here then."""
+        """Make a round trip to the broker, so that all deliveries in transit have arrived."""
         async with self._wire.asking(LONGEST_IDLE_S):
             await self._channel.basic_qos(prefetch_count=1)
 
     async def close(self) -> None:
-        """Give back what is held and was not acknowledged. Raises the library's errors.
+        """Close the channel, requeuing the held messages. Raises aiormq's exceptions.
 
-        RabbitMQ hands a quorum queue 32 acks of a channel and keeps the others back until those are written; what it
-        keeps it forgets with the channel. The answer to ``basic.cancel`` comes when all that it handed on is written,
-        and the answer to anything after that when it has handed on the rest.
+        RabbitMQ forwards 32 of a channel's acks to a quorum queue at a time, and drops the buffered rest when the
+        channel closes. The ``basic.cancel`` reply confirms that the forwarded acks are written, and one more round trip
+        ensures that the rest are forwarded.
         """
         self._wire.flush()
         if not self.is_closed:
@@ -117,7 +117,7 @@ class Holder:
         await self._wire.close()
 
     def hold(self, delivery: HandedOut, leaves: Leaves | None) -> None:
-        """Keep it until the end, or until it should leave its rung."""
+        """Hold a message until the scan ends or its delay queue's TTL expires."""
         self._held_count += 1
         self._acks.leave_some_out()
         if leaves is not None:
@@ -125,15 +125,14 @@ class Holder:
             self._held.add(delivery.tag, max(leaves[0] + _LATE_S, earliest))
 
     def ack(self, tag: int) -> None:
-        """It is safe elsewhere."""
+        """Acknowledge a message that has been safely moved."""
         if self._acks.add(tag) >= max(self._prefetch // 8, 1):
             self.settle()
 
     def settle(self) -> None:
-        """Acknowledge what is safe, and give back what should have left its rung.
+        """Send pending acks, and requeue expired messages so that the broker dead-letters them onward.
 
-        Many at a time: the queue makes an entry in its log for each frame. What is given back then has
-        expired, and the queue sends it on.
+        Acks are batched because each frame costs an entry in the queue's Raft log.
         """
         number, due, acks = self._channel.number, self._held.take_due(time.time()), self._acks.take()
         self._held_count -= len(due)
@@ -150,7 +149,7 @@ class Holder:
 
 
 class _Held:
-    """Tags of what is held, each with the time when it is to be given back; sixteen bytes each."""
+    """Held delivery tags and their requeue times, at 16 bytes per message."""
 
     def __init__(self) -> None:
         self._tags = array("Q")
@@ -158,12 +157,12 @@ class _Held:
         self._first = 0
 
     def add(self, tag: int, until: float) -> None:
-        """Add one; they come about in the order of their times."""
+        """Add a tag. Times arrive in roughly ascending order."""
         self._tags.append(tag)
         self._times.append(until)
 
     def take_due(self, now: float) -> list[int]:
-        """Take out those whose time has come."""
+        """Remove and return the tags that are due."""
         begin = self._first
         while self._first < len(self._times) and self._times[self._first] <= now:
             self._first += 1
@@ -171,16 +170,16 @@ class _Held:
 
 
 class _Acks:
-    """What is to be acknowledged. While nothing is held, one frame says it of many."""
+    """Pending acks, combined with ``multiple`` as long as no message is held."""
 
     def __init__(self) -> None:
         self._ledger: Ledger | None = Ledger()
         self._pending: list[Settlement] = []
         self._count = 0
-        self.are_none = True  #: ever
+        self.are_none = True  #: no ack has ever been added
 
     def add(self, tag: int) -> int:
-        """Add one; return how many wait to be sent."""
+        """Queue an ack and return the number pending."""
         if self._ledger is None:
             self._pending.append(Settlement(tag))
         else:
@@ -190,13 +189,13 @@ class _Acks:
         return self._count
 
     def leave_some_out(self) -> None:
-        """Something is held: from now on nothing may be said of all up to another."""
+        """Stop using ``multiple``, which would also acknowledge held messages."""
         if self._ledger is not None:
             self._pending = self._ledger.take()
             self._ledger = None
 
     def take(self) -> list[Settlement]:
-        """Return what is to be sent."""
+        """Remove and return the pending acks."""
         if self._ledger is not None:
             self._pending = self._ledger.take()
         pending, self._pending, self._count = self._pending, [], 0
@@ -204,4 +203,4 @@ class _Acks:
 
 
 async def _receive_nothing(_delivered: DeliveredMessage) -> None:
-    """For the library, which sees no delivery."""
+    """Placeholder callback; deliveries are intercepted before they reach aiormq."""

@@ -1,14 +1,14 @@
-"""The delay ladder: how a message waits in RabbitMQ for any number of seconds, without plugins.
+"""The delay ladder: arbitrary message delays in RabbitMQ without plugins.
 
-Rung *n* is a queue whose messages live ``2^n`` units; in front of it stands a topic exchange. The routing key is the
-delay in binary, one word per bit, highest first (``0.0.1.0.1``). Exchange *n* looks at its own bit: ``1`` goes to the
-rung's queue, ``0`` straight on to exchange *n-1*; an expired message goes there too, so each trip visits a rung at
-most once and no message ever stands behind one that waits longer. Below rung 0 lies the target queue.
+Rung *n* is a topic exchange and a queue with a TTL of ``2^n`` units. The routing key is the delay in binary, most
+significant bit first (``0.0.1.0.1``). Exchange *n* routes to its queue if bit *n* is set, and otherwise to exchange
+*n-1*, which also receives the queue's expired messages. All messages in a queue have the same TTL, so there is no
+head-of-line blocking. Rung 0 leads to the target queue.
 
-Urgent messages end in a queue of their own. Their trips are even, so their lowest bit needs no word: ``urgent`` stands
-there, which exchange 0 alone looks at, and they never lie on rung 0, whose queue leads to the target.
+Urgent delays are rounded up to an even number, and the word ``urgent`` replaces the lowest bit. Exchange 0 routes it to
+the urgent queue.
 
-Pure: names, arguments and keys; ``topology`` declares them and ``publish`` uses them.
+This module only computes names and keys, for ``topology`` and ``publish``.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-#: RabbitMQ takes an ``x-message-ttl`` below 2^32 ms, so the longest rung is 2^22 s: 48 days, and the longest trip 97.
+#: ``x-message-ttl`` must be below 2^32 ms, so the top rung is 2^22 s (48 days) and the total is 97 days.
 RUNGS = 23
 
-#: Longest trip of a message in units; who needs more is woken early and parks again.
+#: The maximum delay. Messages with longer delays return early and are parked again.
 LONGEST = 2**RUNGS - 1
 
 _URGENT = "urgent"
@@ -27,14 +27,14 @@ _URGENT = "urgent"
 
 @dataclass(frozen=True, slots=True)
 class Rung:
-    """One step of a ladder, as it is declared.
+    """One level of the delay ladder.
 
     Attributes:
-        name: Of its queue and of its exchange.
-        ttl_ms: How long a message stays.
-        one: Binding key under which the exchange feeds the rung's queue.
-        zero: Binding key under which the exchange passes a message on.
-        below: Name of the next exchange down, or ``None`` above the target queue.
+        name: The name of both its queue and its exchange.
+        ttl_ms: The queue's message TTL.
+        wait_key: The binding that routes to this rung's queue.
+        skip_key: The binding that bypasses it.
+        next_exchange: The next lower exchange; ``None`` for rung 0.
     """
 
     name: str
@@ -64,10 +64,10 @@ def rung_name(queue: str, number: int) -> str:
 
 
 def trip(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool = False) -> tuple[str, str]:
-    """Return exchange and routing key for a message that may come out *delay_s* from now; *delay_s* > 0.
+    """Return the exchange and routing key for a positive delay.
 
-    Rounded up to whole units, so never early, and cut to ``LONGEST``. It enters at its highest bit: the rungs above
-    would only pass it down.
+    The delay is rounded up to whole units and capped at ``MAX_DELAY_UNITS``. The message enters at the rung of its
+    highest set bit.
     """
     units = min(max(math.ceil(delay_s / unit_s), 1), LONGEST)
     if urgent:
@@ -79,21 +79,20 @@ def trip(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool = Fals
 
 
 def urgent_key() -> str:
-    """Return the key under which exchange 0 feeds the queue of urgent messages."""
+    """Return the binding key from exchange 0 to the urgent queue."""
     return ".".join(["*"] * (RUNGS - 1) + [_URGENT])
 
 
 def leaves_at(rung: int, key: str, sent_at_s: float, unit_s: float = 1.0) -> tuple[float, float] | None:
-    """
-    Say how long a message stays that was found on a rung.
+    """Compute the schedule of a message found on a rung.
 
     Args:
-        rung: The number of the rung.
-        key: Its routing key.
-        sent_at_s: When its trip began; any clock.
+        rung: The rung number.
+        key: The message's routing key.
+        sent_at_s: When it was published, on any clock.
 
     Returns:
-        When it leaves this rung, and when it will have reached the target; ``None`` when *key* is none of ours.
+        When it leaves this rung and when it reaches the target, or ``None`` if *key* is not a delay key.
     """
     key = key.removesuffix(_URGENT) + "0" if key.endswith(_URGENT) else key
     bits = key.replace(".", "")

@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Which deliveries of one channel are settled, and how few frames can say so to the broker?
+"""Track a channel's settled deliveries and combine them into as few frames as possible.
 
-Acks that follow each other without a gap go out as one (``multiple``, AMQP 0-9-1 §1.8.3.13). No I/O. The order of
-what ``take`` returns matters: an ack for many would settle a message that is about to be given back.
+Consecutive acks become one frame with ``multiple`` (AMQP 0-9-1 §1.8.3.13). Frames must be sent in the order returned,
+or a multiple ack could acknowledge a message that should be requeued.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 
 class Settlement(NamedTuple):
-    """One frame to send.
+    """An ack or nack frame to send.
 
     Attributes:
-        delivery_tag: Which delivery.
-        requeue: Give it back instead of acknowledging it.
-        multiple: Acknowledge everything up to it as well.
+        delivery_tag: The delivery to settle.
+        requeue: Whether to requeue it instead of acknowledging it.
+        multiple: Whether to acknowledge all earlier deliveries too.
     """
 
     delivery_tag: int
@@ -25,7 +25,7 @@ class Settlement(NamedTuple):
 
 
 class Ledger:
-    """The deliveries of one channel. Their tags count up from 1 without a gap."""
+    """The settlement state of one channel, whose delivery tags are consecutive from 1."""
 
     def __init__(self) -> None:
         self._settled_up_to = 0
@@ -34,7 +34,7 @@ class Ledger:
         self._to_requeue: list[int] = []
 
     def settle(self, delivery_tag: int, *, requeue: bool) -> bool:
-        """Note how a delivery ended; ``False`` when that was known already, which changes nothing."""
+        """Record an ack or requeue; return ``False`` if the delivery was already settled."""
         if delivery_tag <= self._settled_up_to or delivery_tag in self._settled_above:
             return False
         self._settled_above.add(delivery_tag)
@@ -45,7 +45,7 @@ class Ledger:
         return True
 
     def take(self) -> list[Settlement]:
-        """Return the frames for what was settled since the last call."""
+        """Return the frames for deliveries settled since the last call."""
         while self._settled_up_to + 1 in self._settled_above:
             self._settled_up_to += 1
             self._settled_above.remove(self._settled_up_to)

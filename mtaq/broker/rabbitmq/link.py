@@ -1,8 +1,7 @@
-"""One AMQP connection that comes back by itself, and what its failures are called.
+"""A self-reconnecting AMQP connection, and translation of client library errors.
 
-``aio_pika.RobustConnection`` connects and reconnects, every second, over the nodes in turn; channels are opened on the
-``aiormq`` connection below it and are not restored: who used one opens another. Every foreign exception stops here or
-in ``translated`` and becomes ``BrokerUnavailable``.
+``aio_pika.RobustConnection`` retries every second, rotating through the nodes. Channels are opened on the underlying
+``aiormq`` connection and are not restored, so their users must reopen them.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from mtaq.version import __version__
 
 _LOG = logging.getLogger(__name__)
 
-#: Longest wait for the answer to one AMQP method. A quorum queue that is electing its leader takes seconds.
+#: Timeout for an AMQP RPC. A quorum queue's leader election can take seconds.
 RPC_TIMEOUT_S = 20.0
 
 _RECONNECT_S = 1
@@ -47,7 +46,7 @@ _CLOSE_TIMEOUT_S = 5.0
 
 @contextlib.contextmanager
 def translated(doing: str) -> Iterator[None]:
-    """Turn whatever the client library raises inside into ``BrokerUnavailable``, *doing* first in its text."""
+    """Convert client library exceptions to ``BrokerUnavailable``, prefixed with *action*."""
     try:
         yield
     except TimeoutError as error:
@@ -55,8 +54,7 @@ def translated(doing: str) -> Iterator[None]:
     except CONNECTION_EXCEPTIONS as error:
         raise BrokerUnavailable(f"{doing}: {str(error) or type(error).__name__}") from error
     except asyncio.CancelledError as error:
-        # aiormq ends those who wait on a lost connection with CancelledError; only a task that is being cancelled
-        # may believe it.
+        # aiormq raises CancelledError in waiters when the connection drops, so check for a real cancellation.
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
@@ -64,7 +62,7 @@ def translated(doing: str) -> Iterator[None]:
 
 
 class Link:
-    """A connection for one purpose, opened on first use."""
+    """A publishing or consuming connection, opened on first use."""
 
     def __init__(self, address: RabbitMQAddress, options: BrokerOptions, purpose: str) -> None:
         self._address = address
@@ -82,29 +80,29 @@ class Link:
 
     @property
     def is_open(self) -> bool:
-        """Was it opened? It may be down all the same."""
+        """Whether the link has been opened, even if it is currently down."""
         return self._connection is not None
 
     @property
     def is_up(self) -> bool:
-        """Is there a connection now?"""
+        """Whether the link is currently connected."""
         return self._underlying() is not None
 
     @property
     def is_blocked(self) -> bool:
-        """Has the broker said that it takes nothing (``connection.blocked``)?"""
+        """Whether the broker has sent ``connection.blocked``."""
         wire = self._nodes.wire
         return wire is not None and wire.is_blocked
 
     @property
     def blocked_for(self) -> str:
-        """Why the broker takes nothing, in its own words."""
+        """The broker's reason for blocking the connection."""
         wire = self._nodes.wire
         return wire.reason if wire is not None else ""
 
     @property
     def nodes(self) -> tuple[tuple[str, int], ...]:
-        """The node of this connection, or of the last one; all that there are before the first."""
+        """The current or most recent node, or all nodes before the first connection."""
         return self._address.nodes if self._nodes.current is None else (self._nodes.current,)
 
     @property
@@ -115,50 +113,50 @@ class Link:
         return tuple(int(part) for part in text.split(".") if part.isdigit())
 
     async def open(self) -> None:
-        """Connect, unless that was done; from then on it reconnects by itself.
+        """Connect if not already open. The link then reconnects automatically.
 
         Raises:
-            BrokerUnavailable: No node answered in time, or the login was refused.
+            BrokerUnavailable: No node responded in time, or authentication failed.
         """
         async with self._opening:
             if self._connection is None:
                 self._connection = await self._connect()
 
     async def wait_until_up(self) -> None:
-        """Wait until there is a connection, for ever if need be."""
+        """Wait indefinitely for a connection."""
         while not self.is_up:  # noqa: ASYNC110  # the library's own event is still set when the connection has just gone
             await asyncio.sleep(_LOOK_S)
 
     async def channel(self, *, confirms: bool) -> Channel:
-        """Open a channel on the connection of this moment.
+        """Open a channel on the current connection.
 
         Raises:
-            BrokerUnavailable: There is none, or it does not answer.
+            BrokerUnavailable: The connection is down or unresponsive.
         """
         channel, _ = await self.wired_channel(confirms=confirms)
         return channel
 
     async def wired_channel(self, *, confirms: bool) -> tuple[Channel, Wire]:
-        """As ``channel``, and what is under its connection."""
+        """Open a channel and return it with its connection's ``Wire``."""
         connection, wire = self._underlying(), self._nodes.wire
         if connection is None or wire is None:
             raise BrokerUnavailable(f"not connected to {self._address}")
         with translated("cannot open a channel"):
-            # Not aiormq's own timeout: it stands on wait_for, which before Python 3.12 may swallow a cancellation.
+            # Avoid aiormq's timeout: it uses wait_for, which can swallow a cancellation before Python 3.12.
             async with asyncio.timeout(RPC_TIMEOUT_S):
                 channel = await connection.channel(publisher_confirms=confirms, on_return_raises=False)
         assert isinstance(channel, Channel)
         return channel, wire
 
     async def bare_stream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect to a node for another protocol than AMQP 0-9-1, TLS included; the caller closes it."""
+        """Open a raw TCP or TLS stream to a node, for AMQP 1.0. The caller must close it."""
         named = SSLContextProvider(
             ssl_context=None, ssl_certs=Connection(self._url).ssl_certs, loop=asyncio.get_running_loop()
         )
         return await _Nodes(self._address, self._timeout_s).create(self._url, ssl_context_provider=named)
 
     async def close(self) -> None:
-        """End the connection; never raises and takes a few seconds at most."""
+        """Close the connection within a few seconds. Never raises."""
         connection, self._connection = self._connection, None
         if connection is not None:
             with contextlib.suppress(*CONNECTION_EXCEPTIONS):
@@ -180,17 +178,18 @@ class Link:
             except BaseException as error:
                 await connection.close()
                 if isinstance(error, InvalidFrameError) and "Connection.OpenOk" in str(error):
-                    # The broker said why, and the library has kept no more than that.
+                    # aiormq discards the broker's reason, so list the likely causes.
                     raise BrokerUnavailable(
-                        f"cannot connect to {self._address}: no way into the vhost {self._address.vhost!r}; it does "
-                        "not exist (rabbitmqctl add_vhost), or the user has no permissions there (set_permissions -p)"
+                        f"cannot connect to {self._address}: access denied to vhost {self._address.vhost!r}; it "
+                        "does not exist (rabbitmqctl add_vhost), or the user has no permissions for it "
+                        "(set_permissions -p)"
                     ) from error
                 raise
         return connection
 
 
 class _Connection(RobustConnection):
-    """Has the node that it is connected to in what the library logs, and not always the first."""
+    """Makes the library log the node in use rather than the first configured one."""
 
     def __init__(self, url: URL, nodes: _Nodes, properties: Mapping[str, Any]) -> None:
         super().__init__(url, client_properties=dict(properties), reconnect_interval=_RECONNECT_S)
@@ -203,17 +202,17 @@ class _Connection(RobustConnection):
             connection = self.transport.connection
             connection.url = connection.url.with_host(host).with_port(port)
             if self._was_connected:
-                _LOG.info("connected to %s again", short_url(connection))
+                _LOG.info("reconnected to %s", short_url(connection))
         self._was_connected = True
         await super()._on_connected()
 
 
 class _Nodes(TransportFactory):
-    """Connects to the nodes of a cluster in turn; each attempt begins behind the one tried last.
+    """Connects to cluster nodes in round-robin order.
 
     Attributes:
-        wire: Under the connection that was made last.
-        current: Its node.
+        wire: The ``Wire`` of the latest connection.
+        current: That connection's node.
     """
 
     def __init__(self, address: RabbitMQAddress, timeout_s: float) -> None:
@@ -244,7 +243,7 @@ class _Nodes(TransportFactory):
 
 
 def connection_url(address: RabbitMQAddress, options: BrokerOptions) -> URL:
-    """Return what ``aio_pika`` wants to know as an URL; the nodes beyond the first are not in it."""
+    """Return the ``aio_pika`` URL for the first node."""
     host, port = address.nodes[0]
     login = f"{quote(address.user, safe='')}:{quote(address.password, safe='')}"
     url = URL(

@@ -1,7 +1,7 @@
-"""Which nodes of a cluster keep a queue: asked over AMQP 1.0, which RabbitMQ speaks from 4.0 on, on the same port.
+"""Query quorum queue membership over AMQP 1.0, which RabbitMQ 4 serves on the same port.
 
-AMQP 0-9-1 has no word for it. Requests like ``GET /queues/NAME`` go to the address ``/management`` over a pair of
-links. A node that does not answer as expected leaves us without an answer, never with an error.
+AMQP 0-9-1 does not expose it. Requests such as ``GET /queues/NAME`` go to the ``/management`` address over a link pair.
+Failures give an incomplete result rather than an error.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mtaq.broker.rabbitmq.link import Link
 
 _TIMEOUT_S = 10.0
 _LARGEST_FRAME = 65_536
-_PLENTY = 100_000  # transfers that either side may send: more than there are queues
+_PLENTY = 100_000  # more than any realistic number of queues
 
 # Performatives and sections by descriptor (AMQP 1.0 §2.7, §3.2, §3.5, §5.3.3).
 _OPEN, _BEGIN, _ATTACH, _FLOW, _TRANSFER, _DETACH, _END, _CLOSE = 0x10, 0x11, 0x12, 0x13, 0x14, 0x16, 0x17, 0x18
@@ -26,7 +26,7 @@ _SOURCE, _TARGET, _SASL_INIT, _SASL_OUTCOME, _PROPERTIES, _VALUE = 0x28, 0x29, 0
 
 
 async def queue_members(link: Link, address: RabbitMQAddress, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
-    """Return the nodes that keep each quorum queue of *queues*, as far as it can be known within seconds."""
+    """Return the nodes that replicate each quorum queue, omitting any not known within the timeout."""
     found: dict[str, frozenset[str]] = {}
     with contextlib.suppress(BadFrame, OSError, EOFError, LookupError, ValueError):  # TimeoutError is an OSError
         async with asyncio.timeout(_TIMEOUT_S):
@@ -53,12 +53,12 @@ class _Asking:
         self._asked = 0
 
     async def begin(self, address: RabbitMQAddress) -> None:
-        """Log in and attach the links."""
+        """Authenticate and attach the links."""
         await self._agree(3)  # SASL
         login = f"\0{address.user}\0{address.password}".encode()
         self._writer.write(frame(described(_SASL_INIT, [Symbol("PLAIN"), login]), sasl=True))
         if (await self._next(_SASL_OUTCOME))[_SASL_OUTCOME][0] != 0:
-            raise BadFrame("the login is refused")
+            raise BadFrame("authentication failed")
         await self._agree(0)
         self._send(_OPEN, "mtaq", f"vhost:{address.vhost}", _LARGEST_FRAME)
         self._send(_BEGIN, None, 0, _PLENTY, _PLENTY)
@@ -83,17 +83,17 @@ class _Asking:
                 paired,
             )
         self._send(_FLOW, None, _PLENTY, 0, _PLENTY, 1, None, _PLENTY)
-        await self._next(_FLOW)  # only then it takes requests
+        await self._next(_FLOW)  # wait for link credit
 
     async def get(self, path: str) -> Any:
-        """Return what stands at *path*; a text says why there is nothing."""
+        """Return the resource at *path*, or an error string."""
         number, self._asked = self._asked, self._asked + 1
         request = described(_PROPERTIES, [number, None, path, "GET", "$me"]) + described(_VALUE, None)
         self._send(_TRANSFER, 0, number, b"%d" % number, 0, True, payload=request)
         return (await self._next(_TRANSFER))[_VALUE]
 
     async def end(self) -> None:
-        """Say goodbye, so that RabbitMQ's log does not complain."""
+        """Close cleanly, to avoid a warning in RabbitMQ's log."""
         self._send(_CLOSE)
         await self._next(_CLOSE)
 
@@ -101,17 +101,17 @@ class _Asking:
         header = b"AMQP" + bytes((protocol, 1, 0, 0))
         self._writer.write(header)
         if await self._reader.readexactly(len(header)) != header:
-            raise BadFrame("another protocol")
+            raise BadFrame("unexpected protocol header")
 
     def _send(self, performative: int, *fields: object, payload: bytes = b"") -> None:
         self._writer.write(frame(described(performative, list(fields)) + payload))
 
     async def _next(self, wanted: int) -> dict[int, Any]:
-        """Read up to the performative *wanted*; return its fields and the sections behind it by descriptor."""
+        """Read frames until *performative* arrives; return its fields and sections by descriptor."""
         while True:
             size = body_size(await self._reader.readexactly(HEADER), most=_LARGEST_FRAME)
             parts = decode(await self._reader.readexactly(size))
             if wanted in parts:
                 return parts
             if parts.keys() & {_DETACH, _END, _CLOSE}:
-                raise BadFrame("it ends the conversation")
+                raise BadFrame("the broker closed the session")

@@ -1,8 +1,7 @@
-"""What other programs say of their messages and mtaq has no name for: properties, and headers of any type.
+"""Preserve AMQP properties and headers that mtaq does not model.
 
-A message that is exported, imported or moved keeps them as they were, octet for octet. They travel as a content header
-(AMQP 0-9-1 §4.2.6.1) with nothing else in it; empty for nearly every message. Reading never fails on what a broker
-handed out; ``with_others`` raises ``ValueError`` on what is no such header.
+Export, import and move keep them byte for byte, encoded as a content header (AMQP 0-9-1 §4.2.6.1); for most messages
+there are none. Extraction never fails, but merging raises ``ValueError`` on malformed input.
 """
 
 from __future__ import annotations
@@ -16,29 +15,29 @@ from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER, Properties, plain_value
 _CONTENT = struct.Struct(">HHQH")  # class, weight, size of the body, flags
 _LONG = struct.Struct(">I")
 
-# Flags of a content header, in the order in which the properties follow it.
+# Content header flags, in wire order.
 _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = (1 << bit for bit in range(15, 10, -1))
 _EXPIRATION, _TIMESTAMP, _APP_ID = 1 << 8, 1 << 6, 1 << 3
 _FLAGS = tuple(1 << bit for bit in range(15, 1, -1))
 _SIZES = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
-_NONE = bytes(4)  # a table without headers
+_NONE = bytes(4)
 
-#: Have a name in ``Parcel``, or are the publisher's affair. RabbitMQ refuses the ``user_id`` of anybody else.
+#: Properties that ``QueueMessage`` models or the publisher sets. RabbitMQ rejects another user's ``user_id``.
 _NAMED = {_DELIVERY_MODE, _PRIORITY, 1 << 10, 1 << 7, 1 << 5, 1 << 4}
-#: What says nothing about a delayed message: its time begins anew.
+#: Properties dropped from delayed messages, whose timing starts afresh.
 _OF_ITS_TIME = {_EXPIRATION, _TIMESTAMP}
 _OURS = {_CONTENT_TYPE: b"\x10application/json", _APP_ID: b"\x04mtaq"}
 
 
 def others_of(properties: Properties) -> bytes:
-    """Return what a delivered message has beyond ``Waiting``; empty when mtaq would write all of it itself."""
+    """Return the properties and headers that mtaq would not reproduce itself; empty if there are none."""
     try:
         parts = dict(_parts(properties.payload))
         headers = dict(read_table(parts.pop(_HEADERS, _NONE)))
-    except ValueError:  # others may have published what no library reads
+    except ValueError:  # another publisher may have sent a malformed table
         return b""
     if parts.get(_CONTENT_ENCODING) == bytes((len(GZIP),)) + GZIP.encode():
-        del parts[_CONTENT_ENCODING]  # the body is handed on without it
+        del parts[_CONTENT_ENCODING]  # the body has been decompressed
     left = {flag: value for flag, value in parts.items() if flag not in _NAMED and _OURS.get(flag) != value}
     odd = {
         name: value
@@ -51,11 +50,11 @@ def others_of(properties: Properties) -> bytes:
 
 
 def with_others(header: bytes, others: bytes, *, delayed: bool) -> bytes:
-    """Return the content header *header* with *others* in it; a header that was changed since keeps its new value."""
+    """Merge extra properties into a content header. Headers changed since extraction keep their new value."""
     parts, more = dict(_parts(header)), dict(_parts(others))
     headers = dict(read_table(parts.get(_HEADERS, _NONE)))
     for name, value in read_table(more.pop(_HEADERS, _NONE)):
-        if name not in headers or plain_value(headers[name]) == plain_value(value):  # a number has many forms
+        if name not in headers or plain_value(headers[name]) == plain_value(value):  # keep the original type
             headers[name] = value
     if headers:
         parts[_HEADERS] = _table(headers)
@@ -66,7 +65,7 @@ def with_others(header: bytes, others: bytes, *, delayed: bool) -> bytes:
 
 
 def _is_known(name: bytes, value: bytes) -> bool:
-    """Would mtaq write the same, from what it reads?"""
+    """Return whether decoding and re-encoding the header reproduces it."""
     text, plain = name.decode(errors="replace"), plain_value(value)
     if text == PRIORITY_HEADER and isinstance(plain, int):
         return True
@@ -74,7 +73,7 @@ def _is_known(name: bytes, value: bytes) -> bool:
 
 
 def _parts(payload: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield each property of a content header as it is written, by its flag."""
+    """Yield the flag and raw value of each property in a content header."""
     if len(payload) < _CONTENT.size:
         raise ValueError("not AMQP properties: too short")
     flags, at = _CONTENT.unpack_from(payload)[3], _CONTENT.size
@@ -87,11 +86,11 @@ def _parts(payload: bytes) -> Iterator[tuple[int, bytes]]:
         elif not size:
             size = 1 + int.from_bytes(payload[at : at + 1], "big")
         if at + size > len(payload):
-            raise ValueError("not AMQP properties: they are cut off")
+            raise ValueError("not AMQP properties: truncated")
         yield flag, payload[at : at + size]
         at += size
     if at != len(payload):
-        raise ValueError("not AMQP properties: they end too late")
+        raise ValueError("not AMQP properties: trailing data")
 
 
 def _table(headers: Mapping[bytes, bytes]) -> bytes:

@@ -1,9 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Publishing with confirms: when ``send`` returns, the broker has taken the message.
+"""Publishing with publisher confirms.
 
-Publishes of the whole process share a few confirm channels, each with a bounded window; large bodies have one of
-their own, because a body occupies its channel until it is written. The frames go past the library
-(``broker.rabbitmq.confirms``). Nothing is ever sent twice: on any doubt the caller is told and decides.
+A process shares a few confirm channels, each with a bounded window. Large bodies use a separate channel, because they
+block it while being written. Frames bypass aiormq (``broker.rabbitmq.confirms``). A publish with an uncertain result is
+never retried here; the caller decides.
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ T = TypeVar("T")
 _LANES: Final = 3
 _LARGE_BYTES: Final = 1024 * 1024
 
-#: Each large body under way is held by its publisher until it is confirmed.
+#: Kept small because each large body stays in memory until it is confirmed.
 _LARGE_WINDOW: Final = 4
 
-#: Compressing more than this would stop the event loop for milliseconds.
+#: Larger bodies are compressed in a thread, to avoid blocking the event loop.
 _COMPRESS_ASIDE_BYTES: Final = 256 * 1024
 
-#: From this version on quorum queues hand out strictly by priority, and take none for this one.
+#: Since this version, quorum queues use strict priorities and give messages without one this default.
 _NONE_IS_SINCE, _NONE_IS = (4, 3), 4
 
 
 class _Unroutable(UnconfirmedPublish):
-    """No queue is where it was to go."""
+    """The destination queue does not exist."""
 
 
 class Publisher:
-    """All publishing of one broker.
+    """Publishes all of a process's messages.
 
     Attributes:
-        answered_at: When the broker last said what became of a message, by the loop's clock.
+        answered_at: Event loop time of the last confirm or nack.
     """
 
     def __init__(self, link: Link, topology: Topology, options: BrokerOptions, *, unit_s: float) -> None:
@@ -72,14 +72,14 @@ class Publisher:
         self.answered_at = -math.inf
 
     async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
-        """As ``Broker.publish``. While the broker is away or blocked it fails at once."""
+        """See ``Broker.publish``. Fails immediately while the broker is down or blocked."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
             if parcel.priority >= URGENT and await _by(deadline, self._has_urgent_queue(queue)):
                 try:
                     await self._put(queue, parcel, delay_s, deadline, urgent=True)
                     return
-                except _Unroutable:  # it was deleted behind our back
+                except _Unroutable:  # the urgent queue was deleted
                     self._urgent.forget(queue)
             await self._put(queue, parcel, delay_s, deadline, urgent=False)
         except TimeoutError as error:
@@ -89,7 +89,7 @@ class Publisher:
                 raise
 
     async def close(self) -> None:
-        """End what still runs for publishes that were given up."""
+        """Cancel background checks left by abandoned publishes."""
         looking = list(self._looking.values())
         for task in looking:
             task.cancel()
@@ -101,7 +101,7 @@ class Publisher:
     async def _put(self, queue: str, parcel: Parcel, delay_s: float, deadline: float, *, urgent: bool) -> None:
         if delay_s > 0:
             exchange, key = trip(queue, delay_s, self._unit_s, urgent=urgent)
-            ordered_by = 0  # a rung looks at the time of that message alone which would be handed out next
+            ordered_by = 0  # only the head of a queue expires, so delay queues must stay FIFO
         else:
             exchange, key = self._options.exchange, urgent_queue(queue) if urgent else queue
             ordered_by = self._ordered_by(parcel.priority)
@@ -111,12 +111,12 @@ class Publisher:
         if self._options.encoding == GZIP:
             body = await _compressed(body, INFLATION * most, deadline)
         if len(body) > most:
-            raise TooLarge(f"{len(body)} bytes are more than the broker takes ({most})")
+            raise TooLarge(f"message of {len(body)} bytes exceeds the broker's limit of {most}")
         message_id = parcel.publish_id
         if message_id is None:
             await self._send(exchange, key, body, parcel, next(self._fresh_ids), ordered_by, deadline)
             return
-        # Returned messages are told apart by message_id: two under way with one id could swap their results.
+        # Returns are matched by message_id, so publishes with the same ID must not overlap.
         while (other := self._under_way.get(message_id)) is not None:
             await _by(deadline, other.wait())
         self._under_way[message_id] = asyncio.Event()
@@ -126,7 +126,7 @@ class Publisher:
             self._under_way.pop(message_id).set()
 
     def _ordered_by(self, priority: int) -> int:
-        """Return the AMQP priority for one of ours, of which any is more than none."""
+        """Map a priority to AMQP so that it never ranks below a message without one."""
         if 0 < priority < _NONE_IS and self._options.type == "quorum" and self._link.server_version >= _NONE_IS_SINCE:
             return _NONE_IS
         return priority
@@ -147,31 +147,31 @@ class Publisher:
             )  # fmt: skip
             if parcel.others:
                 header = with_others(header, parcel.others, delayed=exchange != options.exchange)
-        except (ValueError, TypeError, struct.error) as error:  # AMQP cannot say it: names and ids have 255 bytes
-            raise UnconfirmedPublish(f"a message for {key} that cannot be written: {error}") from error
+        except (ValueError, TypeError, struct.error) as error:  # for example, an ID over 255 bytes
+            raise UnconfirmedPublish(f"cannot encode a message for {key}: {error}") from error
         try:
             confirm = await lane.send(method, header, body, message_id, deadline)
         except ChannelNotFoundEntity:
-            self._seen_exchanges = {""}  # one of them was deleted behind our back
+            self._seen_exchanges = {""}  # an exchange was deleted
             raise
         except ChannelPreconditionFailed as refusal:
             _raise_if_too_large(len(body), refusal)
             raise
         self.answered_at = asyncio.get_running_loop().time()
         if confirm == "refused":
-            raise UnconfirmedPublish(f"the broker refused a message for {key}")
+            raise UnconfirmedPublish(f"the broker rejected a message for {key}")
         if confirm == "returned":
-            raise _Unroutable(f"there is no queue for {key}")
+            raise _Unroutable(f"queue {key} does not exist")
 
     def _raise_if_blocked(self) -> None:
         if self._link.is_blocked:
-            raise BrokerUnavailable("the broker is blocked: it is short of memory or disk space")
+            raise BrokerUnavailable("the broker is blocked: it is low on memory or disk space")
 
     async def _look_for(self, exchange: str) -> None:
-        # Publishing to an exchange that is not there would close the channel under everybody else's publishes.
+        # Publishing to a missing exchange would close the channel and fail other publishes.
         self._raise_if_blocked()
         looking = self._looking.get(exchange)
-        if looking is None:  # one look for all who want to know now, and not ended with the first who gives up
+        if looking is None:  # share one check, which outlives a cancelled caller
             looking = self._looking[exchange] = asyncio.create_task(self._is_there(exchange))
             looking.add_done_callback(lambda _: self._looking.pop(exchange))
         await asyncio.wait([looking])
@@ -188,26 +188,26 @@ class Publisher:
             if await self._topology.has_exchange(exchange):
                 self._seen_exchanges.add(exchange)
                 return True
-            if declared == self._topology.times_declared:  # else it may have come while we asked
+            if declared == self._topology.times_declared:  # otherwise it may have just been declared
                 return False
 
 
 async def _by(deadline: float, work: Awaitable[T]) -> T:
-    """Bound a wait that few publishes have; the wait for a confirm needs no timer of its own."""
+    """Await *work* until *deadline*. Used for rare waits; confirms share a single timer."""
     async with asyncio.timeout_at(deadline):
         return await work
 
 
 async def _compressed(body: bytes, most_bytes: int, deadline: float) -> bytes:
     if len(body) > most_bytes:
-        raise TooLarge(f"{len(body)} bytes are more than may be compressed ({most_bytes})")
+        raise TooLarge(f"message of {len(body)} bytes exceeds the uncompressed size limit of {most_bytes}")
     if len(body) > _COMPRESS_ASIDE_BYTES:
         return await _by(deadline, asyncio.to_thread(deflate, body))
     return deflate(body)
 
 
 class _Lane:
-    """One confirm channel, opened when needed and again after it was lost."""
+    """A confirm channel with a publish window, opened and reopened on demand."""
 
     def __init__(self, link: Link, window: int) -> None:
         self._link = link
@@ -218,15 +218,15 @@ class _Lane:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
-        """How many windows do the publishes fill that are under way or wait here?
+        """Return the lane's load, in whole windows.
 
-        Every lane with room left counts the same, so that one is used before the next is begun: the busier a channel,
-        the more of its confirms come in one frame.
+        All lanes with spare capacity return 0, so one fills before the next is used. A busy channel gets more confirms
+        per frame.
         """
         return 0 if self._sending < self._window else 1 + len(self._waiting) // self._window
 
     async def send(self, method: bytes, header: bytes, body: bytes, message_id: str, deadline: float) -> Confirm:
-        """Publish and return the broker's answer. Raises the library's errors, and ``TimeoutError`` at *deadline*."""
+        """Publish and return the confirm. Raises aiormq's exceptions, or ``TimeoutError`` at *deadline*."""
         if self._sending < self._window:
             self._sending += 1
         else:
@@ -245,7 +245,7 @@ class _Lane:
         try:
             await _by(deadline, turn)
         except BaseException:
-            if not turn.cancelled():  # the place came in the same moment
+            if not turn.cancelled():  # the slot was granted just as the wait ended
                 self._pass_place_on()
             raise
 
@@ -268,7 +268,7 @@ _TOO_LARGE: Final = re.compile(r"message size \d+ is larger than configured max 
 
 
 def _raise_if_too_large(size_bytes: int, error: ChannelPreconditionFailed) -> None:
-    """Tell the message that was too large from those that only shared its channel."""
+    """Raise ``TooLarge`` if this message, rather than another on its channel, exceeded the limit."""
     found = _TOO_LARGE.search(str(error))
     if found and size_bytes > int(found[1]):
-        raise TooLarge(f"{size_bytes} bytes are more than the broker takes ({found[1]})") from error
+        raise TooLarge(f"message of {size_bytes} bytes exceeds the broker's limit of {found[1]}") from error

@@ -1,8 +1,7 @@
-"""What the client libraries have to say about connections and channels: once, in one line, and for an operator.
+"""Deduplicate and simplify the AMQP client libraries' connection logs.
 
-They log every attempt to connect, each twice, every second, for every connection; every loss with a traceback; and
-objects by their address in memory. That the broker is away is told by ``broker.lost``; why, by the first line of each
-kind here. Whatever is not known here passes unchanged.
+The libraries log every reconnect attempt twice, with tracebacks and object addresses. ``broker.lost`` already reports
+the outage, so only the first line of each kind is kept. Unrecognized messages pass unchanged.
 """
 
 from __future__ import annotations
@@ -14,35 +13,35 @@ from collections.abc import Callable
 
 from aiormq.exceptions import ConnectionClosed
 
-#: The same words again within this time are not repeated.
+#: Identical messages are suppressed for this long.
 REPEAT_S = 600.0
 _MOST_REMEMBERED = 100
 
-#: So soon the other connections of a process say the same; later it is news.
+#: Within this interval, a repeat is the same event seen by another connection.
 _TOGETHER_S = 5.0
 
 _LOGGERS = ("aiormq.connection", "aiormq.channel", "aio_pika.robust_connection")
-#: Beginnings of messages, as the libraries write them.
+#: Prefixes of library messages that are dropped.
 _TOLD_OTHERWISE = (
-    "error when creating transport: ",  # the attempt that failed says so itself
-    "Closing channel ",  # behind a method that had no answer: who wanted it says so
-    "Consumer %r cancelled by the broker",  # the consumer says which queue it is
-    "Got frame for closed channel ",  # of no interest to anybody
+    "error when creating transport: ",  # logged by the connection attempt
+    "Closing channel ",  # logged by the caller whose RPC timed out
+    "Consumer %r cancelled by the broker",  # logged by the consumer, with the queue name
+    "Got frame for closed channel ",  # harmless
 )
 _LOST = "Cancelling cause reader exited abnormally"
 _KNOWN = ("Unexpected connection close from remote ", "Connection attempt to ", "connection lost: ")
 _CLOSED = 'Unexpected connection close from remote "%s", Connection.Close('
-#: Those that name a connection, and the same in plain words; what stands behind the connection is kept.
+#: Clearer replacements for messages that name a connection; the other arguments are kept.
 _PLAINLY = {
-    "Server connection %r was stuck. ": "connection lost: no word from %s in %d seconds",
-    "Connection %r was blocked by: ": "%s takes no messages until it has room again: %s",
-    "Connection %r was unblocked": "%s takes messages again",
+    "Server connection %r was stuck. ": "connection lost: no response from %s in %d seconds",
+    "Connection %r was blocked by: ": "%s is blocking publishers: %s",
+    "Connection %r was unblocked": "%s is accepting messages again",
 }
 _LOGIN, _DEFAULTS = re.compile(r"(?<=://)[^@/]*@"), re.compile(r"(/%2F|/)?(\?.*)?$")
 
 
 class OutageFilter(logging.Filter):
-    """Thins out the log of the libraries."""
+    """Suppresses repeated and redundant library log records."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
@@ -50,12 +49,12 @@ class OutageFilter(logging.Filter):
         self._told_at: dict[str, float] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Shall *record* be logged? One with a traceback may be put into shorter words."""
+        """Return whether to log *record*, shortening its message where possible."""
         words = str(record.msg)
         if words.startswith(_TOLD_OTHERWISE):
             return False
         if words.startswith(_LOST) and record.exc_info is not None:
-            if isinstance(record.exc_info[1], ConnectionClosed):  # the broker said why, in the line before
+            if isinstance(record.exc_info[1], ConnectionClosed):  # the broker's reason was just logged
                 return False
             record.msg, record.args, record.exc_info = "connection lost: %s", (record.exc_info[1],), None
             words = record.msg
@@ -85,7 +84,7 @@ class OutageFilter(logging.Filter):
 
 
 def short_url(connection: object) -> str:
-    """Return where *connection* goes: without login, parameters and the usual vhost."""
+    """Return the connection's URL without credentials, parameters or the default vhost."""
     return _DEFAULTS.sub("", _LOGIN.sub("", str(connection)), count=1)
 
 
@@ -93,6 +92,6 @@ _FILTER = OutageFilter()
 
 
 def quieten() -> None:
-    """Thin out what the libraries log in this process; again is harmless."""
+    """Install the filter on the libraries' loggers. Safe to call repeatedly."""
     for name in _LOGGERS:
         logging.getLogger(name).addFilter(_FILTER)

@@ -1,17 +1,15 @@
-"""Looks through a queue, or the rungs of a delay ladder, and moves some of the waiting messages.
+"""Scan a queue or its delay ladder, moving or deleting selected messages.
 
-RabbitMQ hands out a queue in order or not at all, so everything is taken, and what is not wanted is held unacknowledged
-until the end. Then the channels are closed: a quorum queue puts what one consumer held back at its head in the old
-order, each message with the rest of its time (with a delivery limit, which ours all have). Nothing else keeps order and
-time: what is given back message by message comes back shuffled, behind one that waits longer, and an unwanted message
-would be handed out again at once. One channel takes over from another, because RabbitMQ searches all that a channel
-holds for each ack of one of them; where nothing is acked they are large. They are closed in their order; after a crash
-that is left to chance, and some of what was held may come out late, by what lies between the first and the last of it.
+RabbitMQ has no random access, so a scan consumes everything and holds unselected messages unacknowledged. Closing the
+channel then restores them to the head of a quorum queue (given a delivery limit, which ours have) with their order and
+remaining TTL. Requeuing them one by one would reorder them and redeliver them immediately.
 
-A held message cannot expire. When it should leave its rung it is given back, and the queue sends it on at once. Rungs
-are looked through from the highest to the lowest, because messages only move down. Only when more is held than fits is
-something published again with what is left of its delay. Memory: the tags of what is held, and the bodies of what is
-being published.
+Each ack costs a search of the channel's held messages, so the scan rotates through channels, using larger ones while
+nothing is acked. They are closed in order; after a crash the order is arbitrary and some messages may be late.
+
+A held message cannot expire, so it is requeued when it is due. Rungs are scanned from the top because messages only
+move down. If the channels are full, further messages are republished with their remaining delay. Only delivery tags and
+bodies being published stay in memory.
 
 Every scan counts against the queue's delivery limit; ``delivery_limit`` explains how messages are kept below it.
 """
@@ -39,17 +37,16 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.parcel import OUTBOX_TYPE, URGENT, Depth, Parcel, Scanned, copied, urgent_queue
 
-#: What comes out by itself within this time is left alone.
+#: Messages that are due within this time are not scanned.
 SOON_S = 4.0
-#: Messages that one channel holds: as many as fit into so many bytes, and more where nothing was acked so far. And
-#: channels, one after the other.
+#: A channel's prefetch is as many messages as fit in ``PREFETCH_BYTES``, within these bounds.
 MOST_PREFETCH, MOST_UNTOUCHED, LEAST_PREFETCH = 1000, 20_000, 50
 PREFETCH_BYTES = 32 * 1024 * 1024
 MOST_CHANNELS = 400
 
 PUBLISH_TIMEOUT_S = 30.0
-#: Without a message for so long, although some could come, the queue is asked whether it has any. When it has and gives
-#: none for the second time, somebody else must have them.
+#: After this long without a delivery, check whether the queue is empty. If it is not but stays silent for
+#: ``MAX_IDLE_S``, another consumer has the messages.
 IDLE_S = 0.5
 _TICK_S = 0.2
 _CLOSE_TIMEOUT_S = 30.0
@@ -58,12 +55,12 @@ _GIVEN_BACK_S, _GIVEN_BACK_LOOKS = 0.02, 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScanOrder:
-    """What is to be done; the arguments of ``Broker.scan`` and some settings.
+    """The arguments of ``Broker.scan``, plus adapter settings.
 
     Attributes:
-        queue: As ``scan`` has it; the target of the ladder.
-        limit_bytes: Most that a compressed body may hold.
-        unit_s: The ladder's smallest step.
+        queue: The queue to scan, or the ladder's target queue.
+        limit_bytes: Maximum decompressed body size.
+        unit_s: The ladder's shortest delay.
     """
 
     queue: str
@@ -76,7 +73,7 @@ class ScanOrder:
 
 
 class RabbitMQWaiting(NamedTuple):
-    """A message as ``choose`` sees it; fits ``mtaq.model.parcel.Waiting``."""
+    """A ``ScannedMessage`` from RabbitMQ."""
 
     queue: str
     properties: Properties
@@ -101,7 +98,7 @@ class RabbitMQWaiting(NamedTuple):
 
     @property
     def priority(self) -> int:
-        """With which it was published; at least that of its queue."""
+        """The published priority, raised to urgent for messages in the urgent queue."""
         return max(self.properties.priority, self.least_priority)
 
     @property
@@ -111,12 +108,12 @@ class RabbitMQWaiting(NamedTuple):
 
     @property
     def others(self) -> bytes:
-        """What else its publisher said."""
+        """Properties and headers that mtaq does not model."""
         return others_of(self.properties)
 
 
 class Sweeper:
-    """Looks through queues of one broker."""
+    """Scans the queues of one broker."""
 
     def __init__(
         self, link: Link, topology: Topology, publish: Callable[..., Awaitable[None]], guard: DeliveryLimitGuard
@@ -127,10 +124,10 @@ class Sweeper:
         self._publish = publish
 
     async def scan_queue(self, work: ScanOrder) -> Scanned:
-        """Look through ``work.queue`` itself, its urgent messages first."""
+        """Scan the ready messages, starting with the urgent queue."""
         depth = await self._topology.depth(work.queue)
         if depth is None:
-            raise UnconfirmedPublish(f"there is no queue {work.queue}")
+            raise UnconfirmedPublish(f"queue {work.queue} does not exist")
         total = Scanned()
         if await self._topology.has_exchange(rung_name(work.queue, 0)):
             urgent = await self._topology.depth(urgent_queue(work.queue))
@@ -140,7 +137,7 @@ class Sweeper:
         return total if left == 0 else total + await self._scan(work, work.queue, None, depth, left)
 
     async def scan_ladder(self, work: ScanOrder) -> Scanned:
-        """Look through the ladder of ``work.queue``."""
+        """Scan the delay queues, longest delay first."""
         total = Scanned()
         for number in reversed(range(RUNGS)):
             left = None if work.most is None else work.most - total.seen
@@ -173,7 +170,7 @@ class Sweeper:
             renewal_count=renewal_count,
         )
         try:
-            with translated(f"looking through {queue}"):
+            with translated(f"scanning {queue}"):
                 await scan.run(lambda: self._is_empty(queue))
         finally:
             await scan.close()
@@ -181,10 +178,7 @@ class Sweeper:
         return scan.scanned()
 
     async def _wait_given_back(self, queue: str, consumers: int, held: int) -> None:
-        """Wait a while until the queue has noticed that the channel is closed: what was held is there again then.
-
-        Unless it has other *consumers*, which may take that at once.
-        """
+        """Wait briefly until the held messages are ready again, unless other *consumers* may take them first."""
         for _ in range(_GIVEN_BACK_LOOKS):
             depth = await self._topology.depth(queue)
             if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held)):
@@ -193,12 +187,12 @@ class Sweeper:
 
     async def _is_empty(self, queue: str) -> bool:
         depth = await self._topology.depth(queue)
-        # Without consumers it is no answer: we are one.
+        # We are a consumer, so a count of zero means that the figures are unreliable.
         return depth is None or (depth.ready == 0 and depth.consumers > 0)
 
 
 class _Scan:
-    """The way through one queue."""
+    """A single pass over one queue."""
 
     def __init__(
         self,
@@ -232,19 +226,19 @@ class _Scan:
         self._heard_at = self._loop.time()
 
     def scanned(self) -> Scanned:
-        """Return what it came to."""
+        """Return the scan's counts."""
         return Scanned(self._seen, self._moved, self._refused)
 
     @property
     def held_count(self) -> int:
-        """How many messages are held."""
+        """The number of messages held."""
         return sum(holder.held_count for holder in self._holders)
 
     async def run(self, is_empty: Callable[[], Awaitable[bool]]) -> None:
-        """Go through it once, and wait for what is being published."""
+        """Scan the queue and wait for pending publishes."""
         while not await self._is_over(is_empty):
             if any(holder.is_closed for holder in self._holders):
-                raise BrokerUnavailable(f"looking through {self._queue}: a channel was closed")
+                raise BrokerUnavailable(f"scanning {self._queue}: a channel was closed")
             if not self._holders or (self._holders[-1].is_full and len(self._holders) < MOST_CHANNELS):
                 await self._take_over()
             with contextlib.suppress(TimeoutError):
@@ -260,20 +254,20 @@ class _Scan:
             raise self._failure
 
     async def close(self) -> None:
-        """Give back what is held: everything that was not acknowledged."""
-        self._expected = self._seen  # what still comes is only held
+        """Close the channels, requeuing all held messages."""
+        self._expected = self._seen  # only hold any further deliveries
         with contextlib.suppress(BrokerUnavailable), translated("cancelling a consumer"):
             await self._stop_if_renewing()
         self._renewal_count = math.inf  # too late to acknowledge the original
-        if self._tasks:  # what is being published is not held any more once that is known, or it would be there twice
+        if self._tasks:  # let pending moves finish and ack, or they would be duplicated
             _, unfinished = await asyncio.wait(self._tasks, timeout=PUBLISH_TIMEOUT_S)
             for task in unfinished:
                 task.cancel()
-        for holder in self._holders:  # all acks first: closing takes a while
+        for holder in self._holders:  # send all acks first, because closing is slow
             holder.settle()
         with contextlib.suppress(BrokerUnavailable), translated("closing a channel"):
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-                for holder in self._holders:  # else the last one got what the first gives back, behind its own
+                for holder in self._holders:  # or the last channel would receive requeued messages out of order
                     await holder.stop()
                 for holder in self._holders:
                     await holder.close()
@@ -294,12 +288,12 @@ class _Scan:
             return True
         if not await is_empty():
             return False
-        # What the queue has given away may still be on its way to us; the answer to anything asked now comes behind it.
+        # Deliveries may still be in transit; a round trip flushes them.
         await self._holders[-1].wait_for_answer()
         return self._heard_at == heard_at
 
     async def _take_over(self) -> None:
-        """Have one channel more, which goes on where the last one ended."""
+        """Continue the scan on a new channel."""
         channel, wire = await self._link.wired_channel(confirms=False)
         average = self._bytes // max(self._seen, 1)
         fitting = PREFETCH_BYTES // max(average, 1)
@@ -308,8 +302,8 @@ class _Scan:
         is_last = len(self._holders) + 1 >= MOST_CHANNELS
         holder = Holder(channel, wire, prefetch, self._receive, self._changed.set, is_last=is_last)
         older = self._holders[-1:]
-        self._holders.append(holder)  # before anything comes: what no further holder follows must not fill itself
-        for one in older:  # else it got something newer later, and that came back before what is older
+        self._holders.append(holder)  # before deliveries arrive, so that the last channel never fills up
+        for one in older:  # stop it first to preserve the message order
             await one.stop()
         await holder.start(self._queue)
         self._heard_at = self._loop.time()
@@ -388,7 +382,7 @@ class _Scan:
     async def _put_back(
         self, holder: Holder, delivery: HandedOut, found: RabbitMQWaiting, leaves: Leaves | None
     ) -> None:
-        """Publish again what no more can be held, to where it is on its way to or where it was."""
+        """Republish a message that cannot be held, with its remaining delay."""
         parcel = copied(found, {**found.headers, **self._work.again}, type=OUTBOX_TYPE)
         if await self._published(self._work.queue, parcel, _left_s(leaves)):
             holder.ack(delivery.tag)

@@ -1,7 +1,7 @@
-"""Which queues and exchanges must exist, and do they?
+"""Plan, declare and verify RabbitMQ queues, exchanges and bindings.
 
-``plan`` decides and is pure; ``Topology`` asks the broker, creates what is missing and verifies the rest by declaring
-it again. Whatever exists with other arguments ends in ``TopologyMismatch``, in words for the operator.
+``plan_topology`` is pure. ``Topology`` creates missing objects and verifies existing ones by redeclaring them;
+conflicting arguments raise ``TopologyMismatch``.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from mtaq.model.parcel import Depth, QueueSpec, urgent_queue
 
 _LOG = logging.getLogger(__name__)
 
-#: Absent, RabbitMQ 4 drops a message after 20 returns; -1 makes 3.10 drop it at the first.
+#: Without a limit, RabbitMQ 4 drops a message after 20 requeues; with -1, 3.10 drops it after the first.
 DELIVERY_LIMIT = 1_000_000
 
 _DECLARE_TIMEOUT_S = 60.0
 _CLOSE_TIMEOUT_S = 5.0
 
-#: RabbitMQ calls a quorum queue empty, and without consumers, that was busy for a quarter of a second when it asked it.
+#: RabbitMQ reports zero messages and consumers for a quorum queue that takes 250 ms to respond.
 _SILENT_S = 0.2
 _DEPTH_TIMEOUT_S = 60.0
 
@@ -49,7 +49,7 @@ class QueuePlan:
     """A queue and its arguments.
 
     Attributes:
-        optional: Everything works without it, and some of it worse.
+        optional: Whether mtaq can run without it, with reduced functionality.
     """
 
     name: str
@@ -68,7 +68,7 @@ class ExchangePlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BindingPlan:
-    """A way out of an exchange, to a queue or to another exchange."""
+    """A binding from an exchange to a queue or another exchange."""
 
     exchange: str
     key: str
@@ -78,7 +78,7 @@ class BindingPlan:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Everything that must exist, in the order in which it can be declared."""
+    """The required topology, in declaration order."""
 
     queues: Sequence[QueuePlan]
     exchanges: Sequence[ExchangePlan]
@@ -86,7 +86,7 @@ class Plan:
 
 
 def plan(specs: Sequence[QueueSpec], options: BrokerOptions, *, unit_s: float = 1.0) -> Plan:
-    """Say what must exist for *specs*; *unit_s* is the ladder's smallest step."""
+    """Return the topology needed for *specs*; *unit_s* is the ladder's shortest delay."""
     queues = [_queue(spec, options) for spec in specs]
     exchanges = [ExchangePlan(name=options.exchange, type="direct")] if options.exchange else []
     bindings = [BindingPlan(exchange=options.exchange, key=s.name, to=s.name) for s in specs if options.exchange]
@@ -114,7 +114,7 @@ def plan(specs: Sequence[QueueSpec], options: BrokerOptions, *, unit_s: float = 
 
 
 def urgent_binding(outbox: str) -> BindingPlan:
-    """Return how urgent messages leave the ladder of *outbox*."""
+    """Return the binding from the delay ladder of *outbox* to its urgent queue."""
     return BindingPlan(exchange=rung_name(outbox, 0), key=urgent_key(), to=urgent_queue(outbox))
 
 
@@ -127,7 +127,7 @@ def _queue(spec: QueueSpec, options: BrokerOptions) -> QueuePlan:
         arguments["x-max-length"] = 0
     if spec.dead_letter_to is not None:
         arguments |= _dead_lettering("", spec.dead_letter_to, safely=quorum)
-    if options.max_priority is not None and not quorum:  # no version takes it for a quorum queue
+    if options.max_priority is not None and not quorum:  # quorum queues reject this argument
         arguments["x-max-priority"] = options.max_priority
     return QueuePlan(name=spec.name, durable=quorum or options.durable, arguments=arguments)
 
@@ -152,10 +152,10 @@ def _dead_lettering(exchange: str, key: str | None, *, safely: bool) -> dict[str
 
 
 class Topology:
-    """Makes a plan true on a broker.
+    """Declares and inspects the topology on a broker.
 
     Attributes:
-        times_declared: How often that was done.
+        times_declared: The number of successful ``declare`` calls.
     """
 
     def __init__(self, link: Link, options: BrokerOptions, *, unit_s: float) -> None:
@@ -168,7 +168,7 @@ class Topology:
         self.times_declared = 0
 
     async def declare(self, specs: Sequence[QueueSpec]) -> bool:
-        """As ``Broker.declare``."""
+        """Create or verify the queues; see ``Broker.declare``."""
         with translated("cannot declare the queues"):
             async with self._busy, asyncio.timeout(_DECLARE_TIMEOUT_S):
                 wanted = plan(specs, self._options, unit_s=self._unit_s)
@@ -176,37 +176,37 @@ class Topology:
                     created = await (self._make(wanted) if self._options.declare else self._look(wanted))
                     self.times_declared += 1
                     return created
-                except (ValueError, TypeError) as error:  # AMQP allows 255 octets, and not every one
-                    raise TopologyMismatch(f"a name that no queue can have: {error}") from error
+                except (ValueError, TypeError) as error:  # AMQP restricts name length and characters
+                    raise TopologyMismatch(f"invalid queue name: {error}") from error
                 finally:
                     await self._close()
 
     async def has_exchange(self, name: str) -> bool:
-        """Does the exchange exist? Asked on a channel of its own, so that nobody waits for who asks for another."""
-        with translated(f"cannot look for exchange {name}"):
+        """Return whether an exchange exists, using a separate channel so that checks can run concurrently."""
+        with translated(f"cannot check exchange {name}"):
             channel = await self._link.channel(confirms=False)
             try:
                 async with asyncio.timeout(RPC_TIMEOUT_S):
                     await channel.rpc(Exchange.Declare(exchange=name, passive=True))
             except ChannelNotFoundEntity:
                 return False
-            except ChannelAccessRefused:  # RabbitMQ 4.2.6 and 4.3.0 let only those look who may create it
+            except ChannelAccessRefused:  # RabbitMQ 4.2.6 and 4.3.0 require configure permission for this
                 return True
             finally:
                 await _end(channel)
         return True
 
     async def has_urgent(self, outbox: str) -> bool | None:
-        """Has *outbox* a queue for urgent messages? ``None`` when it is no outbox: it has no ladder.
+        """Return whether *outbox* has an urgent queue, or ``None`` if it has no delay ladder.
 
-        Asked by binding it to the ladder, which changes nothing where that was done. Where somebody made the queue and
-        did not bind it, what leaves the ladder would find no way out.
+        The check is an idempotent bind, because delayed urgent mail would be unroutable if the queue existed but was
+        not bound.
         """
-        with translated(f"cannot look for the urgent messages of {outbox}"):
+        with translated(f"cannot check the urgent queue of {outbox}"):
             async with self._busy:
                 try:
                     return await self._binds_urgent(urgent_binding(outbox))
-                except (TopologyMismatch, ValueError, TypeError):  # we may not look; or no queue has such a name
+                except (TopologyMismatch, ValueError, TypeError):  # no permission, or an invalid name
                     return None
                 finally:
                     await self._close()
@@ -218,13 +218,13 @@ class Topology:
             await self._ask("", _bind(binding))
         except ChannelNotFoundEntity:
             return False
-        except TopologyMismatch:  # we may not bind: then somebody else has seen to it
+        except TopologyMismatch:  # no permission to bind; assume that an administrator has
             return await self._exists(Queue.Declare(queue=binding.to, passive=True))
         return True
 
     async def depth(self, queue: str) -> Depth | None:
-        """Return how much lies in *queue*, its ladder aside; ``None`` when it does not exist."""
-        with translated(f"cannot look at queue {queue}"):
+        """Return the depth of *queue*, excluding its delay queues, or ``None`` if it does not exist."""
+        with translated(f"cannot inspect queue {queue}"):
             async with self._busy, asyncio.timeout(_DEPTH_TIMEOUT_S):
                 while True:
                     began_s = time.monotonic()
@@ -252,7 +252,7 @@ class Topology:
         return created
 
     async def _declare(self, queue: QueuePlan) -> None:
-        """Declare *queue*; one that may be forgotten is durable where the broker has it, or takes it, only so."""
+        """Declare *queue*, making a transient queue durable if the broker requires it."""
         what = f"queue {queue.name!r}"
         if not queue.durable and not self._only_durable:
             try:
@@ -264,11 +264,9 @@ class Topology:
             except ConnectionInternalError as error:
                 if not _is_forbidden(error):
                     raise
-                _LOG.warning(
-                    "this RabbitMQ takes no transient queues: with rabbitmq-durable false they are durable too"
-                )
+                _LOG.warning("this RabbitMQ does not allow transient queues; ignoring rabbitmq-durable false")
                 self._only_durable = True
-                await self._link.wait_until_up()  # that was the end of the connection
+                await self._link.wait_until_up()  # the error closed the connection
         await self._ask(what, _queue_declare(queue, durable=True))
 
     async def _look(self, wanted: Plan) -> bool:
@@ -281,7 +279,7 @@ class Topology:
                     f"exchange {one.exchange} with key {one.key}" for one in wanted.bindings if one.to == queue.name
                 ]
                 _LOG.warning(
-                    "%s. Bind it to %s. Until then urgent mail waits with the rest", missing, " and ".join(ways)
+                    "%s. Bind it to %s. Until then urgent mail is not prioritized", missing, " and ".join(ways)
                 )
         for exchange in wanted.exchanges:
             if not await self._exists(Exchange.Declare(exchange=exchange.name, passive=True)):
@@ -297,7 +295,7 @@ class Topology:
         return True
 
     async def _ask(self, what: str, method: Frame) -> object:
-        if self._channel is None or self._channel.is_closed:  # a refusal closes the channel it came on
+        if self._channel is None or self._channel.is_closed:  # an error closes its channel
             self._channel = await self._link.channel(confirms=False)
         try:
             async with asyncio.timeout(RPC_TIMEOUT_S):
@@ -305,7 +303,7 @@ class Topology:
         except ChannelPreconditionFailed as error:
             raise TopologyMismatch(explain(what, str(error))) from error
         except (ChannelAccessRefused, ChannelLockedResource) as error:
-            raise AccessRefused(f"{what}: the broker refuses it: {error}") from error
+            raise AccessRefused(f"{what}: rejected by the broker: {error}") from error
 
     async def _close(self) -> None:
         channel, self._channel = self._channel, None
@@ -340,19 +338,19 @@ def _is_about_durable(error: TopologyMismatch) -> bool:
 
 
 def _is_forbidden(error: ConnectionInternalError) -> bool:
-    """Is a deprecated feature switched off (541), and not a node in trouble, which answers with the same code?"""
+    """Return whether error 541 means a disabled deprecated feature rather than a node failure."""
     return "deprecated" in str(error)
 
 
 def explain(what: str, reply_text: str) -> str:
-    """Turn the broker's PRECONDITION_FAILED about *what* into which argument differs, and how to mend it."""
+    """Turn a PRECONDITION_FAILED reply into a message that names the conflicting argument and the fix."""
     found = _INEQUIVALENT.search(reply_text)
     if found is None:
-        return f"{what}: the broker refuses it: {reply_text.removeprefix('PRECONDITION_FAILED - ')}"
-    difference = f"its {found['argument']} is {found['theirs']}, wanted: {found['ours'].removeprefix('the value ')}"
+        return f"{what}: rejected by the broker: {reply_text.removeprefix('PRECONDITION_FAILED - ')}"
+    difference = f"its {found['argument']} is {found['theirs']}, expected {found['ours'].removeprefix('the value ')}"
     return (
-        f"{what} exists with other arguments: {difference}. Arguments cannot be changed: use another vhost, or a"
-        " new name and drain the old one, or delete it once it is empty; or set what differs as it is there"
+        f"{what} exists with different arguments: {difference}. Arguments cannot be changed: use another vhost, "
+        "use a new name and drain the old one, delete it once it is empty, or change the configuration to match"
     )
 
 

@@ -1,8 +1,8 @@
-"""The second queue of an outbox, in which urgent messages pass the others on every version and type of queue.
+"""A separate queue for urgent outbox messages, which works on every RabbitMQ version and queue type.
 
-Quorum queues know no priorities before RabbitMQ 4.0, two classes from then on, and many that are served strictly since
-4.3. So urgent messages have a queue of their own, and who consumes the outbox consumes both, each with its part of the
-prefetch: neither kind waits for the other. Where there is no such queue, messages go into the outbox as ever.
+Quorum queues have no priorities before 4.0, two levels until 4.3, and strict priorities since. Consumers therefore read
+both queues with separate shares of the prefetch, so neither starves the other. If the urgent queue is missing, all
+messages use the outbox.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.parcel import URGENT, Consumed, urgent_queue
 
-#: A queue that is not there is looked for again after this time: it may be made at any moment.
+#: How often to check whether a missing urgent queue has been created.
 AGAIN_S = 60.0
 _RETRY_S = 1.0
 
 
 class UrgentQueues:
-    """Which queues have one, as far as it was asked."""
+    """Caches which queues have an urgent queue."""
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
@@ -32,14 +32,14 @@ class UrgentQueues:
         self._asking = asyncio.Lock()
 
     async def has(self, queue: str) -> bool | None:
-        """Has *queue* one? ``None`` when it is no outbox.
+        """Return whether *queue* has an urgent queue, or ``None`` if it is not an outbox.
 
         Raises:
-            BrokerUnavailable: No answer.
+            BrokerUnavailable: The broker did not respond.
         """
         found = self._known(queue)
         if found is None:
-            async with self._asking:  # many ask at once for the first time
+            async with self._asking:  # coalesce concurrent cache misses
                 found = self._known(queue)
                 if found is None:
                     found = await self._topology.has_urgent(queue), time.monotonic() + AGAIN_S
@@ -47,7 +47,7 @@ class UrgentQueues:
         return found[0]
 
     def forget(self, queue: str) -> None:
-        """It was not there: use none for a while."""
+        """Treat the urgent queue as missing until the next recheck."""
         self._found[queue] = False, time.monotonic() + AGAIN_S
 
     def _known(self, queue: str) -> tuple[bool | None, float] | None:
@@ -56,14 +56,14 @@ class UrgentQueues:
 
 
 class Begin(Protocol):
-    """Begins to consume one queue."""
+    """Creates a consumer for a single queue."""
 
     def __call__(self, queue: str, prefetch: int, on_message: Callable[[Consumed], None]) -> RabbitMQConsumer:
-        """As ``Broker.consume``."""
+        """Start consuming; see ``Broker.consume``."""
 
 
 class UrgentFirst:
-    """A ``Consumer`` of a queue, and of its urgent messages as soon as they have a queue of their own."""
+    """Consumes a queue and, once it exists, its urgent queue."""
 
     def __init__(
         self,
@@ -85,12 +85,12 @@ class UrgentFirst:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Take nothing more; what was handed out may still be settled."""
+        """Stop consuming; delivered messages can still be acknowledged."""
         await self._end()
         await asyncio.gather(*(one.stop() for one in self._running))
 
     async def close(self) -> None:
-        """Stop at once; what is not settled goes back."""
+        """Stop immediately, requeuing unacknowledged messages."""
         await self._end()
         await asyncio.gather(*(one.close() for one in self._running))
 
@@ -120,8 +120,8 @@ class UrgentFirst:
                 return await self._urgent.has(self._queue)
             except BrokerUnavailable:
                 pass
-            except Exception as error:  # whatever it is, consumption must not end in silence
-                report(f"error while looking for the urgent messages of {self._queue}", error)
+            except Exception as error:  # the consumer must not die silently
+                report(f"error while checking the urgent queue of {self._queue}", error)
             await asyncio.sleep(_RETRY_S)
 
     def _receive_urgent(self, consumed: Consumed) -> None:

@@ -1,10 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Between a connection's socket and ``aiormq``: takes out the frames of channels that are worked past the library.
+"""A protocol shim that intercepts message frames before they reach ``aiormq``.
 
-``aiormq`` gives every frame two task switches, several futures and an object with named fields; that is fine for a
-declaration, and most of the cost of a message. So connecting, channels, heartbeats and whatever is asked and answered
-stay its work, while the frames of messages go to whoever has tapped their channel. What no tap takes, and whatever
-does not look like AMQP, goes on to the library, bytes unchanged.
+``aiormq`` spends two task switches and several allocations per frame, which would dominate the cost of a message. It
+still handles connections, channels, heartbeats and RPCs, while message frames go to a per-channel handler (a *tap*).
+Everything else is forwarded unchanged.
 """
 
 from __future__ import annotations
@@ -30,19 +29,19 @@ from mtaq.broker.rabbitmq.frames import (
     UNBLOCKED,
 )
 
-#: The library ends a connection on which it hears nothing: so often it hears that the rest is alive.
+#: aiormq drops a connection that seems silent, so it gets synthetic heartbeats while frames are intercepted.
 _TELL_ALIVE_S: Final = 1.0
 
-#: Takes type and payload of a frame, or says ``False``: then the library gets it.
+#: Receives a frame's type and payload; returns ``False`` to forward the frame to aiormq.
 Tap = Callable[[int, bytes], bool]
 
 
 class Wire(asyncio.Protocol):
-    """One connection. Put under a stream that was just opened, before anything is read from it.
+    """The shim for one connection. Install it on a new transport before anything is read.
 
     Attributes:
-        is_blocked: RabbitMQ has said that it takes nothing (``connection.blocked``).
-        reason: What RabbitMQ gave as the reason for that.
+        is_blocked: Whether RabbitMQ has sent ``connection.blocked``.
+        reason: RabbitMQ's reason for blocking.
     """
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
@@ -60,33 +59,33 @@ class Wire(asyncio.Protocol):
         transport.set_protocol(self)
 
     def tap(self, channel: int, tap: Tap) -> None:
-        """Hand what comes on *channel* to *tap* first, until the channel ends."""
+        """Offer the frames of *channel* to *tap* until the channel closes."""
         self._taps[channel] = tap
 
     def of(self, channel: Channel) -> ChannelWire:
-        """Return what writes on *channel*, which was just opened."""
+        """Return the writer for a newly opened *channel*."""
         wire = self._channels[channel.number] = ChannelWire(self, channel)
         return wire
 
     def write(self, *frames: bytes | memoryview) -> None:
-        """Send whole frames, in parts or not, together with what else is written before the loop's next turn.
+        """Buffer complete frames, to be sent together on the next event loop iteration.
 
-        On a connection that is lost they are lost as well.
+        They are silently dropped if the connection is lost.
         """
         if not self._unsent:
             self._loop.call_soon(self.flush)
         self._unsent += frames
 
     def flush(self) -> None:
-        """Send what was written."""
+        """Send the buffered frames."""
         unsent, self._unsent = self._unsent, []
         if unsent and not self._transport.is_closing():
             self._transport.writelines(unsent)
 
-    # The transport's calls.
+    # asyncio.Protocol callbacks.
 
     def data_received(self, data: bytes) -> None:
-        """Cut *data* into frames and hand them on."""
+        """Split *data* into frames and dispatch them."""
         data = self._rest + data if self._rest else data
         others: list[bytes] = []
         at = 0
@@ -95,7 +94,7 @@ class Wire(asyncio.Protocol):
             payload_at = at + FRAME.size
             end = payload_at + size
             if kind not in FRAME_TYPES or data[end : end + 1] not in (END, b""):
-                self._is_amqp = False  # the library has the words for what it is
+                self._is_amqp = False  # let aiormq report the protocol error
             elif end >= len(data):
                 break
             else:
@@ -117,17 +116,17 @@ class Wire(asyncio.Protocol):
             self._library.data_received(b"".join(others))
 
     def _hear_connection(self, kind: int, payload: bytes) -> bool:
-        """Note what is said of the whole connection; it is the library's to work on."""
+        """Track the blocked state; the frame is still forwarded to aiormq."""
         if kind == METHOD and payload[:4] in (BLOCKED, UNBLOCKED):
             self.is_blocked = payload[:4] == BLOCKED
             self.reason = payload[5 : 5 + payload[4]].decode(errors="replace") if self.is_blocked else ""
         return False
 
     def _note(self, channel: int, method: bytes) -> None:
-        """Follow the beginnings and ends of channels: a number is soon another channel's."""
+        """Track channel opens and closes, because channel numbers are reused quickly."""
         if method == CHANNEL_CLOSE:
             self._end(channel)
-            self._taps[channel] = _hear_open  # what was on its way comes all the same
+            self._taps[channel] = _hear_open  # frames in transit may still arrive
         elif method == CHANNEL_CLOSE_OK:
             self._end(channel)
         elif method == CHANNEL_OPEN_OK:
@@ -139,37 +138,35 @@ class Wire(asyncio.Protocol):
             wire.broker_closed()
 
     def eof_received(self) -> bool | None:
-        """Leave it to the library."""
+        """Forward EOF to aiormq."""
         return self._library.eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Leave it to the library, from which the channels learn it."""
+        """Mark all channels as closed and notify aiormq."""
         self.is_blocked = False
         for channel in tuple(self._channels):
             self._end(channel)
         self._library.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        """Have whoever drains wait."""
+        """Forward backpressure to aiormq."""
         self._library.pause_writing()
 
     def resume_writing(self) -> None:
-        """Let them go on."""
+        """Tell aiormq that it can write again."""
         self._library.resume_writing()
 
 
 def _hear_open(kind: int, payload: bytes) -> bool:
-    """Swallow everything on a closed channel, up to the beginning of the next one with its number."""
+    """Discard a closed channel's frames until its number is reopened."""
     return kind != METHOD or payload[:4] != CHANNEL_OPEN_OK
 
 
 class ChannelWire:
-    """Writes on one channel past the library, as long as the channel is open.
+    """Writes raw frames to a channel while it is open.
 
-    Behind the end of a channel RabbitMQ takes nothing on it: whoever writes there loses the whole connection (504), and
-    with it what everybody else has in flight. The library answers ``channel.close`` first and says some turns of the
-    loop later that the channel is closed, which is too late. So the end is noted here, with the frame that brings it,
-    and before any method is sent that brings it about.
+    Writing to a closed channel kills the whole connection (504). aiormq marks a channel as closed several loop
+    iterations too late, so this class does so as soon as the close frame arrives, or before we send one.
     """
 
     def __init__(self, wire: Wire, channel: Channel) -> None:
@@ -180,35 +177,35 @@ class ChannelWire:
 
     @property
     def is_closed(self) -> bool:
-        """Is the channel at its end? What was handed out by it counts as not settled."""
+        """Whether the channel has closed, so that its deliveries can no longer be acknowledged."""
         return self._is_over or self._channel.is_closed
 
     def write(self, *frames: bytes | memoryview) -> None:
-        """As ``Wire.write``; nothing on a channel at its end."""
+        """Buffer frames, or drop them if the channel is closed."""
         if not self.is_closed:
             self._wire.write(*frames)
 
     def flush(self) -> None:
-        """Send what was written."""
+        """Send the buffered frames."""
         self._wire.flush()
 
     def broker_closed(self) -> None:
-        """Note that the broker has closed the channel; answering is the library's work."""
+        """Record that the broker closed the channel; aiormq sends the reply."""
         self._is_over = self._by_broker = True
 
     def asking(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
-        """Bound what the library asks on the channel inside; it gives up a channel that has not answered."""
+        """Return a timeout for RPCs that marks the channel closed on any error, since aiormq then abandons it."""
         return _Asking(self, timeout_s)
 
     async def close(self) -> None:
-        """Close the channel. Raises the library's errors."""
+        """Close the channel. Raises aiormq's exceptions."""
         self._is_over = True
-        if not self._by_broker:  # the library would send its own close behind its answer to the broker's
+        if not self._by_broker:  # otherwise aiormq would send a second close
             await self._channel.close()
 
 
 class _Asking:
-    """``ChannelWire.asking``; a class, because asynchronous generators cannot be compiled."""
+    """Implements ``ChannelWire.rpc_timeout`` as a class, because mypyc cannot compile async generators."""
 
     def __init__(self, wire: ChannelWire, timeout_s: float) -> None:
         self._wire = wire

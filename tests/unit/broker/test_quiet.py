@@ -94,9 +94,9 @@ def test_an_operator_understands_it(logger: logging.Logger, said: list[str], clo
     logger.warning("Consumer %r cancelled by the broker on %r", "c", "1")
     assert said == [
         "connection lost: amqp://rabbit2:5672 closed it: INTERNAL_ERROR - a b",
-        "amqp://rabbit2:5672 takes no messages until it has room again: low on memory",
-        "amqp://rabbit2:5672 takes messages again",
-        "connection lost: no word from amqp://rabbit2:5672 in 90 seconds",
+        "amqp://rabbit2:5672 is blocking publishers: low on memory",
+        "amqp://rabbit2:5672 is accepting messages again",
+        "connection lost: no response from amqp://rabbit2:5672 in 90 seconds",
     ]
     clock.now += 60
     logger.warning("Connection %r was blocked by: %r", connection, "low on memory")
