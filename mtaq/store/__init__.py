@@ -1,4 +1,4 @@
-"""The message store: content that is too large for the queues, in a folder or a bucket.
+"""The message store: content too large for the queues, kept in a directory or an object storage bucket.
 
-``MessageStore`` is what others use; messages name their content by a ``model.stored_key``.
+``MessageStore`` is the entry point. Messages refer to their content by a ``StoredKey``.
 """

@@ -1,6 +1,6 @@
-"""Objects in a bucket of S3, Google or Azure, or on a WebDAV server, by obstore.
+"""Storage backend for S3, Google Cloud Storage, Azure and WebDAV, using obstore.
 
-A part of an object is in memory at a time. obstore's errors are long and repeat what was sent; the first line is kept.
+Only one upload part is in memory at a time. obstore's errors echo the request, so only their first line is kept.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ T = TypeVar("T")
 
 #: obstore reads these variables, and some of them override its arguments.
 _CLOUD_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT", "IDENTITY_ENDPOINT")
-#: S3 takes no smaller parts.
+#: The minimum S3 multipart size.
 _PART_BYTES = 5 << 20
-#: A server without parts gets each object in one piece.
+#: WebDAV has no multipart upload, so objects are buffered whole.
 _WHOLE_BYTES = 1 << 30
-#: Where ours are, so that a sweep sees nothing else of the bucket.
+#: Prefix for mtaq's objects, so that garbage collection ignores the rest of the bucket.
 _OURS = "mtaq"
-#: Names deleted by one request.
+#: Objects per list or delete request.
 _AT_ONCE = 1000
-#: A bucket that is not there says nothing of the objects in it.
+#: A missing bucket is an outage, not lost content.
 _NO_BUCKET = ("NoSuchBucket", "ContainerNotFound", "The specified bucket does not exist")
 
 
 class BucketObjects:
-    """A bucket. See ``Objects``."""
+    """A ``StorageBackend`` for an object storage bucket."""
 
     block_bytes = 1 << 20
 
     def __init__(self, address: StorageAddress, *, timeout_s: float) -> None:
-        """Use the bucket at *address*; each request may take *timeout_s*.
+        """Use the bucket at *address*, with a timeout of *timeout_s* per request.
 
         Raises:
-            ConfigError: obstore is not installed, or cannot use the address.
+            ConfigError: obstore is not installed, or the address is invalid.
         """
         try:
             import obstore
@@ -64,7 +64,7 @@ class BucketObjects:
             raise ConfigError(_said(error), key="storage-address") from error
 
     def identity(self) -> bytes:
-        """See ``Objects``. The first value derives from the address, so processes that start together agree."""
+        """Return the store's identity. It initially derives from the address, so concurrent first starts agree."""
         path = f"{_OURS}/{MARKER}"
         with contextlib.suppress(ContentLost), _failures(MARKER):
             return bytes(self._store.get(path).bytes())
@@ -73,14 +73,14 @@ class BucketObjects:
         return self._location
 
     def begin(self, name: str) -> BucketUpload:
-        """See ``Objects``."""
+        """Start an upload."""
         with _failures(name):
             return BucketUpload(
                 self._obstore.open_writer(self._store, _path(name), buffer_size=self._part_bytes, max_concurrency=1)
             )
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
-        """See ``Objects``."""
+        """Read a byte range of an object."""
         try:
             return bytes(_request(name, lambda path: self._store.get_range(path, start=start, length=size_bytes)))
         except StoreUnavailable as error:
@@ -90,11 +90,11 @@ class BucketObjects:
             raise
 
     def size(self, name: str) -> int:
-        """See ``Objects``."""
+        """Return the size of an object."""
         return int(_request(name, self._store.head)["size"])
 
     def delete(self, names: Iterable[str]) -> None:
-        """See ``Objects``."""
+        """Delete objects in batches, ignoring missing ones."""
         left = [_path(name) for name in names]
         while left:
             some, left = left[:_AT_ONCE], left[_AT_ONCE:]
@@ -102,8 +102,8 @@ class BucketObjects:
                 self._store.delete(some)
 
     def listed(self) -> Iterator[StoredObject]:
-        """See ``Objects``."""
-        return iter(sorted(self._listed()))  # no server promises an order
+        """Yield mtaq's objects, sorted by name."""
+        return iter(sorted(self._listed()))  # servers do not guarantee an order
 
     def _listed(self) -> Iterator[StoredObject]:
         with _failures("the bucket"):
@@ -115,25 +115,25 @@ class BucketObjects:
 
 
 class BucketUpload:
-    """See ``Upload``."""
+    """An ``Upload`` to a bucket."""
 
     def __init__(self, file: WritableFile) -> None:
         self._file = file
 
     def write(self, octets: bytes) -> None:
-        """See ``Upload``."""
+        """Append *data*."""
         with _failures("the bucket"):
             self._file.write(octets)
 
     def commit(self) -> None:
-        """See ``Upload``."""
+        """Complete the upload."""
         with _failures("the bucket"):
             self._file.close()
 
     def abort(self) -> None:
-        """See ``Upload``."""
-        with contextlib.suppress(Exception):  # what is left of it the bucket's own rules remove
-            self._file.__exit__(RuntimeError, RuntimeError("not wanted"), None)
+        """Cancel the upload, ignoring errors."""
+        with contextlib.suppress(Exception):  # the bucket's lifecycle rules remove any leftover parts
+            self._file.__exit__(RuntimeError, RuntimeError("upload aborted"), None)
 
 
 def _path(name: str) -> str:
@@ -196,14 +196,14 @@ def _failures(name: str) -> Iterator[None]:
         raise
     except FileNotFoundError as error:
         if any(words in str(error) for words in _NO_BUCKET):
-            raise StoreUnavailable("there is no such bucket") from None
+            raise StoreUnavailable("no such bucket; check storage-address") from None
         raise ContentLost(f"{name} is not in the message store") from None
     except Exception as error:  # obstore raises classes of its own, OSError and ValueError
         raise StoreUnavailable(_said(error)) from None
 
 
 def _said(error: Exception) -> str:
-    """Return the beginning of an error, without the address that was asked."""
+    """Return the first line of an error, without the request URL."""
     line = str(error).strip().partition("\n")[0]
     before, found, after = line.partition("Error performing ")
     return (before + after.partition(" - ")[2] if found and " - " in after else line)[:300]

@@ -1,7 +1,7 @@
-"""The message store as reception, delivery and scripts use it: content goes in while it comes, and out while it goes.
+"""Streaming access to the message store for the SMTP server, delivery workers and scripts.
 
-Disks and networks are waited for in threads of its own, so that one that hangs holds up nothing else. Whatever goes
-wrong is ``StoreError``: ``StoreUnavailable`` may pass, ``ContentLost`` does not.
+I/O runs in a dedicated thread pool, so a hung store cannot block other work. ``StoreUnavailable`` is transient;
+``ContentLost`` is not.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ T = TypeVar("T")
 
 
 class MessageStore:
-    """One store.
+    """A message store.
 
     Attributes:
-        objects: Its objects, for those who may wait.
+        objects: The blocking storage backend.
     """
 
     def __init__(self, address: StorageAddress, *, timeout_s: float, threads: int) -> None:
-        """Use the store at *address*; nothing is asked of it before it is needed.
+        """Use the store at *address*; no I/O happens until it is needed.
 
         Args:
-            timeout_s: Longest wait for a piece of content.
-            threads: Pieces read and written at a time.
+            timeout_s: Timeout for each block.
+            threads: Maximum concurrent reads and writes.
 
         Raises:
-            ConfigError: It needs a library that is not there.
+            ConfigError: A required library is not installed.
         """
         self.objects: Objects
         if address.kind == "dir":
@@ -54,15 +54,15 @@ class MessageStore:
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="store")
 
     async def close(self) -> None:
-        """Wait for nothing that is under way."""
+        """Shut down the thread pool without waiting for running operations."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[P, T], *args: P.args, **named: P.kwargs) -> T:
-        """Return what *work* returns, done in a thread.
+        """Run *work* in the store's thread pool and return its result.
 
         Raises:
-            StoreUnavailable: It takes too long.
-            StoreError: What *work* raises.
+            StoreUnavailable: The operation timed out.
+            StoreError: Propagated from *work*.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -83,19 +83,19 @@ class MessageStore:
         """Like ``read_id``, without blocking the event loop."""
         return await self.run(self.read_id)
 
-    # In.
+    # Writing.
 
     def begin(self, name: str | None = None) -> Incoming:
-        """Begin to store a content; *name* replaces the object that has it."""
+        """Start writing content, replacing the object called *name* if that is given."""
         return Incoming(self, name or "")
 
     async def put(
         self, content: bytes, *, header_bytes: int = 0, copies: int = 0, name: str | None = None
     ) -> StoredKey:
-        """Store *content* and return its key; see there for the arguments.
+        """Store *content* and return its key; see ``StoredKey`` for the arguments.
 
         Raises:
-            StoreUnavailable: It is not there.
+            StoreUnavailable: The write failed.
         """
         incoming = self.begin(name)
         try:
@@ -116,7 +116,7 @@ class MessageStore:
             upload.abort()
             raise
 
-    # Out.
+    # Reading.
 
     def _read(self, name: str, start: int, size_bytes: int) -> bytes:
         """Read part of an object. One that was written to another store is unavailable, not lost."""
@@ -132,16 +132,15 @@ class MessageStore:
             ) from None
 
     def body(self, key: StoredKey) -> StoredBody:
-        """Return what is sent of *key* behind the header section; *key* has its size."""
+        """Return a handle for streaming the body of *key*, whose size must be known."""
         assert key.size_bytes is not None
         return StoredBody(key.size_bytes - key.header_bytes, partial(self.blocks, key), partial(self.stream, key))
 
     def blocks(self, key: StoredKey) -> Iterator[bytes]:
-        """
-        Yield the octets of *key* behind ``header_bytes``, for a thread.
+        """Yield the content after ``header_bytes`` in blocks, using blocking I/O.
 
         Raises:
-            ContentLost: It is not there, or not what was put there: then the last block was not yielded.
+            ContentLost: The object is missing or corrupt. This is raised before the last block is yielded.
         """
         hasher, position, held = hashlib.sha256(), 0, b""
         size_bytes = self.objects.size(key.name) if key.size_bytes is None else key.size_bytes
@@ -155,58 +154,57 @@ class MessageStore:
             held = octets[max(key.header_bytes - position, 0) :]
             position += len(octets)
         if position != size_bytes or key.sha256 not in ("", hasher.hexdigest()):
-            raise ContentLost(f"{key.name} in the message store is not what was put there")
+            raise ContentLost(f"{key.name} in the message store is corrupt (size or checksum mismatch)")
         if held:
             yield held
 
     async def stream(self, key: StoredKey) -> AsyncIterator[bytes]:
-        """Yield the same, for a task."""
+        """Like ``blocks``, without blocking the event loop."""
         blocks = self.blocks(key)
         while (block := await self.run(next, blocks, None)) is not None:
             yield block
 
     async def check(self, key: StoredKey) -> None:
-        """See whether the store has *key*.
+        """Check that the object exists.
 
         Raises:
-            ContentLost: It has not.
-            StoreUnavailable: Nobody knows.
+            ContentLost: It is missing or empty.
+            StoreUnavailable: The store is unreachable.
         """
         if key.size_bytes != 0 and not await self.run(self._read, key.name, 0, 1):
             raise ContentLost(f"{key.name} in the message store is empty")
 
     async def header_of(self, key: StoredKey) -> tuple[bytes, StoredKey]:
-        """
-        Return the header section of a content of which nothing but the name is known, and its key with the size.
+        """Read an object's headers; return them with the key's header length and size filled in.
 
         Raises:
-            ContentLost: There is none.
+            ContentLost: The object is missing.
         """
         beginning = await self.run(self._read, key.name, 0, HEADER_LIMIT_BYTES)
         size_bytes = await self.run(self.objects.size, key.name)
         end = body_start(beginning)
         return beginning[:end], key._replace(header_bytes=end, size_bytes=size_bytes)
 
-    # Away.
+    # Deleting.
 
     async def discard(self, key: StoredKey) -> None:
-        """Delete what no message names; if that fails, a sweep will."""
+        """Delete unreferenced content. On failure, garbage collection removes it later."""
         with contextlib.suppress(StoreError):
             await self.run(self.objects.delete, [key.name])
 
 
 def store_for(options: StorageOptions) -> MessageStore | None:
-    """Return the store that *options* name, or ``None``; raises as ``MessageStore``."""
+    """Create the configured message store, or return ``None`` if there is none."""
     if options.storage_address is None:
         return None
     return MessageStore(options.storage_address, timeout_s=options.storage_timeout, threads=options.storage_threads)
 
 
 class Incoming:
-    """A content on its way into the store.
+    """Streams one object into the store.
 
     Attributes:
-        size_bytes: Octets written.
+        size_bytes: Bytes written so far.
     """
 
     def __init__(self, store: MessageStore, name: str) -> None:
@@ -217,10 +215,10 @@ class Incoming:
         self._upload: Upload | None = None
 
     async def write(self, octets: bytes) -> None:
-        """Add *octets*.
+        """Append *data*.
 
         Raises:
-            StoreUnavailable: They are not there; the rest is of no use.
+            StoreUnavailable: The write failed, and the upload must be aborted.
         """
         self.size_bytes += len(octets)
         await self._store.run(self._write, octets)
@@ -236,10 +234,10 @@ class Incoming:
         self._open().write(octets)
 
     async def finish(self) -> StoredKey:
-        """Make it last; when this returns the content survives a power cut.
+        """Make the content durable and return its key.
 
         Raises:
-            StoreUnavailable: It may not.
+            StoreUnavailable: The commit failed.
         """
         await self._store.run(self._commit)
         return StoredKey(self._name, size_bytes=self.size_bytes, sha256=self._hasher.hexdigest())
@@ -248,7 +246,7 @@ class Incoming:
         self._open().commit()
 
     async def abort(self) -> None:
-        """Forget it; if that fails, a sweep will."""
+        """Discard the upload. On failure, garbage collection removes it later."""
         upload, self._upload = self._upload, None
         if upload is not None:
             with contextlib.suppress(StoreError):

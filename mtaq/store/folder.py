@@ -1,6 +1,6 @@
-"""Objects as files of a folder, written under a hidden name, synced and renamed.
+"""Storage backend for a directory. Files are written under a temporary name, synced, and renamed.
 
-Files that a script has put there keep the name that it gave them; ours are spread over nested folders.
+mtaq's objects are sharded into subdirectories; files written by scripts keep their own names.
 """
 
 from __future__ import annotations
@@ -18,19 +18,21 @@ from mtaq.model.errors import ContentLost, StoreFull, StoreUnavailable
 from mtaq.model.stored_key import origin_store_id
 from mtaq.store.objects import MARKER, StoredObject, is_ours
 
-#: A file that is written longer than this was left by a process that died.
+#: Temporary files older than this were left by a crashed process.
 _HALF_S = 86_400
 
 
 def prepare_folder(folder: Path, note: Path) -> None:
-    """
-    Make *folder* a message store, unless it was one already and is gone: then mail waits until it is back.
+    """Initialize *directory* as a message store.
+
+    A store that was initialized before and has disappeared is not recreated, so that mail waits until it is mounted
+    again.
 
     Args:
-        note: File that says which folder was a store.
+        record_path: The file that records which directory was initialized.
 
     Raises:
-        OSError: It cannot be made.
+        OSError: The directory cannot be created.
     """
     mark = folder / MARKER
     if not mark.exists():
@@ -44,17 +46,17 @@ def prepare_folder(folder: Path, note: Path) -> None:
 
 
 class FolderObjects:
-    """A folder. See ``Objects``."""
+    """A ``StorageBackend`` for a directory."""
 
     block_bytes = 1 << 20
 
     def __init__(self, folder: str, depth: int) -> None:
-        """Keep objects in *folder*, in so many folders below each other."""
+        """Store objects in *directory*, sharded *depth* levels deep."""
         self._folder = folder
         self._depth = depth
 
     def identity(self) -> bytes:
-        """See ``Objects``. Earlier releases left the marker empty, so its timestamp stands in."""
+        """Return the marker's content or, if an earlier release left it empty, its timestamp."""
         marker = Path(self._folder, MARKER)
         try:
             status = marker.stat()
@@ -65,7 +67,7 @@ class FolderObjects:
             raise _unavailable(error) from error
 
     def begin(self, name: str) -> FileUpload:
-        """See ``Objects``."""
+        """Start writing a file."""
         path = self._path(name)
         if not self._is_there():
             raise self._missing(name)
@@ -76,7 +78,7 @@ class FolderObjects:
             raise _unavailable(error) from error
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
-        """See ``Objects``."""
+        """Read a byte range of a file."""
         try:
             with self._locate(name).open("rb", buffering=0) as file:
                 file.seek(start)
@@ -87,7 +89,7 @@ class FolderObjects:
             raise _unavailable(error) from error
 
     def size(self, name: str) -> int:
-        """See ``Objects``."""
+        """Return the size of a file."""
         try:
             return self._locate(name).stat().st_size
         except (FileNotFoundError, NotADirectoryError) as error:
@@ -96,7 +98,7 @@ class FolderObjects:
             raise _unavailable(error) from error
 
     def delete(self, names: Iterable[str]) -> None:
-        """See ``Objects``."""
+        """Delete files, ignoring missing ones."""
         try:
             for name in names:
                 self._path(name).unlink(missing_ok=True)
@@ -104,7 +106,7 @@ class FolderObjects:
             raise _unavailable(error) from error
 
     def listed(self) -> Iterator[StoredObject]:
-        """See ``Objects``. What was left half written is removed on the way."""
+        """Yield mtaq's objects sorted by name, deleting stale temporary files along the way."""
         try:
             yield from self._listed(self._folder, self._depth)
         except OSError as error:
@@ -141,7 +143,7 @@ class FolderObjects:
         return Path(self._folder, *nested, name)
 
     def _make(self, folder: Path) -> None:
-        """Make *folder*, so that it survives a power cut."""
+        """Create *directory* and its parents durably."""
         if folder.is_dir():
             return
         self._make(folder.parent)
@@ -152,22 +154,24 @@ class FolderObjects:
         return os.path.exists(os.path.join(self._folder, MARKER))
 
     def _missing(self, name: str) -> ContentLost | StoreUnavailable:
-        """A store that is gone says nothing of the files in it."""
+        """Return the error for a missing file, distinguishing an unmounted store from lost content."""
         if not self._is_there():
-            return StoreUnavailable(f"{self._folder} has no {MARKER}: is its disk mounted? else start mtaq run first")
+            return StoreUnavailable(
+                f"{self._folder} has no {MARKER} file; check that its volume is mounted, or start mtaq run first"
+            )
         return ContentLost(f"{name} is not in the message store")
 
 
 class FileUpload:
-    """See ``Upload``."""
+    """An ``Upload`` to a temporary file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._half = path.with_name(f".{path.name}~{secrets.token_hex(4)}")  # several may write one object
+        self._half = path.with_name(f".{path.name}~{secrets.token_hex(4)}")  # unique per writer
         self._file = self._half.open("wb", buffering=0)
 
     def write(self, octets: bytes) -> None:
-        """See ``Upload``."""
+        """Append *data*."""
         left = memoryview(octets)
         try:
             while left:
@@ -176,7 +180,7 @@ class FileUpload:
             raise _unavailable(error) from error
 
     def commit(self) -> None:
-        """See ``Upload``."""
+        """Sync the file and rename it into place."""
         try:
             os.fsync(self._file.fileno())
             self._file.close()
@@ -186,7 +190,7 @@ class FileUpload:
             raise _unavailable(error) from error
 
     def abort(self) -> None:
-        """See ``Upload``."""
+        """Delete the temporary file, ignoring errors."""
         with contextlib.suppress(OSError):
             self._file.close()
         with contextlib.suppress(OSError):

@@ -1,6 +1,6 @@
-"""What a place for objects has to be able to do. ``store.folder`` and ``store.bucket`` are such places.
+"""The storage backend interface, implemented by ``store.directory`` and ``store.bucket``.
 
-All of it waits for disks and networks, so it is for threads. Failures are ``StoreError``.
+All methods block, and raise ``StoreError`` on failure.
 """
 
 from __future__ import annotations
@@ -10,18 +10,14 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import NamedTuple, Protocol
 
-#: Names that mtaq gives to contents and notes. All others are those of scripts, and nobody sweeps them away.
+#: Matches mtaq's content and marker objects. Other names belong to scripts and are never garbage-collected.
 is_ours = re.compile(r"[0-9a-f]{32}(?:~[0-9a-z~]+)?").fullmatch
 #: Holds the store's identity. In a directory it also distinguishes a store from an empty mount point.
 MARKER = ".mtaq-store"
 
 
 class StoredObject(NamedTuple):
-    """An object as a listing shows it.
-
-    Attributes:
-        modified_at: When it was written, timezone-aware.
-    """
+    """An entry in an object listing; ``modified_at`` is timezone-aware."""
 
     name: str
     size_bytes: int
@@ -29,23 +25,23 @@ class StoredObject(NamedTuple):
 
 
 class Upload(Protocol):
-    """An object on its way into the store; nobody sees it before ``commit``."""
+    """An upload in progress, invisible to readers until ``commit``."""
 
     def write(self, octets: bytes) -> None:
-        """Add *octets*."""
+        """Append *data*."""
 
     def commit(self) -> None:
-        """Make it an object; when this returns it survives a power cut."""
+        """Make the object visible and durable."""
 
     def abort(self) -> None:
-        """Forget it. Never fails."""
+        """Discard the upload. Never raises."""
 
 
 class Objects(Protocol):
-    """A place for objects.
+    """A store of named binary objects.
 
     Attributes:
-        block_bytes: How much is best read at a time.
+        block_bytes: The preferred read size.
     """
 
     block_bytes: int
@@ -54,24 +50,24 @@ class Objects(Protocol):
         """Return a value that is unique to this store, whichever path or URL it is reached by."""
 
     def begin(self, name: str) -> Upload:
-        """Begin to write an object; one that has the name already is replaced."""
+        """Start writing an object, replacing any with the same name."""
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
-        """Return some octets, fewer at the end of the object.
+        """Read up to *size_bytes* from offset *start*.
 
         Raises:
-            ContentLost: There is no such object.
+            ContentLost: The object does not exist.
         """
 
     def size(self, name: str) -> int:
         """Return the size of an object.
 
         Raises:
-            ContentLost: There is none.
+            ContentLost: The object does not exist.
         """
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete objects; those that are gone already are no error."""
+        """Delete objects, ignoring missing ones."""
 
     def listed(self) -> Iterator[StoredObject]:
-        """Yield the objects that mtaq has put there, those whose names begin alike one after the other."""
+        """Yield mtaq's objects, with names that share a prefix adjacent."""
