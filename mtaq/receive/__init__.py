@@ -1,1 +1,1 @@
-"""From a connection to the inbox queue."""
+"""Inbound mail: accept messages over SMTP or from the spool directory and publish them to the inbox."""

@@ -1,7 +1,7 @@
-"""Is a message refused for what its checks found (``smtp-check-reject``)?
+"""Reject messages that fail SPF, DMARC or spam checks (``smtp-check-reject``).
 
-Only a clear no refuses: what is ``temperror`` or could not be decided never does. Who has logged in sends as its
-operator lets it, so SPF and DMARC, which are about strangers, do not count; spam does, since accounts are stolen.
+Only definite failures are rejected, never ``temperror``. Authenticated users are exempt from SPF and DMARC, but not
+from the spam check, because accounts can be compromised.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _OF_STRANGERS = frozenset(("spf", "dmarc"))
 
 
 def refusal_of(report: CheckReport, rejects: tuple[Reject, ...], origin: Origin) -> tuple[Reply, str] | None:
-    """Return what the client is told, and the reason for the log; ``None`` when the message is not refused."""
+    """Return the SMTP reply and the reason to log, or ``None`` if the message passes."""
     for check in rejects:
         if check in _OF_STRANGERS and origin.user is not None:
             continue
@@ -41,5 +41,5 @@ def _refusal(result: object) -> tuple[Reply, str] | None:
             domain = result.domain if result.domain is not None and _is_name(result.domain) else None
             return codes.dmarc_failed(domain), f"DMARC: {result.reason or result.result}"
         case SpamResult(word="spam"):
-            return codes.SPAM, f"spam: {result.score} of {result.threshold} by {result.engine}"
+            return codes.SPAM, f"spam: {result.engine} score {result.score}, threshold {result.threshold}"
     return None

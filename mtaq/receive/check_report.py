@@ -1,4 +1,4 @@
-"""What the checks of a message came to: for ``checks[]``, Authentication-Results, the log and the metrics."""
+"""Check results, formatted for ``checks[]``, Authentication-Results, logs and metrics."""
 
 from __future__ import annotations
 
@@ -14,32 +14,23 @@ from mtaq.telemetry.vocabulary import Fields
 
 @dataclass(frozen=True, slots=True)
 class Undecided:
-    """A check that came to no result: it was not finished in time, or something in it is broken.
-
-    Attributes:
-        check: Which.
-        reason: Why, without anybody else's words.
-    """
+    """A check that timed out or failed internally. ``reason`` never contains untrusted text."""
 
     check: Check
     reason: str
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Return its item of ``checks[]``."""
+        """Return this check's entry in ``checks[]``."""
         return [{self.check: "temperror", "reason": self.reason}]
 
     def verdicts(self) -> list[Verdict]:
-        """Return its part of Authentication-Results."""
+        """Return this check's Authentication-Results entry."""
         return [Verdict("x-spam" if self.check == "spam" else self.check, "temperror", self.reason)]
 
 
 @dataclass(frozen=True)
 class CheckReport:
-    """What the checks came to.
-
-    Attributes:
-        results: Those that were wanted and ran, in the order of ``checks[]``.
-    """
+    """The results of the requested checks, in ``checks[]`` order."""
 
     results: Mapping[Check, CheckResult]
 
@@ -53,13 +44,13 @@ class CheckReport:
         return [item for items in self.items.values() for item in items]
 
     def verdicts(self) -> list[Verdict]:
-        """Return the parts of Authentication-Results, in the same order."""
+        """Return the Authentication-Results entries, in ``checks[]`` order."""
         return [verdict for result in self.results.values() for verdict in result.verdicts()]
 
     def words(self, check: Check) -> list[str]:
-        """Return what *check* said: a word, or one for each signature; none when it did not run."""
+        """Return the results of *check*, such as ``pass``: one per signature for DKIM, none if it did not run."""
         return [str(item[check]) for item in self.items.get(check, ())]
 
     def by_check(self) -> Fields:
-        """Return the words of each check for the log, each once."""
+        """Return each check's distinct results as log fields."""
         return cast(Fields, {check: ",".join(dict.fromkeys(self.words(check))) for check in self.items})

@@ -1,9 +1,8 @@
-"""Who sent this? Runs the checks of one message side by side.
+"""Run a message's SPF, DKIM, DMARC, ARC, iprev and spam checks concurrently.
 
-What each check decides stands in ``mtaq.mailauth``; here it is bounded. All of them together have twenty seconds, the
-questions to DNS and the spam filter a little less, so that a check that waits for them can say so itself. What is not
-finished then, and what is broken, is ``temperror``, and the others keep their results: a check never costs a message.
-Nothing here holds up the loop: large content is read in a thread, and only a few at once.
+The checks themselves are in ``mtaq.mailauth``. They share a 20-second deadline; DNS and the spam filter get slightly
+less, so that a check can report its own timeout. A check that times out or crashes yields ``temperror`` without
+affecting the others or the message. Large messages are parsed in a bounded number of threads.
 """
 
 from __future__ import annotations
@@ -37,32 +36,32 @@ from mtaq.telemetry.vocabulary import CHECK_UNDECIDED
 
 T = TypeVar("T")
 
-#: No check outlasts it; nobody's mail server gives up on us in that time (RFC 5321 §4.5.3.2.6).
+#: Deadline for all checks, well within the client's timeout (RFC 5321 §4.5.3.2.6).
 TIMEOUT_S = 20.0
-#: Of that time; answers of DNS that come later do not count.
+#: Fraction of the deadline available for DNS queries.
 DNS_SHARE = 0.9
-#: Contents that are read in threads at once; all else that needs threads must still find one.
+#: Limit on concurrent parsing threads, which leaves the rest of the pool for other work.
 LARGE_AT_ONCE = 2
 
-#: They are about the client, so a message that no client handed over has none of them.
+#: Checks that need an SMTP client and are skipped for spooled mail.
 _OF_CLIENT = frozenset(("spf", "iprev", "dmarc"))
 _WORDS = frozenset(
     ("none", "pass", "fail", "softfail", "neutral", "policy", "temperror", "permerror", "spam", "ham")
 )  # fmt: skip
 
-CHECKED = counter("mtaq_checks", "Results of checks, one per signature with DKIM.", ("check", "result"))
-CHECK_SECONDS = histogram("mtaq_check_seconds", "Seconds that checks took, waiting for DNS included.", ("check",))
+CHECKED = counter("mtaq_checks", "Check results; DKIM counts each signature.", ("check", "result"))
+CHECK_SECONDS = histogram("mtaq_check_seconds", "Duration of checks in seconds, including DNS lookups.", ("check",))
 
-# Finding the number of a label takes as long as counting.
+# Looking up a label costs as much as updating the metric.
 _counter = cache(CHECKED.labels)
 _clock = cache(CHECK_SECONDS.labels)
 
 
 class Checks:
-    """Checks messages; one for all sessions of a process."""
+    """Runs message checks for all sessions of a process."""
 
     def __init__(self, resolver: Resolver, *, events: EventLog, timeout_s: float = TIMEOUT_S) -> None:
-        """Ask *resolver*, and tell *events* what could not be decided; all checks of a message have *timeout_s*."""
+        """Create a runner; *timeout_s* covers all checks of one message."""
         self._resolver = resolver
         self._events = events
         self._timeout_s = timeout_s
@@ -77,14 +76,13 @@ class Checks:
         spam: SpamFilter | None = None,
         stored: StoredBody | None = None,
     ) -> CheckReport:
-        """
-        Check *content* as it came.
+        """Check the unmodified *content*. Never raises.
 
-        DMARC has SPF and DKIM run as well; only what is *wanted* is reported. Never raises.
+        DMARC also runs SPF and DKIM, but only the *requested* checks are reported.
 
         Args:
-            spam: Who is asked; without one nothing is said of spam.
-            stored: What follows *content* in the message store.
+            spam: The spam filter; without one the spam check is skipped.
+            stored: The body, if it is in the message store.
         """
         inquire = partial(self._resolver.inquiry, timeout_s=self._timeout_s * DNS_SHARE)
         listed = [check for check in CHECKS if check in wanted and _has_object(check, origin, spam)]
@@ -102,7 +100,7 @@ class Checks:
         return report
 
     def _result_of(self, check: Check, task: asyncio.Task[CheckResult]) -> CheckResult:
-        return Undecided(check, "not finished in time") if task.cancelled() else task.result()
+        return Undecided(check, "timed out") if task.cancelled() else task.result()
 
     def _tell(self, report: CheckReport, origin: Origin) -> None:
         for check, items in report.items.items():
@@ -119,19 +117,19 @@ class Checks:
                     )
 
     async def guarded(self, check: Check, origin: Origin, checking: Coroutine[Any, Any, CheckResult]) -> CheckResult:
-        """Return the result of *check*; a bug in it is logged and costs nothing else."""
+        """Run and time one check, turning an unexpected error into an inconclusive result."""
         loop = asyncio.get_running_loop()
         began_at = loop.time()
         try:
             return await checking
-        except Exception as error:  # the top of a check: what is broken in it says nothing of the message
+        except Exception as error:  # a bug in a check must not count against the message
             self._events.bug(error, message_id=origin.queue_id)
-            return Undecided(check, "broken here")
+            return Undecided(check, "internal error")
         finally:
             _clock(check).observe(loop.time() - began_at)
 
     async def in_thread(self, work: Callable[[], T]) -> T:
-        """Return what *work* returns, done beside the loop; when nobody waits any more it keeps its room to its end."""
+        """Run *work* in a thread, holding its slot until it finishes even if the caller is cancelled."""
         await self._room.acquire()
         working = asyncio.ensure_future(asyncio.to_thread(work))
         working.add_done_callback(lambda _: self._room.release())
@@ -139,12 +137,12 @@ class Checks:
 
 
 def _has_object(check: Check, origin: Origin, spam: SpamFilter | None) -> bool:
-    """Is there what *check* is about, or who to ask?"""
+    """Return whether the client or spam filter that *check* needs is present."""
     return spam is not None if check == "spam" else origin.client_ip is not None or check not in _OF_CLIENT
 
 
 class _Run:
-    """The checks of one message, under way."""
+    """The running checks of one message."""
 
     def __init__(
         self,
@@ -165,7 +163,7 @@ class _Run:
         self._reading: asyncio.Task[_Read] | None = None
 
     def start(self, needed: Collection[Check]) -> dict[Check, asyncio.Task[CheckResult]]:
-        """Start *needed*; with DMARC, SPF and DKIM are among them."""
+        """Start the given checks, which must include SPF and DKIM if they include DMARC."""
         starts: dict[Check, Callable[[], Coroutine[Any, Any, CheckResult]]] = {
             "spf": self._spf,
             "dkim": self._dkim,
@@ -222,8 +220,8 @@ class _Run:
         claimed = authors(self._content)
         if claimed.problem is not None:
             return nobody(claimed.problem)
-        # Policies are asked for at once, those of each author apart: whoever sends the message chooses domains whose
-        # servers are slow for all the rest, and must not gain by it that a policy is not known in time.
+        # Fetch each author's policy immediately and with its own DNS budget. Otherwise a sender could evade DMARC by
+        # exhausting the budget with slow SPF or DKIM domains.
         ask = self._inquire()
         policies = await asyncio.gather(
             *(answered(find_policy(author, DmarcTree()), self._inquire()) for author in claimed.domains)
@@ -232,11 +230,11 @@ class _Run:
         await asyncio.wait((spf, dkim))
         signed = dkim.result()
         if not isinstance(signed, DkimResult):
-            return Undecided("dmarc", "DKIM came to no result")
+            return Undecided("dmarc", "the DKIM check did not complete")
         return await answered(judge(policies, spf=self._sender(spf.result()), dkim=signed.domains()), ask)
 
     def _sender(self, result: CheckResult) -> tuple[str, str]:
-        """Return domain and word of the identity that SPF is about."""
+        """Return the domain that SPF checked and its result."""
         if isinstance(result, SpfResult):
             return result.domain, result.word
         envelope = self._origin.envelope
@@ -244,7 +242,7 @@ class _Run:
 
 
 class _Read(NamedTuple):
-    """What is read of the content once for all."""
+    """The DKIM signatures and ARC chain, parsed once for all checks."""
 
     signatures: Signatures
     chain: Chain

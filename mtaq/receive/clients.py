@@ -1,7 +1,7 @@
-"""What a client did wrong lately.
+"""Track failed logins and protocol abuse, and block repeat offenders.
 
-Who is one client is ``mtaq.limits.clients``'. What is counted here holds across the processes of an instance; the
-blocked list that grows from it, across all instances.
+``mtaq.limits.clients`` defines what counts as one client. Counts are shared by an instance's processes; the resulting
+blocks apply to all instances.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from mtaq.net.counters import CountTable
 from mtaq.smtp import codes
 from mtaq.state.state import State
 
-#: Misdeeds older than this are forgiven, and a client is refused for as long.
+#: The counting window, and the duration of a block.
 WINDOW_S = 600.0
 
-#: Sessions ended for protocol abuse within the window before the client is refused.
+#: Abusive sessions within the window that trigger a block.
 MOST_ABUSES = 10
 
 
 class Misdeeds:
-    """Failed logins and abused sessions, by client."""
+    """Counts failed logins and abusive sessions per client."""
 
     def __init__(self, *, counts: CountTable, state: State, now: Callable[[], float]) -> None:
-        """Count in *counts*, a window of ``WINDOW_S``, by its clock *now*, and block in *state*."""
+        """Count in *counts* (a ``WINDOW_S`` window on the *now* clock) and record blocks in *state*."""
         self._counts = counts
         self._state = state
         self._now = now
@@ -37,7 +37,7 @@ class Misdeeds:
         return self._counts.count(_key(b"login ", ip), now=self._now())
 
     async def login_failed(self, ip: str, *, most: int, block: bool) -> bool:
-        """Count a failed login; with the last of *most* the client is blocked. Return whether that was it."""
+        """Count a failed login; return whether the limit is reached, blocking the client if *block* is set."""
         count = self._counts.add(_key(b"login ", ip), now=self._now())
         if count < most:
             return False
@@ -46,7 +46,7 @@ class Misdeeds:
         return True
 
     async def abused(self, ip: str, *, block: bool) -> None:
-        """Count a session that was ended for abuse of the protocol; one too many and the client is blocked."""
+        """Count a session closed for protocol abuse, and block the client once it reaches the limit."""
         count = self._counts.add(_key(b"abuse ", ip), now=self._now())
         if count >= MOST_ABUSES and block:
             await self._block(ip, f"{count} sessions with protocol abuse")

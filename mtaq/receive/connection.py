@@ -1,13 +1,11 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""One client, from accept to close: octets in, commands, a finished transaction to ``Intake.take``, the reply out.
+"""An inbound SMTP connection: feed bytes to the session, pass messages to ``Intake.accept``, and write replies.
 
-Decides nothing: syntax and order are the session's (``mtaq.smtp.server_session``), permission is that of
-``receive.envelope`` and ``receive.policy``, what happens to a message is ``receive.intake``'s. Either the session is
-worked on, or one task finds the answer to its last question or waits for room, and what comes meanwhile piles up, to a
-bound beyond which the client is not read.
+Protocol rules live in ``mtaq.smtp.server_session``, access control in ``receive.envelope`` and ``receive.policy``, and
+message handling in ``receive.intake``. At most one task runs per connection. Meanwhile input is buffered up to a limit,
+after which reading pauses.
 
-A client that goes away in the middle of a transaction loses nothing but its reply: the task is the service's and runs
-on. Whatever surprises, the client is told to try again.
+The service owns that task, so it completes even if the client disconnects. Unexpected errors get a transient reply.
 """
 
 from __future__ import annotations
@@ -48,27 +46,27 @@ from mtaq.smtp.server_session import ServerSession
 if TYPE_CHECKING:
     from mtaq.receive.service import ReceptionService
 
-#: Input kept while an answer is awaited; beyond it the client is not read.
+#: Input buffered while a reply is pending; beyond this, reading pauses.
 MAX_WAITING_BYTES: Final = 256 * 1024
 
-#: How long content waits for room in memory before it is refused for now (``smtp-memory``).
+#: How long a message waits for memory (``smtp-memory``) before a transient rejection.
 ROOM_WAIT_S: Final = 10.0
 
-#: Most that a declared size reserves before content begins, about what one read brings: whoever declares much and
-#: sends nothing must not keep others out.
+#: Cap on the memory reserved from a declared SIZE (about one read), so that a client cannot starve others by declaring
+#: a large message and sending nothing.
 FIRST_BYTES: Final = 256 * 1024
 
 
 class SmtpConnection(asyncio.Protocol):
-    """What the event loop, and the service, call for one client.
+    """The asyncio protocol for one SMTP client.
 
     Attributes:
         session: The SMTP session.
-        policy: What holds on its port.
-        progress: When the client did what.
-        transport: ``None`` once the client is gone.
-        messages: How many were accepted.
-        close_reason: Why we closed it; empty when the client did.
+        policy: The listening port's policy.
+        progress: Activity timestamps for timeouts.
+        transport: ``None`` after disconnection.
+        messages: Number of messages accepted.
+        close_reason: Why we closed the connection; empty if the client did.
     """
 
     def __init__(
@@ -96,20 +94,20 @@ class SmtpConnection(asyncio.Protocol):
         self._greeting: asyncio.TimerHandle | None = None
         self._ends: Endpoints | None = None
         self._facts: SessionFacts | None = None
-        self._known: tuple[Any, ...] = ()  # what the facts were made of
+        self._known: tuple[Any, ...] = ()  # inputs of the cached context
         self._hook = policy.hook.for_session() if policy.hook is not None else None
         self._lease = Lease(service.memory)
-        self._incoming: IncomingMail | None = None  # what goes to the message store while it comes
+        self._incoming: IncomingMail | None = None  # content being streamed to the message store
         self._task: asyncio.Task[None] | None = None
-        self._farewell: Reply | None = None  # what is said once the task is over
+        self._farewell: Reply | None = None  # sent when the running task finishes
         self._read_paused = False
         self._write_paused = False
         self._half_closed = False
 
-    # A client comes.
+    # Connection setup.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greet, or refuse, whoever connected; after STARTTLS only note the new transport."""
+        """Greet or reject a new client. After STARTTLS, only switch to the new transport."""
         self.transport = cast(asyncio.Transport, transport)
         if self._ends is not None:
             return
@@ -137,15 +135,15 @@ class SmtpConnection(asyncio.Protocol):
         self._work()
 
     def _turn_away(self, refusal: Reply) -> None:
-        """Say *refusal* in place of the greeting, and close."""
+        """Send a rejection instead of the greeting, and close."""
         self._service.refused(self, refusal)
         self.session.refuse(refusal)
         self._work()
 
-    # It speaks.
+    # Command processing.
 
     def data_received(self, data: bytes) -> None:
-        """Hand the client's octets to the session, and do what it says."""
+        """Feed input to the session and process its events."""
         self.progress.heard_at = self._loop.time()
         if self._greeting is not None:
             self._turn_away(codes.EARLY_TALKER)
@@ -156,10 +154,10 @@ class SmtpConnection(asyncio.Protocol):
         self._work()
 
     def _work(self) -> None:
-        """Obey what has come until somebody has to be waited for, and send the replies."""
+        """Process buffered commands until one has to wait, then send the replies."""
         session, transport = self.session, self.transport
         if transport is None or transport.is_closing():
-            return  # whoever is gone never learns what became of commands not yet looked at, and repeats them
+            return  # the client cannot see further replies and will retry
         while self._task is None and not self._write_paused:
             if self._service.memory.is_full and self._lacks_room():
                 assert session.transaction is not None
@@ -184,7 +182,7 @@ class SmtpConnection(asyncio.Protocol):
             (transport.pause_reading if is_full else transport.resume_reading)()
 
     def _answer(self, event: Event) -> None:
-        """Answer what the session asks, at once or by a task that finds out."""
+        """Answer a session event immediately, or start a task that will."""
         answer: Reply | Coroutine[Any, Any, Reply | None]
         if isinstance(event, MessageComplete):
             assert self._facts is not None
@@ -194,7 +192,7 @@ class SmtpConnection(asyncio.Protocol):
             assert self._facts is not None
             answer = self._service.envelopes.recipient(event, self.session.transaction, self._facts)
         elif isinstance(event, Mail):
-            answer = self._service.envelopes.sender(event, self._session_facts())  # which hold for the transaction
+            answer = self._service.envelopes.sender(event, self._session_facts())  # context is fixed from here
         elif isinstance(event, Command):
             answer = command_decision(event, self._session_facts())
         elif isinstance(event, StartTls):
@@ -207,25 +205,25 @@ class SmtpConnection(asyncio.Protocol):
             self._start(answer)
 
     def send_replies(self) -> None:
-        """Write the replies that wait."""
+        """Write the pending replies."""
         if self.session.has_replies and self.transport is not None and not self.transport.is_closing():
             self.transport.write(self.session.data_to_send())
             progress = self.progress
             progress.heard_at = progress.replied_at = self._loop.time()
             progress.content_bytes = 0
 
-    # What takes time: one task for each connection, in which everything else waits.
+    # Asynchronous commands: one task per connection, during which input is only buffered.
 
     def _start(self, work: Coroutine[Any, Any, Reply | None]) -> None:
         self._task = self._loop.create_task(self._settle(work))
         self._service.tasks.add(self._task)
 
     async def _settle(self, work: Coroutine[Any, Any, Reply | None]) -> None:
-        """Do *work*, answer what the session asked with its result, and go on."""
+        """Await *work*, give its reply to the session, and resume processing."""
         session, answer = self.session, None
         try:
             answer = await work
-        except Exception as error:  # the top of a command: a bug may delay mail, never lose it
+        except Exception as error:  # top-level handler: a bug may delay mail but must not lose it
             self._service.events.bug(error, session_id=self.session_id)
         finally:
             self._service.tasks.discard(self._task)
@@ -240,7 +238,7 @@ class SmtpConnection(asyncio.Protocol):
             self._let_go()
 
     async def _take(self, event: MessageComplete, facts: SessionFacts) -> Reply:
-        """Hand over a transaction, once there is room for its content, and return what is answered to it."""
+        """Reserve memory for a complete message, pass it to intake, and return the reply."""
         if len(event.transaction.forward_paths) > 1:
             merge_recipients(event.transaction)
         if self._incoming is not None and self._incoming.transaction is event.transaction:
@@ -255,10 +253,10 @@ class SmtpConnection(asyncio.Protocol):
         finally:
             self._lease.release()
 
-    # Content for the message store (``storage-threshold``): nothing more is read while it is written.
+    # Streaming to the message store (``storage-threshold``). Input is not processed during a write.
 
     async def _store_some(self, content: IncomingContent, transaction: MailTransaction) -> None:
-        """Move what has come of *content* to the message store."""
+        """Move the content received so far to the message store."""
         if self._incoming is None or self._incoming.transaction is not transaction:
             self._forget_incoming()
             self._incoming = self._service.store_incoming(self.session, content, transaction)
@@ -271,7 +269,7 @@ class SmtpConnection(asyncio.Protocol):
             self.session.abandon_content(fault)
 
     async def _take_stored(self, event: MessageComplete, facts: SessionFacts) -> Reply:
-        """As ``_take``, for content that is in the message store but for its end."""
+        """Write the last chunk of a streamed message, pass it to intake, and return the reply."""
         incoming = self._incoming
         assert incoming is not None
         try:
@@ -294,7 +292,7 @@ class SmtpConnection(asyncio.Protocol):
 
     async def _log_in(self, event: PasswordLogin | ScramKeysWanted | LoginProved) -> None:
         back_ends, ends = self.policy.logins, self._ends
-        assert back_ends is not None  # else no mechanism is offered
+        assert back_ends is not None  # otherwise AUTH is not advertised
         assert ends is not None
         answer = await self._service.logins.respond(event, back_ends, self._session_facts())
         if isinstance(answer, Reply):
@@ -306,13 +304,13 @@ class SmtpConnection(asyncio.Protocol):
             self.session.reconfigure(self._session_options())
 
     async def _start_tls(self) -> None:
-        """Say that TLS may begin, and shake hands; a handshake that fails ends the connection."""
+        """Reply to STARTTLS and perform the handshake; a failure closes the connection."""
         plain = self.transport
         if plain is None:
             return
-        # Nothing of the handshake may be read here, and nothing sent in clear after STARTTLS may survive it.
+        # Don't read handshake bytes here, and discard any plaintext pipelined after STARTTLS.
         plain.pause_reading()
-        self._read_paused = False  # not for back pressure, which would let it go on
+        self._read_paused = False  # keep flow control from resuming the read
         self.session.answer(codes.START_TLS)
         self.send_replies()
         self.session.reset_for_tls()
@@ -325,32 +323,32 @@ class SmtpConnection(asyncio.Protocol):
                 ssl_handshake_timeout=self.policy.handshake_timeout_s,
             )
             if not is_secured(secured):
-                raise ConnectionResetError("the client went away")
-        except Exception as error:  # whatever it was, this connection ends here
+                raise ConnectionResetError("the client disconnected")
+        except Exception as error:  # any failure closes the connection
             self.close_reason = f"TLS handshake failed: {error}"
             plain.abort()
-            self.connection_lost(error)  # inside a handshake the loop tells nobody
+            self.connection_lost(error)  # the event loop does not call this during a handshake
             return
-        if self.transport is not None:  # else lost since
+        if self.transport is not None:  # still connected
             self.transport = cast(asyncio.Transport, secured)
             self._note_tls()
             self.session.reconfigure(self._session_options())
 
-    # Room for content (``smtp-memory``): it begins when there is room for the first of it, and goes on as long as there
-    # is room for what has come. What finds none in time is refused for now, at its end at the latest.
+    # Memory budget (``smtp-memory``). A message needs an initial reservation, which grows as content arrives. If memory
+    # is not available in time, the message gets a transient rejection.
 
     def _lacks_room(self) -> bool:
-        """Is content next, and nothing reserved for it?"""
+        """Return whether content is about to start with no memory reserved."""
         session, transaction = self.session, self.session.transaction
         if transaction is None or not transaction.forward_paths or transaction.refusal is not None:
             return False
         return session.state != "content" and not self._lease.held_bytes
 
     def _hold_content(self) -> None:
-        """Hold as much as the session does; without content at most what was reserved for it."""
+        """Match the memory reservation to the buffered content, spilling to the store above the threshold."""
         session, lease = self.session, self._lease
         if self._incoming is not None and self._incoming.transaction is not session.transaction:
-            self._forget_incoming()  # the session has refused it, or the client thought better of it
+            self._forget_incoming()  # the transaction was rejected or reset
         size_bytes = 0 if session.content is None else session.content.size_bytes
         if (
             size_bytes > self._service.most_held_bytes
@@ -368,27 +366,27 @@ class SmtpConnection(asyncio.Protocol):
         if not await self._lease.wait(size_bytes, timeout_s=ROOM_WAIT_S):
             self.session.abandon_content(codes.NO_MEMORY)
 
-    # It stops reading, or speaking, or is gone.
+    # Flow control and disconnection.
 
     def pause_writing(self) -> None:
-        """The client does not read our replies: work on none of its commands until it does."""
+        """Stop processing commands until the client reads our replies."""
         self._write_paused = True
 
     def resume_writing(self) -> None:
-        """The client reads again."""
+        """Resume processing commands."""
         self._write_paused = False
         self._work()
 
     def eof_received(self) -> bool:
-        """The client sends no more; what it sent before is still answered."""
+        """Handle a half-close; commands already received are still answered."""
         if self._task is None and not self._write_paused:
             self.send_replies()
             return False
         self._half_closed = True
-        return not is_secured(self.transport)  # TLS has no half-closed connection
+        return not is_secured(self.transport)  # TLS transports do not support half-close
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Forget the connection; its task, if any, runs on. May be called twice."""
+        """Unregister the connection, letting any running task finish. Safe to call twice."""
         self.transport = None
         if self._greeting is not None:
             self._greeting.cancel()
@@ -396,7 +394,7 @@ class SmtpConnection(asyncio.Protocol):
         self._let_go()
 
     def _let_go(self) -> None:
-        """Free memory and slot, once nothing of the connection is left: a content being stored is like a client."""
+        """Release the memory and connection slot once both the transport and the task are gone."""
         if self._task is None and self.transport is None:
             self._lease.release()
             self._forget_incoming()
@@ -404,15 +402,15 @@ class SmtpConnection(asyncio.Protocol):
                 self._service.release(self._slot)
                 self._slot = None
 
-    # What the service asks and wants.
+    # Interface for the service.
 
     @property
     def is_busy(self) -> bool:
-        """Is a message being received or stored?"""
+        """Whether a message is being received or stored."""
         return self._task is not None or self.session.state == "content"
 
     def finish(self, reply: Reply) -> None:
-        """Say *reply* (a 421) and close; a message under way is answered first."""
+        """Send *reply* (a 421) and close, after answering any message being processed."""
         if self._task is not None:
             self._farewell = reply
         else:
@@ -420,12 +418,12 @@ class SmtpConnection(asyncio.Protocol):
             self._work()
 
     def abort(self) -> None:
-        """Close without a word."""
+        """Close immediately without a reply."""
         if self.transport is not None:
             self.transport.abort()
 
     def check_deadlines(self, now: float) -> None:
-        """Cut a client that takes too long."""
+        """Disconnect the client if a timeout has expired."""
         if self._task is not None or self.transport is None:
             return
         if self.transport.is_closing():
@@ -437,12 +435,12 @@ class SmtpConnection(asyncio.Protocol):
             self.finish(codes.TIMEOUT)
 
     def facts(self) -> ConnectionFacts:
-        """Return what the JSON and the logs say of this connection."""
+        """Return the connection details for the message JSON and logs."""
         assert self._ends is not None
         return self._ends.facts(self.session.helo)
 
     def shown(self, now: float) -> dict[str, Any]:
-        """Return what operators are shown of it; *now* is the loop's time."""
+        """Return the connection's row for ``mtaq show``; *now* is the event loop time."""
         facts = self.facts()
         return {
             "direction": "in",
@@ -457,7 +455,7 @@ class SmtpConnection(asyncio.Protocol):
         }
 
     def _session_facts(self) -> SessionFacts:
-        """Return what decisions and messages need to know of the session; made anew when something has changed."""
+        """Return the session context, rebuilding it if the session state has changed."""
         session, ends = self.session, self._ends
         assert ends is not None
         known = session.helo, session.esmtp, session.options, ends.tls, ends.user

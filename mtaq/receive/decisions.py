@@ -1,6 +1,6 @@
-"""Asks the operator's own code (``smtp-hook``, ``smtp-pipeline``) and does what it decided.
+"""Call the operator's hook and pipeline (``smtp-hook``, ``smtp-pipeline``) and apply their decisions.
 
-The code never fails here: whatever goes wrong in it arrives as a transient refusal (``mtaq.hooks``).
+``mtaq.hooks`` converts any hook failure into a transient rejection.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from mtaq.smtp.server_events import Command, Mail, MailTransaction, Rcpt
 
 
 async def command_decision(command: Command, facts: SessionFacts) -> Reply:
-    """Return the hook's answer to another command; ``codes.OK`` for the usual one."""
-    assert facts.hook is not None  # else nothing is asked
+    """Return the hook's reply to a non-envelope command, or ``codes.OK`` to use the default reply."""
+    assert facts.hook is not None  # the session emits this event only if there is a hook
     verb, argument = command.verb.decode(), command.argument.decode("utf-8", "replace")
     decision = await facts.hook.command(command.verb, _session(facts, verb.lower(), argument=argument))
     return codes.OK if decision == accept() else decision.reply
 
 
 async def sender_decision(mail: Mail, facts: SessionFacts) -> Reply | None:
-    """Return the hook's refusal of a reverse-path, or ``None``."""
+    """Return the hook's rejection of the envelope sender, or ``None``."""
     if facts.hook is None:
         return None
     session = _session(facts, "sender", _mail_parameters(mail), envelope=address_text(mail.reverse_path))
@@ -34,7 +34,7 @@ async def sender_decision(mail: Mail, facts: SessionFacts) -> Reply | None:
 
 
 async def recipient_decision(rcpt: Rcpt, transaction: MailTransaction, facts: SessionFacts) -> Reply | None:
-    """Return the hook's refusal of a forward-path, or ``None``."""
+    """Return the hook's rejection of a recipient, or ``None``."""
     if facts.hook is None:
         return None
     envelope, recipient = address_text(transaction.reverse_path), str(rcpt.forward_path)
@@ -43,12 +43,11 @@ async def recipient_decision(rcpt: Rcpt, transaction: MailTransaction, facts: Se
 
 
 async def decide_message(message: ReceivedMessage, facts: SessionFacts) -> bool:
-    """
-    Have the hook and then the pipeline judge *message*; tell whether they changed its content or reverse-path.
+    """Run the hook and then the pipeline; return whether they changed the content or envelope sender.
 
     Raises:
-        Refusal: One of them does not want it, or could not say.
-        Dropped: One of them takes it and wants it nowhere.
+        MessageRejected: One of them rejected the message or failed.
+        MessageDropped: One of them asked to accept and discard it.
     """
     before = message.content, message.envelope
     if facts.hook is not None:
@@ -66,7 +65,7 @@ def _apply(decision: Decision, message: ReceivedMessage, point: Literal["message
         key = "smtp-hook" if point == "message" else "smtp-pipeline"
         raise Refusal(refusal, stage="hook", reason=f"{key}: {refusal.text}")
     if decision.message is not None:
-        # Judged by whoever made the decision: these are addresses, and there is content.
+        # The hook layer has already validated the addresses and content.
         texts = decision.message["recipients"]
         recipients = [parse_forward_path(text.encode(), strict=False, smtputf8=True, bare=True) for text in texts]
         message.change(decision.message, recipients)
@@ -77,7 +76,7 @@ def _refusal(decision: Decision) -> Reply | None:
 
 
 def _mail_parameters(mail: Mail) -> list[str]:
-    """Return what stood behind the reverse-path, without what means nothing (BODY=7BIT)."""
+    """Return the MAIL parameters, omitting the default BODY=7BIT."""
     values = (("SIZE", mail.size), ("BODY", mail.body.upper()), ("RET", mail.ret), ("ENVID", mail.envid))
     given = [f"{name}={value}" for name, value in values if value not in (None, "7BIT")]
     return given + ["SMTPUTF8"] * mail.smtputf8 + ["REQUIRETLS"] * mail.requiretls
@@ -89,7 +88,7 @@ def _rcpt_parameters(rcpt: Rcpt) -> list[str]:
 
 
 def _session(facts: SessionFacts, point: str, parameters: Sequence[str] = (), **values: str) -> dict[str, Any]:
-    """Return the JSON of a point without a message; *parameters* only when there are some."""
+    """Build the JSON for a hook call without a message, omitting empty *parameters*."""
     connection = facts.connection
     client: dict[str, Any] = {
         "ip": connection.remote_ip,

@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Both ends of a connection: their addresses, the TLS between them, and who the client is.
+"""The addresses, TLS state and authenticated user of an inbound connection.
 
-What a trusted proxy says of its client counts in place of what we see of the proxy, TLS included. A client that shows
-a certificate of an authority that the port trusts counts as logged in.
+A trusted proxy's PROXY header overrides the socket's addresses and TLS state. A client certificate from a CA that the
+port trusts authenticates the client.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from mtaq.receive.proxy import ProxyHeader
 
 
 class Endpoints:
-    """What is known of one connection.
+    """The endpoints of one connection.
 
     Attributes:
-        remote: The client's address and port.
-        local: Those that it connected to.
-        proxy: Those of the proxy that told us the rest; ``None`` without one.
-        tls: What TLS the client has now.
-        user: Who has logged in; ``None`` as long as nobody has.
+        remote: The client's IP and port.
+        local: The IP and port that the client connected to.
+        proxy: The proxy's IP and port, if any.
+        tls: The client's TLS details, if TLS is active.
+        user: The authenticated user, if any.
     """
 
     __slots__ = ("local", "proxy", "remote", "tls", "user")
@@ -38,19 +38,19 @@ class Endpoints:
         self.user: str | None = None
 
     def note_tls(self, tls: ServerTls, session: ssl.SSLObject) -> None:
-        """A handshake is over: note what it agreed on, and who the client's certificate says it is."""
+        """Record the negotiated TLS parameters and the user named by the client certificate."""
         self.tls = tls.facts(session)
         self.user = tls.peer_user(session)
 
     def believe(self, header: ProxyHeader) -> None:
-        """Note what a trusted proxy says."""
+        """Adopt the client details from a trusted proxy's header."""
         self.proxy = self.remote
         self.remote = header.source or self.remote
         self.local = header.destination or self.local
         self.tls = header.tls or self.tls
 
     def facts(self, helo: str) -> ConnectionFacts:
-        """Return what the JSON and the logs say; *helo* is the client's name for itself."""
+        """Return the connection details for the message JSON and logs."""
         return ConnectionFacts(
             local_ip=self.local[0],
             local_port=self.local[1],
@@ -64,14 +64,14 @@ class Endpoints:
 
 
 def endpoints_of(transport: asyncio.BaseTransport) -> Endpoints | None:
-    """Return the ends of *transport*; ``None`` when the client was gone before anybody looked."""
+    """Return the endpoints of *transport*, or ``None`` if the client has already disconnected."""
     remote, local = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
     if not remote or not local:
         return None
     return Endpoints((plain_ip(remote[0]), remote[1]), (plain_ip(local[0]), local[1]))
 
 
-@lru_cache(maxsize=1024)  # clients come again
+@lru_cache(maxsize=1024)  # the same clients reconnect often
 def plain_ip(address: str) -> str:
-    """Return an address as the JSON spells it: IPv4-mapped IPv6 as IPv4, without a zone."""
+    """Normalize an IP address: unwrap IPv4-mapped IPv6 and strip the zone."""
     return str(plain_address(address.partition("%")[0]))

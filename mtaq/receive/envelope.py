@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""May this sender, may this recipient?
+"""Accept or reject MAIL and RCPT commands.
 
-The order is the contract's: login, rate, syntax of the domain, its existence, then the operator's own code. An answer
-that needs nobody is given at once, so that the usual session costs no task; one that needs DNS or a hook is a
-coroutine.
+Checks run in a documented order: authentication, rate limit, domain syntax, domain existence, then the hook. Replies
+are returned synchronously where possible, to avoid creating a task; DNS lookups and hooks return a coroutine.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class EnvelopeDesk:
         events: EventLog,
         now: Callable[[], float],
     ) -> None:
-        """Ask these; *now* is the clock of *rates*, in seconds."""
+        """Create a handler; *now* is the clock for *rates*, in seconds."""
         self._addresses = addresses
         self._rates = rates
         self._domains = domains
@@ -52,7 +51,7 @@ class EnvelopeDesk:
         self._now = now
 
     def sender(self, mail: Mail, facts: SessionFacts) -> Answer:
-        """Return the answer to MAIL, or what will find it."""
+        """Return the reply to MAIL, or a coroutine that produces it."""
         policy = facts.policy
         if policy.options.smtp_auth_required and facts.connection.user is None:
             return self._refused(codes.AUTH_REQUIRED, facts, mail.reverse_path)
@@ -64,7 +63,7 @@ class EnvelopeDesk:
         return self._sender_later(mail, facts)
 
     def recipient(self, rcpt: Rcpt, transaction: MailTransaction, facts: SessionFacts) -> Answer:
-        """Return the answer to RCPT, or what will find it."""
+        """Return the reply to RCPT, or a coroutine that produces it."""
         policy, path = facts.policy, rcpt.forward_path
         is_local = self._addresses.is_local(path)
         refusal = policy.refuse_recipient(is_local=is_local, logged_in=facts.connection.user is not None)
@@ -116,5 +115,5 @@ class EnvelopeDesk:
 
 
 def _is_unquestioned(path: Address | None, demand: DomainDemand) -> bool:
-    """Is there nothing about the domain of *path* that ``DomainCheck`` would have to look at?"""
+    """Return whether *address* is certain to pass ``DomainCheck``."""
     return path is None or (bool(path.domain) and demand != "resolvable")

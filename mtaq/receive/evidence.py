@@ -1,7 +1,7 @@
-"""Keeps what was refused in a queue, for whoever looks into it (``rabbitmq-refused``).
+"""Save rejected mail to a queue for inspection (``rabbitmq-refused``).
 
-Best effort: a refusal stands whether or not its evidence could be stored, and no client waits for it. A flood of
-refusals fills neither memory nor the broker's window: beyond ``MOST_BYTES`` under way, evidence is counted and let go.
+This is best effort and never delays or changes the reply. Beyond ``MAX_IN_FLIGHT_BYTES``, copies are counted and
+discarded, so that a flood of rejections cannot exhaust memory or the publish window.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from mtaq.receive.publish import publish_all
 from mtaq.smtp.server_events import MailTransaction
 from mtaq.telemetry.metrics import counter
 
-#: Evidence that is being published, content and what stands around it.
+#: Limit on rejected mail being published, including overhead.
 MOST_BYTES = 32 * 1024 * 1024
 
-#: What a message takes beside its content, about: a refused envelope has no other.
+#: Approximate size of a message's JSON without its content.
 BESIDE_BYTES = 4096
 
-KEPT = counter("mtaq_evidence_kept", "Refused messages stored in rabbitmq-refused, one per recipient.")
-LOST = counter("mtaq_evidence_lost", "Refused messages that could not be stored in rabbitmq-refused.")
+KEPT = counter("mtaq_evidence_kept", "Rejected messages saved to rabbitmq-refused, counted per recipient.")
+LOST = counter("mtaq_evidence_lost", "Rejected messages that could not be saved to rabbitmq-refused.")
 
 
 class Evidence:
-    """Publishes refused messages to one queue, or to none."""
+    """Publishes rejected messages, if a queue is configured."""
 
     def __init__(
         self,
@@ -43,13 +43,12 @@ class Evidence:
         server_id: str,
         clock: Callable[[], datetime],
     ) -> None:
-        """
-        Publish to *queue*.
+        """Publish to *queue*.
 
         Args:
-            watch: Keeps the tasks that do it.
-            server_id: First part of every message-id.
-            clock: Timezone-aware.
+            track_task: Keeps a reference to each background task.
+            server_id: Prefix of message IDs.
+            clock: Timezone-aware wall clock.
         """
         self._server_id = server_id
         self._clock = clock
@@ -59,7 +58,7 @@ class Evidence:
         self._under_way_bytes = 0
 
     def keep(self, message: ReceivedMessage, refusal: Refusal) -> None:
-        """Store *message*, if refused for good and there is a queue for it, without waiting."""
+        """Save a permanently rejected message in the background."""
         if self._queue is None or refusal.reply.is_transient:
             return
         size_bytes = (len(message.content) + BESIDE_BYTES) * len(message.recipients)
@@ -72,7 +71,7 @@ class Evidence:
     def keep_envelope(
         self, refusal: Refusal, facts: SessionFacts, sender: Address | None, path: Address | None
     ) -> None:
-        """Store that an envelope was refused, at MAIL or, with *path*, at RCPT: there is no content."""
+        """Save an envelope rejected at MAIL or, if *recipient* is given, at RCPT."""
         if self._queue is None or refusal.reply.is_transient:
             return
         transaction = MailTransaction(reverse_path=sender, forward_paths=[path or Address("", "")])
@@ -83,7 +82,7 @@ class Evidence:
     async def _store(self, queue: str, message: ReceivedMessage, refusal: Refusal, size_bytes: int) -> None:
         reply = refusal.reply
         why = {"code": reply.code, "status": reply.status or "", "reason": refusal.reason, "stage": refusal.stage}
-        # Of what was in the message store the header section is kept.
+        # For content in the message store, only the headers are saved.
         encoded = encode_inbox(message.properties | {"refused": why}, message.recipients, message.content)
         try:
             await publish_all(

@@ -1,6 +1,6 @@
-"""A large message while it arrives: examined, and written to the message store (``storage-policy``).
+"""Validate a large message and stream it to the message store as it arrives (``storage-policy``).
 
-In memory are its header section and what came last. It lasts before its JSON is published.
+Only the headers and the latest chunk stay in memory. The content is durable before its JSON is published.
 """
 
 from __future__ import annotations
@@ -18,18 +18,14 @@ from mtaq.store.content import Incoming
 
 
 class StoredContent(NamedTuple):
-    """A content that is safe in the store."""
+    """The headers and key of durably stored content."""
 
     header: bytes
     key: StoredKey
 
 
 class IncomingMail:
-    """One of them.
-
-    Attributes:
-        transaction: Whose content it is.
-    """
+    """The content of one transaction while it is streamed to the store."""
 
     def __init__(
         self, transaction: MailTransaction, incoming: Incoming, lines: ContentLines, *, max_size_bytes: int
@@ -41,11 +37,10 @@ class IncomingMail:
         self._header: bytes | None = None
 
     async def add(self, octets: bytes) -> Reply | None:
-        """
-        Take octets as they came; return why the content is refused, if it is.
+        """Write a chunk of raw content; return a rejection if the content is invalid.
 
         Raises:
-            StoreError: They are not there.
+            StoreError: The write failed.
         """
         await self._write(self._lines.feed(octets))
         return self._lines.fault
@@ -57,11 +52,10 @@ class IncomingMail:
             await self._incoming.write(octets)
 
     async def finish(self, octets: bytes) -> StoredContent | Reply:
-        """
-        Take the last octets; return what is in the store, or why it is refused.
+        """Write the last chunk; return the stored content or a rejection.
 
         Raises:
-            StoreError: It may not last.
+            StoreError: The content could not be made durable.
         """
         await self._write(self._lines.finish(octets))
         fault = codes.TOO_BIG if self._incoming.size_bytes > self._max_size_bytes else self._lines.fault
@@ -73,10 +67,10 @@ class IncomingMail:
         return StoredContent(header, key._replace(header_bytes=len(header)))
 
     async def abort(self) -> None:
-        """Forget it."""
+        """Discard the partially written content."""
         await self._incoming.abort()
 
 
 def not_kept(error: StoreError) -> Reply:
-    """Return what a client hears whose content the store did not take: it is to keep it."""
+    """Return the transient reply for a message store failure."""
     return codes.NO_STORAGE if isinstance(error, StoreFull) else codes.TRY_LATER

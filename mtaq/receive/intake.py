@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The life of a message in reception: one accepted transaction becomes JSON in the queues, and a reply.
+"""The inbound flow: turn a complete transaction into one queue message per recipient, and reply.
 
-250 is said only here, and only after the broker has confirmed every copy. Whatever goes wrong is a transient refusal,
-except what the client must change.
+Only this module answers content with 250, and only after the broker has confirmed every copy. Failures are transient
+unless the client has to change the message.
 """
 
 from __future__ import annotations
@@ -41,20 +41,21 @@ from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.turn_counter import TurnCounter
 from mtaq.telemetry.vocabulary import MESSAGE_ACCEPTED, MESSAGE_DROPPED, MESSAGE_REFUSED, STORE_LOST, Fields
 
-#: The final reply lists the ids while it stays under this many bytes, and each of its lines within the limit of
-#: RFC 5321 §4.5.3.1.5.
+#: The final reply lists each message ID only if it fits this size and the line limit of RFC 5321 §4.5.3.1.5.
 LISTED_IDS_BYTES: Final = 2000
 LINE_BYTES: Final = 512
 
 #: ``250-2.6.0 `` and the line end.
 REPLY_AROUND_BYTES: Final = 12
 
-#: AMQP has one octet for it.
+#: The AMQP priority is a single byte.
 MOST_PRIORITY: Final = 255
 
-ACCEPTED: Final = counter("mtaq_messages_accepted", "Messages answered 250, one per recipient.")
-REFUSED: Final = counter("mtaq_messages_refused", "Transactions whose content was refused.", ("code",))
-DROPPED: Final = counter("mtaq_messages_dropped", "Transactions answered 250 that a hook or a step dropped.")
+ACCEPTED: Final = counter("mtaq_messages_accepted", "Messages accepted with 250, counted per recipient.")
+REFUSED: Final = counter("mtaq_messages_refused", "Transactions rejected after their content was received.", ("code",))
+DROPPED: Final = counter(
+    "mtaq_messages_dropped", "Transactions accepted with 250 but dropped by a hook or pipeline step."
+)
 
 
 Headers = dict[str, str | int | bool]
@@ -62,17 +63,17 @@ Headers = dict[str, str | int | bool]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IntakeOptions:
-    """What intake needs to know.
+    """Queues and limits for inbound mail.
 
     Attributes:
-        inbox: Queue for what is received; ``None`` discards it.
-        local: Queue for mail to local addresses; ``None`` for the inbox.
-        reports: Queue for the reports among it; ``None`` for where the rest of it goes.
-        refused: Queue for what was refused; ``None`` keeps nothing of it.
-        server_id: First part of every message-id.
-        broker_max_bytes: Largest JSON the broker takes; ``None`` for no limit.
-        store_above: Content of more octets goes to the message store.
-        traced: Of 256 messages, so many are to be traced by whoever sees them.
+        inbox: Queue for received mail; ``None`` discards it.
+        local: Queue for mail to local addresses; defaults to the inbox.
+        reports: Queue for reports to local addresses; defaults to the queue for local mail.
+        refused: Queue for rejected mail, if any.
+        server_id: Prefix of message IDs.
+        broker_max_bytes: The broker's message size limit, if any.
+        store_threshold: Content larger than this many bytes goes to the message store.
+        trace_share: How many of every 256 messages are sampled for tracing.
     """
 
     inbox: str | None
@@ -87,14 +88,12 @@ class IntakeOptions:
 
 @dataclass(slots=True)
 class QueueRoute:
-    """Where some of the recipients' copies go.
+    """A destination queue and the recipients routed to it.
 
     Attributes:
-        queue: Name of the queue.
-        recipients: Theirs.
-        is_final: Mail that is delivered here, so it gets a Return-Path (RFC 5321 §4.4).
-        report: What it says, when it is a report.
-        type: AMQP type.
+        is_final: Whether this is final delivery, which adds a Return-Path (RFC 5321 §4.4).
+        report: The parsed report, if the message is one.
+        type: The AMQP message type.
     """
 
     queue: str
@@ -105,7 +104,7 @@ class QueueRoute:
 
 
 class Intake:
-    """Takes complete messages, of sessions and of files; one for a process."""
+    """Accepts complete messages from all SMTP sessions and spool files of a process."""
 
     def __init__(
         self,
@@ -131,24 +130,24 @@ class Intake:
     async def take(
         self, transaction: MailTransaction, content: bytes, facts: SessionFacts, key: StoredKey | None = None
     ) -> Reply:
-        """The life of a message in reception, from its last octet to its reply: 250 once every copy is confirmed.
+        """Check, process and publish a message; reply 250 only once every copy is confirmed.
 
-        With *key* its content is safe in the message store, and *content* the header section.
+        If *key* is given, the content is already in the message store and *content* holds only the headers.
         """
         now, policy, options = self._clock(), facts.policy, facts.policy.options
         chance = os.urandom(RANDOM_BYTES + TRACE_RANDOM_BYTES)
         identity = transaction_id(self._options.server_id, now=now, random=chance[:RANDOM_BYTES])
         message = ReceivedMessage.of(transaction, content, facts, transaction_id=identity, now=now)
-        content = b""  # a large one must not be held here while its JSON is published
+        content = b""  # drop the reference so that large content can be freed early
         if key is not None:
             self._stored(message, key)
         reply = accepted_reply(message, smtputf8=transaction.smtputf8)
         try:
-            names = noted_names(message.content)  # they say which steps have something to do
+            names = noted_names(message.content)  # used to skip steps that have nothing to do
             if names.count(b"received") > options.smtp_max_hops:
-                raise Refusal(codes.MAIL_LOOP, stage="content", reason="too many Received fields")
+                raise Refusal(codes.MAIL_LOOP, stage="content", reason="too many Received headers")
             if policy.checks is not None and options.smtp_check:
-                await check(message, facts, policy.checks)  # the content as it came
+                await check(message, facts, policy.checks)  # before the content is modified
             if b"x-mq-" in names:
                 take_mq_fields(message, facts)
             if b"authentication-results" in names:
@@ -162,7 +161,7 @@ class Intake:
                 names = noted_names(message.content)
             if b"date" not in names or b"message-id" not in names:
                 add_missing_fields(message, facts, names)
-            if key is not None and message.key is None:  # it has other content now
+            if key is not None and message.key is None:  # a hook replaced the content
                 await self._discard(key)
             destinations = await self._destinations(message, facts)
             if message.key is not None or len(message.content) > self._options.store_above:
@@ -171,7 +170,7 @@ class Intake:
             await publish_all(self._broker, self._copies(message, destinations, facts, headers))
             self._log_accepted(message, destinations, facts, headers)
             return reply
-        except BrokerError as error:  # some copy may have been published all the same, and needs its content
+        except BrokerError as error:  # keep the stored content: some copies may have been published
             return self._refuse(error, message, facts)
         except Refusal as refusal:
             reply = self._refuse(refusal, message, facts)
@@ -181,16 +180,16 @@ class Intake:
         return reply
 
     def _stored(self, message: ReceivedMessage, key: StoredKey) -> None:
-        """Note that *message* has its content in the store."""
+        """Link *message* to its content in the store."""
         assert self._store is not None
         assert key.size_bytes is not None
         message.key, message.stored = key, self._store.body(key)
         message.properties["size"] = key.size_bytes
 
     async def _store_for(self, message: ReceivedMessage, destinations: Sequence[QueueRoute]) -> None:
-        """See to it that the content is in the store before it is published, and the key says for how many copies."""
+        """Store the content before publishing, and record the number of copies in its key."""
         copies = sum(len(destination.recipients) for destination in destinations)
-        if not copies:  # the operator wants it nowhere
+        if not copies:  # no queue is configured for this message
             await self._discard(message.key)
             return
         if message.key is None:
@@ -202,7 +201,7 @@ class Intake:
                 self._events.write(STORE_LOST, message_id=message.transaction_id, reason=str(error))
                 raise Refusal(not_kept(error), stage="content", reason=str(error)) from error
             message.content = content[: message.key.header_bytes]
-            for name in STORED_PROPERTIES:  # of a hook's own; there can be one key only
+            for name in STORED_PROPERTIES:  # discard any key that a hook set
                 message.properties.pop(name, None)
         message.key = message.key._replace(copies=copies)
 
@@ -211,7 +210,7 @@ class Intake:
             await self._store.discard(key)
 
     async def _destinations(self, message: ReceivedMessage, facts: SessionFacts) -> list[QueueRoute]:
-        """Split the recipients by queue. Where there is no queue, mail is discarded, as the operator wants it."""
+        """Group the recipients by queue. Recipients whose queue is disabled are discarded."""
         options, archive = self._options, facts.policy.options.smtp_archive
         recipients = message.recipients if archive is None else message.with_copy_to(archive.address)
         local: list[InboxRecipient] = []
@@ -230,7 +229,7 @@ class Intake:
     async def _local_destinations(
         self, recipients: Sequence[InboxRecipient], message: ReceivedMessage, facts: SessionFacts
     ) -> list[QueueRoute]:
-        """Say where local mail goes; a copy for the archive is not a report to us, wherever that is."""
+        """Route mail for local recipients. An archive copy is never treated as a report."""
         local, reports = self._options.local or self._options.inbox or "", self._options.reports
         meant = [recipient for recipient in recipients if recipient in message.recipients]
         report = await self._reports.read(message, meant, facts)
@@ -248,20 +247,20 @@ class Intake:
         facts: SessionFacts,
         headers: Headers,
     ) -> Iterator[tuple[str, Parcel]]:
-        """Yield queue and JSON of each copy, made when it is asked for."""
+        """Lazily yield the queue name and message for each recipient."""
         priority, most = min(message.properties.get("priority") or 0, MOST_PRIORITY), self._options.broker_max_bytes
         for destination in destinations:
             report, kind = destination.report, destination.type
             content = trace_fields(message, facts, is_final=destination.is_final) + message.content
             message.published_bytes = len(content) + (0 if message.key is None else message.key.body_bytes)
             if destination is destinations[-1]:
-                message.content = b""  # a large content must not be held here while its JSON is published
+                message.content = b""  # free large content before publishing
             properties = message.properties if report is None else message.properties | {"report": report}
             encoded = encode_inbox(properties, destination.recipients, content, message.key)
             del content
             for recipient, body in encoded:
                 if most is not None and len(body) > most:
-                    raise TooLarge(f"{len(body)} bytes of JSON, the broker takes {most}")
+                    raise TooLarge(f"the message JSON is {len(body)} bytes; the broker's limit is {most}")
                 parcel = Parcel(
                     body=body, type=kind, correlation_id=recipient.message_id, priority=priority, headers=headers
                 )
@@ -282,7 +281,7 @@ class Intake:
         fields["repaired"] = " ".join(message.repaired) or None
         fields["duration_ms"] = int((self._clock() - message.received_at).total_seconds() * 10_000 + 0.5) / 10
         detail = Detail(headers, message.properties, message.published_bytes)
-        if isinstance(extracted := message.properties.pop("extracted", None), dict):  # too much to wait for the history
+        if isinstance(extracted := message.properties.pop("extracted", None), dict):  # too large for the history buffer
             names = extracted.get("headers")
             detail.fields, detail.subject = list(names) if isinstance(names, dict) else None, extracted.get("subject")
         self._events.write(MESSAGE_ACCEPTED, detail, **fields)
@@ -294,9 +293,9 @@ class Intake:
         self._events.write(MESSAGE_DROPPED, **fields)
 
     def _refuse(self, error: Refusal | BrokerError, message: ReceivedMessage, facts: SessionFacts) -> Reply:
-        """Return what the client is told, and keep the message as evidence where the operator wants it."""
+        """Log a rejection, save the message to ``rabbitmq-refused`` if configured, and return the reply."""
         if isinstance(error, TooLarge):
-            message.content = b""  # with it the evidence would be too large as well
+            message.content = b""  # otherwise the saved copy would be too large as well
         refusal = error if isinstance(error, Refusal) else not_stored(error)
         reply = refusal.reply
         REFUSED.labels(str(reply.code)).inc()
@@ -308,7 +307,7 @@ class Intake:
 
 
 def logged(message: ReceivedMessage, facts: SessionFacts) -> Fields:
-    """Return what the log says of any message. It names every recipient, so that a search for one finds it."""
+    """Return a message's common log fields, listing every recipient so that each is searchable."""
     client, recipients, properties = facts.connection, message.recipients, message.properties
     fields: Fields = {
         "session_id": facts.session_id,
@@ -326,7 +325,7 @@ def logged(message: ReceivedMessage, facts: SessionFacts) -> Fields:
 
 
 def not_stored(error: BrokerError) -> Refusal:
-    """Return the refusal of a message that is not safe in the queues: the client is to keep it."""
+    """Return the rejection for a message that the broker did not confirm."""
     reply = codes.TOO_BIG if isinstance(error, TooLarge) else codes.TRY_LATER
     if isinstance(error, QueueFull):
         reply = codes.NO_STORAGE
@@ -334,10 +333,9 @@ def not_stored(error: BrokerError) -> Refusal:
 
 
 def accepted_reply(message: ReceivedMessage, *, smtputf8: bool) -> Reply:
-    """Return the final reply: the id of each recipient's copy, or their range where the list is too long.
+    """Build the 250 reply, listing each recipient's message ID or, if there are too many, their range.
 
-    Nothing but ASCII is said to a client that did not ask for SMTPUTF8 (RFC 6531 §3.7.4.2), also of an address whose
-    A-labels the JSON has as U-labels.
+    Without SMTPUTF8 the reply must be ASCII (RFC 6531 §3.7.4.2), so domains are converted to A-labels.
     """
     lines = ["accepted"]
     length = 0

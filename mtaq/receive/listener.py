@@ -1,16 +1,12 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Accepts connections, one slot each, and hears who is behind a proxy before anything else is said.
+"""Accept TCP connections, assign connection slots, and read PROXY headers.
 
-A client beyond the cap waits for a while, because most often a slot comes free; after that it is told 421, so that it
-knows. Only the first of those who wait is accepted, which tells since when; the others stay in the kernel's backlog, in
-their order. On a port with TLS from the first byte, whoever is not served is closed
-before the handshake: a connection without a slot must not linger.
+A client over the connection limit waits briefly for a slot and then gets a 421. Only the first waiting client is
+accepted, to measure its wait; the rest stay in the kernel backlog. On implicit TLS ports, rejected clients are closed
+before the handshake.
 
-A peer that is a trusted proxy begins with a PROXY header, on every port; its client's address is the one that counts
-from then on. Whoever sends none in time, or one that is wrong, is closed without a word.
-
-In clear and without a proxy nothing may come from a client before it is greeted; whoever serves it is told when
-something did.
+A trusted proxy must start with a valid PROXY header or is silently disconnected. Direct plaintext clients that send
+data before the greeting are flagged as early talkers.
 """
 
 from __future__ import annotations
@@ -29,78 +25,72 @@ from mtaq.net.slots import Slots
 from mtaq.receive.proxy import MalformedHeader, ProxyHeader
 from mtaq.receive.proxy_reader import read_header
 
-#: How often a full instance looks for a free slot.
+#: Polling interval while all slots are in use.
 RETRY_S: Final = 0.05
 
-#: Clients accepted in one turn of the event loop.
+#: Maximum clients accepted per event loop iteration.
 MOST_AT_ONCE: Final = 8
 
-#: Longest wait for a PROXY header, which a proxy sends before all else.
+#: Timeout for the PROXY header.
 HEADER_S: Final = 5.0
 
-#: The same for a proxy that has no slot, and must not linger; its client is told 421 if the header comes.
+#: Shorter timeout for a proxy connection without a slot, which will only get a 421.
 HEADER_WITHOUT_SLOT_S: Final = 1.0
 
-#: What is taken of words that come before the greeting.
+#: Maximum input discarded before the greeting.
 EARLY_BYTES: Final = 4096
 
-#: What FIONREAD says, a C int, where nothing is to be read.
+#: The FIONREAD result (a C int) when no input is pending.
 _NONE: Final = bytes(4)
 
 
-#: ``tcpi_last_data_sent`` in what TCP_INFO says (``linux/tcp.h``): milliseconds, as a C int.
+#: ``tcpi_last_data_sent`` in TCP_INFO (``linux/tcp.h``), in milliseconds.
 _LAST_DATA_SENT: Final = struct.Struct("=44xI")
-#: ``tcpi_unacked``, which has this meaning for a listening socket.
+#: ``tcpi_unacked``, which is the backlog length on a listening socket.
 _BACKLOG: Final = struct.Struct("=24xI")
 
 
 class Handshake(NamedTuple):
-    """How TLS is begun with the next client.
-
-    Attributes:
-        context: The certificate.
-        timeout_s: Longest handshake.
-    """
+    """The TLS context and timeout for an implicit TLS handshake."""
 
     context: ssl.SSLContext
     timeout_s: float
 
 
 def is_secured(transport: asyncio.BaseTransport | None) -> bool:
-    """Has the handshake on *transport* come to its end? The loop also returns when the client was gone before."""
+    """Return whether the handshake completed; the event loop also returns normally after a disconnect."""
     return transport is not None and transport.get_extra_info("ssl_object") is not None
 
 
 def has_spoken(client: socket.socket) -> bool:
-    """
-    Has *client* said something before its greeting (RFC 5321 §4.3.1)?
+    """Discard input sent before the greeting and return whether there was any (RFC 5321 §4.3.1).
 
-    Its words are taken, for nobody wants them: left in the kernel, they would have the close cut off our reply.
+    Unread input would turn our close into a reset and cut off the reply.
     """
     try:
-        # Asking what is there costs half of a read that finds nothing, which is an exception.
+        # The ioctl costs half as much as an empty read, which raises an exception.
         if fcntl.ioctl(client, termios.FIONREAD, _NONE) == _NONE:
             return False
         return bool(client.recv(EARLY_BYTES))
-    except OSError:  # it went away, which whoever serves it will notice
+    except OSError:  # disconnected; the protocol will notice
         return False
 
 
 def waited_s(client: socket.socket) -> float:
-    """Return how long *client*, who has been told nothing yet, has been connected: the kernel accepted it before us."""
+    """Return how long a client that has not been greeted has been connected, including time in the backlog."""
     told = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
     milliseconds: int = _LAST_DATA_SENT.unpack(told)[0]
     return milliseconds / 1000
 
 
 def backlog_of(listening: socket.socket) -> int:
-    """Return how many clients wait to be accepted."""
+    """Return the number of connections waiting to be accepted."""
     count: int = _BACKLOG.unpack(listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG.size))[0]
     return count
 
 
 class WaitingClient(NamedTuple):
-    """The first client beyond the cap, and the loop's time at which it is told."""
+    """The first client over the limit, and the event loop time at which it is rejected."""
 
     client: socket.socket
     address: tuple[str, int]
@@ -108,7 +98,7 @@ class WaitingClient(NamedTuple):
 
 
 class Acceptor:
-    """Accepts on one listening socket."""
+    """Accepts connections on one listening socket."""
 
     def __init__(
         self,
@@ -123,18 +113,16 @@ class Acceptor:
         wait_s: float,
         make_room: Callable[[], None] = lambda: None,
     ) -> None:
-        """
-        Accept on *sock*, bound and listening.
+        """Create an acceptor for the listening socket *sock*.
 
         Args:
-            make_protocol: Makes what serves a client, from its slot, from what its proxy said of it, and from whether
-                it has spoken already.
-            is_proxy: Is the peer with this IP a proxy whose header counts?
-            admits: May the client with this IP, which has that slot, begin a handshake?
-            header_refused: Told IP and port of a proxy that was closed for its header, and why.
-            handshake: How TLS is begun with the next client; ``None`` on a port that begins in clear.
-            wait_s: How long a client beyond the cap is left waiting.
-            make_room: Called while no client can be accepted for want of descriptors: somebody idle should go.
+            make_protocol: Creates a protocol from the slot, the PROXY header and the early talker flag.
+            is_proxy: Returns whether an IP is a trusted proxy.
+            is_allowed: Returns whether a client IP with the given slot may start a TLS handshake.
+            on_bad_header: Called with the IP, port and reason when a PROXY header is missing or invalid.
+            handshake: Returns the implicit TLS options; ``None`` on plaintext ports.
+            wait_s: How long a client over the limit waits for a slot.
+            make_room: Called to close idle connections when file descriptors run out.
         """
         self._loop = asyncio.get_running_loop()
         self._sock = sock
@@ -152,12 +140,12 @@ class Acceptor:
         self._listening = False
 
     def start(self) -> None:
-        """Begin."""
+        """Start accepting connections."""
         self._listening = True
         self._loop.add_reader(self._sock.fileno(), self._readable)
 
     def stop(self) -> None:
-        """Accept nothing more; what waits in the backlog is for other processes that hold the socket."""
+        """Stop accepting, leaving the backlog to other processes that share the socket."""
         if self._listening:
             self._loop.remove_reader(self._sock.fileno())
             self._sock.close()
@@ -169,8 +157,8 @@ class Acceptor:
             self._serve(waiting.client, waiting.address, None)
 
     def _readable(self) -> None:
-        # Clients that are accepted together go through their sessions together, and share writes to the broker. But a
-        # process that took all that wait would have a burst of long sessions alone, and leave other cores idle.
+        # Clients accepted together share broker writes, but taking the whole backlog would leave the other processes
+        # idle.
         for _ in range(min(backlog_of(self._sock) // 2 + 1, MOST_AT_ONCE)):
             if not self._accept():
                 return
@@ -183,7 +171,7 @@ class Acceptor:
         except (BlockingIOError, InterruptedError):
             self._give_back(slot)
             return False
-        except OSError as error:  # the client was gone, or we are out of descriptors: look again soon
+        except OSError as error:  # client disconnected or out of file descriptors; retry shortly
             self._give_back(slot)
             if is_out_of_files(error):
                 self._make_room()
@@ -229,7 +217,7 @@ class Acceptor:
         self._give_back(slot)
 
     def _may_open(self, client_ip: str, slot: int | None) -> bool:
-        """Nothing can be said before a handshake, and none is made for those who may not connect."""
+        """Return whether to proceed; with implicit TLS, clients are checked before the handshake."""
         return self._handshake is None or (slot is not None and self._admits(client_ip, slot))
 
     def _run(self, opening: Coroutine[Any, Any, None]) -> None:
@@ -243,13 +231,13 @@ class Acceptor:
             header = await read_header(client, timeout_s=HEADER_S if slot is not None else HEADER_WITHOUT_SLOT_S)
         except (MalformedHeader, OSError) as error:
             self._turn_away(client, slot)
-            self._header_refused(peer[0], peer[1], str(error) or "no header in time")
+            self._header_refused(peer[0], peer[1], str(error) or "timed out waiting for the PROXY header")
             return
         except asyncio.CancelledError:
             self._turn_away(client, slot)
             raise
         client_ip = header.source[0] if header.source else peer[0]
-        # A proxy that asks how we are need not be in the range that its clients must be in.
+        # A proxy's health check is exempt from the client IP range.
         if (header.is_local and slot is not None) or self._may_open(client_ip, slot):
             await self._open(client, slot, header)
         else:
@@ -259,7 +247,7 @@ class Acceptor:
         spoke_early = self._handshake is None and header is None and has_spoken(client)
         try:
             protocol = self._make_protocol(slot, header, spoke_early)
-        except Exception:  # the client and its slot must not stay with a connection that nobody serves
+        except Exception:  # don't leak the socket or slot
             self._turn_away(client, slot)
             raise
         try:
@@ -271,6 +259,6 @@ class Acceptor:
                 lambda: protocol, client, ssl=context, ssl_handshake_timeout=timeout_s
             )
             if not is_secured(transport):
-                raise ConnectionResetError("the client went away")
-        except OSError:  # it went away, or the handshake failed; connection_made was not called
+                raise ConnectionResetError("the client disconnected")
+        except OSError:  # disconnect or failed handshake; connection_made was not called
             self._turn_away(client, slot)

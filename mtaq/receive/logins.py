@@ -1,9 +1,7 @@
-"""What becomes of an attempt to log in.
+"""SMTP AUTH handling: failure delays, lockout and logging.
 
-The back ends decide (``mtaq.smtpauth``); here is what they do not: that failures cost time and are counted by
-client, that a client with too many of them is shown the door, and that a back end that is down refuses for now and
-never lets anybody in. Neither user names that failed nor passwords are logged: people type the one in place of the
-other.
+The backends in ``mtaq.smtpauth`` verify credentials. An unavailable backend causes a transient failure. Passwords are
+never logged, nor are usernames of failed attempts, since users sometimes swap the two.
 """
 
 from __future__ import annotations
@@ -22,14 +20,14 @@ from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.vocabulary import LOGIN_ACCEPTED, LOGIN_REFUSED, LOGIN_UNAVAILABLE, Fields
 
-#: A failed login is answered after this.
+#: Delay before replying to a failed login.
 FAILURE_DELAY_S = 1.0
 
-LOGINS = counter("mtaq_logins", "Attempts to log in, by outcome.", ("outcome",))
+LOGINS = counter("mtaq_logins", "SMTP AUTH attempts, by outcome.", ("outcome",))
 
 
 class LoginDesk:
-    """Answers logins of all sessions of a process."""
+    """Handles SMTP AUTH for all sessions of a process."""
 
     def __init__(self, *, misdeeds: Misdeeds, events: EventLog, failure_delay_s: float = FAILURE_DELAY_S) -> None:
         self._misdeeds = misdeeds
@@ -39,7 +37,7 @@ class LoginDesk:
     async def respond(
         self, event: PasswordLogin | ScramKeysWanted | LoginProved, back_ends: Authenticator, facts: SessionFacts
     ) -> Reply | ScramKeys | None:
-        """Return what answers *event*: a reply, or what SCRAM is to be proved against, ``None`` for nobody's keys."""
+        """Return the reply to *event*, or the requested SCRAM keys (``None`` for an unknown user)."""
         if isinstance(event, PasswordLogin):
             return await self.check(event, back_ends, facts)
         if isinstance(event, LoginProved):
@@ -47,7 +45,7 @@ class LoginDesk:
         return await self.scram_keys(event, back_ends, facts)
 
     async def check(self, login: PasswordLogin, back_ends: Authenticator, facts: SessionFacts) -> Reply:
-        """Return the answer to a user name with a password."""
+        """Verify a username and password, and return the reply."""
         if self._is_shut_out(facts):
             return codes.TOO_MANY_LOGINS
         client_ip = facts.connection.remote_ip
@@ -57,13 +55,13 @@ class LoginDesk:
     async def scram_keys(
         self, wanted: ScramKeysWanted, back_ends: Authenticator, facts: SessionFacts
     ) -> ScramKeys | Reply | None:
-        """Return what SCRAM is to be proved against, or the refusal of the exchange."""
+        """Return the user's SCRAM keys, or a rejection if the client is locked out."""
         if self._is_shut_out(facts):
             return codes.TOO_MANY_LOGINS
         return await back_ends.scram_keys(wanted.user)
 
     async def proved(self, proof: LoginProved, facts: SessionFacts) -> Reply:
-        """Return the answer to the end of a SCRAM exchange."""
+        """Return the reply that completes a SCRAM exchange."""
         return await self._answer(
             LoginVerdict.ACCEPTED if proof.ok else LoginVerdict.REFUSED, proof.mechanism, proof.user, facts
         )

@@ -1,4 +1,4 @@
-"""One reception worker."""
+"""Setup and lifecycle of an inbound SMTP worker process."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ from mtaq.telemetry.vocabulary import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
 
 
 def own_names(settings: Settings) -> frozenset[str]:
-    """Return the names that any port of this instance may write Authentication-Results under."""
+    """Return every authserv-id that this instance may use in Authentication-Results."""
     ports = (settings.reception, *settings.ports.values())
     return frozenset(name for port in ports for name in (port.smtp_hostname, port.smtp_authserv_id) if name)
 
 
 class Reception:
-    """One reception worker."""
+    """An inbound SMTP worker and the resources it owns."""
 
     def __init__(
         self, settings: Settings, listeners: Sequence[Listener], events: EventLog, *, number: int, secret: bytes
     ) -> None:
-        """Prepare worker *number* of its role; *secret* is what all of them share to disguise unknown users."""
+        """Set up worker *number*. All workers share *secret*, which hides whether a SCRAM user exists."""
         self._settings = settings
         self._listeners = listeners
         self._events = events
@@ -85,16 +85,16 @@ class Reception:
 
     @property
     def broker(self) -> Broker:
-        """Where its queues are."""
+        """The worker's message broker."""
         return self._broker
 
     @property
     def broker_state(self) -> BrokerState:
-        """How the broker is."""
+        """The state of the broker connection."""
         return self._broker_watch.state
 
     async def start(self) -> None:
-        """Read what the settings name. Clients can connect once the queues are ready."""
+        """Load certificates, hooks and authentication backends. The ports open once the queues are ready."""
         settings, queues = self._settings, self._settings.queues
         self._hooks = Hooks(events=self._events)
         self._checks = Checks(self._resolver, events=self._events)
@@ -132,12 +132,11 @@ class Reception:
         self._watch_spool(service, settings)
 
     async def queues_ready(self) -> None:
-        """
-        Connect to the broker, read the runtime state, and take mail from then on.
+        """Connect to the broker, load the rules, and start accepting mail.
 
         Raises:
-            ConfigError: The database cannot be used.
-            OSError: Another program listens on one of the ports by now.
+            ConfigError: The rule database is unusable.
+            OSError: Another program has taken one of the ports.
         """
         await asyncio.gather(connected(self._broker, self._events), self._state.start())
         hear_of_changes(self._settings, self._broker, self._state)
@@ -149,15 +148,14 @@ class Reception:
         self._service.start(self._ports)
 
     def show(self, what: str) -> Sequence[Mapping[str, Any]]:
-        """Return what this process has to say of *what* for ``mtaq show``."""
+        """Return this process's rows for a ``mtaq show`` topic."""
         return self._service.show(what) if self._service is not None else []
 
     def reload(self, settings: Settings) -> None:
-        """
-        Use what of *settings* can change while running, for new connections.
+        """Apply the reloadable settings to new connections.
 
         Raises:
-            ConfigError: A certificate or a hook cannot be loaded; nothing was changed.
+            ConfigError: A certificate or hook cannot be loaded; nothing was changed.
         """
         assert self._service is not None
         ports = self._ports = [self._port(listener, settings) for listener in self._listeners]
@@ -167,7 +165,7 @@ class Reception:
         self._service.configure({port.number: port.policy for port in ports}, {p.number: p.tls for p in ports if p.tls})
 
     async def stop(self) -> None:
-        """Finish what is under way, then go."""
+        """Finish running transactions and close all resources."""
         for task in (self._naming, self._watching):
             if task is not None:
                 task.cancel()
@@ -195,7 +193,7 @@ class Reception:
         )
 
     def _store_above(self, settings: Settings) -> float:
-        """Return the size from which on content goes to the store; what is smaller the broker takes in any form."""
+        """Return the size above which content is stored; smaller content fits the broker in any encoding."""
         if self._store is None:
             return math.inf
         return announced_size(2 * settings.storage.storage_threshold, broker_max_bytes(settings)) // 2
@@ -219,7 +217,7 @@ class Reception:
         )
 
     def _watch_spool(self, service: ReceptionService, settings: Settings) -> None:
-        """Take in the files of the spool directory, if there is one; they wait while the broker is away."""
+        """Start watching the spool directory, if configured. Files wait while the broker is unavailable."""
         directory = settings.spool.spool_directory
         if directory is None:
             return
@@ -241,13 +239,13 @@ class Reception:
         return self._policy(options, settings, port=0, starttls=False)
 
     def _server_tls(self, options: TlsOptions | None) -> ServerTls | None:
-        """Ports with the same files share them; a reload reads none that is in use already."""
+        """Return the TLS setup for *options*, cached across ports and reloads."""
         if options is not None and options not in self._tls:
             self._tls[options] = ServerTls(options, events=self._events)
         return None if options is None else self._tls[options]
 
     def _spam_filter(self, options: ReceiveOptions) -> SpamFilter:
-        """Ports that ask the same filter share the bounds of how many ask it at once."""
+        """Return the spam filter client; ports with the same filter share its concurrency limit."""
         address = options.rspamd_address or (options.spamassassin_host, options.spamassassin_port)
         if address not in self._spam_filters:
             self._spam_filters[address] = spam_filter_for(
@@ -256,7 +254,7 @@ class Reception:
         return self._spam_filters[address]
 
     def _authenticator(self, logins: tuple[Login, ...]) -> Authenticator | None:
-        """Ports with the same logins share what is remembered of them."""
+        """Return the authenticator; ports with the same backends share its cache."""
         if logins and logins not in self._logins:
             self._logins[logins] = authenticator_for(
                 logins,

@@ -1,7 +1,6 @@
-"""Senders and recipients that the session refused by itself, for their spelling, told when it ends.
+"""Log MAIL and RCPT commands rejected for syntax errors, so that operators can trace the mail.
 
-Nobody else hears of them, and their senders ask where the mail is. Only MAIL and RCPT are told: in any other line there
-may be a password.
+Other malformed commands are not logged because they may contain a password.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _LONGEST = 300
 def tell_malformed(
     refused: Sequence[tuple[bytes, Reply]], session_id: str, facts: ConnectionFacts, events: EventLog
 ) -> None:
-    """Log each of *refused*: the command and what it was answered."""
+    """Log each rejected command with its reply."""
     for command, reply in refused:
         path = clean(command[:_LONGEST].partition(b":")[2]).strip("<> ")
         is_sender = command[:1] in b"Mm"

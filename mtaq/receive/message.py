@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""One accepted message on its way into the queues, and its JSON.
+"""A received message and its inbox JSON.
 
-Everything that happens between the last octet and the broker happens to a ``ReceivedMessage``: fields become
-properties, a hook answers, steps change it, recipients are split. A step that does not want the message raises
-``Refusal`` or ``Dropped``; what becomes of the client is ``receive.intake``'s work.
+Header extraction, hooks, pipeline steps and routing all operate on a ``ReceivedMessage``. A step stops processing by
+raising ``MessageRejected`` or ``MessageDropped``, which ``receive.intake`` turns into a reply.
 """
 
 from __future__ import annotations
@@ -37,22 +36,21 @@ from mtaq.receive.check_report import CheckReport
 from mtaq.receive.policy import PortPolicy
 from mtaq.smtp.server_events import MailTransaction
 
-#: More content than this becomes JSON a piece at a time: a string takes four bytes for each of its characters when one
-#: of them is an emoji.
+#: Larger content is encoded in chunks, because one emoji makes a Python string use four bytes per character.
 _PIECE_BYTES: Final = 2**20
 
 Stage = Literal["mail", "rcpt", "data", "content", "hook", "check"]
-"""Where a refusal was decided; ``refused.stage`` in the JSON."""
+"""The stage at which a message was rejected; ``refused.stage`` in the JSON."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionFacts:
-    """The session a transaction belongs to.
+    """The session that a transaction belongs to.
 
     Attributes:
-        policy: What holds on its port.
-        hook: The port's hook as this session has it (``Hook.for_session``), or ``None``.
-        spool: Where it came from, for a file of the spool directory.
+        policy: The listening port's policy.
+        hook: The session's hook (``Hook.for_session``), if any.
+        spool: The source file, for spooled mail.
     """
 
     session_id: str
@@ -65,12 +63,12 @@ class SessionFacts:
 
 
 class Refusal(Exception):
-    """The message is not taken.
+    """The message is rejected.
 
     Attributes:
-        reply: What the client is told.
-        stage: Where it was decided.
-        reason: Why, for the log: more exact than what the client is told.
+        reply: The SMTP reply.
+        stage: The stage that rejected it.
+        reason: A more detailed explanation for the log.
     """
 
     def __init__(self, reply: Reply, *, stage: Stage, reason: str = "") -> None:
@@ -81,11 +79,11 @@ class Refusal(Exception):
 
 
 class Dropped(Exception):
-    """The message is taken and goes nowhere, because the operator's own code said so.
+    """A hook or pipeline step asked to accept and discard the message.
 
     Attributes:
-        hook: Which code, without its password.
-        point: Where it was asked: ``message`` or ``pipeline``.
+        hook: The hook's name, without credentials.
+        point: ``message`` or ``pipeline``.
     """
 
     def __init__(self, hook: str, point: str) -> None:
@@ -98,9 +96,9 @@ class InboxRecipient(NamedTuple):
     """One recipient of a received message.
 
     Attributes:
-        message_id: What its copy is called in queues, logs and replies.
-        address: Forward-path.
-        properties: What its JSON has for it alone, such as ``dsn``.
+        message_id: The ID of this recipient's copy in queues, logs and replies.
+        address: The envelope recipient.
+        properties: Per-recipient JSON properties, such as ``dsn``.
     """
 
     message_id: str
@@ -110,21 +108,21 @@ class InboxRecipient(NamedTuple):
 
 @dataclass(slots=True)
 class ReceivedMessage:
-    """A message between the last octet of its content and the queues.
+    """A message that has been received but not yet published.
 
     Attributes:
-        transaction_id: What the message-ids of its recipients begin with.
+        transaction_id: The common prefix of the recipients' message IDs.
         received_at: When the content was complete.
-        properties: What the JSON of all recipients shares, without content.
-        recipients: Who is to get it.
-        content: Without our ``Received:``. With ``key`` it is the header section alone.
-        key: What the message store has of it; ``None`` when *content* is all.
-        stored: What follows *content* there.
-        repaired: What was repaired, as ``smtp-repair`` names it.
-        checks: What the checks found; ``None`` where nothing is checked.
-        added: Header fields that were missing; they stand above the content.
-        published_bytes: Size of the content in the JSON, ours included.
-        highest_number: The last one given to a recipient: an id that a client was told never means another.
+        properties: JSON properties shared by all recipients, excluding the content.
+        recipients: The envelope recipients.
+        content: The content without our ``Received:`` header; only the headers if ``key`` is set.
+        key: The message store key, if the content is stored.
+        stored: The stored body that follows ``content``.
+        repaired: The ``smtp-repair`` fixes that were applied.
+        checks: The check results, if checks ran.
+        added_headers: Missing headers to prepend to the content.
+        published_bytes: The published content size, including our headers.
+        highest_number: The last recipient number assigned; numbers are never reused.
     """
 
     transaction_id: str
@@ -144,7 +142,7 @@ class ReceivedMessage:
     def of(
         cls, transaction: MailTransaction, content: bytes, facts: SessionFacts, *, transaction_id: str, now: datetime
     ) -> ReceivedMessage:
-        """Return *transaction* as the client sent it."""
+        """Create a message from a completed SMTP transaction."""
         properties: dict[str, Any] = {
             "envelope": address_text(transaction.reverse_path),
             "received": format_time(now),
@@ -186,18 +184,18 @@ class ReceivedMessage:
 
     @property
     def envelope(self) -> str:
-        """The reverse-path; empty for the null one."""
+        """The envelope sender; empty for the null sender."""
         envelope: str = self.properties["envelope"]
         return envelope
 
     def with_copy_to(self, address: Address | None) -> list[InboxRecipient]:
-        """Return the recipients, and *address* as one more that the client does not see, nor ever hears of.
+        """Return the recipients plus a blind copy to *address*, unless it is already a recipient.
 
-        It is no more when it is a recipient already.
+        The copy never generates a DSN.
         """
         if address is None or not self.recipients or any(one.address == address for one in self.recipients):
             return self.recipients
-        shared = self.properties.pop("dsn", None)  # what each has of its own must not stand beside it
+        shared = self.properties.pop("dsn", None)  # move it to each recipient so that the copy does not inherit it
         if shared is not None:
             self.recipients = [one._replace(properties={"dsn": shared, **one.properties}) for one in self.recipients]
         copy = InboxRecipient(self._next_id(), address, {"dsn": {"notify": "NEVER"}})
@@ -207,7 +205,7 @@ class ReceivedMessage:
         self.highest_number += 1
         return recipient_id(self.transaction_id, self.highest_number)
 
-    # Operators' code sees one JSON object, ``recipients[]`` in place of ``recipient``.
+    # Hooks see a single JSON object with ``recipients[]`` instead of ``recipient``.
 
     def to_json(self) -> dict[str, Any]:
         """Return the message as one JSON object; ``message-id`` is the part that all recipients share."""
@@ -219,15 +217,14 @@ class ReceivedMessage:
         return properties | {name: text}
 
     def change(self, message: Mapping[str, Any], recipients: Sequence[Address]) -> None:
-        """
-        Become what an operator's code made of ``to_json``. What the session was stays what it was.
+        """Apply a hook's changes to the output of ``to_json``. Session properties cannot be changed.
 
         Args:
-            message: The JSON object.
-            recipients: Its ``recipients``, parsed.
+            message: The modified JSON object.
+            recipients: Its parsed ``recipients``.
 
         Raises:
-            BadMessage: It has no content, or one of the wrong form.
+            BadMessage: The content is missing or invalid.
         """
         apart = _NOT_SHARED if self.key is None else _NOT_SHARED.union(STORED_PROPERTIES)
         if self.key is not None and message.get("key") == str(self.key):
@@ -240,7 +237,7 @@ class ReceivedMessage:
         self.recipients = self._renumbered(recipients)
 
     def _renumbered(self, recipients: Sequence[Address]) -> list[InboxRecipient]:
-        """Known recipients keep their ids; new ones get numbers that no recipient of this message ever had."""
+        """Keep the IDs of existing recipients and assign unused ones to new recipients."""
         known = {recipient.address: recipient for recipient in self.recipients[::-1]}
         result = []
         for address in recipients:
@@ -255,7 +252,7 @@ _NOT_SHARED: Final = frozenset(("message-id", "recipient", "recipients", *CONTEN
 
 
 def merge_recipients(transaction: MailTransaction) -> None:
-    """Have a recipient that was named twice get one copy, in whatever case; what was asked of notices first counts."""
+    """Remove duplicate recipients, ignoring case and keeping the first one's DSN parameters."""
     paths, dsn = transaction.forward_paths, transaction.dsn
     first: dict[tuple[str, str], int] = {}
     for index, path in enumerate(paths):
@@ -267,7 +264,7 @@ def merge_recipients(transaction: MailTransaction) -> None:
 
 
 def _origin(facts: SessionFacts) -> dict[str, Any]:
-    """Say how a message came: by a connection, or in a file."""
+    """Build the ``connection`` or ``spool`` property."""
     if (spool := facts.spool) is not None:
         return {"directory": spool.directory, "file": spool.file, "user": spool.user, "size": spool.size_bytes}
     known, tls = facts.connection, facts.connection.tls
@@ -295,17 +292,15 @@ def _origin(facts: SessionFacts) -> dict[str, Any]:
 def encode_inbox(
     properties: Mapping[str, Any], recipients: Sequence[InboxRecipient], content: bytes, key: StoredKey | None = None
 ) -> Iterator[tuple[InboxRecipient, bytes]]:
-    """
-    Yield each of *recipients* with its JSON, in order.
+    """Yield each recipient with its inbox JSON.
 
-    The content is turned into JSON once, whatever the number of recipients; each object exists only while the
-    caller holds it.
+    The content is encoded once for all recipients, and no reference to a yielded body is kept.
 
     Args:
-        properties: What all recipients share. In ``extracted``, ``recipient`` is each one's own.
-        recipients: Who gets it; the properties that are each one's own win over shared ones.
-        content: What the next server is to get: our ``Received:`` and then the content as it came.
-        key: What the message store has of it; *content* is the header section then.
+        properties: Shared properties. ``extracted.recipient`` is set per recipient.
+        recipients: Their own properties override the shared ones.
+        content: Our ``Received:`` header followed by the original content.
+        key: The message store key; if given, *content* holds only the headers.
     """
     end = _content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
     content = b""
@@ -314,7 +309,7 @@ def encode_inbox(
         for name in recipient.properties:
             if name in shared:
                 varying[name] = shared.pop(name)
-    described = b""  # what ``extracted`` says behind each one's own part
+    described = b""  # the shared remainder of ``extracted``
     if isinstance(extracted := shared.pop("extracted", None), dict):
         if "recipient" in extracted:
             extracted = {name: value for name, value in extracted.items() if name != "recipient"}
@@ -333,11 +328,11 @@ def encode_inbox(
         if recipient is recipients[-1]:
             end = []
         parts = [b"".join(parts)]
-        yield recipient, parts.pop()  # nothing of it is held here while it is worked on
+        yield recipient, parts.pop()  # pop, so that the generator holds no reference
 
 
 def _content_json(content: bytes) -> list[bytes]:
-    """Return the end of an object, in parts: the property that carries *content*, as ``codec.content_property``."""
+    """Return JSON fragments for the content property (see ``codec.content_property``) and the closing brace."""
     try:
         if len(content) <= _PIECE_BYTES:
             return [b',"mime":', orjson.dumps(content.decode()), b"}"]

@@ -1,7 +1,6 @@
-"""May they? Who may connect to a port and for whom it takes mail.
+"""Per-port access control: who may connect, who may relay, and which extensions are offered.
 
-Pure decisions on the options of one port; the session asks, ``receive.connection`` carries. Each refusal is a
-``Reply``, its reason for the log is the reply's text.
+This module does no I/O. A rejection is a ``Reply``, whose text is also the logged reason.
 """
 
 from __future__ import annotations
@@ -21,23 +20,22 @@ from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.spam.filter import SpamFilter
 from mtaq.state.hostnames import Hostnames
 
-#: Longest TLS handshake, unless ``smtp-timeout`` is shorter.
+#: TLS handshake timeout, unless ``smtp-timeout`` is shorter.
 HANDSHAKE_S = 30.0
 
-#: What the JSON adds to the content: addresses, ids, names. Generous.
+#: A generous allowance for the JSON properties other than the content.
 JSON_OVERHEAD_BYTES = 16 * 1024
 
 
 def announced_size(max_size_bytes: int, broker_max_bytes: int | None) -> int:
-    """
-    Return what SIZE announces (RFC 1870): the largest content that still fits once encoded.
+    """Return the SIZE to advertise (RFC 1870): the largest content that fits the broker once encoded.
 
-    Content that is not UTF-8 travels as base64, four bytes for three. Text grows less, unless it is mostly control
-    characters or line ends; such a message may still be refused with 552 once its JSON is known.
+    This assumes base64, which is used for non-UTF-8 content. Text consisting mostly of control characters or line
+    breaks grows more, and may still be rejected with 552 after encoding.
 
     Args:
         max_size_bytes: ``smtp-maxsize``.
-        broker_max_bytes: Largest JSON the broker takes; ``None`` for no limit.
+        broker_max_bytes: The broker's message size limit, if any.
     """
     if broker_max_bytes is None:
         return max_size_bytes
@@ -45,17 +43,17 @@ def announced_size(max_size_bytes: int, broker_max_bytes: int | None) -> int:
 
 
 class PortPolicy:
-    """The decisions for connections accepted on one port.
+    """The policy for connections on one port.
 
     Attributes:
-        options: Those of the port.
-        port: Its number.
-        logins: Who may log in, or ``None``.
-        hook: The operator's code that is asked, or ``None``.
-        pipeline: The steps that messages go through, or ``None``.
-        needs_body: Large messages are held in memory until they are processed, not streamed to the message store.
-        checks: Who checks messages; ``None`` where nothing is checked.
-        spam: The spam filter, or ``None``.
+        options: The port's options.
+        port: The port number.
+        logins: The SMTP AUTH authenticator, if any.
+        hook: The ``smtp-hook``, if any.
+        pipeline: The ``smtp-pipeline``, if any.
+        needs_body: Whether large messages stay in memory for processing instead of streaming to the store.
+        checks: The check runner, if any.
+        spam: The spam filter, if any.
     """
 
     def __init__(
@@ -93,13 +91,13 @@ class PortPolicy:
 
     @property
     def handshake_timeout_s(self) -> float:
-        """How long a client may take for its TLS handshake, where it can be told nothing."""
+        """The TLS handshake timeout."""
         return min(HANDSHAKE_S, float(self.options.smtp_timeout))
 
     def refuse_connection(
         self, remote_ip: str, broker: BrokerState, *, blocked: bool = False, any_ip: bool = False
     ) -> Reply | None:
-        """Return why this client is not served, or ``None`` when it is; *any_ip* leaves the range out."""
+        """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``."""
         if blocked and self.options.smtp_protection:
             return codes.BLOCKED
         if not any_ip and not self.options.smtp_range.contains(remote_ip):
@@ -109,21 +107,21 @@ class PortPolicy:
         return None
 
     def refuse_recipient(self, *, is_local: bool, logged_in: bool) -> Reply | None:
-        """Return why mail is not taken for an address that is ours or not, or ``None`` when it is."""
+        """Return a rejection if relaying to the recipient is not allowed, otherwise ``None``."""
         relay = self._relay
         if is_local or relay == "range" or (relay == "authenticated" and logged_in):
             return None
         return codes.AUTH_REQUIRED if relay == "authenticated" else codes.RELAY_DENIED
 
     def may_relay(self, *, logged_in: bool) -> bool:
-        """Is mail to others than local addresses taken from such a client, which the range has let in?"""
+        """Return whether a client within ``smtp-range`` may send to non-local addresses."""
         return self.refuse_recipient(is_local=False, logged_in=logged_in) is None
 
     def is_own_client(self, remote_ip: str, *, logged_in: bool) -> bool:
-        """Is it one of the operator's own, and no stranger?
+        """Return whether the client is authenticated or on one of the operator's networks.
 
-        Only those are offered DSN, since notices would be a way to have mail sent to third parties; and only their
-        content is repaired, since that of a stranger may be meant to be read differently by the next host.
+        Only these clients are offered DSN, which could be abused to mail third parties, and have their content
+        repaired, which could otherwise enable SMTP smuggling.
         """
         return logged_in or self._range_is_known or self.options.smtp_extract_range.contains(remote_ip)
 
@@ -135,7 +133,7 @@ class PortPolicy:
         return logged_in or self._range_is_known or (self._relay == "range" and is_internal(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
-        """Return our name in sessions on *local_ip*: configured for it, for the port, or found."""
+        """Return our hostname on *local_ip*: the IP's configured name, else the port's, else the detected one."""
         return (
             self._hostnames.configured_for(local_ip)
             or self.options.smtp_hostname
@@ -143,15 +141,15 @@ class PortPolicy:
         )
 
     def authserv_id(self, hostname: str) -> str:
-        """Return our name in Authentication-Results, of a session in which *hostname* is our name."""
+        """Return our authserv-id for Authentication-Results, defaulting to *hostname*."""
         return self.options.smtp_authserv_id or hostname
 
     def claimed_ids(self, hostname: str) -> frozenset[str]:
-        """Return all names that are ours in Authentication-Results, whoever of us would write them."""
+        """Return every authserv-id that identifies this instance."""
         return self._own_names | {hostname, self.authserv_id(hostname)}
 
     def session_options(self, local_ip: str, remote_ip: str, *, logged_in: bool) -> SessionOptions:
-        """Return what a session between these announces and enforces."""
+        """Return the extensions and limits for a session with this client."""
         key = self.hostname(local_ip), self.is_own_client(remote_ip, logged_in=logged_in)
         known = self._session_options.get(key)
         if known is None:
@@ -184,7 +182,7 @@ class PortPolicy:
         return ("PLAIN", "LOGIN", "SCRAM-SHA-256") if self.logins.knows_passwords else ("PLAIN", "LOGIN")
 
     def mapped_ips(self, local_ip: str) -> tuple[str, ...]:
-        """Return the source address a message accepted on *local_ip* is to leave from, if that IP is mappable."""
+        """Return *local_ip* as the outbound source IP if it is mappable, otherwise nothing."""
         options = self.options
         if options.smtp_mappable_ips.contains(local_ip) and not options.smtp_unmappable_ips.contains(local_ip):
             return (local_ip,)

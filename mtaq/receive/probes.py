@@ -1,6 +1,6 @@
-"""Does this sender only ask whether addresses exist (``smtp-probe-senders``)?
+"""Address verification probes (``smtp-probe-senders``).
 
-Such a client is answered truthfully at RCPT, and ``codes.PROBES_ONLY`` at DATA: nothing is ever taken from it.
+A probe gets real RCPT replies but is always rejected at DATA.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from mtaq.model.address import Address
 
 
 def is_probe(path: Address | None, options: ReceiveOptions) -> bool:
-    """Is *path* one of the probes' reverse-paths? The null one never is; case counts nowhere."""
+    """Return whether *address* is a probe sender, ignoring case. The null sender never is."""
     return path is not None and any(_folded(path) == _folded(probe) for probe in options.smtp_probe_senders)
 
 

@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""How long may a client take (RFC 5321 §4.5.3.2.7)?
+"""Inbound SMTP timeouts (RFC 5321 §4.5.3.2.7).
 
-What counts is progress: a command is to come whole within ``smtp-timeout``, content may take as much longer as
-``LEAST_RATE`` allows. Silence is bounded, and so is the whole session. No clock of its own.
+A complete command must arrive within ``smtp-timeout``; content gets extra time in proportion to its size. Idle time and
+total session time are limited too.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ from typing import Final
 
 from mtaq.config import ReceiveOptions
 
-#: Content must come at this rate, in bytes per second, once ``smtp-timeout`` is over.
+#: Minimum transfer rate for content once ``smtp-timeout`` has elapsed.
 LEAST_RATE: Final = 500
 
-#: How long a closed connection may take to send what is left.
+#: Time allowed for a closing connection to flush its output.
 CLOSING_S: Final = 10.0
 
 
 class Progress:
-    """What a client did, and when; times are those of the event loop, in seconds.
+    """A client's activity, in event loop time.
 
     Attributes:
-        opened_at: It connected.
-        heard_at: It said something, or we did.
-        replied_at: We said something: a command or a content was over.
-        content_bytes: What it has sent of content since.
+        opened_at: When the client connected.
+        heard_at: The last activity in either direction.
+        replied_at: When we last sent a reply.
+        content_bytes: Content received since that reply.
     """
 
     __slots__ = ("content_bytes", "heard_at", "opened_at", "replied_at")
@@ -35,7 +35,7 @@ class Progress:
         self.content_bytes = 0
 
     def overdue(self, now: float, options: ReceiveOptions) -> str:
-        """Return why the client is to be cut; empty as long as it is not."""
+        """Return which timeout has expired, or an empty string."""
         if now - self.heard_at > options.smtp_timeout:
             return "idle too long"
         if now - self.replied_at > options.smtp_timeout + self.content_bytes / LEAST_RATE:
@@ -43,5 +43,5 @@ class Progress:
         return "session too long" if now - self.opened_at > options.smtp_session_timeout else ""
 
     def closes_too_slowly(self, now: float) -> bool:
-        """Has a connection that is being closed had its time?"""
+        """Return whether a closing connection has run out of time."""
         return now - self.replied_at > CLOSING_S

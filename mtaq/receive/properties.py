@@ -1,9 +1,8 @@
-"""What do ``x-mq-*`` header fields say? Each becomes a property of the JSON, or the message is refused.
+"""Convert ``x-mq-*`` headers into JSON properties.
 
-Pure. Which clients are believed is the option's matter (``treatment``); the fields themselves are found and taken out
-by ``mime.mq_fields``. What the session knows better than any field stays: reserved names are taken out and ignored. Any
-other field that cannot be understood raises ``BadField``, because a message whose orders are guessed goes the wrong
-way, and one with properties of the wrong form would only be found out after it was accepted.
+``extraction_mode`` decides which clients may use them, and ``mime.mq_fields`` removes them from the content. Reserved
+names are ignored. Any other invalid header raises ``BadField``: guessing could misroute the message, and an invalid
+property would otherwise be noticed only after acceptance.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from mtaq.model.times import format_time, parse_time
 from mtaq.receive.message import InboxRecipient
 from mtaq.smtp.grammar import parse_reverse_path
 
-#: Bounds of one message: fields, octets of all their lines, characters of a name.
+#: Per-message limits on header count, total size and name length.
 MOST_FIELDS = 100
 MOST_BYTES = 65_536
 LONGEST_NAME = 64
@@ -41,20 +40,20 @@ RESERVED = frozenset(
         "body", "smtputf8", "requiretls",
     )
 )  # fmt: skip
-"""Names that no field sets: what the session knows, what delivery writes, what only JSON can express."""
+"""Properties that headers cannot set: session details, delivery state, and JSON-only structures."""
 
 _SET_OTHERWISE = {
-    "ips": "set by x-mq-ip",
-    "tags": "set by x-mq-tag",
-    "nextattempt": "set by x-mq-delayed",
-    "queues": "set by x-mq-results-queue and its siblings",
-    "smarthost": "set by x-mq-smarthost-hostname and its siblings",
-    "dsn": "set by x-mq-dsn-notify and its siblings",
+    "ips": "use x-mq-ip instead",
+    "tags": "use x-mq-tag instead",
+    "nextattempt": "use x-mq-delayed instead",
+    "queues": "use x-mq-results-queue and related headers instead",
+    "smarthost": "use x-mq-smarthost-hostname and related headers instead",
+    "dsn": "use x-mq-dsn-notify and related headers instead",
 }
-"""Properties that are no strings, so that a field of their name is a mistake."""
+"""Non-string properties that are set through other headers, with the error message for each."""
 
 _is_name = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*").fullmatch
-# Control characters, what other software takes for line ends, and what has no UTF-8.
+# Control characters, Unicode line separators, and surrogates.
 _find_control = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").search
 _is_time = re.compile(
     r"[0-9]{4}-[0-9]{2}-[0-9]{2}[ T][0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]{1,6})?(?:Z|[+-][0-9]{2}:[0-9]{2})?"
@@ -65,11 +64,11 @@ _NOTIFY = ("FAILURE", "DELAY", "SUCCESS")
 
 
 class BadField(MtaqError):
-    """A field that cannot be understood.
+    """An invalid ``x-mq-*`` header.
 
     Attributes:
-        name: The whole name of the field, in lower case; shortened when it is no name.
-        why: What is expected; never the value.
+        name: The full header name in lowercase, truncated if invalid.
+        reason: What was expected; never includes the value.
     """
 
     def __init__(self, name: str, why: str) -> None:
@@ -79,17 +78,17 @@ class BadField(MtaqError):
 
     @property
     def reply(self) -> Reply:
-        """What the client is told after the content."""
+        """The SMTP reply that rejects the message."""
         return reply(550, "5.6.0", str(self))
 
 
 class Extraction(NamedTuple):
-    """What became of a content's fields.
+    """The result of extracting ``x-mq-*`` headers.
 
     Attributes:
-        content: Without the fields; the same object when there were none.
-        properties: What the JSON of every recipient gets.
-        ignored: Reserved names that were given, for the log; each a plain word.
+        content: The content without them; the same object if there were none.
+        properties: JSON properties for all recipients.
+        ignored: Reserved names that were ignored; safe to log.
     """
 
     content: bytes
@@ -98,7 +97,7 @@ class Extraction(NamedTuple):
 
 
 def treatment(options: ReceiveOptions, *, remote_ip: str, user: str | None) -> Literal["take", "strip", "leave"]:
-    """Say what is done with the fields of a client: believed, taken out and ignored, or left where they are."""
+    """Return whether a client's ``x-mq-*`` headers are applied, stripped, or left in place."""
     if options.smtp_extract == "false":
         return "leave"
     if options.smtp_extract == "true" or user is not None or options.smtp_extract_range.contains(remote_ip):
@@ -107,16 +106,15 @@ def treatment(options: ReceiveOptions, *, remote_ip: str, user: str | None) -> L
 
 
 def take_properties(content: bytes, *, now: datetime, strict: bool = True) -> Extraction:
-    """
-    Take the ``x-mq-*`` fields out of *content* and say what they mean.
+    """Remove the ``x-mq-*`` headers from *content* and parse them into properties.
 
     Args:
-        content: As the client sent it.
-        now: When it was complete; ``x-mq-maxdelivertime`` may be given in seconds from then.
-        strict: Syntax demanded of ``x-mq-envelope``, as ``smtp-validate-address`` has it.
+        content: The content as received.
+        now: The base time for a relative ``x-mq-maxdelivertime``.
+        strict: Whether ``x-mq-envelope`` needs strict syntax (``smtp-validate-address``).
 
     Raises:
-        BadField: A field of the wrong form, too many of them, or one that contradicts another.
+        BadField: The headers are malformed, too numerous, or contradictory.
     """
     remaining, fields = split_mq_fields(content, MOST_FIELDS + 1)
     if not fields:
@@ -130,11 +128,10 @@ def take_properties(content: bytes, *, now: datetime, strict: bool = True) -> Ex
 def laid_over(
     shared: Mapping[str, Any], recipients: Iterable[InboxRecipient], properties: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[InboxRecipient]]:
-    """
-    Return what a message's JSON says when *properties*, from its fields, are laid over what reception wrote.
+    """Merge *properties* from headers into the shared and per-recipient properties.
 
-    Tags are added to those that are there. ``ips`` or ``pool`` take the place of the mapped address. ``dsn`` wins over
-    the parameters of MAIL and RCPT, item by item, and stands with each recipient.
+    Tags are appended. ``ips`` or ``pool`` replaces the mapped IP. Each ``dsn`` item overrides the MAIL or RCPT
+    parameter and is stored per recipient.
     """
     merged = {**shared, **{name: value for name, value in properties.items() if name != "dsn"}}
     if "pool" in properties and "ips" not in properties:
@@ -152,7 +149,7 @@ def _with_dsn(recipient: InboxRecipient, dsn: Mapping[str, Any]) -> InboxRecipie
 
 
 class _Taking:
-    """The properties while fields come in, one after the other."""
+    """Accumulates properties from headers."""
 
     def __init__(self, now: datetime, strict: bool) -> None:
         self._now = now
@@ -167,7 +164,9 @@ class _Taking:
         self._fields += 1
         self._bytes += len(lines)
         if self._fields > MOST_FIELDS or self._bytes > MOST_BYTES:
-            raise BadField(_shown(lines), f"more than {MOST_FIELDS} x-mq fields, or {MOST_BYTES} octets in them")
+            raise BadField(
+                _shown(lines), f"x-mq headers exceed the limit of {MOST_FIELDS} headers or {MOST_BYTES} bytes"
+            )
         field = read_mq_field(lines)
         name, shown = field.name, _shown(lines)
         if name is None:
@@ -189,7 +188,7 @@ class _Taking:
         try:
             text = decode_words(value.decode("utf-8")).replace("\t", " ").strip(" ")
         except UnicodeDecodeError:
-            raise BadField(shown, "UTF-8 or encoded-words are expected") from None
+            raise BadField(shown, "expected UTF-8 or encoded-words") from None
         if _find_control(text):
             raise BadField(shown, "control characters are not allowed")
         try:
@@ -211,10 +210,10 @@ class _Taking:
     def finished(self) -> dict[str, Any]:
         smarthost = self._properties.get("smarthost")
         if smarthost is not None and "hostname" not in smarthost:
-            raise BadField(f"{PREFIX}smarthost-{next(iter(smarthost))}", "needs x-mq-smarthost-hostname as well")
+            raise BadField(f"{PREFIX}smarthost-{next(iter(smarthost))}", "requires x-mq-smarthost-hostname")
         return self._properties
 
-    # Forms that need to know more than the value.
+    # Parsers that depend on the builder's settings.
 
     def envelope(self, text: str) -> str:
         path = text[1:-1] if text.startswith("<") and text.endswith(">") else text
@@ -227,7 +226,7 @@ class _Taking:
 
 
 class _Row(NamedTuple):
-    """What a field means: where it goes in the JSON, how its text is read, what is expected, whether it repeats."""
+    """A header's JSON path, parser, description of valid values, and whether it may repeat."""
 
     path: tuple[str, ...]
     parse: Callable[[str, _Taking], Any]
@@ -236,7 +235,7 @@ class _Row(NamedTuple):
 
 
 def _shown(lines: bytes) -> str:
-    """Return the name of a field as a reply may show it, whatever it is."""
+    """Return a header's name, sanitized for use in an SMTP reply."""
     name = lines[: LONGEST_NAME + len(PREFIX)].partition(b":")[0].decode("latin-1").lower().strip()
     return re.sub("[^a-z0-9-]", "?", name)
 
@@ -246,7 +245,7 @@ def _plain(parse: Callable[[str], Any]) -> Callable[[str, _Taking], Any]:
 
 
 def _some(longest: int) -> Callable[[str, _Taking], str]:
-    """Any text that is not empty, of a bounded length."""
+    """Return a parser for non-empty text of up to *max_length* characters."""
 
     def parse(text: str, _: _Taking) -> str:
         if not 1 <= len(text) <= longest:
@@ -279,7 +278,7 @@ def _retries(text: str) -> list[int]:
 
 
 def _notify(text: str) -> str:
-    """RFC 3461 §4.1."""
+    """Parse a NOTIFY value (RFC 3461 §4.1)."""
     words = [word.strip().upper() for word in text.split(",")]
     if words != ["NEVER"] and (not set(words) <= set(_NOTIFY) or len(set(words)) != len(words)):
         raise ValueError
@@ -287,7 +286,7 @@ def _notify(text: str) -> str:
 
 
 def _orcpt(text: str) -> str:
-    """RFC 3461 §4.2; MailerQ's clients give the address alone."""
+    """Parse an ORCPT value (RFC 3461 §4.2). A bare address is accepted for MailerQ compatibility."""
     if "@" in text and ";" not in text:
         text = f"{'rfc822' if text.isascii() else 'utf-8'};{text}"
     if len(text) > 500 or not _is_orcpt(text):
@@ -295,22 +294,22 @@ def _orcpt(text: str) -> str:
     return text
 
 
-_QUEUE = "the name of a queue: 1 to 255 octets, not beginning with amq."
+_QUEUE = "a queue name of 1 to 255 bytes that does not start with amq."
 _YES_NO = "true, false, yes, no, 1 or 0"
 
 FIELDS: Mapping[str, _Row] = {
     "envelope": _Row(("envelope",), lambda text, taking: taking.envelope(text), "an address, or <>"),
     "ip": _Row(("ips",), _plain(lambda text: str(plain_address(text))), "an IP address", repeats=True),
-    "pool": _Row(("pool",), _some(255), "the name of a pool: 1 to 255 characters"),
+    "pool": _Row(("pool",), _some(255), "a pool name of 1 to 255 characters"),
     "tag": _Row(("tags",), _some(255), "a tag of 1 to 255 characters", repeats=True),
     "delayed": _Row(("nextattempt", "time"), _plain(_time), "a time as YYYY-MM-DD HH:MM:SS, UTC"),
     "maxdelivertime": _Row(
         ("maxdelivertime",),
         lambda text, taking: taking.deadline(text),
-        "a time as YYYY-MM-DD HH:MM:SS, UTC, or seconds from 1",
+        "a time as YYYY-MM-DD HH:MM:SS, UTC, or a positive number of seconds",
     ),
     "maxattempts": _Row(("maxattempts",), _plain(integer(0, 1_000_000)), "a whole number from 0 to 1000000"),
-    "retries": _Row(("retries",), _plain(_retries), f"up to {MOST_FIELDS} seconds, separated by commas"),
+    "retries": _Row(("retries",), _plain(_retries), f"up to {MOST_FIELDS} comma-separated intervals in seconds"),
     "idempotency-key": _Row(("idempotency-key",), _some(1000), "1 to 1000 characters"),
     "inlinecss": _Row(("inlinecss",), _plain(boolean), _YES_NO),
     "keepmime": _Row(("keepmime",), _plain(boolean), _YES_NO),
@@ -325,9 +324,11 @@ FIELDS: Mapping[str, _Row] = {
     "smarthost-port": _Row(("smarthost", "port"), _plain(integer(1, 65535)), "a whole number from 1 to 65535"),
     "smarthost-username": _Row(("smarthost", "username"), _some(512), "1 to 512 characters"),
     "smarthost-password": _Row(("smarthost", "password"), _some(512), "1 to 512 characters"),
-    "dsn-notify": _Row(("dsn", "notify"), _plain(_notify), "NEVER, or FAILURE, DELAY and SUCCESS with commas"),
+    "dsn-notify": _Row(
+        ("dsn", "notify"), _plain(_notify), "NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS"
+    ),
     "dsn-ret": _Row(("dsn", "ret"), _plain(choice("FULL", "HDRS")), "FULL or HDRS"),
     "dsn-orcpt": _Row(("dsn", "orcpt"), _plain(_orcpt), "a type and an address, such as rfc822;ada@example.com"),
     "dsn-envid": _Row(("dsn", "envid"), _matching(re.compile("[!-~]{1,100}").fullmatch), "1 to 100 ASCII characters"),
 }
-"""What follows ``x-mq-`` → what it means; any other name is a property of its own, with the value as a string."""
+"""Known headers, without the ``x-mq-`` prefix. Any other name becomes a custom string property."""

@@ -1,7 +1,7 @@
-"""The header by which a proxy tells us who its client is: the PROXY protocol of HAProxy, versions 1 and 2.
+"""Parser for the HAProxy PROXY protocol, versions 1 and 2.
 
-Bytes in, a ``ProxyHeader`` out; whether a peer may send one at all is the listener's matter. A header that departs from
-the protocol in any way raises ``MalformedHeader``: who trusts half of it trusts a stranger.
+The listener decides which peers may send a header. Parsing is strict, because the header determines the client's
+identity: any deviation raises ``MalformedHeader``.
 """
 
 from __future__ import annotations
@@ -15,24 +15,23 @@ from ipaddress import IPv4Address, IPv6Address
 from mtaq.model.ip import plain_address
 from mtaq.model.message import TlsFacts
 
-#: Longest line of version 1, its CRLF included: the protocol's own figure.
+#: Maximum version 1 line length including CRLF, from the specification.
 V1_MAX_BYTES = 107
 
-#: What stands before the addresses of version 2: signature, version and command, family, length.
+#: The fixed part of a version 2 header: signature, version and command, family, and length.
 V2_FIXED_BYTES = 16
 
-#: Longest rest of version 2 taken. The addresses need 216 bytes at most and haproxy's TLVs some hundred more; nginx
-#: reads no more than 4096 either, so nobody sends more.
+#: Addresses need at most 216 bytes and HAProxy's TLVs a few hundred more. nginx uses the same limit.
 V2_MAX_REST_BYTES = 4096
 
-#: No header is longer.
+#: Maximum size of any header.
 MAX_BYTES = V2_FIXED_BYTES + V2_MAX_REST_BYTES
 
 _V1_START = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 _LOCAL, _PROXY = 0x20, 0x21
 _UNSPEC, _TCP4, _TCP6, _UNIX = 0x00, 0x11, 0x21, 0x31
-#: Family and transport → bytes of its addresses and ports.
+#: Address block size for each family and transport.
 _ADDRESS_BYTES = {_UNSPEC: 0, _TCP4: 12, _TCP6: 36, _UNIX: 216}
 
 _TYPE_CRC32C, _TYPE_SSL = 0x03, 0x20
@@ -47,20 +46,19 @@ _is_word = re.compile(r"[!-~]{1,100}").fullmatch
 
 
 class MalformedHeader(ValueError):
-    """These bytes are no PROXY header; says why."""
+    """The input is not a valid PROXY header."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProxyHeader:
-    """What a proxy told of one connection.
+    """A parsed PROXY header.
 
     Attributes:
-        is_local: The proxy speaks for itself, to see whether we are well: it has no client.
-        source: The client's address and port; ``None`` when the proxy cannot tell, then its own count.
-        destination: The address and port that the client connected to; ``None`` together with *source*.
-        tls: The TLS between client and proxy; ``None`` when they spoke in clear, or nothing was told. Its cipher is
-            empty when only the version was told.
-        client_name: Common name of the client's certificate, if the proxy verified one.
+        is_local: Whether this is the proxy's own connection, such as a health check.
+        source: The client's IP and port; if ``None``, the proxy's are used.
+        destination: The IP and port that the client connected to; ``None`` if ``source`` is.
+        tls: TLS details between client and proxy, if reported. The cipher may be empty.
+        client_name: Common name of the client certificate, if the proxy verified one.
     """
 
     is_local: bool = False
@@ -71,11 +69,7 @@ class ProxyHeader:
 
 
 class HeaderParser:
-    """Takes a header in blocks of any size.
-
-    Attributes:
-        header: What it said; ``None`` until it is complete.
-    """
+    """Incremental PROXY header parser; ``header`` is ``None`` until it is complete."""
 
     def __init__(self) -> None:
         self.header: ProxyHeader | None = None
@@ -83,15 +77,14 @@ class HeaderParser:
 
     @property
     def begun(self) -> bool:
-        """Has anything come?"""
+        """Whether any input has been received."""
         return bool(self._start)
 
     def feed(self, data: bytes) -> int:
-        """
-        Look at the next *data*, and return how many bytes of it are the header's. What follows is the client's.
+        """Parse more input and return how many bytes of *data* belong to the header.
 
         Raises:
-            MalformedHeader: This cannot become a header any more.
+            MalformedHeader: The input cannot be a valid header.
         """
         known = len(self._start)
         self._start += data
@@ -103,7 +96,7 @@ class HeaderParser:
 
 
 def _end(start: bytearray) -> int | None:
-    """Return the length of the header that begins with *start*, or ``None`` when it is not there whole."""
+    """Return the length of the header at the start of *data*, or ``None`` if it is incomplete."""
     if _V2_SIGNATURE.startswith(start[: len(_V2_SIGNATURE)]):
         return _end_of_v2(start)
     if _V1_START.startswith(start[: len(_V1_START)]):
@@ -122,12 +115,12 @@ def _end_of_v1(start: bytearray) -> int | None:
 
 def _end_of_v2(start: bytearray) -> int | None:
     if len(start) > 12 and start[12] not in (_LOCAL, _PROXY):
-        raise MalformedHeader(f"version and command {start[12]:#04x} are unknown")
+        raise MalformedHeader(f"unknown version and command {start[12]:#04x}")
     if len(start) < V2_FIXED_BYTES:
         return None
     rest_bytes = int.from_bytes(start[14:16], "big")
     if rest_bytes > V2_MAX_REST_BYTES:
-        raise MalformedHeader(f"{rest_bytes} bytes are announced, more than {V2_MAX_REST_BYTES}")
+        raise MalformedHeader(f"header length {rest_bytes} exceeds the limit of {V2_MAX_REST_BYTES} bytes")
     end = V2_FIXED_BYTES + rest_bytes
     return end if len(start) >= end else None
 
@@ -139,14 +132,14 @@ def _parsed(header: bytes) -> ProxyHeader:
 def _parsed_v1(line: bytes) -> ProxyHeader:
     match = _parse_v1(line)
     if match is None:
-        raise MalformedHeader("the line is none of version 1")
-    if match[1]:  # whatever follows is to be ignored
+        raise MalformedHeader("malformed version 1 header")
+    if match[1]:  # the rest of an UNKNOWN line must be ignored
         return ProxyHeader()
     family = IPv4Address if match[2] == b"TCP4" else IPv6Address
     try:
         source, destination = (str(plain_address(family(ip.decode("ascii")))) for ip in (match[3], match[4]))
     except ValueError:
-        raise MalformedHeader("an address is none of its family") from None
+        raise MalformedHeader("invalid address for the address family") from None
     source_port, destination_port = int(match[5]), int(match[6])
     if max(source_port, destination_port) > 65535:
         raise MalformedHeader("a port is above 65535")
@@ -154,16 +147,16 @@ def _parsed_v1(line: bytes) -> ProxyHeader:
 
 
 def _parsed_v2(header: bytes) -> ProxyHeader:
-    if header[12] == _LOCAL:  # whatever else it says is to be ignored, the family as well
+    if header[12] == _LOCAL:  # all other fields of a LOCAL header must be ignored
         return ProxyHeader(is_local=True)
     family = header[13]
     if family not in _ADDRESS_BYTES:
-        raise MalformedHeader(f"family and transport {family:#04x} are none of a TCP connection")
-    if family == _UNSPEC:  # nobody knows where its addresses end
+        raise MalformedHeader(f"unsupported family and transport {family:#04x}; expected TCP")
+    if family == _UNSPEC:  # the address length is unknown, so TLVs cannot be located
         return ProxyHeader()
     tlvs_start = V2_FIXED_BYTES + _ADDRESS_BYTES[family]
     if len(header) < tlvs_start:
-        raise MalformedHeader("too short for its addresses")
+        raise MalformedHeader("truncated address block")
     source, destination = _endpoints(family, header[V2_FIXED_BYTES:tlvs_start])
     tls, client_name = None, None
     for kind, start, value in _tlvs(header, tlvs_start):
@@ -187,29 +180,29 @@ def _endpoints(family: int, block: bytes) -> tuple[tuple[str, int] | None, tuple
 
 
 def _tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, bytes]]:
-    """Yield type, place of the value and value of each TLV from *position* on; they must fill the block."""
+    """Yield the type, value offset and value of each TLV from *position* to the end of *block*."""
     while position < len(block):
         if position + 3 > len(block):
-            raise MalformedHeader("a TLV is cut off")
+            raise MalformedHeader("truncated TLV")
         kind, size = struct.unpack_from("!BH", block, position)
         position += 3
         if position + size > len(block):
-            raise MalformedHeader("a TLV is longer than what holds it")
+            raise MalformedHeader("TLV length exceeds the available data")
         yield kind, position, block[position : position + size]
         position += size
 
 
 def _tls_facts(block: bytes) -> tuple[TlsFacts | None, str | None]:
     if len(block) < 5:
-        raise MalformedHeader("too short for what it tells of TLS")
+        raise MalformedHeader("truncated TLS TLV")
     client, verify = struct.unpack_from("!BI", block)
     told = {kind: _text(value) for kind, _, value in _tlvs(block, 5) if kind in (_SSL_VERSION, _SSL_CN, _SSL_CIPHER)}
     if not client & _CLIENT_SSL:
         return None, None
     version, cipher = told.get(_SSL_VERSION, ""), told.get(_SSL_CIPHER, "")
     if not _is_word(version) or (cipher and not _is_word(cipher)):
-        raise MalformedHeader("the version or the cipher of TLS is no word")
-    # "Verified" is also said of a client that has no certificate.
+        raise MalformedHeader("invalid TLS version or cipher")
+    # ``verify`` is also 0 when the client sent no certificate.
     verified = client & _CLIENT_CERT and verify == 0
     return TlsFacts(version=version, cipher=cipher), told.get(_SSL_CN) if verified else None
 
@@ -218,17 +211,17 @@ def _text(value: bytes) -> str:
     try:
         return value.decode("utf-8")
     except UnicodeDecodeError:
-        raise MalformedHeader("a text is not UTF-8") from None
+        raise MalformedHeader("a TLV value is not UTF-8") from None
 
 
 def _check_sum(header: bytes, start: int, value: bytes) -> None:
-    """The sum is made over the whole header, with zeros in its own place."""
+    """Verify the CRC, which covers the whole header with the checksum field zeroed."""
     if len(value) != 4 or crc32c(header[:start] + bytes(4) + header[start + 4 :]) != int.from_bytes(value, "big"):
-        raise MalformedHeader("the checksum is wrong")
+        raise MalformedHeader("checksum mismatch")
 
 
 def crc32c(data: bytes) -> int:
-    """Return the CRC-32C (Castagnoli) of *data*: some 0.1 µs a byte, for the few headers that carry one."""
+    """Return the CRC-32C (Castagnoli) of *data*. At about 0.1 µs per byte, this is fast enough for headers."""
     crc = 0xFFFFFFFF
     for octet in data:
         crc = _CRC_TABLE[(crc ^ octet) & 0xFF] ^ (crc >> 8)

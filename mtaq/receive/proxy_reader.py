@@ -1,7 +1,6 @@
-"""Reads a PROXY header off a socket that nobody else reads yet.
+"""Read a PROXY header from a raw socket.
 
-Takes the header's bytes and not one more: a ClientHello or a command that came in the same segment stays in the kernel,
-for whoever speaks TLS or SMTP next. Decides nothing but when it has waited enough.
+Only the header is consumed, so a ClientHello or SMTP command in the same segment stays in the kernel buffer.
 """
 
 from __future__ import annotations
@@ -13,16 +12,12 @@ from mtaq.receive.proxy import MAX_BYTES, HeaderParser, MalformedHeader, ProxyHe
 
 
 async def read_header(client: socket.socket, *, timeout_s: float) -> ProxyHeader:
-    """
-    Read the header that *client*, non-blocking, begins with.
-
-    Args:
-        timeout_s: Longest wait for all of it.
+    """Read the header from the non-blocking socket *client* within *timeout_s*.
 
     Raises:
-        MalformedHeader: It sends something else, or closes within the header.
-        TimeoutError: The header is not there in time.
-        OSError: The connection broke.
+        MalformedHeader: The header is invalid or the connection closed early.
+        TimeoutError: The header did not arrive in time.
+        OSError: The connection failed.
     """
     loop, parser = asyncio.get_running_loop(), HeaderParser()
     async with asyncio.timeout(timeout_s):
@@ -30,7 +25,7 @@ async def read_header(client: socket.socket, *, timeout_s: float) -> ProxyHeader
             seen = await _peek(loop, client)
             if not seen:
                 raise MalformedHeader("closed within the header" if parser.begun else "closed without a header")
-            # Also a part of a header is taken: left there, it would keep the socket readable.
+            # Consume partial headers too, or the socket would stay readable.
             client.recv(parser.feed(seen))
     return parser.header
 
@@ -53,5 +48,5 @@ async def _wait_readable(loop: asyncio.AbstractEventLoop, client: socket.socket)
 
 
 def _tell(readable: asyncio.Future[None]) -> None:
-    if not readable.done():  # the loop says it again until somebody has read
+    if not readable.done():  # the callback repeats until the socket is read
         readable.set_result(None)

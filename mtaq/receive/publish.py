@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""250 after the broker's confirm: publishes every copy of one message.
+"""Publish every copy of a message and wait for the publisher confirms.
 
-Success means that each of them is confirmed. Anything else is one failure for the whole transaction; the client
-keeps the message and tries again, so recipients whose copy was stored may get it twice, none is lost.
+If any copy fails, the whole transaction fails and the client retries. Some recipients may then get a duplicate, but no
+mail is lost.
 """
 
 from __future__ import annotations
@@ -16,28 +16,25 @@ from mtaq.broker.port import Broker
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.parcel import Parcel
 
-#: The client gets 451 within 30 s.
+#: Ensures that the client gets a 451 within 30 s.
 TIMEOUT_S: Final = 25.0
 
-#: Unconfirmed JSON of one transaction; more recipients × size than this are published in turn.
+#: Maximum unconfirmed bytes per transaction; larger transactions are published in batches.
 WINDOW_BYTES: Final = 32 * 1024 * 1024
 
 
 async def publish_all(broker: Broker, copies: Iterator[tuple[str, Parcel]]) -> None:
-    """
-    Publish *copies*, each with the name of its queue, and wait for all confirms.
-
-    They are made one at a time, while there is room in the window.
+    """Publish ``(queue, message)`` pairs, consuming *copies* lazily, and wait for all confirms.
 
     Raises:
-        TooLarge: The broker does not take so much.
-        UnconfirmedPublish: The broker refused one.
-        BrokerUnavailable: No broker, or no confirm in time.
+        TooLarge: A copy exceeds the broker's size limit.
+        UnconfirmedPublish: The broker rejected a copy.
+        BrokerUnavailable: The broker is down or did not confirm in time.
     """
     first, second = next(copies, None), next(copies, None)
     if first is None:
         return
-    if second is None:  # most mail, and the broker keeps the time: no task and no timer for it
+    if second is None:  # common case: the broker enforces the timeout, so skip the task and timer
         await broker.publish(*first, timeout_s=TIMEOUT_S)
         return
     waiting: set[asyncio.Task[None]] = set()

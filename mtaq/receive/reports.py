@@ -1,7 +1,7 @@
-"""Reports among the mail to local addresses: found, counted, told of, and never a reason to refuse anything.
+"""Detect and parse reports (DSN, ARF, DMARC, TLS-RPT) in mail to local addresses.
 
-Looking costs microseconds for ordinary mail; what may be a report is read in a thread, a few at a time, because
-unpacking holds memory. ``mtaq.reports`` decides what is one.
+Ordinary mail costs only a quick check. Candidates are parsed by ``mtaq.reports`` in a few threads at most, because
+decompression uses memory. A parsing failure never rejects the message.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from mtaq.telemetry.history import Detail
 from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.vocabulary import REPORT_RECOGNISED
 
-#: Reports read at the same time, in one process.
+#: Maximum reports parsed concurrently per process.
 AT_ONCE = 2
 
-#: What the JSON needs beside content and report: as ``receive.policy`` reckons.
+#: Allowance for the other JSON properties, as in ``receive.policy``.
 BESIDE_BYTES = 16 * 1024
-#: A report of fewer bytes says nothing.
+#: The smallest useful ``report`` property.
 LEAST_BYTES = 64
 
-RECOGNISED = counter("mtaq_reports_recognised", "Reports among the mail to local addresses.", ("type",))
+RECOGNISED = counter("mtaq_reports_recognised", "Reports recognized in mail to local addresses.", ("type",))
 
 
 class Reports:
-    """Reads the reports that come to one process."""
+    """Parses incoming reports for one process."""
 
     def __init__(self, *, events: EventLog, broker_max_bytes: int | None) -> None:
-        """Tell *events* of each; with the content, what is read is to fit into *broker_max_bytes*."""
+        """Create a reader; the parsed report and the content together must fit in *broker_max_bytes*."""
         self._events = events
         self._broker_max_bytes = broker_max_bytes
         self._turns = asyncio.Semaphore(AT_ONCE)
@@ -43,7 +43,7 @@ class Reports:
     async def read(
         self, message: ReceivedMessage, recipients: Sequence[InboxRecipient], facts: SessionFacts
     ) -> dict[str, Any] | None:
-        """Return the ``report`` property for mail to local *recipients*; ``None`` when it is none, or has no room."""
+        """Return the ``report`` property, or ``None`` if the message is not a report or the property does not fit."""
         if not recipients or not may_be_report(message.content, message.envelope):
             return None
         sole = recipients[0].address if len(recipients) == 1 else None
@@ -51,7 +51,7 @@ class Reports:
             async with self._turns:
                 content = message.content + await _beginning(message.stored)
                 report = await asyncio.to_thread(recognise, content, envelope=message.envelope, recipient=sole)
-        except Exception as error:  # an error of ours must not keep a report out: it is ordinary mail then
+        except Exception as error:  # on a parser bug, treat the report as ordinary mail
             self._events.bug(error, message_id=message.transaction_id)
             return None
         room = self._room(len(message.content))
@@ -61,7 +61,7 @@ class Reports:
         return report.to_json(room)
 
     def _room(self, content_bytes: int) -> int:
-        """Return how large the property may be: content is reckoned in base64, as where SIZE is announced."""
+        """Return the space left for the property, assuming base64-encoded content."""
         if self._broker_max_bytes is None:
             return REPORT_BYTES
         return min(REPORT_BYTES, self._broker_max_bytes - BESIDE_BYTES - (content_bytes + 2) // 3 * 4)
@@ -83,7 +83,7 @@ class Reports:
 
 
 async def _beginning(stored: StoredBody | None) -> bytes:
-    """Return what comes first of a body in the message store; reports are in front of what they are about."""
+    """Return the first block of a stored body; the report part precedes any returned message."""
     if stored is None:
         return b""
     async for block in stored.stream():

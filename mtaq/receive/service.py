@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Reception in one process: its ports, its open connections, its deadlines, its end.
+"""The SMTP server of one process: listening ports, open connections, timeouts and shutdown.
 
-Knows every connection; one sweep a second looks after all time-outs, so a command costs no timer. Stopping lets
-transactions under way finish and answers everybody else 421.
+A single sweep per second enforces all timeouts, so commands need no timers. On shutdown, running transactions finish
+and other clients get a 421.
 """
 
 from __future__ import annotations
@@ -52,33 +52,33 @@ from mtaq.telemetry.vocabulary import PROXY_REFUSED, SESSION_CLOSED, SESSION_REF
 T = TypeVar("T")
 
 SWEEP_S: Final = 1.0
-#: Who has been silent for so long may be closed for the sake of others, and how many are at a time.
+#: When file descriptors run out, connections idle for this long are closed in batches.
 IDLE_S: Final = 5.0
 AT_ONCE: Final = 10
-#: With more sessions than this, several usually get a reply in one turn of the event loop.
+#: Replies are batched per event loop iteration when more sessions than this are open.
 FEW_SESSIONS: Final = 4
-#: Connections shown at once.
+#: Maximum connections listed by ``mtaq show``.
 MOST_SHOWN: Final = 5000
 
 SESSIONS: Final = counter("mtaq_sessions", "SMTP sessions opened by clients.")
-SESSIONS_REFUSED: Final = counter("mtaq_sessions_refused", "Connections answered with a refusal at once.", ("code",))
+SESSIONS_REFUSED: Final = counter("mtaq_sessions_refused", "Connections rejected before the greeting.", ("code",))
 
 PROXY_HEADERS_REFUSED: Final = counter(
-    "mtaq_proxy_headers_refused", "Proxies closed for a missing or wrong PROXY header."
+    "mtaq_proxy_headers_refused", "Proxy connections closed for a missing or invalid PROXY header."
 )
-SESSIONS_OPEN: Final = gauge("mtaq_sessions_open", "SMTP sessions open now.")
+SESSIONS_OPEN: Final = gauge("mtaq_sessions_open", "Currently open SMTP sessions.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Port:
-    """One listening socket, handed down by whoever bound it.
+    """An inherited listening socket and its configuration.
 
     Attributes:
-        sock: Bound and listening, non-blocking.
-        number: The port.
-        policy: What holds for connections accepted here.
-        tls: Its certificate; ``None`` when it has none.
-        implicit_tls: TLS from the first byte.
+        sock: Bound, listening and non-blocking.
+        number: The port number.
+        policy: The policy for its connections.
+        tls: The TLS setup, if the port has a certificate.
+        implicit_tls: Whether TLS starts before the greeting.
     """
 
     sock: socket.socket
@@ -90,21 +90,21 @@ class Port:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facilities:
-    """What reception is given: adapters, and what the processes of an instance share.
+    """The resources that the SMTP server depends on.
 
     Attributes:
-        broker: Where messages go.
-        watch: How it is.
-        slots: The caps on connections.
-        state: What operators change while we run.
+        broker: The message queues.
+        watch: Monitors the broker's health.
+        slots: The instance's connection slots.
+        state: The runtime rules.
         rates: Messages per minute, by client.
-        counts: Misdeeds, by client.
-        domains: Judge of the domains in envelopes.
-        memory: The budget of content in this process.
-        store: The message store, if received content goes there.
-        events: The log.
-        clock: Timezone-aware.
-        now: Seconds, the same clock in all processes of the instance.
+        counts: Failed logins and abusive sessions, by client.
+        domains: Validates envelope domains.
+        memory: This process's memory budget for content.
+        store: The message store, if it is used for inbound mail.
+        events: The event log.
+        clock: Timezone-aware wall clock.
+        now: A clock in seconds that is shared by all processes.
     """
 
     broker: Broker
@@ -122,16 +122,16 @@ class Facilities:
 
 
 class ReceptionService:
-    """Accepts mail on some ports until stopped.
+    """Accepts mail on a set of ports until stopped.
 
     Attributes:
-        envelopes: Answers MAIL and RCPT.
-        logins: Answers AUTH.
-        intake: Answers content.
-        memory: The budget of content.
-        most_held_bytes: Of a content that is still coming; more goes to the message store.
-        events: The log.
-        tasks: What runs on when its connection is gone.
+        envelopes: Handles MAIL and RCPT.
+        logins: Handles AUTH.
+        intake: Handles complete messages.
+        memory: The memory budget for content.
+        store_threshold: Incoming content beyond this many bytes is streamed to the message store.
+        events: The event log.
+        tasks: Tasks that may outlive their connection.
     """
 
     def __init__(self, options: IntakeOptions, facilities: Facilities, *, slot_wait_s: float) -> None:
@@ -180,7 +180,7 @@ class ReceptionService:
         self._new_sessions = 0
         self._replying: list[SmtpConnection] = []
 
-    # Life.
+    # Lifecycle.
 
     def start(self, ports: list[Port]) -> None:
         """Accept connections on *ports*."""
@@ -202,12 +202,12 @@ class ReceptionService:
         self._sweep()
 
     def configure(self, policies: Mapping[int, PortPolicy], tls: Mapping[int, ServerTls]) -> None:
-        """Use these from the next connection on; those that are open keep what they began with."""
+        """Apply new policies and certificates to future connections."""
         self._policies.update(policies)
         self._tls.update(tls)
 
     async def stop(self, grace_s: float) -> None:
-        """Accept nothing more, let transactions under way finish for *grace_s* seconds, answer everybody else 421."""
+        """Stop accepting, give running transactions *grace_s* seconds to finish, and send other clients a 421."""
         self.stopping = True
         for acceptor in self._acceptors:
             acceptor.stop()
@@ -232,7 +232,7 @@ class ReceptionService:
         self._count()
 
     def show(self, what: str) -> list[dict[str, Any]]:
-        """Return what this process has to say of ``connections``; of anything else nothing."""
+        """Return this process's rows for ``connections``; other topics have none."""
         if what != "connections":
             return []
         now = self.loop.time()
@@ -243,11 +243,11 @@ class ReceptionService:
         return bool(proxies) and proxies.contains(peer_ip)
 
     def _admits(self, port: int, remote_ip: str, slot: int) -> bool:
-        """May this client begin a handshake? It can be told nothing before."""
+        """Return whether the client may start an implicit TLS handshake."""
         return self.refuse_connection(self._policies[port], plain_ip(remote_ip), slot) is None
 
     def _close_idle(self) -> None:
-        """Somebody cannot be accepted for want of descriptors: those go who have been silent longest between mails."""
+        """Close the longest-idle connections to free file descriptors."""
         longest = self.loop.time() - IDLE_S
         idle = [each for each in self._connections if not each.is_busy and each.progress.heard_at < longest]
         for connection in heapq.nsmallest(AT_ONCE, idle, key=lambda each: each.progress.heard_at):
@@ -273,25 +273,24 @@ class ReceptionService:
         self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
 
     def _count(self) -> None:
-        """Write the numbers of sessions to where metrics are read; too dear to be done for each of them."""
+        """Update the session metrics in a batch, which is cheaper than once per session."""
         if self._new_sessions:
             SESSIONS.inc(self._new_sessions)
             self._new_sessions = 0
         SESSIONS_OPEN.set(len(self._connections))
 
-    # What connections ask.
+    # Services for connections.
 
     def refuse_connection(
         self, policy: PortPolicy, remote_ip: str, slot: int | None, *, is_proxy: bool = False
     ) -> Reply | None:
-        """
-        Return why a client is turned away before its greeting; the order is the contract's.
+        """Return a rejection if the client may not connect, otherwise ``None``. The order of checks is documented.
 
         Args:
-            policy: Of the port.
-            remote_ip: The client's address, not its proxy's.
-            slot: Its slot; ``None`` when there was none.
-            is_proxy: It is a trusted proxy that speaks for itself; the range is for its clients.
+            policy: The port's policy.
+            remote_ip: The client's IP, not its proxy's.
+            slot: The connection slot, or ``None`` if none was free.
+            is_proxy: Whether this is a trusted proxy's own connection, which is exempt from ``smtp-range``.
         """
         if self.stopping:
             return codes.SHUTTING_DOWN
@@ -303,13 +302,13 @@ class ReceptionService:
         return policy.refuse_connection(remote_ip, self._broker_watch.state, blocked=blocked, any_ip=is_proxy)
 
     def tls(self, policy: PortPolicy) -> ServerTls:
-        """Return the TLS of a port that has it."""
+        """Return the TLS setup of a port that has a certificate."""
         return self._tls[policy.port]
 
     def store_incoming(
         self, session: ServerSession, content: IncomingContent, transaction: MailTransaction
     ) -> IncomingMail:
-        """Begin to store a content that is coming in."""
+        """Start streaming incoming content to the message store."""
         assert self._store is not None
         lines = ContentLines(
             session.options.repairs,
@@ -319,15 +318,14 @@ class ReceptionService:
         return IncomingMail(transaction, self._store.begin(), lines, max_size_bytes=session.options.max_size_bytes)
 
     def not_stored(self, error: StoreError, session_id: str) -> Reply:
-        """Log that the message store did not take a content, and return what its client hears."""
+        """Log a message store failure and return the reply for the client."""
         self.events.write(STORE_LOST, session_id=session_id, reason=str(error))
         return not_kept(error)
 
     def send_replies(self, connection: SmtpConnection) -> None:
-        """Have the replies of *connection* written; among many sessions, behind the work of this turn of the loop.
+        """Send a connection's replies; under load, defer them to the end of the event loop iteration.
 
-        A write is a long way through the kernel, and wakes the client. Between two commands it would push what both
-        need out of the processor's caches.
+        Interleaving writes with command processing would thrash the CPU caches.
         """
         if len(self._connections) <= FEW_SESSIONS:
             connection.send_replies()
@@ -350,15 +348,15 @@ class ReceptionService:
         """Free a connection slot."""
         self._slots.release(slot)
 
-    # What connections report.
+    # Connection events.
 
     def opened(self, connection: SmtpConnection) -> None:
-        """A client connected."""
+        """Register a new connection."""
         self._new_sessions += 1
         self._connections.add(connection)
 
     def refused(self, connection: SmtpConnection, reply: Reply) -> None:
-        """A client was turned away before its greeting."""
+        """Log and count a connection that was rejected before the greeting."""
         SESSIONS_REFUSED.labels(str(reply.code)).inc()
         facts = connection.facts()
         self.events.write(
@@ -375,7 +373,7 @@ class ReceptionService:
         )
 
     def closed(self, connection: SmtpConnection, error: Exception | None) -> None:
-        """A connection is gone; one line tells its story."""
+        """Unregister a closed connection and log its summary."""
         if connection not in self._connections:
             return
         self._connections.discard(connection)

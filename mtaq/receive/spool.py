@@ -1,8 +1,7 @@
-"""Takes in the files of the spool directory as if they had been received.
+"""Watch the spool directory and submit its files as received mail.
 
-Each process of an instance runs one ``Spool``; the one that holds the directory's lock works, the others wait for its
-death. A file is removed only after what it is handed to has said that its message is safe. A crash in between, or a
-reply that says "try again", leaves it to be taken again, so a message may come twice and none is lost.
+Every process runs a watcher, but only the one holding the directory lock is active. A file is removed only after its
+message is safely queued, so a crash or transient failure can cause a duplicate but never a loss.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from mtaq.telemetry.vocabulary import SPOOL_HELD, SPOOL_REFUSED
 
 LOOK_EVERY_S = 1.0
 
-#: Files that one look brings; more wait for the next, so that new ones are seen between.
+#: Files per scan; the rest wait for the next scan, which also picks up new files.
 MOST_FILES = 1000
 
-#: Files worked on at once, and their size together; one alone may be larger.
+#: Limits on the files processed concurrently. A single file may exceed the size limit.
 MOST_AT_ONCE = 10
 MOST_BYTES_AT_ONCE = 32 * 1024 * 1024
 
-#: Wait before a file is tried again that could not be taken, doubled each time up to the second.
+#: Initial and maximum retry delay; the delay doubles each time.
 RETRY_FIRST_S = 2.0
 RETRY_LAST_S = 300.0
 
-FILES = counter("mtaq_spool_files", "Files of the spool directory that were taken in, or refused.", ("outcome",))
+FILES = counter("mtaq_spool_files", "Spool files processed, by outcome.", ("outcome",))
 
 Take = Callable[[SpooledMessage], Awaitable[Reply]]
-"""Stores a message and says what a client would be told: 2yz it is safe, 4yz try again, 5yz never."""
+"""Queues a message and returns an SMTP reply: 2xx accepted, 4xx retry later, 5xx rejected."""
 
 
 class Spool:
@@ -54,15 +53,14 @@ class Spool:
         events: EventLog,
         clock: Callable[[], datetime],
     ) -> None:
-        """
-        Prepare to watch *directory*.
+        """Create a watcher for *directory*.
 
         Args:
-            take: Gets what the files say.
-            is_ready: Can mail be taken now?
-            max_bytes: Largest file, and largest content.
-            strict: Syntax demanded of addresses, as ``smtp-validate-address`` has it.
-            clock: Timezone-aware.
+            accept: Receives each parsed message.
+            is_ready: Returns whether mail can be accepted now.
+            max_bytes: Size limit for a file and its content.
+            strict: Whether addresses need strict syntax (``smtp-validate-address``).
+            clock: Timezone-aware wall clock.
         """
         self._directory = directory
         self._take = take
@@ -73,14 +71,14 @@ class Spool:
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
         self._held: str | None = None
-        self._later: dict[Path, tuple[float, float]] = {}  # file → when again, and how long that is
+        self._later: dict[Path, tuple[float, float]] = {}  # retry time and current delay
 
     def start(self) -> None:
-        """Begin."""
+        """Start watching."""
         self._task = asyncio.create_task(self._run())
 
     async def stop(self, grace_s: float) -> None:
-        """Take nothing more, and let what is under way finish for *grace_s* seconds; the rest is found again."""
+        """Stop scanning and give running files *grace_s* seconds; the rest are retried after a restart."""
         self._stopping.set()
         if self._task is not None:
             await asyncio.wait([self._task], timeout=grace_s)
@@ -94,7 +92,7 @@ class Spool:
             except OSError as error:
                 worked = False
                 self._hold(error)
-            except Exception as error:  # the top of a worker: the next look may do better
+            except Exception as error:  # top-level handler: try again on the next scan
                 worked = False
                 self._events.bug(error)
             else:
@@ -119,7 +117,7 @@ class Spool:
         self._events.write(SPOOL_REFUSED, file=path, reason=reason)
 
     async def _look(self) -> bool:
-        """Work on what is there; tell whether there was anything to do."""
+        """Process the files that are due; return whether there were any."""
         if not self._is_ready() or not await asyncio.to_thread(self._folder.acquire):
             return False
         now = self._clock().timestamp()
@@ -132,7 +130,7 @@ class Spool:
 
     def _is_due(self, waiting: SpoolFile, now: float) -> bool:
         at, wait_s = self._later.get(waiting.path, (now, 0.0))
-        # While so many wait for better times, others would only join them.
+        # While the retry table is full, new files would probably fail too.
         return not now < at <= now + wait_s and (waiting.is_taken or len(self._later) < MOST_FILES)
 
     async def _work_on(self, files: list[SpoolFile]) -> None:
@@ -163,7 +161,7 @@ class Spool:
         except OSError as error:
             self._hold(error)
             self._again(waiting.path)
-        except Exception as error:  # the top of a piece of work: others go on
+        except Exception as error:  # one file's failure must not affect the others
             self._events.bug(error)
             self._again(waiting.path)
 

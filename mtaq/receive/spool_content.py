@@ -1,9 +1,8 @@
-"""What a file of the spool directory says: from whom, to whom, and the content to send.
+"""Parse a spool file into its envelope and content.
 
-Pure. Recipients are the addresses in ``To``, ``Cc`` and ``Bcc``; the reverse-path is the first that is one in
-``x-mq-envelope`` (where those fields count), ``Return-Path``, ``From`` and ``Sender``. What SMTP would refuse is
-refused here too, and so is a file whose recipients cannot all be told: nothing is sent to some of them alone. A file
-that is no message raises ``Unfit`` with the reason for whoever put it there.
+Recipients come from ``To``, ``Cc`` and ``Bcc``. The envelope sender is the first valid address in ``x-mq-envelope`` (if
+enabled), ``Return-Path``, ``From`` or ``Sender``. Content that SMTP would reject is rejected here too, and one invalid
+recipient rejects the whole file.
 """
 
 from __future__ import annotations
@@ -28,16 +27,16 @@ _begins_with_field = re.compile(rb"[!-9;-~]++[ \t]*+:").match
 
 
 class Unfit(MtaqError):
-    """A file that is no message; ``str()`` is the reason."""
+    """A spool file is not a valid message."""
 
 
 class SpooledContent(NamedTuple):
-    """What a file says.
+    """A parsed spool file.
 
     Attributes:
-        envelope: Reverse-path; ``None`` for the null one.
-        recipients: Forward-paths, each once, in the order written.
-        content: With CRLF line ends, without ``Bcc`` fields.
+        envelope: The envelope sender; ``None`` for the null sender.
+        recipients: Unique recipients in their original order.
+        content: The message with CRLF line endings and no ``Bcc`` headers.
     """
 
     envelope: Address | None
@@ -46,43 +45,42 @@ class SpooledContent(NamedTuple):
 
 
 class LineEnds:
-    """Makes every line end of a text CRLF, a block at a time, so that none takes long."""
+    """Converts line endings to CRLF incrementally."""
 
     def __init__(self) -> None:
         self._held = b""
 
     def feed(self, block: bytes) -> bytes:
-        """Return *block* with CRLF line ends; a CR at its end is held back until what follows is known."""
+        """Return *block* with CRLF line endings, buffering a trailing CR until the next block."""
         block = self._held + block
         self._held = b"\r" if block.endswith(b"\r") else b""
         whole = block[: len(block) - len(self._held)]
         return whole.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
 
     def finish(self) -> bytes:
-        """Return what was held back."""
+        """Flush any buffered line ending."""
         held, self._held = self._held, b""
         return b"\r\n" if held else b""
 
 
 def read_spooled(content: bytes, *, extract: bool, strict: bool = True) -> SpooledContent:
-    """
-    Understand *content*, whose line ends are CRLF.
+    """Parse *content*, which must have CRLF line endings.
 
     Args:
-        extract: Do ``x-mq-*`` fields count?
-        strict: Syntax demanded of addresses, as ``smtp-validate-address`` has it.
+        extract: Whether to honor ``x-mq-*`` headers.
+        strict: Whether addresses need strict syntax (``smtp-validate-address``).
 
     Raises:
-        Unfit: It is no message, or not one for anybody.
+        InvalidSpoolFile: The message is invalid or has no recipients.
     """
     if not _begins_with_field(content):
         raise Unfit("does not begin with a header field")
     if b"\0" in content:
-        raise Unfit("holds a NUL")
+        raise Unfit("contains a NUL byte")
     if has_long_header_line(content):
-        raise Unfit(f"has a header line longer than {HEADER_LINE_MAX} octets")
+        raise Unfit(f"has a header line longer than {HEADER_LINE_MAX} bytes")
     if header_end(content, HEADER_LIMIT_BYTES + 1) > HEADER_LIMIT_BYTES:
-        raise Unfit(f"the header section is longer than {HEADER_LIMIT_BYTES} octets")
+        raise Unfit(f"the header section is longer than {HEADER_LIMIT_BYTES} bytes")
     found = list(fields(content))
     if len(found) >= FIELD_LIMIT:
         raise Unfit(f"the header section has {FIELD_LIMIT} fields or more")
@@ -95,10 +93,10 @@ def _recipients(found: Iterable[Field], *, strict: bool) -> tuple[Address, ...]:
     try:
         written = recipients_in(found)
         if len(written) >= ADDRESS_LIMIT:
-            raise Unfit(f"is for {ADDRESS_LIMIT} recipients or more")
+            raise Unfit(f"has {ADDRESS_LIMIT} recipients or more")
         recipients = [parse_mailbox(text, strict=strict, smtputf8=True) for text in written]
     except ValueError as error:
-        raise Unfit(f"a recipient is no address: {error}") from error
+        raise Unfit(f"invalid recipient address: {error}") from error
     if not recipients:
         raise Unfit("no address in To, Cc or Bcc")
     return tuple(dict.fromkeys(recipients))
@@ -119,7 +117,7 @@ def _envelope(found: Iterable[Field], *, extract: bool, strict: bool) -> Address
 
 
 def _paths(value: bytes) -> Iterator[bytes]:
-    """Yield what may be a reverse-path in a field: the null one, or addresses without their display names."""
+    """Yield the possible envelope senders in a header: the null sender, or bare addresses."""
     if value == b"<>":
         yield b""
     yield from (address.encode("utf-8", "replace") for address in addresses_in(text_of(value)))

@@ -1,10 +1,8 @@
-"""The spool directory as files: which are ready, whose they are while being worked on, where they end.
+"""File operations on the spool directory.
 
-A file is first renamed into the folder ``.taken``, so that nobody works on it twice and whoever writes a new file under
-the old name loses nothing. A crash leaves it there, where it is found again. One process at a time works on a
-directory: a lock in ``.taken`` that the kernel frees when its holder dies. Only regular files are taken, links are not
-followed; what does not belong there is reported once and left. All methods block and are meant for threads; they raise
-``OSError`` when the directory itself cannot be worked on.
+A file is claimed by renaming it into ``.taken``, so it is processed once, its name can be reused, and it survives a
+crash. A lock file there limits the directory to one process. Anything but a regular file is reported once and left
+alone; symlinks are not followed. All methods block, and raise ``OSError`` if the directory is unusable.
 """
 
 from __future__ import annotations
@@ -28,24 +26,24 @@ from mtaq.receive.spool_content import LineEnds, SpooledContent, Unfit, read_spo
 
 TAKEN, DONE, LOCK = ".taken", "done", ".lock"
 
-#: Whoever writes a file in place has made it empty before.
+#: An empty file may have just been created by a writer, so wait before rejecting it.
 EMPTY_WAIT_S = 10.0
 
 BLOCK_BYTES = 1024 * 1024
 
 
 class FileUnsettled(Exception):
-    """Somebody still writes the file."""
+    """The file is still being written."""
 
 
 class SpoolFile(NamedTuple):
-    """A file to take, or one that was taken before.
+    """A file to process.
 
     Attributes:
-        path: Where it is now.
-        name: What it is called.
-        size_bytes: Its size now.
-        is_taken: It is in ``.taken`` already.
+        path: Its current location.
+        name: Its original name.
+        size_bytes: Its current size.
+        is_claimed: Whether it is already in ``.taken``.
     """
 
     path: Path
@@ -56,14 +54,14 @@ class SpoolFile(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpooledMessage:
-    """One message out of the directory.
+    """A message read from the spool directory.
 
     Attributes:
-        said: Envelope and content.
+        parsed_content: The envelope and content.
         directory: The spool directory.
-        file: The file's own name.
-        user: Who owned the file: a name, or a number without one.
-        size_bytes: Size of the file.
+        file: The file name.
+        user: The owner's username, or the UID if it has none.
+        size_bytes: The file size.
     """
 
     said: SpooledContent
@@ -74,7 +72,7 @@ class SpooledMessage:
 
 
 class SpoolFolder:
-    """Works on one spool directory."""
+    """Claims, reads and disposes of the files in a spool directory."""
 
     def __init__(
         self,
@@ -85,7 +83,7 @@ class SpoolFolder:
         strict: bool,
         report: Callable[[str, str], None],
     ) -> None:
-        """Take files of up to *max_bytes* whose addresses are *strict*ly right; *report* hears what is not taken."""
+        """Accept files of up to *max_bytes*; *report* is called with the path and reason of each rejected file."""
         self._options = options
         self._directory = Path(directory)
         self._taken = self._directory / TAKEN
@@ -93,11 +91,11 @@ class SpoolFolder:
         self._strict = strict
         self._report = report
         self._lock: int | None = None
-        self._left: dict[str, tuple[int, ...]] = {}  # what is left where it is, until it changes
+        self._left: dict[str, tuple[int, ...]] = {}  # ignored until they change
 
     def acquire(self) -> bool:
-        """Become the one that works on the directory; ``False`` while another process is."""
-        if self._lock is not None and not self._taken.is_dir():  # somebody tidied up
+        """Lock the directory; return ``False`` if another process holds the lock."""
+        if self._lock is not None and not self._taken.is_dir():  # the lock's directory was deleted
             self.release()
         if self._lock is None:
             self._taken.mkdir(mode=0o700, exist_ok=True)
@@ -111,13 +109,13 @@ class SpoolFolder:
         return True
 
     def release(self) -> None:
-        """Let another process work on the directory."""
+        """Release the directory lock."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
     def waiting(self, now: float, most: int) -> list[SpoolFile]:
-        """Return up to *most* files to work on: those taken before, then those ready at *now*, the oldest first."""
+        """Return up to *limit* files: previously claimed ones, then those ready at *now*, oldest first."""
         again = [
             SpoolFile(Path(entry.path), entry.name.partition(".")[2], entry.stat(follow_symlinks=False).st_size, True)
             for entry in islice(_entries(self._taken), most)
@@ -138,37 +136,36 @@ class SpoolFolder:
         if stat.S_ISDIR(found.st_mode) or self._left.get(entry.name) == _signature(found):
             return False
         if not stat.S_ISREG(found.st_mode):
-            self._leave(Path(entry.path), found, "is no regular file")
+            self._leave(Path(entry.path), found, "is not a regular file")
             return False
         wait_s = max(self._options.spool_delay, 0 if found.st_size else EMPTY_WAIT_S)
-        return not 0 <= now - found.st_ctime < wait_s  # a time to come is of a clock that was set back
+        return not 0 <= now - found.st_ctime < wait_s  # a future ctime means that the clock was set back
 
     def _leave(self, path: Path, found: os.stat_result, reason: str) -> None:
         self._left[path.name] = _signature(found)
         self._report(_shown(str(path)), reason)
 
     def claim(self, waiting: SpoolFile) -> SpoolFile | None:
-        """Make a file ours, whatever becomes of its name; ``None`` when it is gone or cannot be had."""
+        """Move a file into ``.taken``; return ``None`` if it has disappeared or cannot be moved."""
         if waiting.is_taken:
             return waiting
-        # No longer than a name may be, and told apart from whatever comes under the same name.
+        # Make the name unique and keep it within the file name length limit.
         taken = self._taken / f"{secrets.token_hex(8)}.{os.fsdecode(os.fsencode(waiting.name)[-200:])}"
         try:
             waiting.path.rename(taken)
         except FileNotFoundError:
             return None
-        except PermissionError as error:  # somebody else's file in a folder like /tmp
-            self._leave(waiting.path, waiting.path.lstat(), f"cannot be taken: {error.strerror}")
+        except PermissionError as error:  # another user's file in a sticky directory
+            self._leave(waiting.path, waiting.path.lstat(), f"cannot be moved: {error.strerror}")
             return None
         return waiting._replace(path=taken, is_taken=True)
 
     def read(self, claimed: SpoolFile) -> SpooledMessage:
-        """
-        Return what a claimed file says.
+        """Read and parse a claimed file.
 
         Raises:
-            Unfit: It is no message.
-            FileUnsettled: It changed meanwhile.
+            InvalidSpoolFile: The file is not a valid message.
+            FileStillChanging: The file changed while it was being read.
         """
         try:
             file = os.open(claimed.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -176,7 +173,7 @@ class SpoolFolder:
             raise Unfit(f"cannot be read: {error.strerror}") from error
         except OSError as error:
             if error.errno in (errno.ELOOP, errno.ENXIO):
-                raise Unfit("is no regular file") from error
+                raise Unfit("is not a regular file") from error
             raise
         try:
             before = os.fstat(file)
@@ -195,7 +192,7 @@ class SpoolFolder:
 
     def _content(self, file: int, found: os.stat_result) -> bytes:
         if not stat.S_ISREG(found.st_mode):
-            raise Unfit("is no regular file")
+            raise Unfit("is not a regular file")
         if found.st_size > self._max_bytes:
             raise Unfit(f"is larger than {self._max_bytes} bytes")
         ends, blocks, left_bytes = LineEnds(), [], self._max_bytes + 1
@@ -213,7 +210,7 @@ class SpoolFolder:
         return content
 
     def finish(self, claimed: SpoolFile) -> None:
-        """The message is safe elsewhere."""
+        """Delete or archive a file whose message is safely queued."""
         if self._options.spool_remove:
             claimed.path.unlink(missing_ok=True)
         else:
@@ -222,7 +219,7 @@ class SpoolFolder:
             _move(claimed.path, kept, claimed.name)
 
     def refuse(self, claimed: SpoolFile, reason: str) -> None:
-        """Put a file that nobody will take where the operator finds it, and the reason beside it."""
+        """Move a rejected file to the failure directory with a ``.reason`` file, or else back to the spool."""
         if self._options.spool_fail_directory is None:
             path = _move(claimed.path, self._directory, claimed.name)
             self._leave(path, path.lstat(), reason)
@@ -234,7 +231,7 @@ class SpoolFolder:
 
 
 def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
-    """Yield what is in *folder* and may concern us: names that begin with a dot are being written, or are ours."""
+    """Yield the entries of *directory*, skipping dotfiles, which are temporary or our own."""
     with os.scandir(folder) as entries:
         yield from (entry for entry in entries if not entry.name.startswith("."))
 
@@ -244,7 +241,7 @@ def _signature(found: os.stat_result) -> tuple[int, ...]:
 
 
 def _shown(name: str) -> str:
-    """Return a file's name as text that fits into JSON: names of files are any octets."""
+    """Convert a file name, which can hold arbitrary bytes, to valid Unicode."""
     return os.fsencode(name).decode("utf-8", "replace")
 
 
@@ -256,7 +253,7 @@ def _user(uid: int) -> str:
 
 
 def _move(source: Path, folder: Path, name: str) -> Path:
-    """Move *source* into *folder* as *name*, or with a number behind it: nothing that is there is overwritten."""
+    """Move *source* into *directory* as *name*, adding a numeric suffix to avoid overwriting."""
     target = _reserve(folder, name)
     try:
         source.rename(target)
@@ -275,4 +272,4 @@ def _reserve(folder: Path, name: str) -> Path:
         with contextlib.suppress(FileExistsError):
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600))
             return target
-    raise FileExistsError(errno.EEXIST, "too many files of one name", str(folder / name))
+    raise FileExistsError(errno.EEXIST, "too many files with the same name", str(folder / name))

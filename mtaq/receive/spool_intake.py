@@ -1,7 +1,7 @@
-"""Hands the messages of the spool directory to ``receive.intake``, as a session would hand over what it received.
+"""Submit spooled messages to ``receive.intake`` as if they had arrived over SMTP.
 
-Whoever may write into the directory is trusted like a client that has logged in: its ``x-mq-*`` fields count
-(``spool-extract``), and mail to anybody is taken. Ports' options do not apply; those without ``@port`` do.
+Anyone who can write to the directory is trusted like an authenticated client: they may relay and use ``x-mq-*`` headers
+(``spool-extract``). Global options apply, but ``@port`` overrides do not.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.receive.spool_folder import SpooledMessage
 from mtaq.smtp.server_events import MailTransaction
 
-#: What the log calls the session, and our ``Received:`` the client.
+#: Placeholder session and client for logs and the ``Received:`` header.
 SESSION_ID = "spool"
 _CONNECTION = ConnectionFacts(
     local_ip="127.0.0.1", local_port=0, remote_ip="127.0.0.1", remote_port=0, helo="localhost"
@@ -26,24 +26,24 @@ _CONNECTION = ConnectionFacts(
 
 
 def spool_receive_options(reception: ReceiveOptions, spool: SpoolOptions) -> ReceiveOptions:
-    """Return the options of reception as they hold for the spool directory."""
+    """Return the inbound options that apply to spooled mail."""
     return replace(reception, smtp_extract="true" if spool.spool_extract else "false")
 
 
 class SpoolIntake:
-    """Takes what files say.
+    """Adapts spooled messages to SMTP transactions.
 
     Attributes:
-        policy: May be replaced at any time; holds from the next message on.
+        policy: May be replaced at any time; applies from the next message.
     """
 
     def __init__(self, intake: Intake, policy: PortPolicy) -> None:
-        """Hand over to *intake*, as *policy* says."""
+        """Submit messages to *intake* under *policy*."""
         self.policy = policy
         self._intake = intake
 
     async def take(self, message: SpooledMessage) -> Reply:
-        """Store *message* for each of its recipients, and return what a client would be told."""
+        """Queue *message* for each recipient and return the SMTP reply."""
         envelope, recipients, content = message.said
         addresses = [address for address in (envelope, *recipients) if address is not None]
         transaction = MailTransaction(

@@ -1,7 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What may happen to an accepted message before it is published; ``receive.intake`` says in which order.
+"""Processing steps for a received message; ``receive.intake`` defines their order.
 
-Each step may change the message, or end its way with ``Refusal``.
+A step may modify the message or raise ``MessageRejected``.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from mtaq.receive.checks import Checks
 from mtaq.receive.message import ReceivedMessage, Refusal, SessionFacts
 from mtaq.receive.properties import BadField, laid_over, take_properties, treatment
 
-#: Describing a body takes a millisecond for about this much, as does a header section; more of it goes to a thread.
+#: Parsing this much takes about a millisecond; anything larger is parsed in a thread.
 LARGE_BYTES: Final = 64 * 1024
 
 
 async def check(message: ReceivedMessage, facts: SessionFacts, checks: Checks) -> None:
-    """Find out who sent it, and refuse what the operator does not want."""
+    """Run the authentication and spam checks, and enforce ``smtp-check-reject``."""
     policy, options, connection = facts.policy, facts.policy.options, facts.connection
     envelope = address_parts(message.envelope)
     origin = Origin(
@@ -54,7 +54,7 @@ async def check(message: ReceivedMessage, facts: SessionFacts, checks: Checks) -
 
 
 def take_mq_fields(message: ReceivedMessage, facts: SessionFacts) -> None:
-    """Make properties of ``x-mq-*`` fields, as far as the client is believed."""
+    """Convert ``x-mq-*`` headers to properties, or strip them if the client is untrusted."""
     options, connection = facts.policy.options, facts.connection
     way = treatment(options, remote_ip=connection.remote_ip, user=connection.user)
     if way == "strip":
@@ -71,7 +71,7 @@ def take_mq_fields(message: ReceivedMessage, facts: SessionFacts) -> None:
 
 
 async def drop_forged_results(message: ReceivedMessage, facts: SessionFacts) -> None:
-    """Take out what claims to be our own finding (RFC 8601 §5)."""
+    """Remove Authentication-Results headers that use our authserv-id (RFC 8601 §5)."""
     is_large = header_end(message.content, LARGE_BYTES) == LARGE_BYTES
     for name in facts.policy.claimed_ids(facts.hostname):
         clean = partial(without_forged, message.content, name)
@@ -79,10 +79,10 @@ async def drop_forged_results(message: ReceivedMessage, facts: SessionFacts) -> 
 
 
 async def describe(message: ReceivedMessage, wanted: str) -> None:
-    """Write into ``extracted`` what the content says; of what stood there, only what an operator's code added stays.
+    """Rebuild the ``extracted`` property from the content, keeping custom keys added by hooks.
 
     Args:
-        wanted: ``smtp-parse``.
+        parse_mode: ``smtp-parse``.
     """
     known = message.properties.get("extracted")
     if wanted == "none" and known is None:
@@ -98,7 +98,7 @@ async def describe(message: ReceivedMessage, wanted: str) -> None:
 
 
 def add_missing_fields(message: ReceivedMessage, facts: SessionFacts, names: Collection[bytes]) -> None:
-    """Give an own client's mail the fields without which large receivers refuse it (RFC 6409 §8)."""
+    """Add missing Date and Message-ID headers for trusted clients; large providers require them (RFC 6409 §8)."""
     policy, connection = facts.policy, facts.connection
     if facts.spool is None and not policy.is_own_client(connection.remote_ip, logged_in=connection.user is not None):
         return
@@ -111,12 +111,10 @@ def add_missing_fields(message: ReceivedMessage, facts: SessionFacts, names: Col
 
 
 def trace_fields(message: ReceivedMessage, facts: SessionFacts, *, is_final: bool) -> bytes:
-    """
-    Return the fields above *message*, for recipients whose mail is delivered here (*is_final*) or for others.
+    """Return the headers to prepend to *message*; *is_final* means local delivery.
 
-    From the top: Return-Path where it is delivered here (RFC 5321 §4.4); what our checks found, where the operator
-    wants it told (RFC 8601 §4.1, RFC 7208 §9.1); our Received; the Date and Message-ID that an own client left out. So
-    readers of the results see below them by which hop they were found.
+    The order is Return-Path for local delivery (RFC 5321 §4.4), check results if enabled (RFC 8601 §4.1, RFC 7208
+    §9.1), Received, and any added Date and Message-ID. The results thus sit directly above the hop that produced them.
     """
     policy, connection, recipients = facts.policy, facts.connection, message.recipients
     smtputf8 = bool(message.properties.get("smtputf8"))
@@ -140,5 +138,5 @@ def trace_fields(message: ReceivedMessage, facts: SessionFacts, *, is_final: boo
         fields = results + fields
     if is_final:
         fields = return_path_field(message.envelope) + fields
-    # A first line that begins with a blank would go on with our fields, in the words of whoever sent it.
+    # Content that starts with whitespace would otherwise continue our last header.
     return fields + message.added + (b"\r\n" if message.content.startswith((b" ", b"\t")) else b"")

@@ -377,7 +377,7 @@ def test_x_mq_field_in_disguise(site: Site, fields: str, pool: str) -> None:
         ("x-mq-\x1b[31m: a", "x-mq-??31m: not a header field"),
         ("x-mq-pool", "x-mq-pool: not a header field"),
         ("x-mq-: a", "x-mq-: expected a name"),
-        ("x-mq-tags: a", "x-mq-tags: set by x-mq-tag"),
+        ("x-mq-tags: a", "x-mq-tags: use x-mq-tag instead"),
         ("x-mq-smarthost-password: secret", "x-mq-smarthost-password: needs x-mq-smarthost-hostname"),
     ],
 )

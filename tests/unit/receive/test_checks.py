@@ -78,7 +78,7 @@ async def test_without_a_filter() -> None:
 
 
 async def test_silence_costs_nobody_else() -> None:
-    """What is not finished in time is `temperror`; the others keep their results."""
+    """What is timed out is `temperror`; the others keep their results."""
     dns = Dns(silent=frozenset(("example.org",)))
     report, lines = await run(dns=dns, timeout_s=0.05)
     assert words(report) == {
@@ -89,9 +89,9 @@ async def test_silence_costs_nobody_else() -> None:
         "iprev": "pass",
         "spam": "ham",
     }
-    assert report.to_json()[0] == {"spf": "temperror", "reason": "not finished in time"}
+    assert report.to_json()[0] == {"spf": "temperror", "reason": "timed out"}
     told = [(line["check"], line["reason"]) for line in lines.records if line["event"] == "check.undecided"]
-    assert told == [("spf", "not finished in time"), ("dmarc", "not finished in time")]
+    assert told == [("spf", "timed out"), ("dmarc", "timed out")]
 
 
 async def test_a_silent_filter() -> None:

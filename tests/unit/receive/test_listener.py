@@ -210,7 +210,7 @@ async def test_a_silent_proxy_is_closed_in_time(door: Door, monkeypatch: pytest.
     monkeypatch.setattr(listener, "HEADER_S", 0.05)
     with door.knock(PROXY, V1[:20]) as client:
         assert await is_closed(client)
-        assert await door.refused.get() == (PROXY, "no header in time")
+        assert await door.refused.get() == (PROXY, "timed out waiting for the PROXY header")
         assert door.slots.taken == set()
 
 

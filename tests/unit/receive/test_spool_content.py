@@ -72,7 +72,7 @@ def test_our_fields_count_only_when_they_may() -> None:
         (b"\r\n" + FROM_TO + BODY, "header field"),
         (b"From: ada@example.org\r\n" + BODY, "To, Cc or Bcc"),
         (b"From: ada@example.org\r\nTo: undisclosed-recipients:;\r\n" + BODY, "To, Cc or Bcc"),
-        (b"From: ada@example.org\r\nTo: grace@example.com, bob@-.net\r\n" + BODY, "no address"),
+        (b"From: ada@example.org\r\nTo: grace@example.com, bob@-.net\r\n" + BODY, "address"),
         (b"To: grace@example.com\r\n" + BODY, "no sender"),
         (FROM_TO + b"X: " + b"x" * 102_400 + b"\r\n" + BODY, "longer than 102400"),
         (FROM_TO + BODY + b"\0\r\n", "NUL"),
