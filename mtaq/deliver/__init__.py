@@ -1,1 +1,1 @@
-"""From the outbox queue to a result."""
+"""Outbound delivery: consume the outbox, send over SMTP, and publish the results."""

@@ -1,9 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""One attempt for one message: rewritten, checked, routed, given a source, carried; back comes how it ended.
+"""A single delivery attempt: rewrite, validate, route, choose a source IP, and send.
 
-Walks the stages in order; each of them decides for itself. A source address that cannot be used, is not wanted at the
-site, is paused or has had its share of today leads to the next one; only when none can be bound it is
-``bind``/``error``. What must wait leaves by ``NotYet`` before anything was begun.
+A source IP is skipped if it is unusable, blocked by the site, paused, or at its daily warm-up cap. The result is
+``bind``/``error`` only if no source IP can be bound. A message that has to wait raises ``Postponed`` before anything is
+sent.
 """
 
 from __future__ import annotations
@@ -43,30 +43,33 @@ from mtaq.state.scopes import Way
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import DELIVERY_FALLBACK, DELIVERY_FOLDED, DELIVERY_UNWELCOME, DELIVERY_WAITING
 
-#: What does not fit into a day comes back during this part of the next one.
+#: Mail over today's warm-up cap is spread over this many seconds at the start of the next day.
 WARM_UP_SPREAD_S: Final = 8 * 3600.0
-#: Without a descriptor for a look-up or a connection: when a message comes again at the latest, and how often that is
-#: logged.
+#: When file descriptors run out: the maximum delay before a message is retried, and how often the shortage is logged.
 SHORTAGE_S: Final = 20.0
 TELL_SHORTAGE: Final = timedelta(minutes=1)
 
 _BUG: Final = Ending(
-    state="process", result="error", code=451, status="4.3.0", description="internal error; it is logged as a bug"
+    state="process",
+    result="error",
+    code=451,
+    status="4.3.0",
+    description=("internal error; see the mtaq log for details"),
 )
 
 
 def demanded_security(
     message: OutboxMessage, route: Route, options: DeliverOptions, entry: TlsLevel | None = None
 ) -> DemandedSecurity:
-    """Return what *message* demands of a connection on *route*; *entry* is what operators say of that destination."""
+    """Return the TLS level required for *message* on *route*; *rule* is the destination's TLS rule, if any."""
     level = None if entry is None else entry.level
     security: DemandedSecurity = route.security or message.security or level or options.delivery_security
     if level is not None and route.security is not None and message.smarthost is None:
-        security = _stronger(security, level)  # the smarthost has its own level, for all mail
+        security = _stronger(security, level)  # the smarthost's own level applies to all mail
     if route.login is not None:
-        security = _stronger(security, "required")  # RFC 4954 §4: no password in clear
+        security = _stronger(security, "required")  # RFC 4954 §4: never send a password in plaintext
     if message.requiretls:
-        security = _stronger(security, "verified")  # RFC 8689 §4.2.1: TLS, with a certificate that proves the host
+        security = _stronger(security, "verified")  # RFC 8689 §4.2.1 requires a verified certificate
     return security
 
 
@@ -76,7 +79,7 @@ def _stronger(one: DemandedSecurity, other: DemandedSecurity) -> DemandedSecurit
 
 @dataclass(slots=True)
 class _Terms:
-    """What holds for an attempt from whichever source address; see ``Attempts.make``."""
+    """Attempt parameters that do not depend on the source IP; see ``AttemptRunner.run``."""
 
     deadline: float
     expires_at: datetime
@@ -85,11 +88,11 @@ class _Terms:
 
 
 class Attempts:
-    """Makes attempts.
+    """Runs delivery attempts.
 
     Attributes:
         options: May be replaced at any time.
-        unwelcome: Where source addresses rest because they were refused.
+        ip_backoff: Source IPs that are backing off after a site rejected them.
     """
 
     def __init__(
@@ -129,25 +132,24 @@ class Attempts:
         on_content: Callable[[], None],
         urgent: bool,
     ) -> tuple[Ending, OutboxMessage]:
-        """
-        Try to deliver *message* once; return how it ended, and the message as the rewrite rules had it.
+        """Attempt delivery once; return the result and the message with the rewrite rules applied.
 
         Args:
-            deadline: The loop's time at which the attempt must have ended.
-            expires_at: When the message is given up.
-            parked: What it remembers of having waited.
-            on_content: Called before the first octet of its content goes out.
-            urgent: It passes those that are not.
+            deadline: Event loop time by which the attempt must finish.
+            expires_at: When the message expires.
+            parked: State saved when the message was last parked.
+            on_content: Called before the first byte of content is sent.
+            urgent: Whether the message goes ahead of normal-priority mail.
 
         Raises:
-            BadMessage: The message cannot be understood.
-            NotYet: Nothing was begun; it must wait elsewhere.
-            Stopped: Nothing was begun.
+            BadMessage: The message is invalid.
+            Postponed: No attempt was made; the message must be parked.
+            ShuttingDown: No attempt was made.
         """
         orders, options = self._orders, self.options
         while True:
             sent, site = message, ""
-            has_entries = bool(orders.control.tables)  # operators said something, of whichever kind
+            has_entries = bool(orders.control.tables)  # skip rule lookups when no rules exist
             try:
                 if has_entries:
                     sent = orders.rewritten(message, options)
@@ -182,7 +184,7 @@ class Attempts:
                     self._tell_fallback(sent, sources, ending)
                     ending = await self._send(sent, transaction, route, demand, sources.fallback, terms)
                 if ending.state == "bind" and not sources.must:
-                    # The configuration is wrong, or an address is gone for a while: no reason to bounce everything.
+                    # A misconfigured or temporarily missing source IP must not bounce all mail.
                     ending = replace(ending, final=False, status="4.3.5")
                 return replace(ending, site=site), sent
             except HostFailure as failure:
@@ -195,7 +197,7 @@ class Attempts:
                 continue
             except (BadMessage, NotYet, Stopped):
                 raise
-            except Exception as bug:  # unclassified means transient
+            except Exception as bug:  # unclassified failures are transient
                 self._events.bug(bug, message_id=message.message_id)
                 return _BUG, sent
 
@@ -208,7 +210,7 @@ class Attempts:
         sources: Sequence[str | None],
         terms: _Terms,
     ) -> Ending:
-        """Send from the first of *sources* from which it may go, and is wanted."""
+        """Send from the first of *sources* that the rules allow and the site accepts."""
         orders, control, domain = self._orders, self._orders.control, transaction.forward_paths[0].domain
         sender_domain = "" if transaction.reverse_path is None else transaction.reverse_path.domain
         endings: list[Ending] = []
@@ -263,7 +265,7 @@ class Attempts:
         if message.pool is not None and not message.ips:
             pool = pool_named(self._orders.control, message.pool)
             if pool is None:
-                text = f"there is no pool of source addresses called {message.pool}"
+                text = f"there is no IP pool named {message.pool}"
                 raise HostFailure(Ending(state="bind", result="error", code=451, status="4.3.5", description=text))
         sources = choose_sources(message, self.options.smtp_default_ips, self._rng, pool=pool)
         if message.attempts:
@@ -281,7 +283,7 @@ class Attempts:
         )
 
     def _without_files(self, shortage: OutOfFiles, site: str) -> NotYet:
-        """Close what is idle; the message comes again when that has helped. It says nothing of its host."""
+        """Close idle connections and postpone the message, without counting a failure against the remote host."""
         self._dispatcher.close_idle()
         now = self._clock()
         if self._shortage_told_at is None or now - self._shortage_told_at >= TELL_SHORTAGE:
@@ -290,9 +292,11 @@ class Attempts:
         return NotYet(self._rng.uniform(0.5, 1.0) * SHORTAGE_S, "full", site=site)
 
     async def _folded(self, transaction: Transaction, message: OutboxMessage) -> Transaction:
-        """Have long lines go to hosts that refuse them as well; before it is signed, so that what is sent is signed."""
+        """Fold overlong lines, which some hosts reject. This must happen before DKIM signing."""
         content = await asyncio.to_thread(fitted, transaction.content)
-        reason = "the body is signed or encrypted as it is, and keeps them" if has_long_line(content) else None
+        reason = (
+            ("long lines were left in the body because it is signed or encrypted") if has_long_line(content) else None
+        )
         self._events.write(
             DELIVERY_FOLDED, message_id=message.message_id, forward_path=message.recipient, reason=reason
         )
@@ -317,11 +321,11 @@ class Attempts:
 
 
 def _most_telling(endings: Sequence[Ending], waits: Sequence[NotYet]) -> Ending:
-    """
-    Return what counts when no source address would do: that one is refused, else that one was not usable.
+    """Pick the failure to report when no source IP worked, preferring a rejection to a bind error.
 
     Raises:
-        NotYet: Some only have to wait, and none is refused: a refusal may be over before their turn comes.
+        Postponed: Some source IPs only have to wait and none was rejected. A rejection takes precedence because it may
+            clear before the wait ends.
     """
     refused = next(filter(is_unwelcome, endings), None)
     if refused is not None:

@@ -14,16 +14,16 @@ from typing import Any, Literal
 from mtaq.deliver.ending import Ending
 
 Concern = Literal["message", "recipient", "host", "site", "here"]
-"""What a failure is about: this message, its recipient, one mail host, the whole site, or this end of the line."""
+"""The scope of a failure: the message, the recipient, one MX host, the whole site, or the local system."""
 
-#: A transient refusal that gives no reason but to come again, as hosts do to those they do not know.
+#: A bare "try again later", which is typical of greylisting.
 _COME_AGAIN = re.compile(r"\b(?:try|come|retry)\b[ \w,]{0,20}\b(?:again|back|later)\b", re.IGNORECASE)
 _OWN_TROUBLE = re.compile(r"local (?:problem|error)|system (?:problem|error)|internal|look-?up|\bdns\b", re.IGNORECASE)
 
-#: A host that names its client speaks of that; one that has too many connections may mean its own load.
+#: A reply that mentions the client is about our IP; "too many connections" alone may describe the server's load.
 _OF_US = re.compile(r"\byou(?:r|rs)?\b|\bip\b|\bclient\b|\d+(?:\.\d+){3}|(?:[\da-f]{0,4}:){3,}", re.IGNORECASE)
 
-#: Of a reply so much is looked at.
+#: Only this many characters of a reply are matched.
 _LOOKED_AT = 2000
 
 _BLAMES_RECIPIENT = ("bad-mailbox", "bad-domain")
@@ -140,7 +140,7 @@ def _compiled(rows: Sequence[tuple[str, str]]) -> tuple[tuple[str, re.Pattern[st
 
 _FIRST, _LAST = _compiled(_BEFORE), _compiled(_AFTER)
 
-#: RFC 3463 §3 and the IANA registry, without the class; a detail that ends in a dot stands for all below it.
+#: Status codes from RFC 3463 §3 and the IANA registry, without the class digit. A trailing dot marks a prefix.
 _STATUSES: Sequence[tuple[str, tuple[str, ...]]] = (
     ("bad-mailbox", ("1.1", "1.3", "1.4", "1.6", "2.1", "2.4")),
     ("bad-domain", ("1.2", "1.10", "4.4")),
@@ -202,7 +202,7 @@ def is_account_problem(ending: Ending) -> bool:
 
 
 def category_of_reply(code: int, status: str | None, text: str) -> str:
-    """Return the word for a reply that refuses something."""
+    """Return the failure category of a negative SMTP reply."""
     text = _ADDRESS.sub("", text[:_LOOKED_AT])
     detail = (status or "").partition(".")[2]
     if detail in _PRECISE_STATUSES:
@@ -240,11 +240,10 @@ def _by_status(status: str | None) -> str | None:
 
 
 def concern(ending: Ending) -> Concern | None:
-    """
-    Return what *ending* is about; ``None`` for success.
+    """Return the scope of a failed attempt, or ``None`` if it succeeded.
 
-    What a host says of itself (421 and x.3.2: RFC 5321 §3.8, RFC 3463 §3.4) and all it says before MAIL is not the
-    site's word: the next host is asked within the attempt (``deliver.opening``). A rate and a bad reputation are.
+    Replies about the server itself (421 and x.3.2: RFC 5321 §3.8, RFC 3463 §3.4) and replies before MAIL apply to one
+    host, so the attempt moves on to the next MX. Rate and reputation failures apply to the whole site.
     """
     if ending.result == "accepted":
         return None
@@ -265,16 +264,15 @@ def concern(ending: Ending) -> Concern | None:
 
 
 def is_unwelcome(ending: Ending) -> bool:
-    """
-    Did a host refuse our address for good, or for its reputation, before it heard of any message?
+    """Return whether the host rejected our IP before MAIL, either permanently or for its reputation.
 
-    That is about who we are, and passes: a block list, a missing reverse name. Mail from another address may go.
+    Such blocks (a DNSBL listing, missing reverse DNS) are usually temporary, and another source IP may work.
     """
     return _is_refusal(ending) and ((ending.code or 0) >= 500 or category(ending) == "reputation")
 
 
 def is_sites_word(ending: Ending) -> bool:
-    """Will the other hosts of the site say the same, because what a host said before MAIL is about our address?"""
+    """Return whether a rejection before MAIL concerns our IP, so that the site's other hosts would repeat it."""
     if not _is_refusal(ending):
         return False
     word = category(ending)
@@ -293,10 +291,9 @@ def _is_about_host(ending: Ending) -> bool:
 
 
 def greylisted_from(results: Sequence[Any]) -> str | None:
-    """
-    Return the source address from which the message of *results* was greylisted last, if it was.
+    """Return the source IP of the most recent greylisted attempt in *results*, if any.
 
-    A receiver that greylists remembers who asked: from another address it would begin anew (RFC 6647 §2.3).
+    Greylisting is keyed on the client IP, so retrying from another IP would restart the delay (RFC 6647 §2.3).
     """
     for item in reversed(results):
         if isinstance(item, Mapping) and item.get("category") == "greylist" and isinstance(item.get("from"), str):

@@ -1,7 +1,7 @@
-"""Who a certificate says it is, without believing it: subject, issuer and end of an X.509 certificate (RFC 5280).
+"""Read the subject, issuer and expiry of an unverified X.509 certificate (RFC 5280).
 
-Python's ``ssl`` tells these only of certificates it has verified; results show them of any. Reads the few fields it
-needs and gives up with ``None`` on whatever is not DER. Also gets at what a host has sent: its chain, its key.
+Python's ``ssl`` exposes these fields only for verified certificates, but delivery results always include them. This
+minimal parser returns ``None`` for invalid DER. The module also extracts the peer's chain and public key.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _VERSION, _UTC_TIME, _BMP_STRING = 0xA0, 0x17, 0x1E
 
 
 class Names(NamedTuple):
-    """What a certificate says of itself; ``not_after`` as the JSON writes times."""
+    """Unverified certificate fields; ``not_after`` uses the JSON timestamp format."""
 
     subject: str
     issuer: str
@@ -29,7 +29,7 @@ class Names(NamedTuple):
 
 
 def read_names(der: bytes) -> Names | None:
-    """Return the names in the certificate *der*, or ``None`` when it cannot be read."""
+    """Parse a DER certificate; return ``None`` if it is malformed."""
     try:
         _serial, _algorithm, (_, issuer), (_, validity), (_, subject), *_ = _fields(der)
         _, (tag, not_after), *_ = _items(validity)
@@ -39,7 +39,7 @@ def read_names(der: bytes) -> Names | None:
 
 
 def public_key_info(der: bytes) -> bytes | None:
-    """Return the SubjectPublicKeyInfo of the certificate *der*, octet for octet; ``None`` when it cannot be read."""
+    """Return the exact SubjectPublicKeyInfo bytes of a DER certificate, or ``None`` if it is malformed."""
     try:
         _serial, _algorithm, _issuer, _validity, _subject, (tag, content), *_ = _fields(der)
     except (ValueError, IndexError):
@@ -52,15 +52,15 @@ def public_key_info(der: bytes) -> bytes | None:
 
 
 def presented_chain(session: ssl.SSLObject) -> list[bytes]:
-    """Return the certificates that the peer sent, in DER, its own first; verified or not."""
-    # Public from Python 3.13 on; before, what ``ssl`` wraps has it since 3.10.
+    """Return the peer's certificate chain in DER, leaf first, whether or not it was verified."""
+    # This method is public since Python 3.13; the underlying object has had it since 3.10.
     holder: Any = session if hasattr(session, "get_unverified_chain") else session._sslobj  # type: ignore[attr-defined]
     chain = holder.get_unverified_chain() or ()
     return [each if isinstance(each, bytes) else ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in chain]
 
 
 def _fields(der: bytes) -> list[tuple[int, bytes]]:
-    """Return the fields of the part that is signed, the version left out (RFC 5280 §4.1)."""
+    """Return the TBSCertificate fields, excluding the version (RFC 5280 §4.1)."""
     (_, certificate), *_ = _items(der)
     (_, to_be_signed), *_ = _items(certificate)
     return [item for item in _items(to_be_signed) if item[0] != _VERSION]
@@ -75,7 +75,7 @@ def _items(data: bytes) -> Iterator[tuple[int, bytes]]:
             octets = length & 0x7F
             length, at = int.from_bytes(data[at : at + octets], "big"), at + octets
         if at + length > len(data):
-            raise ValueError("cut off")
+            raise ValueError("truncated DER element")
         yield tag, data[at : at + length]
         at += length
 
@@ -93,6 +93,6 @@ def _name(data: bytes) -> str:
 
 def _time(tag: int, data: bytes) -> datetime:
     text = data.decode("ascii")
-    if tag == _UTC_TIME:  # RFC 5280 §4.1.2.5.1: two digits are years from 1950 to 2049
+    if tag == _UTC_TIME:  # RFC 5280 §4.1.2.5.1: two-digit years mean 1950 to 2049
         text = ("19" if text >= "50" else "20") + text
     return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)

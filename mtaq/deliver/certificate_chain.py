@@ -1,7 +1,7 @@
-"""Ways from a host's certificate to one that is trusted, and what is right about them (RFC 5280 §6).
+"""Certification path building and validation for DANE (RFC 5280 §6).
 
-For DANE alone, whose anchors Python's ``ssl`` cannot be given; ordinary verification is ``ssl``'s. A chain is what a
-stranger sent: how much of it is looked at is bounded, and what cannot be read leads nowhere.
+Python's ``ssl`` handles ordinary verification but cannot use DANE trust anchors. The chain is untrusted input, so the
+work is bounded and malformed certificates are ignored.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
 from mtaq.deliver.tls_session import Objection
 
-#: Certificates of a chain that are looked at, and signatures verified for it; no honest host needs as many.
+#: Maximum certificates examined and signatures verified per chain; legitimate hosts need far fewer.
 MAX_CHAIN = 10
 MAX_SIGNATURES = 40
-#: Larger keys cost their reader more than their owner.
+#: Larger keys would let a peer make verification expensive.
 MAX_RSA_BITS = 8_192
 
 _UNDERSTOOD = {
@@ -39,7 +39,7 @@ T = TypeVar("T", bound=x509.ExtensionType)
 
 
 def load_certificate(der: bytes) -> x509.Certificate | None:
-    """Read a certificate; ``None`` when it cannot be read."""
+    """Parse a DER certificate; return ``None`` if it is malformed."""
     try:
         return x509.load_der_x509_certificate(der)
     except (ValueError, UnsupportedAlgorithm):
@@ -47,12 +47,12 @@ def load_certificate(der: bytes) -> x509.Certificate | None:
 
 
 def der_of(certificate: x509.Certificate) -> bytes:
-    """Return the octets of *certificate*."""
+    """Return the DER encoding of *certificate*."""
     return certificate.public_bytes(Encoding.DER)
 
 
 def load_key(der: bytes) -> Key | None:
-    """Read a public key (SubjectPublicKeyInfo); ``None`` when it is none that signs certificates."""
+    """Parse a SubjectPublicKeyInfo; return ``None`` unless the key type can sign certificates."""
     try:
         key = load_der_public_key(der)
     except (ValueError, UnsupportedAlgorithm):
@@ -61,12 +61,12 @@ def load_key(der: bytes) -> Key | None:
 
 
 class Paths:
-    """The ways from a certificate to an anchor, each certificate signed by the next.
+    """Builds certification paths from a leaf certificate to a trust anchor.
 
     Args:
-        candidates: What may stand between, anchors included.
-        is_anchor: Is this certificate one?
-        keys: Anchors of which the key alone is known.
+        candidates: Possible intermediates and anchors.
+        is_anchor: Returns whether a certificate is a trust anchor.
+        keys: Trust anchors known only by their public key.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Paths:
         self._left = MAX_SIGNATURES
 
     def from_leaf(self, leaf: x509.Certificate) -> Iterator[list[x509.Certificate]]:
-        """Yield each way, *leaf* first."""
+        """Yield each path, starting with *leaf*."""
         return self._onwards([leaf])
 
     def _onwards(self, path: list[x509.Certificate]) -> Iterator[list[x509.Certificate]]:
@@ -121,42 +121,41 @@ def _is_signed_with(certificate: x509.Certificate, key: Key) -> bool:
 
 
 def _verify(certificate: x509.Certificate, key: Key) -> None:
-    """Raise unless *key* signed *certificate*, with a hash that is not broken."""
+    """Raise unless *key* signed *certificate* using a secure hash algorithm."""
     signature, signed = certificate.signature, certificate.tbs_certificate_bytes
     if isinstance(key, ed25519.Ed25519PublicKey | ed448.Ed448PublicKey):
         key.verify(signature, signed)
         return
     digest, how = certificate.signature_hash_algorithm, certificate.signature_algorithm_parameters
     if digest is None or digest.name in _BROKEN_HASHES:
-        raise ValueError("a broken hash")
+        raise ValueError("insecure hash algorithm")
     if isinstance(key, ec.EllipticCurvePublicKey):
         key.verify(signature, signed, ec.ECDSA(digest))
     elif isinstance(how, padding.PKCS1v15 | padding.PSS) and key.key_size <= MAX_RSA_BITS:
         key.verify(signature, signed, how, digest)
     else:
-        raise ValueError("another algorithm")
+        raise ValueError("unsupported signature algorithm")
 
 
 def objection_to_path(path: Sequence[x509.Certificate], names: Sequence[str], now: datetime) -> Objection | None:
-    """
-    Return why a host whose way to an anchor is *path* is not trusted to be one of *names*; ``None`` when it is.
+    """Validate a certification path for one of *names*; return the problem, or ``None`` if it is valid.
 
     Args:
-        path: The host's certificate first, the anchor last, unless that is a key.
+        path: The leaf first and the anchor last, unless the anchor is a bare key.
     """
     leaf, *authorities = path
     try:
         if not _may_serve(leaf) or not all(_may_sign(each, below) for below, each in enumerate(authorities)):
-            return Objection("validation-failure", "a certificate of the chain is not meant for this")
+            return Objection("validation-failure", "a certificate in the chain is not valid for this purpose")
         if not all(each.not_valid_before_utc <= now <= each.not_valid_after_utc for each in path):
-            return Objection("certificate-expired", "a certificate of the chain is not valid now")
+            return Objection("certificate-expired", "a certificate in the chain is expired or not yet valid")
         presented = _names_of(leaf)
         if not all(_allows_names(each, presented) for each in authorities):
-            return Objection("certificate-not-trusted", "an authority may not sign for that name")
+            return Objection("certificate-not-trusted", "the certificate violates its CA's name constraints")
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        return Objection("validation-failure", "a certificate of the chain cannot be read")
+        return Objection("validation-failure", "a certificate in the chain is malformed")
     if not any(_is_named(name.lower(), presented) for name in names):
-        return Objection("certificate-host-mismatch", f"the certificate is not for {names[0]}")
+        return Objection("certificate-host-mismatch", f"the certificate does not match {names[0]}")
     return None
 
 
@@ -167,7 +166,7 @@ def _may_serve(certificate: x509.Certificate) -> bool:
 
 
 def _may_sign(certificate: x509.Certificate, below: int) -> bool:
-    """May it sign, with so many authorities *below* it (RFC 5280 §6.1.4)?"""
+    """Return whether *certificate* may act as a CA with *depth* intermediates below it (RFC 5280 §6.1.4)."""
     basic, usage = _extension(certificate, x509.BasicConstraints), _extension(certificate, x509.KeyUsage)
     if basic is None or not basic.ca or (usage is not None and not usage.key_cert_sign):
         return False
@@ -175,7 +174,7 @@ def _may_sign(certificate: x509.Certificate, below: int) -> bool:
 
 
 def _is_understood(certificate: x509.Certificate) -> bool:
-    """RFC 5280 §4.2: what is critical and not understood refuses the certificate."""
+    """Return whether all critical extensions are supported (RFC 5280 §4.2)."""
     return all(each.oid in _UNDERSTOOD for each in certificate.extensions if each.critical)
 
 
@@ -187,7 +186,7 @@ def _extension(certificate: x509.Certificate, kind: type[T]) -> T | None:
 
 
 def _names_of(certificate: x509.Certificate) -> list[str]:
-    """Return its DNS names; the common name where there is none (RFC 7672 §3.2.3)."""
+    """Return the certificate's DNS names, falling back to the common name (RFC 7672 §3.2.3)."""
     alternative = _extension(certificate, x509.SubjectAlternativeName)
     names = alternative.get_values_for_type(x509.DNSName) if alternative is not None else []
     if not names:
@@ -196,14 +195,14 @@ def _names_of(certificate: x509.Certificate) -> list[str]:
 
 
 def _is_named(name: str, presented: Sequence[str]) -> bool:
-    """Is *name* one of them? A wildcard stands for exactly one label, the first (RFC 7672 §3.2.3)."""
+    """Match *name* against certificate names; a wildcard covers only the first label (RFC 7672 §3.2.3)."""
     name = name.lower()
     _, _, parent = name.partition(".")
     return name in presented or ("." in parent and f"*.{parent}" in presented)
 
 
 def _allows_names(authority: x509.Certificate, names: Sequence[str]) -> bool:
-    """RFC 5280 §4.2.1.10, for the one kind of names that matters here."""
+    """Check *names* against a CA's DNS name constraints (RFC 5280 §4.2.1.10)."""
     constraints = _extension(authority, x509.NameConstraints)
     if constraints is None:
         return True

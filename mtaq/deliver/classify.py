@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What does an ending mean for the message: delivered, deferred or failed?
+"""Classify an attempt result as delivered, deferred or failed.
 
-4yz and everything without an answer is tried again while time and attempts last; 5yz and an unusable source address
-are final. What an ending was caused by is ``deliver.category``'s. Pure: time and chance are arguments.
+4xx replies and failures without a reply are retried until the message expires or runs out of attempts. 5xx replies and
+unusable source IPs are permanent. The time and random generator are arguments, so this module is pure.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
 from mtaq.model.times import format_time
 
-#: Longest wait that a message can ask for; no message lives so long, and ``datetime`` holds it (31 years).
+#: Cap on a message's retry interval (31 years), to prevent ``datetime`` overflow.
 MAX_RETRY_S: Final = 10**9
-#: Peers write long explanations; a result keeps this much.
+#: Reply text in a result is truncated to this length.
 MAX_DESCRIPTION: Final = 1000
 
-#: Between why a message was given up and what was said last.
+#: Separates the reason for giving up from the last error.
 GIVEN_UP: Final = "; last: "
 
 
@@ -42,12 +42,11 @@ def conclude(
     options: DeliverOptions,
     rng: random.Random,
 ) -> Outcome:
-    """
-    Return what *ending* means for *message*.
+    """Return the outcome of an attempt, including the next retry time if it was deferred.
 
     Args:
-        message: As it was sent: rewrite rules may change how often it is tried.
-        duration_ms: From consumption to the ending.
+        message: The message as sent; rewrite rules may have changed its retry settings.
+        duration_ms: Time from consuming the message to the end of the attempt.
     """
     attempt, description = message.attempts + 1, ending.description
     outcome: Outcome = {"outcome": "failed", "seen": format_time(schedule.seen_at)}
@@ -101,5 +100,5 @@ def conclude(
 
 
 def identity_of(key: bytes, outcome: Outcome) -> bytes:
-    """Return what all that follows from *outcome* is named after: its key, if no other message can have that."""
+    """Return the seed for IDs derived from *outcome*; this is *key* unless other messages can share that key."""
     return bytes.fromhex(outcome["identity"]) if "identity" in outcome else key

@@ -1,10 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""One connection to a mail host: carries a ``ClientSession`` over a ``TcpStream`` and keeps every time-out.
+"""An outbound SMTP connection: drives a ``ClientSession`` over a ``TcpStream`` and enforces timeouts.
 
-A phase's time begins with the answer before it and bounds the whole answer, so a host that sends slow bytes or never
-ends its greeting is cut off like a silent one. Which host, which source and what after a failure is decided elsewhere.
-``open`` raises ``HostFailure``; ``deliver`` never fails but returns how it ended, and after anything out of order
-``usable`` is false.
+Each phase's timeout starts at the previous reply and covers the whole next reply, so a server that trickles bytes times
+out like a silent one. Session setup raises ``HostFailure``. ``deliver`` returns failures as results instead, and
+``is_usable`` becomes false after any network or protocol error.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ from mtaq.smtp.client_commands import Transaction, objection
 from mtaq.smtp.client_session import ClientSession
 from mtaq.telemetry.dialogue import MOST_PIECE_BYTES, MOST_PIECES, NOTE, OURS, THEIRS, Piece, Reused
 
-#: Taking leave is a courtesy (RFC 5321 §4.1.1.10); nobody waits long for the answer.
+#: QUIT is a courtesy (RFC 5321 §4.1.1.10), so the wait for its reply is short.
 QUIT_TIMEOUT_S: Final = 1.0
 
-_REPEATED: Final = "not logged in; the host's answer repeats the password, and is left out here"
+_REPEATED: Final = "authentication failed; the server's reply is omitted because it contains the password"
 _STATUS: Final[dict[ResultWord, str]] = {"timeout": "4.4.2", "lost": "4.4.2", "invalid": "4.5.0", "error": "4.7.0"}
 
 
 class Distrusted(HostFailure):
-    """A host is encrypted, and not who it should be."""
+    """The TLS handshake succeeded, but the server's certificate failed verification."""
 
     def __init__(self, objection: Objection, peer: PeerFacts) -> None:
         text = f"{peer.host} is not trusted: {objection.text}"
@@ -48,10 +47,10 @@ class Distrusted(HostFailure):
 
 
 class Connection:
-    """An open TCP connection and the session on it.
+    """An open TCP connection and its SMTP session.
 
     Attributes:
-        messages: Transactions begun on it.
+        messages: Number of transactions started on the connection.
     """
 
     def __init__(
@@ -62,7 +61,7 @@ class Connection:
         facts: PeerFacts,
         said: list[Piece] | None = None,
     ) -> None:
-        """Take over *stream*; *said* is the dialogue that led to it, and goes on here."""
+        """Take ownership of *stream*, continuing *transcript* if one is given."""
         self.messages = 0
         self._said = self._opening = [] if said is None else said
         self._stream = stream
@@ -74,38 +73,37 @@ class Connection:
 
     @property
     def usable(self) -> bool:
-        """May another transaction begin?"""
+        """Whether another transaction can start."""
         return self._session.ready and not self._broken
 
     @property
     def is_busy(self) -> bool:
-        """Is a transaction under way?"""
+        """Whether a transaction is in progress."""
         return not self._session.ready and not self._broken
 
     @property
     def offers_tls(self) -> bool:
-        """Did the host announce STARTTLS?"""
+        """Whether the server advertised STARTTLS."""
         return self._session.extensions.starttls
 
     @property
     def promises_tls(self) -> bool:
-        """Does the host promise TLS on the rest of the way (REQUIRETLS)?"""
+        """Whether the server advertised REQUIRETLS."""
         return self._session.extensions.requiretls
 
     @property
     def is_secure(self) -> bool:
-        """Is it inside TLS?"""
+        """Whether TLS is active."""
         return self._stream.tls is not None
 
     async def greet(self, deadline: float) -> None:
-        """
-        Wait for the greeting and say EHLO.
+        """Wait for the greeting and send EHLO.
 
         Args:
-            deadline: The loop's time at which to give up in any case.
+            deadline: Event loop time at which to give up.
 
         Raises:
-            HostFailure: It does not want us, or does not answer properly.
+            HostFailure: The server rejected the session or did not reply correctly.
         """
         await self._or_host_failure(deadline)
         session = self._session
@@ -115,26 +113,25 @@ class Connection:
 
     @property
     def facts(self) -> PeerFacts:
-        """What is known of it by now."""
+        """The connection details collected so far."""
         return self._facts
 
     def arrived_by(self, sessions: tuple[TlsSession, ...]) -> None:
-        """Note the handshakes on the way to it: each message that goes over it has come this way."""
+        """Record the handshakes that led to this connection; they are reported for each message sent over it."""
         self._facts = self._facts._replace(sessions=sessions)
 
     async def start_tls(self, context: ssl.SSLContext, check: Check, deadline: float, *, today: datetime) -> bool:
-        """
-        Begin TLS and say EHLO again, unless the host fails *check*.
+        """Run STARTTLS, verify the server with *check*, and send EHLO again.
 
         Args:
-            today: For dates in certificates that *context* does not verify.
+            now: Used for certificate validity checks that *context* does not perform.
 
         Returns:
-            False when the host, having announced STARTTLS, refuses it; the session is still good in clear.
+            False if the server rejects STARTTLS; the plaintext session remains usable.
 
         Raises:
-            HostFailure: The connection is of no more use; ``state`` is ``starttls`` when the handshake failed.
-            Distrusted: It succeeded, with somebody else.
+            HostFailure: The connection is unusable; ``state`` is ``starttls`` if the handshake failed.
+            UntrustedCertificate: The certificate failed verification.
         """
         self._session.start_tls()
         await self._or_host_failure(deadline)
@@ -149,7 +146,7 @@ class Connection:
         return True
 
     async def shake_hands(self, context: ssl.SSLContext, check: Check, deadline: float, *, today: datetime) -> None:
-        """Begin TLS without asking; where a port speaks it from the first octet, before ``greet``. Raises likewise."""
+        """Perform the TLS handshake, raising as ``start_tls`` does. For implicit TLS, call this before ``greet``."""
         try:
             async with asyncio.timeout_at(min(deadline, self._now() + self._timeouts.tls)):
                 await self._stream.start_tls(context, check.server_name)
@@ -165,25 +162,24 @@ class Connection:
             raise Distrusted(objection, self._peer())
         self._note_tls(verified=check.verifies)
         if tls is not None:
-            self._note(f"{tls.version()}, {'certificate right' if check.verifies else 'certificate not verified'}")
+            self._note(f"{tls.version()}, {'certificate verified' if check.verifies else 'certificate not verified'}")
 
     async def log_in(self, login: Login, deadline: float) -> None:
-        """
-        Log in (RFC 4954); the caller makes sure that nobody listens.
+        """Authenticate with SMTP AUTH (RFC 4954). The caller must ensure that TLS is active.
 
         Raises:
-            HostFailure: Not accepted. Transient, whatever was answered: credentials are the operator's to mend, and no
-                reason to return mail. It never repeats the password, though the host may.
+            HostFailure: Authentication failed. This is always transient, because bad credentials must not bounce mail.
+                The error never contains the password, even if the server's reply does.
         """
-        self._note("logs in; that exchange is not kept")
+        self._note("authenticating (exchange not recorded)")
         if not self._session.log_in(login.user, login.password):
-            text = "the mail host offers no way to log in that is known here (PLAIN, LOGIN)"
+            text = "the remote server offers no supported authentication mechanism (PLAIN, LOGIN)"
             ending = Ending(state="auth", result="error", status="4.7.0", description=text, peer=self._peer())
             raise HostFailure(ending)
         try:
             await self._or_host_failure(deadline)
             reply = self._session.login_reply
-            assert reply is not None, "without an error the login has been answered"
+            assert reply is not None, "AUTH must have a reply if no error occurred"
             if reply.code >= 300:
                 raise HostFailure(answered("auth", reply, self._peer()))
         except HostFailure as failure:
@@ -213,11 +209,11 @@ class Connection:
             raise HostFailure(self._network_ending(error, self._session.step.state), error) from error
 
     async def deliver(self, transaction: Transaction, deadline: float) -> Ending:
-        """Make one transaction, with one forward-path; return how it ended.
+        """Run a single-recipient mail transaction and return its result.
 
         Args:
-            deadline: The loop's time at which to give up, unless the whole content has been sent: the reply to the
-                final dot is waited for as long as the timeouts say.
+            deadline: Event loop time at which to give up. Once all content is sent, only the configured timeout for the
+                final dot applies.
         """
         session = self._session
         if transaction.variant_for is not None:
@@ -243,11 +239,11 @@ class Connection:
             self._broken = True
             failed = self._network_ending(error, session.step.state)
         except StoreError as not_given:
-            self.abort()  # without its end no host takes a message (RFC 5321 §4.1.1.4)
+            self.abort()  # the server discards an unterminated message (RFC 5321 §4.1.1.4)
             failed = stored_ending(not_given)
         (heard,) = session.replies
         if heard is None:
-            assert failed is not None, "without an error the forward-path has been answered"
+            assert failed is not None, "the recipient must have a reply if no error occurred"
             return failed
         stale = heard.reply.code == 421 and self._is_stale(heard.state)
         return answered(heard.state, heard.reply, self._peer(), stale=stale)
@@ -258,17 +254,17 @@ class Connection:
     async def _exchange(
         self, deadline: float, on_content: Callable[[], None] | None = None, stored: StoredBody | None = None
     ) -> None:
-        """Say what the session has to say and take the replies, until none is due.
+        """Send the session's pending output and read replies until none is outstanding.
 
         Args:
-            on_content: Called before the first octet of content goes out.
-            stored: What follows the content that the session has.
+            on_content: Called before the first byte of content is sent.
+            stored: A body in the message store, sent after the session's in-memory content.
 
         Raises:
-            StoreError: That cannot be fetched, or is not what was put there.
-            TimeoutError: A phase or the attempt took too long.
-            OSError: The connection broke.
-            RemoteProtocolError: The peer left the protocol.
+            StoreError: The stored body is unavailable or corrupt.
+            TimeoutError: A phase or the whole attempt timed out.
+            OSError: The connection failed.
+            RemoteProtocolError: The server violated the protocol.
         """
         session, said = self._session, self._said
         while True:
@@ -278,7 +274,7 @@ class Connection:
                         on_content()
                         on_content = None
                         said.append((self._now(), NOTE, f"{session.content_bytes} bytes of content"))
-                elif session.step.phase != "auth":  # a login is nobody's business
+                elif session.step.phase != "auth":  # keep credentials out of the transcript
                     said.append((self._now(), OURS, data))
                 self._stream.write(data)
                 if session.sending_content:
@@ -287,13 +283,13 @@ class Connection:
                 return
             phase = session.step.phase
             until = self._now() + getattr(self._timeouts, phase)
-            if phase != "dot":  # giving up behind the final dot means sending twice (RFC 5321 §4.5.3.2.6)
+            if phase != "dot":  # giving up after the final dot risks a duplicate (RFC 5321 §4.5.3.2.6)
                 until = min(deadline, until)
             while not session.receive_data(await self._read(until)):
                 pass
 
     async def _send_content(self, deadline: float, stored: AsyncIterator[bytes] | None) -> None:
-        """Send the rest of a content of several blocks, listening meanwhile: a refusal stops it."""
+        """Send the remaining content blocks, stopping early if the server rejects the message."""
         session = self._session
         while session.sending_content:
             if session.lacks_content and stored is not None:
@@ -315,13 +311,13 @@ class Connection:
     async def _read(self, until: float) -> bytes:
         data = await self._stream.read(until)
         if not data:
-            raise ConnectionError("the mail host closed the connection")
+            raise ConnectionError("the remote server closed the connection")
         if len(self._said) < MOST_PIECES and self._session.step.phase != "auth":
             self._said.append((self._now(), THEIRS, data[:MOST_PIECE_BYTES]))
         return data
 
     async def rest(self, wake: asyncio.Future[bool], idle_s: float) -> None:
-        """Wait for *wake*, at most *idle_s*. When the peer speaks or closes meanwhile, ``usable`` turns false."""
+        """Wait up to *idle_s* for *wake*. Unsolicited data or EOF makes the connection unusable."""
         arrival = self._stream.arrival()
         either: set[asyncio.Future[Any]] = {arrival, wake}
         await asyncio.wait(either, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
@@ -329,7 +325,7 @@ class Connection:
             self._broken = True
 
     async def close(self) -> None:
-        """Take leave as far as that is possible without waiting, and close."""
+        """Send QUIT if the session allows it, then close the connection."""
         if not self._broken and not self._session.awaited:
             self._session.quit()
             with contextlib.suppress(OSError, RemoteProtocolError):
@@ -337,7 +333,7 @@ class Connection:
         self.abort()
 
     def abort(self) -> None:
-        """Close now."""
+        """Close the connection immediately."""
         self._broken = True
         self._stream.abort()
 
@@ -371,6 +367,6 @@ def _result_word(error: Exception) -> ResultWord:
 
 
 def _forget(task: asyncio.Future[Any]) -> None:
-    """Take a result that nobody waits for any more, so that nobody complains that it was not taken."""
+    """Retrieve an abandoned task's exception so that asyncio does not log it."""
     if not task.cancelled():
         task.exception()

@@ -1,7 +1,7 @@
-"""Delivery's use of the message store: fetch content for an attempt, and store large content for a retry.
+"""Message store access during delivery: load content for an attempt, and offload it for a retry.
 
-A store that does not answer delays a message, and is no attempt. Content that is gone or was changed never goes out; as
-somebody may have mounted the wrong disk, the message fails only when that was so three times.
+A store outage postpones the message without counting as an attempt. Missing or corrupt content is never sent. The wrong
+volume may simply be mounted, so the message fails only after three such attempts.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from mtaq.store.content import MessageStore
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import STORE_LOST
 
-#: Attempts that end so until a message fails.
+#: A message fails after this many attempts with missing or corrupt content.
 MOST_LOST = 3
-#: Templates, and attachments of letters, that are in memory for one message.
+#: Maximum bytes of templates and attachments loaded into memory per message.
 MOST_BYTES = 50_000_000
 
 
 def needs_store(message: OutboxMessage) -> bool:
-    """Is some of its content in the message store?"""
+    """Return whether any of the message's content is in the message store."""
     return message.key is not None or (message.template is not None and bool(stored_keys(message.template)))
 
 
 class Contents:
-    """What delivery wants of the message store; ``None`` where there is none."""
+    """The delivery worker's interface to the message store; *store* is ``None`` if none is configured."""
 
     def __init__(
         self, store: MessageStore | None, options: StorageOptions, *, events: EventLog, clock: Callable[[], datetime]
@@ -48,20 +48,19 @@ class Contents:
         self._puts = store is not None and options.storage_policy in ("out", "all")
 
     async def find(self, message: OutboxMessage, name: str) -> OutboxMessage:
-        """
-        Return *message*, which ``needs_store``, ready to be sent.
+        """Resolve the stored content of *message* so that it is ready to send.
 
         Args:
-            name: For a letter without ``message-id``.
+            name: Fallback ID for a templated message without ``message-id``.
 
         Raises:
-            BadMessage: There is no store here, or its letter cannot be written.
-            HostFailure: Its content is gone.
-            NotYet: The store does not answer.
+            BadMessage: No store is configured, or the template cannot be rendered.
+            HostFailure: The content is missing.
+            Postponed: The store is unavailable.
         """
         try:
             if self._store is None:
-                problem = "its content is in a message store, and there is no storage-address"
+                problem = "the content is in a message store, but storage-address is not set"
                 if message.key is not None and origin_store_id(message.key.name):
                     raise StoreUnavailable(problem)  # another mtaq process has a store, so this one is misconfigured
                 raise BadMessage(problem)
@@ -100,7 +99,7 @@ class Contents:
         return await written(message, MOST_BYTES, now=self._clock(), message_id=name, fetch=files.__getitem__)
 
     def judged(self, ending: Ending, message: OutboxMessage) -> Ending:
-        """Return what an *ending* in the store means: a later attempt, or the last one."""
+        """Decide whether a storage failure is retried or permanent."""
         if ending.result != "error":
             return replace(ending, retry_after_s=self._options.storage_reschedule)
         results = message.properties.get("results") or ()
@@ -111,7 +110,7 @@ class Contents:
         return replace(ending, final=True, code=554, status="5.3.0") if lost + 1 >= MOST_LOST else ending
 
     async def put(self, message: OutboxMessage, outcome: Outcome) -> None:
-        """Have a large message that is tried again wait without its content, if the store takes that."""
+        """Move the content of a large deferred message to the store, if possible."""
         content = message.content
         if (
             not self._puts
@@ -128,15 +127,17 @@ class Contents:
 
 
 async def _whole(store: MessageStore, key: StoredKey, most_bytes: int = MOST_BYTES) -> bytes:
-    """Return all of an object.
+    """Read a whole object into memory.
 
     Raises:
-        BadMessage: It is too large for that.
+        BadMessage: The object is too large.
     """
     blocks, size_bytes = [], 0
     async for block in store.stream(key):
         size_bytes += len(block)
         if size_bytes > most_bytes:
-            raise BadMessage(f"more than {MOST_BYTES // 1_000_000} MB of the message store for one letter")
+            raise BadMessage(
+                f"the message uses more than {MOST_BYTES // 1_000_000} MB of stored templates and attachments"
+            )
         blocks.append(block)
     return b"".join(blocks)

@@ -1,8 +1,7 @@
-"""Does a certificate chain agree with TLSA records (RFC 6698, RFC 7671, as RFC 7672 has them for SMTP)?
+"""DANE: verify a certificate chain against TLSA records (RFC 6698, RFC 7671, RFC 7672).
 
-Pure: records, chain, names and time in; ``None`` or an ``Objection`` out. Which records there are, and whether DNSSEC
-proves them, is ``dane_lookup``'s work; what is right about a way from certificate to authority, that of
-``certificate_chain``. What cannot be read does not match.
+This module does no I/O. ``dane_lookup`` finds DNSSEC-validated records and ``certificate_chain`` validates
+certification paths. Malformed input never matches.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from mtaq.deliver.certificate import public_key_info
 from mtaq.deliver.certificate_chain import MAX_CHAIN, Paths, der_of, load_certificate, load_key, objection_to_path
 from mtaq.deliver.tls_session import Objection
 
-#: Certificate usages (RFC 7218 §2.1); those of PKIX are not for SMTP (RFC 7672 §3.1.3).
+#: Certificate usages (RFC 7218 §2.1). The PKIX usages do not apply to SMTP (RFC 7672 §3.1.3).
 DANE_TA, DANE_EE = 2, 3
 _WHOLE, _SHA256, _SHA512 = range(3)
 
-#: Records looked at; no honest host has as many.
+#: Maximum TLSA records examined per host.
 MAX_RECORDS = 32
 
 _MISMATCH = Objection("validation-failure", "no TLSA record matches the certificate")
@@ -42,10 +41,9 @@ class Tlsa(NamedTuple):
 
 
 def usable(records: Sequence[Tlsa]) -> tuple[Tlsa, ...]:
-    """
-    Return the records that a host can be verified by; where digests differ in strength, the strongest (RFC 7671 §9).
+    """Return the usable records, keeping only the strongest digest of each type (RFC 7671 §9).
 
-    When there are records and none is usable, the host must still speak TLS (RFC 7672 §2.2).
+    If records exist but none is usable, TLS is still mandatory (RFC 7672 §2.2).
     """
     known = [record for record in records[:MAX_RECORDS] if _is_usable(record)]
     strong = {record[:2] for record in known if record.matching == _SHA512}
@@ -63,13 +61,11 @@ def _is_usable(record: Tlsa) -> bool:
 def objection(
     chain: Sequence[bytes], records: Sequence[Tlsa], names: Sequence[str], *, now: datetime
 ) -> Objection | None:
-    """
-    Return why a host with *chain* is not the one that the usable *records* speak of; ``None`` when it is.
+    """Verify *chain* against usable TLSA *records*; return the problem, or ``None`` on a match.
 
     Args:
-        chain: Certificates in DER as the host sent them, its own first.
-        names: One of these must be in the certificate where the record is of its authority (RFC 7672 §3.2.2); for
-            records of the certificate itself neither names nor dates count (RFC 7672 §3.1.1).
+        chain: The server's DER certificates, leaf first.
+        names: Acceptable hostnames for DANE-TA (RFC 7672 §3.2.2). DANE-EE ignores names and dates (RFC 7672 §3.1.1).
     """
     if not chain:
         return Objection("validation-failure", "the host sent no certificate")
@@ -93,7 +89,7 @@ def _objection_of_anchors(
 ) -> Objection | None:
     leaf = load_certificate(chain[0])
     if leaf is None:
-        return Objection("validation-failure", "the certificate cannot be read")
+        return Objection("validation-failure", "the certificate is malformed")
     first: Objection | None = None
     for path in _paths(chain[1:MAX_CHAIN], anchors).from_leaf(leaf):
         problem = objection_to_path(path, names, now)
@@ -104,7 +100,7 @@ def _objection_of_anchors(
 
 
 def _paths(others: Sequence[bytes], anchors: Sequence[Tlsa]) -> Paths:
-    # An authority that is published whole need not be sent (RFC 7671 §5.2.2).
+    # The server may omit a trust anchor that is published in full (RFC 7671 §5.2.2).
     whole = [each.data for each in anchors if (each.selector, each.matching) == (0, _WHOLE)]
     keys = [load_key(each.data) for each in anchors if (each.selector, each.matching) == (1, _WHOLE)]
     candidates = [certificate for der in (*others, *whole) if (certificate := load_certificate(der)) is not None]

@@ -1,8 +1,7 @@
-"""Which TLSA records are about a mail host (RFC 7672 §2.2)?
+"""TLSA record lookup for MX hosts (RFC 7672 §2.2).
 
-Believes only what a validating resolver says is proved. Where the records of a host cannot be had, though its name is
-in a zone that is signed, ``ResolverTimeout`` is raised: an attacker who can hold an answer back must not get mail in
-clear.
+Only DNSSEC-validated answers are trusted. A failed lookup in a signed zone raises ``ResolverTimeout``, so that an
+attacker who blocks DNS answers cannot downgrade delivery to plaintext.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from mtaq.deliver.dane import Tlsa
 from mtaq.deliver.route import is_ip
 from mtaq.model.dns import Ask, DnsAnswer, Found, Question, RecordType
 
-#: As many aliases are followed as the resolver follows.
+#: Maximum CNAME chain length, the same as the resolver's.
 MAX_ALIASES = 8
 
 
@@ -22,8 +21,8 @@ class TlsaRecords:
     """The TLSA records of a host.
 
     Attributes:
-        base: The name they stand under (TLSA base domain, RFC 7672 §2.2.3): for SNI, and for the certificate.
-        records: All of them, usable or not; never empty.
+        base: The TLSA base domain (RFC 7672 §2.2.3), used for SNI and certificate name checks.
+        records: All records, including unusable ones; never empty.
     """
 
     base: str
@@ -31,11 +30,10 @@ class TlsaRecords:
 
 
 async def find_tlsa(host: str, port: int, ask: Ask) -> TlsaRecords | None:
-    """
-    Return the TLSA records of *host*, whose name is proved; ``None`` where DANE says nothing about it.
+    """Return the TLSA records of a DNSSEC-validated *host*, or ``None`` if DANE does not apply.
 
     Raises:
-        ResolverTimeout: They cannot be had now: the host must not be used.
+        ResolverTimeout: The lookup failed, so the host must not be used.
     """
     if is_ip(host):
         return None
@@ -47,13 +45,13 @@ async def find_tlsa(host: str, port: int, ask: Ask) -> TlsaRecords | None:
 
 
 async def _base_domains(host: str, ask: Ask) -> tuple[str, ...]:
-    """Return under which names TLSA records may stand, the best first (RFC 7672 §2.2.2)."""
+    """Return the candidate TLSA base domains in order of preference (RFC 7672 §2.2.2)."""
     answers = [await ask(Question(host, "A")), await ask(Question(host, "AAAA"))]
     answered = [answer for answer in answers if answer.found is not Found.FAILED]
     if not answered:
         raise answers[0].failure(f"addresses of {host}")
     if not all(answer.secure for answer in answered):
-        # An alias that is proved may lead to where nothing is; then the alias itself may have records.
+        # A secure CNAME may point into an unsigned zone; the original name can still have TLSA records.
         alias = await _asked(host, "CNAME", ask)
         return (host,) if alias.found is Found.RECORDS and alias.secure else ()
     expanded = await _expanded(host, ask)

@@ -1,17 +1,16 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Who goes first, over which connection? Ready queues, and the connections that work them off.
+"""Ready queues and the connection pools that drain them.
 
-There is one ready queue for each (site and order of its hosts, source, demand of TLS, login) and the limits that hold
-there; its connections take the next job when they are done with one. Connections are opened while jobs wait: one at
-first, then as many at a time as are open already, two for each message that was answered, up to the cap, which holds
-over all processes of the instance. They are closed when idle, used up, or when another queue under the same cap has
-none, or another process too few. When no connection can be opened and none is open, everything that waits in that queue
-ends the same way: a dead host costs one time-out, not one for each message. Each connection has a slot of the instance
-from before it is opened until it is closed; without one it waits, and mail that got no connection in its time goes back
-to the outbox as it was. What must not go yet, or does not fit, is sent away (``NotYet``) and is no attempt. Surprises
-end the job they meet with that exception, never the dispatcher.
+There is one ready queue per combination of route, source IP, TLS requirement, credentials and limits. Connections ramp
+up while jobs wait: one at first, then doubling, with at most two per answered message, up to a cap shared by all
+processes. A connection closes when it is idle, reaches its message limit, or must yield to a starved queue or process.
 
-Limits, and how a share of connections moves between processes: docs/develop/scheduler.md.
+If a queue has no connection and cannot open one, all its jobs fail together, so a dead host costs one timeout rather
+than one per message. Each connection holds an instance-wide slot; mail that gets no slot in time returns to the outbox
+unchanged. Throttled or overflowing mail raises ``Postponed``, which is not an attempt. An unexpected exception fails
+its job, never the dispatcher.
+
+See docs/develop/scheduler.md for limits and connection sharing between processes.
 """
 
 from __future__ import annotations
@@ -43,39 +42,39 @@ from mtaq.state.kinds.warm_up import DailyCap
 from mtaq.telemetry.metrics import gauge
 
 SWEEP_S: Final = 1.0
-#: Above this share of its time a process is what mail waits for.
+#: Above this CPU utilization, the process itself is considered the bottleneck.
 NO_TIME_LEFT: Final = 0.7
-#: After a site refused one connection more than are open, that many will do for a while.
+#: After a site rejects an additional connection, the pool stays at its current size for this long.
 CEILING_S: Final = 60.0
-#: Reused connections that may turn out to be dead under one job before that is taken for an answer.
+#: How many stale pooled connections a job may hit before the failure counts as its result.
 MAX_STALE: Final = 5
-#: Where a connection was closed for another process, that one has so much time to open its own.
+#: Time given to another process to open a connection after we close one for it.
 YIELD_S: Final = 0.75
-#: A turn that is nearer than this is not asked for again and again.
+#: Minimum wait for a rate limit, to avoid busy polling.
 SHORTEST_HOLD_S: Final = 0.001
 
-CONNECTIONS: Final = gauge("mtaq_delivery_connections", "Connections to mail hosts, being opened ones included.")
-READY: Final = gauge("mtaq_delivery_ready", "Messages that are routed and wait for a connection or for their turn.")
+CONNECTIONS: Final = gauge("mtaq_delivery_connections", "Outbound SMTP connections, including those being opened.")
+READY: Final = gauge("mtaq_delivery_ready", "Routed messages waiting for a connection or a rate limit.")
 
 
 class Stopped(Exception):
-    """The job was not begun: the dispatcher stops, or all that time the instance had no connection to spare."""
+    """The job never started: the dispatcher is stopping, or no connection slot became free in time."""
 
 
 class Reconsider(Exception):
-    """The job was not begun, and limits or pauses have changed: look again."""
+    """Limits or pauses changed before the job started, so it must be re-evaluated."""
 
 
 @dataclass(slots=True)
 class _Place:
-    """What one connection's life has got so far, and gives back at its end."""
+    """Resources that a connection task has acquired and must release on exit."""
 
     slot: int | None = None
     connection: Connection | None = None
 
 
 class Dispatcher:
-    """Hands jobs to connections.
+    """Assigns jobs to connections.
 
     Attributes:
         options: May be replaced at any time.
@@ -93,13 +92,12 @@ class Dispatcher:
         is_crowded: Callable[[], bool] = lambda: False,
         prefetch: int = 1000,
     ) -> None:
-        """
-        Begin without work.
+        """Create an idle dispatcher.
 
         Args:
-            on_full: Called now and then while the instance has no slot left.
-            is_crowded: Are so many messages in flight that slow sites must not keep theirs?
-            prefetch: Messages in flight at most.
+            on_full: Called periodically while the instance has no free connection slot.
+            is_congested: Returns whether so many messages are in flight that slow sites must shed theirs.
+            prefetch: Maximum number of messages in flight.
         """
         self.options = options
         self._opener = opener
@@ -130,22 +128,21 @@ class Dispatcher:
         patience_s: float = math.inf,
         urgent: bool = False,
     ) -> Ending:
-        """
-        Make *transaction* over a connection to *route* and return how it ended.
+        """Run *transaction* over a connection to *route* and return the result.
 
         Args:
-            deadline: The loop's time at which the attempt must have ended.
-            limits: What holds from *source* to there.
-            daily: Likewise.
-            parked: What the message remembers of having waited.
-            early_s: How much earlier than agreed it came back from that.
-            patience_s: In how many seconds it would have expired.
-            urgent: It passes those that are not.
+            deadline: Event loop time by which the attempt must finish.
+            limits: The limits for this source IP and destination.
+            daily: The daily warm-up cap, if any.
+            parked: State saved when the message was last parked.
+            early_s: Seconds by which the parked message returned ahead of schedule.
+            expires_in_s: Seconds until the message expires.
+            urgent: Whether the message goes ahead of normal-priority mail.
 
         Raises:
-            NotYet: Nothing was begun; it must wait elsewhere.
-            Reconsider: Nothing was begun; limits may have changed.
-            Stopped: Nothing was begun.
+            Postponed: No attempt was made; the message must be parked.
+            RulesChanged: No attempt was made; the limits may have changed.
+            ShuttingDown: No attempt was made.
         """
         if self._stopping:
             raise Stopped
@@ -173,7 +170,7 @@ class Dispatcher:
     def _queue(
         self, route: Route, source: str | None, tls: Demand, limits: LimitsInForce, daily: DailyCap | None
     ) -> ReadyQueue:
-        """Return the queue of those that may share connections."""
+        """Return the ready queue for these connection parameters, creating it if needed."""
         cap = limits.connections
         counter = b"site " + route.site.encode() if cap is None else b"connections " + cap.counter
         group = self._groups.get(counter)
@@ -188,10 +185,10 @@ class Dispatcher:
         queue.is_current = True
         return queue
 
-    # One connection's life.
+    # Connection lifecycle.
 
     async def _work(self, queue: ReadyQueue) -> None:
-        """Wait for a slot of the instance, open a connection, carry jobs in turn with rests between them, close."""
+        """Acquire a slot, open a connection, run jobs on it until it is no longer needed, and close it."""
         group, now = queue.group, self._loop.time
         place = _Place()
         try:
@@ -208,7 +205,7 @@ class Dispatcher:
             try:
                 wait_for_turn = partial(self._wait_for_connection, queue)
                 connection = await self._opener.open(queue.route, queue.source, queue.tls, wait_for_turn)
-            except Exception as error:  # also a surprise: those who wait learn of it and log it
+            except Exception as error:  # unexpected errors too: the waiting jobs receive and log them
                 self._not_opened(queue, error.ending if isinstance(error, HostFailure) else error)
                 return
             place.connection = connection
@@ -224,7 +221,7 @@ class Dispatcher:
                     break
                 job = self._next_job(queue)
                 if job is not None:
-                    self._grow(queue)  # for those behind it
+                    self._grow(queue)  # for the remaining jobs
                     await self._carry(queue, connection, job)
                 elif self._slots.waiting or not queue.is_current or not await self._rest(queue, connection):
                     break
@@ -238,7 +235,7 @@ class Dispatcher:
         queue.busy += 1
         try:
             ending = await connection.deliver(job.transaction, job.deadline)
-        except Exception as error:  # a surprise ends the job that it meets; who waits for that logs it
+        except Exception as error:  # fail only this job; its caller logs the error
             connection.abort()
             job.end(error)
             return
@@ -259,7 +256,7 @@ class Dispatcher:
             job.end(ending)
 
     async def _rest(self, queue: ReadyQueue, connection: Connection) -> bool:
-        """Wait for work; false when the connection is to close instead."""
+        """Wait for a job; return false if the connection should close instead."""
         wake: asyncio.Future[bool] = self._loop.create_future()
         queue.idle.append(wake)
         try:
@@ -272,7 +269,7 @@ class Dispatcher:
         return wake.done() and wake.result()
 
     def _next_job(self, queue: ReadyQueue) -> Job | None:
-        """Take out the next job whose turn it is; ``None`` when there is none, or its turn is still to come."""
+        """Pop the next job; return ``None`` if the queue is empty or rate-limited."""
         limiter = queue.limiter
         while queue.jobs and self._loop.time() >= queue.held_until:
             job = queue.jobs.first
@@ -289,7 +286,7 @@ class Dispatcher:
         return None
 
     def _hold(self, queue: ReadyQueue, job: Job, wait_s: float) -> None:
-        """Hold the queue until there is a turn for *job*, its first; or send *job* away if that is long."""
+        """Pause the queue until the rate limit admits *job*, or postpone the job if the wait is long."""
         away = queue.put_off(job, wait_s, self.options)
         if away is None:
             queue.held_until = self._again(queue.group, wait_s)
@@ -297,7 +294,7 @@ class Dispatcher:
             job.end(away)
 
     def _may_open(self, queue: ReadyQueue, slot: int) -> bool:
-        """Is the connection still needed? Then count it among those of all processes, if there may be one more."""
+        """Claim a share of the cross-process connection cap; return false if none is needed or allowed."""
         group, most = queue.group, queue.group.most(self.options)
         while queue.jobs and queue.jobs.first.done.done():
             queue.jobs.take_first()
@@ -314,11 +311,11 @@ class Dispatcher:
         return wait_s <= 0
 
     def _wait_for_connection(self, queue: ReadyQueue) -> float:
-        """Count a further connection that is tried for one that has its turn; or return the seconds until it may be."""
+        """Charge a fallback connection to the rate limit and return 0, or return the seconds to wait."""
         return math.inf if self._stopping else queue.limiter.wait_for_connection()
 
     def _not_opened(self, queue: ReadyQueue, how: Ending | Exception) -> None:
-        """Be content with the connections that there are; without any, everything that waits ends the same way."""
+        """Cap the pool at its current size or, if it has no connections, fail all waiting jobs."""
         if queue.connections or queue.opening > 1:
             queue.ceiling = max(len(queue.connections), 1)
             queue.ceiling_until = self._loop.time() + CEILING_S
@@ -326,7 +323,7 @@ class Dispatcher:
             self._end_waiting(queue, how)
 
     def _left(self, queue: ReadyQueue, place: _Place) -> None:
-        """A connection of *queue* is gone; its place goes to a queue that has none, else to one that has work."""
+        """Release a closed connection's resources and offer its capacity to other queues, starved ones first."""
         group, connection = queue.group, place.connection
         if connection is None:
             queue.opening -= 1
@@ -343,7 +340,7 @@ class Dispatcher:
         for other in list(group.queues.values()):
             self._drop_if_empty(other)
 
-    # Enough connections, not too many.
+    # Pool sizing.
 
     def _set_to_work(self, queue: ReadyQueue) -> None:
         if self._loop.time() < queue.held_until:
@@ -355,9 +352,9 @@ class Dispatcher:
             _close_one(queue.group.queues.values())
 
     def _grow(self, queue: ReadyQueue) -> None:
-        """Open connections while there is work for more of them."""
+        """Open as many connections as the waiting jobs need and the limits allow."""
         while queue.jobs and self._loop.time() >= queue.held_until and (wait_s := queue.limiter.next_turn_s()) > 0:
-            job = queue.jobs.first  # before its turn no connection is needed
+            job = queue.jobs.first  # a rate-limited job needs no connection yet
             if not job.done.done():
                 self._hold(queue, job, wait_s)
             if job.done.done():
@@ -374,9 +371,9 @@ class Dispatcher:
             worker.add_done_callback(self._workers.discard)
 
     def _again(self, group: Group, wait_s: float) -> float:
-        """Set *group* to work once more in *wait_s* seconds; return the loop's time then."""
+        """Dispatch *group* again in *wait_s* seconds; return that event loop time."""
         at = self._loop.time() + max(wait_s, SHORTEST_HOLD_S)
-        self._loop.call_at(at + SHORTEST_HOLD_S, self._try_again, group)  # uvloop's timers may come a little early
+        self._loop.call_at(at + SHORTEST_HOLD_S, self._try_again, group)  # uvloop timers can fire slightly early
         return at
 
     def _try_again(self, group: Group) -> None:
@@ -385,14 +382,14 @@ class Dispatcher:
                 self._set_to_work(queue)
 
     def close_idle(self) -> None:
-        """Close every connection that has nothing to do: its descriptor is needed."""
+        """Close all idle connections to free their file descriptors."""
         while _close_one(self.queues()):
             pass
 
-    # Ends without a connection.
+    # Finishing jobs that never got a connection.
 
     def reconsider(self) -> None:
-        """Have everything that waits looked at again: limits or pauses may have changed."""
+        """Re-evaluate all waiting jobs after a change to limits or pauses."""
         for queue in self.queues():
             queue.is_current = False
             self._end_waiting(queue, Reconsider())
@@ -402,7 +399,7 @@ class Dispatcher:
         return [queue for group in self._groups.values() for queue in group.queues.values()]
 
     async def stop(self, grace_s: float) -> None:
-        """Give back what was not begun, let transactions in flight finish for *grace_s* seconds, then cut them off."""
+        """Release waiting jobs, give running transactions *grace_s* seconds to finish, then cancel them."""
         self._stopping = True
         self._sweeper.cancel()
         self._slots.stop()
@@ -427,7 +424,7 @@ class Dispatcher:
             self._groups.pop(group.counter, None)
 
     def _sweep(self) -> None:
-        """End jobs whose time is over while they wait; send away what a slow site has no room for."""
+        """Time out overdue jobs and postpone the overflow of slow sites."""
         now, crowded, strained = self._loop.time(), self._is_crowded(), self._strain.share() > NO_TIME_LEFT
         slow = sum(queue.is_slow for queue in self.queues())
         few = max(1.0, min(FEW, self._prefetch * SLOW_SHARE / max(slow, 1))) if crowded else FEW
@@ -439,11 +436,11 @@ class Dispatcher:
                     if now >= job.deadline:
                         job.end(Stopped() if queue.without_slot and not queue.connections else _no_turn(queue))
                 queue.look(SWEEP_S, now=now, crowded=crowded, few=few, strained=strained)
-                while queue.jobs and queue.held > queue.room:  # others need it
+                while queue.jobs and queue.held > queue.room:  # free prefetch capacity for other sites
                     job = queue.jobs.take_last()
                     job.end(queue.full(job, self._rng))
                 if not queue.idle:
-                    self._grow(queue)  # it may have been held back while memory was short
+                    self._grow(queue)  # congestion may have held the pool back
                 while not queue.is_current and queue.wake_one(to_work=False):
                     pass
         READY.set(sum(len(queue.jobs) for queue in self.queues()))
@@ -451,15 +448,15 @@ class Dispatcher:
 
 
 def _close_one(queues: Iterable[ReadyQueue]) -> bool:
-    """Close a connection that rests, for others that need its place; false when none does."""
+    """Close one idle connection; return false if there is none."""
     return any(queue.wake_one(to_work=False) for queue in queues)
 
 
 def _no_turn(queue: ReadyQueue) -> Ending:
     if queue.connections:
-        text = f"no connection to {queue.route.site} became free in time"
+        text = f"timed out waiting for a free connection to {queue.route.site}"
     else:
-        text = f"no connection to {queue.route.site} could be opened in time"
+        text = f"timed out opening a connection to {queue.route.site}"
     return Ending(
         state="process" if queue.connections else "connect", result="timeout", status="4.4.2", description=text
     )

@@ -1,10 +1,10 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""From which source address does a message leave? Its ``ips``, else its pool, else the default IPs, else the kernel's.
+"""Source IP selection: the message's ``ips``, then its pool, then the default IPs, then the kernel's choice.
 
-Decides the order; whether an address can be bound shows when a connection is opened from it. An ``ips`` equal to
-``connection.local-ip`` was written by our own reception (``smtp-mappable-ips``) and is only a wish: the default IPs
-follow it. Of any other ``ips`` one must do, and of a pool one member. Limits are counted by the
-address, so it has one spelling here, however a message writes it.
+This module only orders the candidates; bind errors surface on connect. An ``ips`` value equal to
+``connection.local-ip`` was set by our own SMTP server (``smtp-mappable-ips``) and is only a hint, with the default IPs
+as a fallback. Other ``ips`` values and pools have no fallback. Addresses are normalized because limits are counted per
+IP.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from mtaq.state.kinds.pool import Pool, PoolMember
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Source addresses in the order to try them.
+    """Source IPs in the order to try them.
 
     Attributes:
-        wanted: What the message or the configuration asks for; ``None`` leaves it to the kernel.
-        fallback: What does instead when none of them can be bound.
-        must: Was one of them asked for by ``ips``, so that nothing else will ever do?
+        preferred: IPs from the message or configuration; ``None`` lets the kernel choose.
+        fallback: Used if no preferred IP can be bound.
+        is_mandatory: Whether ``ips`` named them explicitly, making a bind failure permanent.
     """
 
     wanted: tuple[str | None, ...]
@@ -33,7 +33,7 @@ class Sources:
     must: bool = False
 
     def beginning_with(self, source: str | None) -> Sources:
-        """Return the same with *source* first, if it is one of them: where it waited, its turn comes."""
+        """Return a copy with *source* first, if present, so that a message reuses the IP it waited for."""
         if source is None or source not in self.wanted + self.fallback:
             return self
         return Sources(_beginning_with(source, self.wanted), _beginning_with(source, self.fallback), self.must)
@@ -48,10 +48,9 @@ def _beginning_with(source: str, sources: tuple[str | None, ...]) -> tuple[str |
 def choose_sources(
     message: OutboxMessage, default_ips: Sequence[str], rng: random.Random, *, pool: Pool | None = None
 ) -> Sources:
-    """
-    Return the source addresses of *message*.
+    """Return the source IPs for *message*.
 
-    Several are used in random order, so that each gets its share; those of *pool*, which the message names, by weight.
+    IPs are shuffled to spread the load; members of *pool* are shuffled by weight.
     """
     defaults: tuple[str | None, ...] = _shuffled(default_ips, rng) or (None,)
     if message.ips:
@@ -64,7 +63,7 @@ def choose_sources(
 
 
 def _plain(text: str) -> str:
-    """Return an IP address as RFC 5952 spells it, an IPv4-mapped one as IPv4; other text as it is."""
+    """Return the RFC 5952 form of an IP, unwrapping IPv4-mapped addresses. Other text is returned unchanged."""
     try:
         return str(plain_address(text))
     except ValueError:
@@ -78,7 +77,7 @@ def _shuffled(ips: Sequence[str], rng: random.Random) -> tuple[str, ...]:
 
 
 def _by_weight(members: Sequence[PoolMember], rng: random.Random) -> tuple[str, ...]:
-    """Draw all, each time in proportion to the weights of those that are left."""
+    """Order the members by weighted random sampling without replacement."""
     left, drawn = list(members), []
     while left:
         (member,) = rng.choices(left, [each.weight for each in left])

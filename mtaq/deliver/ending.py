@@ -1,9 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""How one attempt ended: one type from the stage where it ended until ``classify`` makes an outcome of it.
-
-``HostFailure`` carries one out of the stages
-that open a connection.
-"""
+"""The result of a delivery attempt, before it is classified as delivered, deferred or failed."""
 
 from __future__ import annotations
 
@@ -19,23 +15,23 @@ from mtaq.telemetry.dialogue import Piece
 
 
 class PeerFacts(NamedTuple):
-    """What is known of the connection; every field but the last two goes into the result.
+    """Details of an outbound connection. All fields but the last two appear in the published result.
 
     Attributes:
-        host: Name of the MX host.
-        mta: Name in its greeting.
+        host: MX hostname.
+        mta: Hostname in the server's greeting.
         source: Local IP.
         destination: Remote IP.
-        tls_policy: What was asked for: ``none``, ``opportunistic``, ``required``, ``verified``, ``dane``, ``mta-sts``.
-        cipher: ``None`` in clear.
-        certificate: ``None`` in clear.
-        authentication: Mechanism of our login there; ``None`` without one.
-        dsn: It announced DSN.
-        messages: Transactions on this connection, this one included.
-        sent_connection: Bytes sent on it so far.
-        sent_data: Bytes of content sent in this transaction.
-        sessions: The handshakes on the way to it, those that failed included.
-        dialogue: What was said there, for the history.
+        tls_policy: ``none``, ``opportunistic``, ``required``, ``verified``, ``dane`` or ``mta-sts``.
+        cipher: ``None`` without TLS.
+        certificate: ``None`` without TLS.
+        authentication: The SMTP AUTH mechanism used, if any.
+        dsn: Whether the server advertised DSN.
+        messages: Transactions on the connection, including this one.
+        sent_connection: Total bytes sent on the connection.
+        sent_data: Content bytes sent in this transaction.
+        sessions: TLS handshakes made while connecting, including failed ones.
+        dialogue: The SMTP transcript, for the message history.
     """
 
     host: str
@@ -56,24 +52,23 @@ class PeerFacts(NamedTuple):
 
 @dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class Ending:
-    """How an attempt ended. Messages may share a failure, so it is copied to be changed.
+    """The result of an attempt. Messages can share an instance, so copy it before changing it.
 
     Attributes:
-        state: Where.
-        result: How.
-        code: Reply code, the peer's or ours; ``None`` when there was none, as on a lost connection.
+        state: The stage at which the attempt ended.
+        result: The type of result, such as ``accepted`` or ``timeout``.
+        code: Remote or local reply code; ``None`` if there was no reply.
         status: Enhanced status code.
-        description: The peer's text, or ours.
-        final: Trying again is of no use; else a transient failure (or success).
-        next_source: Another source address of the message may do better.
-        stale: A reused connection turned out to be of no use before anything was at risk.
-        peer: ``None`` when nobody was reached.
-        ours: The reply is our own: we did not offer the peer what it said it would not take.
-        quiet: The sender gets no notice, because the message went by another way.
-        site: Where it was tried; empty when it did not come so far.
-        changes: What a response pattern changes: properties of the message → their values from now on; ``None`` takes
-            one out.
-        retry_after_s: When a response pattern has it tried again; ``None`` as usual.
+        description: The reply text or a local error message.
+        final: Whether the failure is permanent.
+        try_next_source: Whether another source IP might succeed.
+        stale: Whether a reused connection failed before any content was sent.
+        peer: ``None`` if no server was reached.
+        is_local: Whether we generated the reply because the server's EHLO response ruled the message out.
+        suppress_dsn: Send no bounce, because another copy of the message was sent.
+        site: The destination site; empty if the attempt ended before routing.
+        changes: Message properties set by a response pattern; a ``None`` value removes a property.
+        retry_after_s: Overrides the normal retry interval.
     """
 
     state: State
@@ -93,15 +88,14 @@ class Ending:
 
     @property
     def replied(self) -> bool:
-        """Is the description what a peer said?"""
+        """Whether the description is a reply from the remote server."""
         return self.code is not None and self.peer is not None and not self.ours
 
 
 def answered(state: State, reply: Reply, peer: PeerFacts | None = None, *, stale: bool = False) -> Ending:
-    """
-    Return the ending that *reply* makes: accepted after the content, refused anywhere else.
+    """Convert an SMTP reply to a result; only a positive reply to the content counts as accepted.
 
-    What is said before MAIL is never final: it is about our address or our login, and no reason to return mail.
+    Rejections before MAIL concern our IP or credentials rather than the message, so they are never permanent.
     """
     accepted = state == "message" and reply.code < 300
     return Ending(
@@ -117,7 +111,7 @@ def answered(state: State, reply: Reply, peer: PeerFacts | None = None, *, stale
 
 
 def stored_ending(error: StoreError) -> Ending:
-    """Return the ending of a message whose content the message store does not give, or not as it was put there."""
+    """Return the result for a message whose stored content is unavailable, missing or corrupt."""
     is_lost = isinstance(error, ContentLost)
     return Ending(
         state="storage", result="error" if is_lost else "timeout", code=451, status="4.3.0", description=str(error)
@@ -125,9 +119,9 @@ def stored_ending(error: StoreError) -> Ending:
 
 
 class HostFailure(MtaqError):
-    """No connection can be had; ``ending`` holds for every message that waits for one."""
+    """No usable connection could be opened; ``result`` applies to every message waiting for one."""
 
     def __init__(self, ending: Ending, cause: Exception | None = None) -> None:
         super().__init__(ending.description)
-        self.__cause__ = cause  # compiled code ignores ``from``; this also hides a context, which may have a password
+        self.__cause__ = cause  # mypyc ignores ``from``; this also hides a context that may contain a password
         self.ending = ending

@@ -1,8 +1,7 @@
-"""What waits although it need not any more, because a pause was ended or a limit raised?
+"""Decide which parked messages to release after a pause is lifted or a limit is raised.
 
-``FreedMail`` watches the entries of the runtime state. It says when a scan is worth its cost: when something may have
-been freed, not when a change only holds more back. And it says of each message whether it still has to wait, by the
-same questions that parked it. Decides only; ``deliver.sweeping`` scans.
+Queue scans are expensive, so ``ReleasePolicy`` requests one only when a rule was relaxed. It then re-evaluates the
+condition that parked each message. ``auto_requeue`` runs the scans.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from mtaq.state.kinds.throttle import Throttle, limits_for
 from mtaq.state.kinds.warm_up import WarmUp, daily_cap
 from mtaq.state.scopes import Way
 
-#: What may free mail when it changes.
+#: Rule types whose changes can release parked mail.
 KINDS = frozenset({"throttles", "pauses", "warm_ups"})
 
 _RATES = ("messages_per_minute", "bytes_per_minute", "connections_per_minute")
 
 
 class FreedMail:
-    """Decides what is requeued by itself."""
+    """Selects parked messages for automatic requeuing."""
 
     def __init__(
         self,
@@ -55,25 +54,25 @@ class FreedMail:
         self._known = self._look()
 
     def is_freed(self) -> bool:
-        """May something have been freed since the last call, by a change or by the end of an entry?"""
+        """Return whether a rule change or expiry since the last call may have released mail."""
         before, self._known = self._known, self._look()
         return any(_frees(entry, self._known.get(id)) for id, entry in before.items()) or any(
-            not entry.automatic and isinstance(entry, Throttle)  # a narrower one may allow more than a wider one
+            not entry.automatic and isinstance(entry, Throttle)  # a more specific throttle may allow more
             for id, entry in self._known.items()
             if id not in before
         )
 
     def next_end(self) -> datetime | None:
-        """Return when the next limit ends by itself; mail that waits for a pause to end knows when that is."""
+        """Return when the next limit expires. Pauses are excluded because paused mail already tracks their expiry."""
         ends = [e.expires_at for e in self._known.values() if e.expires_at is not None and not isinstance(e, Pause)]
         return min(ends, default=None)
 
     def choose(self, waiting: Waiting) -> Parcel | None:
-        """Return what is published in the place of *waiting*: itself, when it need not wait. For ``Broker.scan``."""
+        """``Broker.scan`` callback: return the message to republish, or ``None`` if it must keep waiting."""
         mail = WaitingMail(waiting)
         try:
             is_free = self._is_free(mail)
-        except (BadMessage, HostFailure):  # delivery will say so in its time
+        except (BadMessage, HostFailure):  # reported when delivery is attempted
             return None
         return requeued(waiting) if is_free else None
 
@@ -113,7 +112,7 @@ class FreedMail:
 
 
 def _frees(before: Entry, after: Entry | None) -> bool:
-    """Does *after* in the place of *before* allow more?"""
+    """Return whether *after* is less restrictive than *before*."""
     if after is None or (
         after.expires_at is not None and (before.expires_at is None or after.expires_at < before.expires_at)
     ):

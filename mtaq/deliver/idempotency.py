@@ -1,9 +1,8 @@
-"""May a message with an ``idempotency-key`` go, or did another one with the same key go instead?
+"""Duplicate suppression for messages with an ``idempotency-key``.
 
-The first message that asks claims key and recipient, before anything of it is sent; another one that comes while the
-claim lasts ends as ``process``/``invalid`` and names the first. Who is the same message: whoever has the same
-``message-id``; without one, the same queue message, however often it is handed out again or parked. A message that
-was attempted is not asked again, so its retries outlast its claim.
+The first message claims its key and recipient before anything is sent. While the claim lasts, duplicates fail with
+``process``/``invalid`` and name the original. The owner is identified by ``message-id`` or, failing that, by its queue
+message, across redelivery and parking. Retries skip the check, so they can outlive the claim.
 """
 
 from __future__ import annotations
@@ -19,17 +18,17 @@ from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.message import OutboxMessage
 from mtaq.model.parcel import Consumed
 
-#: AMQP header of a parked message without ``message-id``: as whom it claimed its key.
+#: AMQP header that preserves the owner ID of a parked message without ``message-id``.
 OWNER_HEADER = "idempotency-owner"
 
 _NAMED, _NAMELESS = "id:", "key:"
 
 
 class Idempotency:
-    """Asks for keys.
+    """Claims idempotency keys.
 
     Args:
-        wait: Called while it is not known; raises what ends the waiting.
+        wait: Called between retries while the key store is unavailable; raises to stop waiting.
     """
 
     def __init__(self, keys: IdempotencyKeys, *, wait: Callable[[], Awaitable[None]]) -> None:
@@ -37,7 +36,7 @@ class Idempotency:
         self._wait = wait
 
     async def objection(self, consumed: Consumed, key: bytes, message: OutboxMessage, *, ttl_s: int) -> Ending | None:
-        """Return why *message*, known to journal and claims as *key*, is not sent; ``None`` when it is."""
+        """Return a failure if *message*, whose journal key is *key*, is a duplicate; otherwise ``None``."""
         if message.idempotency_key is None or message.attempts:
             return None
         wished = _owner(consumed, key, message)
@@ -53,7 +52,7 @@ class Idempotency:
 
 
 def owner_headers(consumed: Consumed, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
-    """Return what *message* has to remember of its claim while it is parked."""
+    """Return the headers that preserve the message's claim while it is parked."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
     return {OWNER_HEADER: _owner(consumed, key, message)}
@@ -79,7 +78,7 @@ def _owner(consumed: Consumed, key: bytes, message: OutboxMessage) -> str:
 
 
 def _may_be_again(consumed: Consumed) -> bool:
-    """Was it handed out before, perhaps? Without an id of any kind, equal JSON that was not is another message."""
+    """Return whether this may be a redelivery. Otherwise, identical JSON without an ID is a separate message."""
     return consumed.redelivered or bool(consumed.headers.get(REDELIVERED_HEADER))
 
 
@@ -92,7 +91,7 @@ def _repeated(first: str) -> Ending:
     return Ending(
         state="process",
         result="invalid",
-        description=f"not sent: {name} came before it with the same idempotency-key and recipient",
+        description=f"not sent: duplicate of {name}, which has the same idempotency-key and recipient",
         final=True,
         quiet=True,
     )

@@ -1,9 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What came out of the outbox: has it been dealt with before, and what exactly is to be sent?
+"""Identify and parse outbox messages, and build their SMTP transactions.
 
-``key_of`` names one queue message; ``must_ask_journal`` says when its history has to be looked up. ``paths_of`` checks
-the addresses; ``prepare`` makes the transaction: header edits made, line ends CRLF. A message that cannot be
-understood is ``BadMessage``; an address that is none is a result like any other (``HostFailure`` with
+An unparsable message raises ``BadMessage``. An invalid address is an ordinary delivery failure (``HostFailure`` with
 ``process``/``invalid``).
 """
 
@@ -29,15 +27,15 @@ from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox
 from mtaq.store.line_endings import with_crlf
 
-#: AMQP header that says: this may be a copy of a message that was dealt with already. Set by what publishes again
-#: what it may have published before it crashed, delivery's own parked copies included.
+#: AMQP header marking a possible duplicate. It is set on anything that may be published twice after a crash, including
+#: parked messages.
 REDELIVERED_HEADER: Final = "redelivered"
 
 
 def key_of(consumed: Consumed) -> bytes:
-    """Return the name of a queue message for journal and claims: the same for every redelivery of it, and only then.
+    """Return the journal and claim key of a queue message, which is stable across redeliveries.
 
-    Two publishes of equal JSON differ by their AMQP ``message_id``.
+    Two publishes of identical JSON are distinguished by their AMQP ``message_id``.
     """
     digest = hashlib.sha256(consumed.publish_id.encode())
     digest.update(b"\0")
@@ -46,7 +44,7 @@ def key_of(consumed: Consumed) -> bytes:
 
 
 def names_in(consumed: Consumed) -> dict[str, str | None]:
-    """Return what the log calls a message that cannot be understood, as far as it can be read."""
+    """Extract whichever identifying log fields can be read from an invalid message."""
     try:
         found = orjson.loads(consumed.body)
     except ValueError:
@@ -60,17 +58,17 @@ def names_in(consumed: Consumed) -> dict[str, str | None]:
 
 
 def is_first_time(consumed: Consumed) -> bool:
-    """Is it handed out for the first time, as far as broker and publisher know?"""
+    """Return whether neither the broker nor the publisher marked this as a redelivery."""
     return not (consumed.redelivered or consumed.headers.get(REDELIVERED_HEADER))
 
 
 def must_ask_journal(consumed: Consumed, *, attempts: int, contested: bool) -> bool:
-    """Can something have been done with this queue message before?
+    """Return whether this queue message may already have been processed.
 
     Args:
-        attempts: A retry copy may have been published twice by a process that crashed in between.
-        contested: Somebody was working on an equal one. Without a ``message_id`` that may have been another publish
-            of the same JSON, and then only what it came with counts.
+        attempts: Previous attempts; a crash can cause a retry to be published twice.
+        contested: Whether another worker held the same key. Ignored without a ``message_id``, since that worker may
+            have had a separate publish of the same JSON.
     """
     if not is_first_time(consumed):
         return True
@@ -78,54 +76,51 @@ def must_ask_journal(consumed: Consumed, *, attempts: int, contested: bool) -> b
 
 
 def is_another(consumed: Consumed, entry: Mapping[str, Any], count: int) -> bool:
-    """Is this another message than the one that *entry* of the journal is about, although they have one key?
+    """Return whether this message differs from the journal *entry* that shares its key.
 
-    That can be without ``message_id``, when equal JSON was published *count* times. After a crash nobody knows which of
-    them came back, and it makes no difference: as many are sent as there were.
+    This happens when identical JSON is published *count* times without a ``message_id``. The copies are
+    indistinguishable after a crash, but counting them ensures that the right number is sent.
     """
     return not consumed.publish_id and (is_first_time(consumed) or count_of(entry) < count)
 
 
 def count_of(entry: Mapping[str, Any]) -> int:
-    """How many equal messages without ``message_id`` had been dealt with when *entry* was made?"""
+    """Return how many identical messages without ``message_id`` had been processed when *entry* was written."""
     return int(entry.get("number", 1))
 
 
 def understand(consumed: Consumed, outbox: str) -> OutboxMessage:
-    """
-    Read *consumed*, and see to it that its results will find their way.
+    """Parse an outbox message and check that its results can be published.
 
     Raises:
-        BadMessage: It cannot be understood; or its results could not be written, or would be orders.
+        BadMessage: The message is invalid, cannot be serialized, or routes its results to the outbox.
     """
     message = decode_outbox(consumed.body)
     if message.queues:
         check_queues(message, outbox)
-    try:  # behind the 250 it would be too late: JSON of more than 254 levels can be read, and not be written
+    try:  # check before sending: orjson can parse JSON nested over 254 levels but not serialize it
         orjson.dumps(message.properties)
     except TypeError as error:
-        raise BadMessage(f"cannot be written again: {error}") from error
+        raise BadMessage(f"cannot be serialized as JSON: {error}") from error
     return message
 
 
 def check_queues(message: OutboxMessage, outbox: str) -> None:
-    """
-    See to it that no result of *message* becomes an order; a notice is one.
+    """Check that no result is routed back to the outbox; only bounces may be.
 
     Raises:
-        BadMessage: One would.
+        BadMessage: A result queue is the outbox or one of its internal queues.
     """
     for kind, name in message.queues.items():
         if name is not None and ((name == outbox and kind != "dsn") or is_part_of(name, outbox)):
-            raise BadMessage(f"queues.{kind}: {name} is delivery's own queue")
+            raise BadMessage(f"queues.{kind}: {name} is reserved for outgoing mail and cannot receive results")
 
 
 def paths_of(message: OutboxMessage, options: DeliverOptions) -> tuple[Address | None, Address]:
-    """
-    Return the reverse-path, ``None`` for the null one, and the forward-path of *message*.
+    """Return the envelope sender (``None`` for the null sender) and the recipient.
 
     Raises:
-        HostFailure: An address is none.
+        HostFailure: An address is invalid.
     """
     try:
         recipient = parse_mailbox(message.recipient, strict=options.validate_recipient == "strict", smtputf8=True)
@@ -145,11 +140,12 @@ def prepare(
     forward_path: Address,
     on_content: Callable[[], None] | None = None,
 ) -> Transaction:
-    """
-    Make the mail transaction of *message*; *on_content* is called before the first octet of its content goes out.
+    """Build the SMTP transaction, normalizing line endings and applying header edits.
+
+    *on_content* is called before the first byte of content is sent.
 
     Raises:
-        BadMessage: The header edits cannot be made.
+        BadMessage: The header edits cannot be applied.
     """
     content, stored = message.content, message.stored
     if message.body != "binarymime":

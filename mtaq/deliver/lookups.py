@@ -1,8 +1,7 @@
-"""Which messages wait here while DNS, or a policy's server, is slow about a domain? A few; others use the delay queues.
+"""Keep slow DNS and MTA-STS lookups from filling the prefetch window.
 
-A domain whose name servers are silent costs a look-up its whole time, and everything for that domain waits for it. That
-must not fill the prefetch: once a look-up is slow, a few messages of that domain go on waiting for it, of all such
-domains together a part of the prefetch, and the rest comes again later.
+All mail for a domain with unresponsive DNS waits for the full timeout. Once a lookup is slow, only a few messages per
+domain, and a fraction of the prefetch overall, keep waiting in memory. The rest are parked.
 """
 
 from __future__ import annotations
@@ -17,22 +16,22 @@ from mtaq.deliver.parking import NotYet, Parked
 
 T = TypeVar("T")
 
-#: An honest answer is there by then, though a datagram was lost (``dns-interval``).
+#: A healthy server answers within this time, even if one datagram is lost (``dns-interval``).
 SLOW_S = 3.5
-#: Messages of one domain that stay: enough to see when it answers again.
+#: Messages kept waiting per slow domain; enough to notice when it recovers.
 FEW = 20
-#: Part of the prefetch that all slow domains have together.
+#: All slow domains together may use the prefetch divided by this number.
 SHARE = 4
-#: The first wait elsewhere, doubled each time, and the longest.
+#: Initial and maximum parking delay; the delay doubles each time.
 AWAY_S = 15.0
 LONGEST_AWAY_S = 300.0
 
 
 class LookUps:
-    """Look-ups under way about domains, in one process.
+    """Limits the messages waiting on slow lookups in one process.
 
     Args:
-        prefetch: Messages in flight at most.
+        prefetch: Maximum number of messages in flight.
     """
 
     def __init__(self, *, prefetch: int, rng: random.Random) -> None:
@@ -42,20 +41,19 @@ class LookUps:
         self._all = 0
 
     async def wait(self, domain: str, look_up: Callable[[], Coroutine[Any, Any, T]], parked: Parked | None = None) -> T:
-        """
-        Return what *look_up* finds out about *domain*. It may be begun twice, and should then join its first self.
+        """Return the result of *lookup*. It may be called twice, so it should coalesce concurrent requests.
 
         Args:
-            parked: What the message remembers of having waited.
+            parked: State saved when the message was last parked.
 
         Raises:
-            NotYet: It is slow, and enough messages wait for it already.
+            Postponed: The lookup is slow and too many messages are already waiting.
         """
-        if domain not in self._staying:  # nothing slow is known of it
+        if domain not in self._staying:  # not known to be slow
             looking = look_up()
             try:
                 waits_for = looking.send(None)
-            except StopIteration as known:  # as nearly always; a timer would cost more than that
+            except StopIteration as known:  # cache hit, the common case: avoid the cost of a timer
                 return cast(T, known.value)
             try:
                 async with asyncio.timeout(SLOW_S) as patience:
@@ -84,12 +82,12 @@ class LookUps:
 
 @types.coroutine
 def _rest_of(coroutine: Coroutine[Any, Any, T], waits_for: Any) -> Generator[Any, Any, T]:
-    """Go on with a coroutine that has been begun, and *waits_for* something."""
+    """Resume a started coroutine that is suspended on *future*."""
     try:
         while True:
             try:
                 yield waits_for
-            except BaseException as error:  # cancelled, say
+            except BaseException as error:  # including cancellation
                 waits_for = coroutine.throw(error)
             else:
                 waits_for = coroutine.send(None)

@@ -1,4 +1,4 @@
-"""One delivery worker."""
+"""Setup and lifecycle of a delivery worker process."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from mtaq.store.content import store_for
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import JOURNAL_LOST, JOURNAL_RESTORED
 
-#: How long the keys of a chain of seals are asked for, where reception did not judge it.
+#: Timeout for ARC key lookups when the chain was not validated on receipt.
 CHAIN_TIMEOUT_S = 20.0
-#: How long RabbitMQ may not know what is done with: who is handed it again finds it in the journal.
+#: Maximum delay for batching acks. This is safe because the journal catches redeliveries.
 SETTLE_WITHIN_S = 0.02
 
 
 class Delivery:
-    """One delivery worker."""
+    """A delivery worker and the resources it owns."""
 
     def __init__(self, settings: Settings, events: EventLog, *, number: int, is_first: bool = True) -> None:
         """Prepare worker *number*. The first worker of each supervisor also runs the periodic tasks."""
@@ -77,25 +77,24 @@ class Delivery:
 
     @property
     def broker(self) -> Broker:
-        """Where its queues are."""
+        """The worker's message broker."""
         return self._broker
 
     @property
     def broker_state(self) -> BrokerState:
-        """How the broker is."""
+        """The state of the broker connection."""
         return self._broker.state if self._service is not None else BrokerState.DOWN
 
     async def start(self) -> None:
-        """Open what belongs to this host."""
+        """Open the local journal and idempotency key store."""
         await self._journal.start()
         await self._keys.start()
 
     async def queues_ready(self) -> None:
-        """
-        Connect to the broker, read the runtime state, and begin to deliver.
+        """Connect to the broker, load the rules, and start delivering.
 
         Raises:
-            ConfigError: The database cannot be used.
+            ConfigError: The rule database is unusable.
         """
         await asyncio.gather(connected(self._broker, self._events), self._state.start())
         if self._settings.state.cluster_exchange:
@@ -166,11 +165,11 @@ class Delivery:
         return not self._settings.notices_are_usual or is_senders_own(properties, self._settings)
 
     def show(self, what: str) -> Sequence[Mapping[str, Any]]:
-        """Return what this process has to say of *what* for ``mtaq show``."""
+        """Return this process's rows for a ``mtaq show`` topic."""
         return self._service.show(what) if self._service is not None else []
 
     def reload(self, settings: Settings) -> None:
-        """Use what of *settings* can change while running, for new attempts."""
+        """Apply the reloadable settings to new attempts."""
         self._settings = settings
         if self._service is not None:
             self._service.reload(settings.deliver)
@@ -178,7 +177,7 @@ class Delivery:
             self._tls.reload(settings)
 
     async def stop(self) -> None:
-        """Finish the attempts under way, give the rest back, then go."""
+        """Finish running attempts, requeue the remaining messages, and close all resources."""
         if self._store_sweeping is not None:
             self._store_sweeping.cancel()
         if self._sweeps is not None:
@@ -207,7 +206,8 @@ class Delivery:
         freed = FreedMail(
             self._settings.deliver,
             control=control,
-            orders=Orders(control, events=self._events, rng=random.Random(), on_flood=lambda: None),  # noqa: S311 - spreads waits
+            # Only used for jitter.
+            orders=Orders(control, events=self._events, rng=random.Random(), on_flood=lambda: None),  # noqa: S311
             meters=self._meters,
             clock=utc_now,
         )
@@ -229,7 +229,7 @@ class Delivery:
             self._events.write(JOURNAL_LOST, reason=reason)
 
     async def _declare(self, queue: str) -> None:
-        """Create a queue that a message names."""
+        """Declare a queue named by a message."""
         created = await self._broker.declare(
             [QueueSpec(name=queue, dead_letter_to=self._settings.queues.rabbitmq_dead)]
         )

@@ -8,8 +8,7 @@ from pathlib import Path
 from mtaq.net.counters import CountTable, RateTable, TallyTable, uptime_s
 from mtaq.net.run_directory import WorkerNumbers
 
-#: A minute, and what the way to the receiver may take from the time between two of ours: no 60 seconds hold more than
-#: the limit by the receiver's clock either.
+#: One minute plus a margin for network jitter, so that limits also hold in any 60 seconds as seen by the receiver.
 MINUTE_S = 61.0
 
 _RECOUNT_WORKERS_S = 1.0
@@ -18,13 +17,13 @@ _VOLUMES = "delivery-volumes"
 
 
 class Meters:
-    """The tables that limits are counted in.
+    """The shared counter tables for delivery limits.
 
     Attributes:
-        rates: Messages and connections that begin.
-        lines: Places of what waits.
-        volumes: Bytes that begin.
-        tallies: Messages per day, for warm-ups. Kept in the data directory, so that they survive a reboot.
+        rates: Message and connection rates.
+        reservations: Send times reserved by parked messages.
+        volumes: Bytes sent per minute.
+        daily_counts: Messages per day, for warm-ups. Kept in the data directory, so that they survive a reboot.
         now: The clock of the other tables, in seconds.
     """
 
@@ -48,10 +47,10 @@ class Meters:
 
     @staticmethod
     def are_in(folder: Path) -> bool:
-        """Has delivery made its tables in *folder*?"""
+        """Return whether a delivery worker has created the tables in *directory*."""
         return (folder / _VOLUMES).exists()
 
     def close(self) -> None:
-        """Close the files; what they hold stays."""
+        """Close the files, preserving their contents."""
         for table in (self.rates, self.lines, self.volumes, self.tallies, self._workers):
             table.close()

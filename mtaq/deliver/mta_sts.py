@@ -1,7 +1,7 @@
-"""MTA-STS (RFC 8461): what a domain's TXT record and its policy say, and which mail hosts a policy means.
+"""Parsing of MTA-STS TXT records and policies (RFC 8461).
 
-Pure. Getting and keeping policies is ``mta_sts_policies``'s work. Half a policy protects nobody and is none; but what
-changes nothing of a policy, such as an empty line, does not cost a domain its protection.
+Incomplete policies are rejected, but harmless deviations such as blank lines are tolerated so that the domain stays
+protected. ``mta_sts_policies`` fetches and caches policies.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from mtaq.model.dns import DnsAnswer, Found
 Mode = Literal["enforce", "testing", "none"]
 _MODES = get_args(Mode)
 
-#: RFC 8461 §3.2: one year. More is taken for that.
+#: Larger ``max_age`` values are clamped to one year (RFC 8461 §3.2).
 MAX_AGE_S = 31_557_600
-#: RFC 8461 §3.3 advises a limit on what is read.
+#: RFC 8461 §3.3 recommends limiting the policy size.
 MAX_POLICY_BYTES = 65_536
-#: Patterns of one policy; a domain has not as many hosts.
+#: Maximum ``mx`` patterns per policy.
 MAX_PATTERNS = 100
 
 _RECORD = re.compile(rb"v=STSv1[ \t]*;", re.ASCII)
@@ -36,12 +36,12 @@ _PATTERN = re.compile(rf"(?=.{{1,253}}$)(\*\.)?{_LABEL}(\.{_LABEL})*", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class StsPolicy:
-    """A policy.
+    """An MTA-STS policy.
 
     Attributes:
-        mode: ``none`` is as good as no policy.
-        mx: Patterns of the hosts that may take mail, lower case; empty with ``none`` alone.
-        max_age_s: How long it holds from the moment it was fetched.
+        mode: ``none`` is equivalent to having no policy.
+        mx: Lowercase patterns of the allowed MX hosts; may be empty only in mode ``none``.
+        max_age_s: Lifetime, measured from when the policy was fetched.
     """
 
     mode: Mode
@@ -50,18 +50,18 @@ class StsPolicy:
 
     @property
     def lines(self) -> tuple[str, ...]:
-        """The policy as reports show it (RFC 8460 §4.4)."""
+        """The policy text as it appears in TLS reports (RFC 8460 §4.4)."""
         patterns = (f"mx: {pattern}" for pattern in self.mx)
         return ("version: STSv1", f"mode: {self.mode}", *patterns, f"max_age: {self.max_age_s}")
 
     def names(self, host: str) -> bool:
-        """May *host* take mail (RFC 8461 §4.1)? A wildcard stands for exactly one label, the first."""
+        """Return whether the policy allows *host*; a wildcard covers only the first label (RFC 8461 §4.1)."""
         host = host.lower()
         return host in self.mx or f"*.{host.partition('.')[2]}" in self.mx
 
 
 def policy_id(answer: DnsAnswer) -> str | None:
-    """Return the id in the answer to ``TXT _mta-sts.<domain>``; ``None`` without exactly one record (RFC 8461 §3.1)."""
+    """Return the policy ID from ``_mta-sts.<domain>``, or ``None`` without exactly one record (RFC 8461 §3.1)."""
     if answer.found is not Found.RECORDS:
         return None
     records = [record for strings in answer.records if _RECORD.match(record := b"".join(strings))]
@@ -80,13 +80,12 @@ def _id_of(record: bytes) -> str | None:
 
 
 def parse_policy(text: bytes) -> StsPolicy:
-    """
-    Read a policy (RFC 8461 §3.2). Of a field that is there twice the first counts; unknown ones mean nothing.
+    """Parse a policy (RFC 8461 §3.2), ignoring unknown fields and all but the first of duplicate fields.
 
-    Empty lines, comments, line ends of any kind, the final dot of a host and capitals in the mode are passed over.
+    Blank lines, comments, any line ending, trailing dots in hostnames and uppercase modes are tolerated.
 
     Raises:
-        ValueError: It is none, with what is wrong.
+        ValueError: The policy is invalid.
     """
     if len(text) > MAX_POLICY_BYTES:
         raise ValueError(f"more than {MAX_POLICY_BYTES} bytes")
@@ -97,7 +96,7 @@ def parse_policy(text: bytes) -> StsPolicy:
             continue
         field = _FIELD.fullmatch(line)
         if field is None:
-            raise ValueError("a line that is not a field")
+            raise ValueError("malformed line; expected name: value")
         if field[1] == "mx":
             patterns.append(field[2].lower().removesuffix("."))
         else:
@@ -110,30 +109,29 @@ def _policy(fields: dict[str, str], patterns: Sequence[str]) -> StsPolicy:
         raise ValueError("version is not STSv1")
     mode, age = fields.get("mode", "").lower(), fields.get("max_age", "")
     if mode not in _MODES:
-        raise ValueError("mode is none of enforce, testing and none")
+        raise ValueError("mode must be enforce, testing or none")
     if not _AGE.fullmatch(age):
         raise ValueError("max_age is not a number of seconds")
     if len(patterns) > MAX_PATTERNS or not all(map(_PATTERN.fullmatch, patterns)):
-        raise ValueError("mx is not the name of a host or a pattern, or there are too many")
+        raise ValueError("invalid mx pattern, or too many mx fields")
     if not patterns and mode != "none":
-        raise ValueError("there is no mx")
+        raise ValueError("the mx field is missing")
     return StsPolicy(cast(Mode, mode), tuple(dict.fromkeys(patterns)), min(int(age), MAX_AGE_S))
 
 
 def to_json(policy: StsPolicy) -> dict[str, Any]:
-    """Return *policy* for keeping."""
+    """Serialize *policy* for the disk cache."""
     return {"mode": policy.mode, "mx": list(policy.mx), "max-age": policy.max_age_s}
 
 
 def from_json(kept: Any) -> StsPolicy:
-    """
-    Return what ``to_json`` was given.
+    """Deserialize the output of ``to_json``.
 
     Raises:
-        ValueError: It is something else.
+        ValueError: The data is not a valid policy.
     """
     try:
         fields = {"version": "STSv1", "mode": kept["mode"], "max_age": str(kept["max-age"])}
         return _policy(fields, [str(pattern) for pattern in kept["mx"]])
     except (KeyError, TypeError) as error:
-        raise ValueError("not a policy that was kept") from error
+        raise ValueError("invalid cached policy") from error

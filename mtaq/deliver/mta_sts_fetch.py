@@ -1,7 +1,7 @@
-"""Fetches MTA-STS policies from the web servers of strangers (RFC 8461 §3.3).
+"""Fetch MTA-STS policies over HTTPS (RFC 8461 §3.3).
 
-Whoever owns a domain chooses where this connects to, so the addresses are looked up and judged here, and no redirect is
-followed.
+The domain owner controls the destination. To prevent SSRF, addresses are resolved and checked here and redirects are
+not followed.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from mtaq.deliver.tls_session import ResultType
 from mtaq.model.errors import ResolverError
 from mtaq.net.http import HttpResponse, request
 
-#: For one address; how long a message waits altogether is the caller's to say.
+#: Timeout per IP address; the caller sets the overall timeout.
 TIMEOUT_S = 20.0
-#: Addresses tried.
+#: Maximum IP addresses tried per policy host.
 MAX_ADDRESSES = 3
 
 
 class PolicyUnavailable(Exception):
-    """An MTA-STS policy cannot be had; ``kind`` says what is reported."""
+    """An MTA-STS policy could not be fetched; ``kind`` is the TLS-RPT result type."""
 
     def __init__(self, kind: ResultType, reason: str) -> None:
         super().__init__(reason)
@@ -29,13 +29,13 @@ class PolicyUnavailable(Exception):
 
 
 class PolicyFetcher:
-    """Fetches policies.
+    """Fetches MTA-STS policies.
 
     Args:
-        addresses: Looks a host up.
-        is_allowed: May a connection be made to this IP address?
-        context: Verifies the server, by the authorities that the system trusts.
-        port: 443, but in tests.
+        addresses: Resolves a hostname.
+        is_allowed: Returns whether connecting to an IP address is allowed.
+        context: Verifies the server against the system CAs.
+        port: Always 443 except in tests.
     """
 
     def __init__(
@@ -52,14 +52,13 @@ class PolicyFetcher:
         self._port = port
 
     async def __call__(self, domain: str) -> bytes:
-        """
-        Return what the policy host of *domain* serves.
+        """Download the policy of *domain*.
 
         Raises:
-            PolicyUnavailable: Nothing, or nothing from the right host.
+            PolicyUnavailable: The request or certificate verification failed.
         """
         host = f"mta-sts.{domain}"
-        failure = _unavailable(f"{host} has no address that may be connected to")
+        failure = _unavailable(f"{host} does not resolve to an allowed IP address")
         for address in await self._allowed(host):
             try:
                 response = await self._get(host, address)
@@ -92,11 +91,11 @@ class PolicyFetcher:
 
 def _text(host: str, response: HttpResponse) -> bytes:
     if response.status != 200:
-        raise _unavailable(f"{host} answers {response.status}")
+        raise _unavailable(f"{host} returned HTTP {response.status}")
     media_type = response.headers.get("content-type", "").partition(";")[0].strip().lower()
     if media_type != "text/plain":
-        # RFC 8461 §3.3: a host that shows what its users write is not to speak for the domain.
-        raise _unavailable(f"{host} does not say that the policy is text/plain")
+        # RFC 8461 §3.3: prevents user-generated content from being mistaken for a policy.
+        raise _unavailable(f"{host} did not serve the policy as text/plain")
     return response.body
 
 

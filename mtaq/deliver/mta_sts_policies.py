@@ -1,8 +1,8 @@
-"""Which MTA-STS policy is in force for a domain (RFC 8461 §3, §5)?
+"""MTA-STS policy discovery and caching (RFC 8461 §3, §5).
 
-A policy is fetched when the domain's TXT record names one that is not known here, and again before it ends. What was
-fetched holds until then, whatever becomes of record and web server: that is its purpose. When there is none and none
-can be had, the domain is as without (RFC 8461 §3.3), and its owner gets a report. Nothing here raises.
+A policy is fetched when the TXT record has a new ID, and refreshed before it expires. A cached policy stays in force
+even if the record or web server disappears. If nothing is cached and the fetch fails, the domain is treated as having
+no policy (RFC 8461 §3.3) and the failure is reported through TLS-RPT rather than raised.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.vocabulary import MTA_STS_UNAVAILABLE
 
-#: RFC 8461 §3.3: how long a message waits for a policy at most.
+#: Maximum time that a message waits for a policy (RFC 8461 §3.3).
 FETCH_TIMEOUT_S = 60.0
-#: RFC 8461 §3.3: a policy that could not be had is not asked for again so soon.
+#: Minimum interval between failed fetches (RFC 8461 §3.3).
 AGAIN_AFTER = timedelta(minutes=5)
-#: RFC 8461 §10.2: a policy in use is fetched anew once a day, that nobody can wait for its end.
+#: Active policies are refreshed daily so that an attacker cannot wait for them to expire (RFC 8461 §10.2).
 REFRESH_AFTER = timedelta(days=1)
-#: How long it may go unnoticed that another process has fetched a policy of a domain whose record is gone.
+#: How often to check whether another process has cached a policy for a domain without a TXT record.
 LOOK_AGAIN_AFTER = timedelta(minutes=1)
-#: Domains remembered, and fetches at a time.
+#: Maximum cached domains and concurrent fetches.
 MAX_DOMAINS = 5_000
 MAX_FETCHES = 50
 
-FETCHES = counter("mtaq_mta_sts_fetches", "MTA-STS policies asked for, by what came of it.", ("outcome",))
+FETCHES = counter("mtaq_mta_sts_fetches", "MTA-STS policy fetches, by outcome.", ("outcome",))
 
 
 class StsPolicies:
-    """The policies that one process knows.
+    """The MTA-STS policy cache of one process.
 
     Args:
-        store: Shared with the others.
-        tell: Called with domain, what is wrong and why, for each policy that cannot be had.
+        store: The disk cache shared by all processes.
+        on_failure: Called with the domain, result type and reason when a fetch fails.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class StsPolicies:
         self._fetching: dict[str, asyncio.Task[Kept | None]] = {}
 
     async def find(self, domain: str) -> StsPolicy | None:
-        """Return the policy that mail to *domain* (A-labels) must keep to now, ``None`` without one."""
+        """Return the policy in force for *domain* (in A-labels), or ``None``."""
         kept = await self._kept(domain)
         identity = policy_id(await self._ask(Question(f"_mta-sts.{domain}", "TXT")))
         if identity is not None and (kept is None or kept.id != identity):
@@ -77,7 +77,7 @@ class StsPolicies:
         return kept.policy
 
     async def keep_fresh(self) -> None:
-        """Fetch anew what would end within a day, and remove what has ended; for one process, now and then."""
+        """Refresh policies that expire within a day and prune expired ones. One process calls this periodically."""
         now = self._clock()
         for kept in await asyncio.to_thread(lambda: list(self._store.all())):
             if kept.holds(now) and kept.ends_at - now < REFRESH_AFTER and self._should_refresh(kept):
@@ -87,7 +87,7 @@ class StsPolicies:
         await asyncio.to_thread(self._store.prune, now)
 
     async def stop(self) -> None:
-        """End what is under way."""
+        """Cancel running fetches."""
         tasks = list(self._fetching.values())
         for task in tasks:
             task.cancel()
@@ -117,15 +117,15 @@ class StsPolicies:
             self._known.popitem(last=False)
 
     async def _renewed(self, domain: str, identity: str) -> Kept | None:
-        """Return the policy called *identity*, or the one before when that cannot be had."""
+        """Return the policy with *record_id*, falling back to the cached policy if the fetch fails."""
         kept = await self._read(domain)
         if kept is not None and kept.id == identity and not self._should_refresh(kept):
-            return kept  # another process was first
+            return kept  # another process already fetched it
         task = self._begin(domain, identity)
         return kept if task is None else await asyncio.shield(task)
 
     def _begin(self, domain: str, identity: str) -> asyncio.Task[Kept | None] | None:
-        """Fetch, unless that is under way or has just failed."""
+        """Start a fetch unless one is running or failed recently."""
         task = self._fetching.get(domain)
         if task is None and not self._has_failed(domain, identity) and len(self._fetching) < MAX_FETCHES:
             task = self._fetching[domain] = asyncio.create_task(self._fetched(domain, identity))
@@ -144,7 +144,7 @@ class StsPolicies:
         except PolicyUnavailable as error:
             return self._unavailable(domain, identity, error.kind, str(error))
         except TimeoutError:
-            return self._unavailable(domain, identity, "sts-policy-fetch-error", "no answer in time")
+            return self._unavailable(domain, identity, "sts-policy-fetch-error", "timed out")
         except ValueError as error:
             return self._unavailable(domain, identity, "sts-policy-invalid", str(error))
         FETCHES.labels("ok").inc()
@@ -153,7 +153,7 @@ class StsPolicies:
         try:
             await asyncio.to_thread(self._store.write, kept)
         except OSError as error:
-            self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"not kept over a restart: {error}")
+            self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"cannot save the policy to disk: {error}")
         return kept
 
     def _unavailable(self, domain: str, identity: str, kind: ResultType, reason: str) -> Kept | None:

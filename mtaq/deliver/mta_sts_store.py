@@ -1,7 +1,7 @@
-"""MTA-STS policies on disk: a small file for each domain, shared by all processes of the instance.
+"""On-disk MTA-STS cache: one file per domain, shared by all processes.
 
-A restart must not open the door that a policy had closed, so what was fetched is kept as long as it holds. A file that
-cannot be read is none, one that cannot be written is written the next time. Functions here wait for the disk.
+Policies persist until they expire so that a restart does not allow a downgrade. Unreadable files count as missing, and
+failed writes are retried on the next fetch. All functions block on disk I/O.
 """
 
 from __future__ import annotations
@@ -20,21 +20,15 @@ from mtaq.deliver.mta_sts import StsPolicy, from_json, to_json
 from mtaq.model.times import format_time, parse_time
 
 _FORMAT = 1
-#: Policies kept. Beyond it those go first that end first.
+#: Maximum cached policies; those closest to expiry are evicted first.
 MAX_FILES = 20_000
-#: No policy that was kept is larger.
+#: Maximum size of a cache file.
 _MAX_BYTES = 65_536
 
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """A policy that was fetched.
-
-    Attributes:
-        domain: Whose it is.
-        id: That of the TXT record it came with.
-        fetched_at: When.
-    """
+    """A fetched policy; ``id`` comes from the domain's TXT record."""
 
     domain: str
     policy: StsPolicy
@@ -42,32 +36,31 @@ class Kept:
     fetched_at: datetime
 
     def holds(self, now: datetime) -> bool:
-        """Is it in force?"""
+        """Return whether the policy is still in force."""
         return now < self.ends_at
 
     @property
     def ends_at(self) -> datetime:
-        """Until when it holds."""
+        """When the policy expires."""
         return self.fetched_at + timedelta(seconds=self.policy.max_age_s)
 
 
 class PolicyStore:
-    """The files in *folder*, which is made when it is needed."""
+    """Policy files in *directory*, which is created on demand."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def read(self, domain: str) -> Kept | None:
-        """Return what is kept of *domain*."""
+        """Return the cached policy of *domain*, if any."""
         kept = _read(self._path(domain))
         return kept if kept is not None and kept.domain == domain else None
 
     def write(self, kept: Kept) -> None:
-        """
-        Keep *kept*, in the place of what was kept before.
+        """Save a policy, atomically replacing the previous one.
 
         Raises:
-            OSError: It cannot be written.
+            OSError: The file cannot be written.
         """
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         fields = {
@@ -87,14 +80,14 @@ class PolicyStore:
             raise
 
     def all(self) -> Iterator[Kept]:
-        """Yield everything that is kept."""
+        """Yield all cached policies."""
         for path in self._paths():
             kept = _read(path)
             if kept is not None:
                 yield kept
 
     def prune(self, now: datetime) -> None:
-        """Remove what holds no more, what was left half written a day ago, and what is too many."""
+        """Delete expired policies, partial files older than a day, and files beyond ``MAX_FILES``."""
         ends: list[tuple[datetime, Path]] = []
         for path in self._paths():
             kept = _read(path)
@@ -112,7 +105,7 @@ class PolicyStore:
             return []
 
     def _path(self, domain: str) -> Path:
-        # A name may be longer than file names are.
+        # Hash the domain, which could exceed the file name length limit.
         return self._folder / f"{hashlib.sha256(domain.encode()).hexdigest()[:40]}.json"
 
 

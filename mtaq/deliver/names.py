@@ -1,4 +1,4 @@
-"""Our names, and those of the queues that delivery uses."""
+"""Hostnames and queue names used by the delivery worker."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from mtaq.deliver import senders
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeliveryNames:
-    """Our name, and the queues that delivery uses; ``None`` where the operator wants none.
+    """Hostnames and queue names for delivery; a disabled queue is ``None``.
 
     Attributes:
-        ehlo_name: Gives our name for EHLO on a connection from this local IP (RFC 5321 §4.1.1.1).
-        authserv_id: Our name in what ARC sets say (RFC 8601 §2.5); ``None`` for the one that took the message.
-        outbox: Consumed; retries go back to it.
-        dead: What cannot be understood.
-        results: Every final result.
-        retry: A copy of each transient result.
-        dsn: Notices to senders.
-        may_tell: Does the sender of a message with these properties get notices, where it names no queue for them?
-        is_trusted: Whether a message with these properties may be signed with the stored DKIM keys.
-        server_id: First part of the ids of notices.
-        prefetch: Messages in flight at once (``rabbitmq-qos``).
+        ehlo_name: Returns the EHLO hostname for a local IP (RFC 5321 §4.1.1.1).
+        authserv_id: Our ID in ARC sets (RFC 8601 §2.5); defaults to the host that received the message.
+        outbox: The queue to consume; retries return to it.
+        dead: Receives invalid messages.
+        results: Receives every final result.
+        retry: Receives a copy of each transient result.
+        dsn: Receives bounces and other DSNs.
+        may_bounce: Returns whether to send DSNs for a message that names no DSN queue, given its properties.
+        is_trusted: Returns whether a message may be signed with the stored DKIM keys, given its properties.
+        server_id: Prefix of DSN message IDs.
+        prefetch: Maximum number of messages in flight (``rabbitmq-qos``).
     """
 
     ehlo_name: Callable[[str | None], str]

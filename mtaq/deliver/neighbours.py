@@ -1,8 +1,8 @@
-"""Do other instances deliver from our outbox? What they did with a message is in their journals, and not in ours.
+"""Detect other instances that consume the same outbox but keep their own journal.
 
-Delivery processes announce whose journal they keep, over the exchange that also announces changes. Hearing of
-another journal is noted beside ours, for processes that start later. Without that exchange, or from a version that
-says nothing, nobody is heard of, and then no message is taken for one that another instance may have sent.
+Delivery processes announce their journal ID on the cluster exchange. Seeing another ID touches a marker file for
+processes that start later. Without the exchange, or if the peers are too old to announce themselves, no peer is
+detected and no message is flagged as a possible duplicate.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from pathlib import Path
 
 from mtaq.model.errors import BrokerError
 
-#: Whoever was heard of this long ago may still have had what is handed out again: as long as journals remember.
+#: A peer seen within this period may have sent a redelivered message. Matches the journal's retention.
 REMEMBER_S = 7 * 86400
-#: An instance that stops gives back what it had not begun; so long nobody wonders about that.
+#: A stopping instance requeues unsent messages, so redeliveries are expected for this long.
 LEAVING_S = 60.0
-#: Who has said so lately need not say again that he is there, but to newcomers.
+#: Minimum interval between announcements, except in response to a new peer.
 SAID_S = 60.0
 LEAVE_TIMEOUT_S = 1.0
 
@@ -30,11 +30,11 @@ _HERE, _LEAVES = b"delivery here", b"delivery leaves"
 
 
 class Neighbours:
-    """What one delivery process knows of other instances.
+    """Tracks the other instances known to one delivery process.
 
     Args:
-        folder: That of the journal.
-        announce: Reaches every process; ``None`` when there is no way.
+        directory: The journal directory.
+        announce: Broadcasts to all processes; ``None`` without a cluster exchange.
     """
 
     def __init__(self, folder: Path, announce: Callable[[bytes], Awaitable[None]] | None) -> None:
@@ -46,12 +46,12 @@ class Neighbours:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def notice(self, body: bytes) -> None:
-        """Hear what somebody said; nothing when hearing begins."""
+        """Handle an announcement. An empty *body* signals that the subscription has started."""
         what, _, identity = body.rpartition(b" ")
         if not body:
             self._say_soon()
         elif what in (_HERE, _LEAVES) and identity != self._own:
-            with contextlib.suppress(OSError):  # a full disk: we know it ourselves
+            with contextlib.suppress(OSError):  # if the disk is full, this process still knows the peer
                 self._note.touch()
             if what == _LEAVES:
                 self._known.add(identity)
@@ -61,7 +61,7 @@ class Neighbours:
                 self._say_soon()
 
     def may_have_sent(self) -> bool:
-        """May a message that we never had, and that was handed out before, have been sent by another instance?"""
+        """Return whether another instance may have sent a redelivered message that is not in our journal."""
         if time.monotonic() - self._left_at < LEAVING_S:
             return False
         try:
@@ -70,7 +70,7 @@ class Neighbours:
             return False
 
     async def leave(self) -> None:
-        """Say that what comes back from us was not begun."""
+        """Announce a clean shutdown, so that peers know our requeued messages were not sent."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await self._say(_LEAVES)
@@ -83,12 +83,12 @@ class Neighbours:
 
     async def _say(self, what: bytes) -> None:
         if self._announce is not None:
-            with contextlib.suppress(BrokerError):  # a hint
+            with contextlib.suppress(BrokerError):  # best effort
                 await self._announce(what + b" " + self._own)
 
 
 def _identity(path: Path) -> bytes:
-    """Return the name of the journal beside *path*, made by the first process."""
+    """Read the journal's ID from *path*, creating it if needed."""
     with contextlib.suppress(FileNotFoundError):
         return path.read_bytes()
     draft = path.with_name(f"{path.name}.{uuid.uuid4().hex}")  # process IDs repeat across containers

@@ -1,10 +1,10 @@
-"""Which notice does an outcome make (RFC 3461, RFC 3464), and what exactly is published for it?
+"""Decide when to send a bounce or other DSN, and build its outbox message (RFC 3461, RFC 3464).
 
-``Notices.due`` decides when the outcome is known, and the journal gets everything that the notice is made of;
-``make_notice`` makes it of that alone, so after a crash the same notice is made, with the same ids, and a second one is
-recognised. There is none for a message with the null reverse-path or NOTIFY=NEVER, one for each event, and one for a
-success only when the peer cannot send it itself: a host that announced DSN took that over with the message.
-Composing is ``mtaq.reports``'.
+``DsnPlanner.plan`` returns the DSN's inputs, which are saved in the journal. ``build_dsn`` is deterministic, so a DSN
+rebuilt after a crash has the same IDs and is recognized as a duplicate.
+
+Each event produces at most one DSN, and none for the null sender or NOTIFY=NEVER. Success DSNs are left to the remote
+server if it advertises DSN. ``mtaq.reports`` composes the content.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from mtaq.reports.notice import Action, Kind, Original, RecipientStatus
 from mtaq.smtp.grammar import parse_mailbox
 
 _ACTIONS: Mapping[Kind, Action] = {"failure": "failed", "delay": "delayed", "success": "relayed"}
-#: Where an attempt brought no status of the class that the notice is about.
+#: Defaults for attempts without a status code of the matching class.
 _STATUSES: Mapping[Kind, str] = {"failure": "5.0.0", "delay": "4.0.0", "success": "2.0.0"}
-#: So much of what a peer said, or we, goes into a notice.
+#: Reply and error texts in a DSN are truncated to this length.
 MAX_WORDS = 1000
 #: RFC 3463 §3.5: delivery time expired.
 _EXPIRED = "5.4.7"
@@ -43,14 +43,14 @@ _REPORT_HEADER = re.compile(rb"^content-type:\s*multipart/report\b", re.IGNORECA
 
 
 class Notice(NamedTuple):
-    """A notice, ready to be published."""
+    """A DSN that is ready to publish."""
 
     body: bytes
     message_id: str
 
 
 class Notices:
-    """Decides which notices are made.
+    """Decides which outcomes need a DSN.
 
     Attributes:
         options: May be replaced at any time.
@@ -63,12 +63,11 @@ class Notices:
     def due(
         self, outcome: Outcome, ending: Ending, message: OutboxMessage, schedule: Schedule, key: bytes, now: datetime
     ) -> dict[str, str] | None:
-        """
-        Return what the notice of *outcome* is made of, for the journal; ``None`` when there is none.
+        """Return the DSN fields to save in the journal, or ``None`` if no DSN is needed.
 
         Args:
-            message: As it came from the outbox.
-            key: Names it in the journal.
+            message: The outbox message, before rewriting.
+            key: The message's journal key.
         """
         kind = self._kind(outcome, ending, message, now - schedule.seen_at)
         queue = message.queues.get("dsn", self._names.dsn)
@@ -111,7 +110,7 @@ def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
 
 
 def _was_told(message: OutboxMessage, kind: Kind) -> bool:
-    """Did an earlier attempt make such a notice?"""
+    """Return whether an earlier attempt produced a DSN of this type."""
     results = message.properties.get("results") or []
     return any(isinstance(item, Mapping) and item.get("notice") == kind for item in results)
 
@@ -125,7 +124,7 @@ def _is_address(envelope: str) -> bool:
 
 
 def _cause(kind: Kind, outcome: Outcome, ending: Ending, message: OutboxMessage) -> dict[str, str | None]:
-    """Say why: in the peer's words, if it said any, else in ours."""
+    """Return the DSN's status and diagnostic fields, quoting the remote reply if there was one."""
     peer = ending.peer
     words = " ".join(part for part in (str(ending.code), ending.status, ending.description) if part)
     status = ending.status or ""
@@ -140,7 +139,7 @@ def _cause(kind: Kind, outcome: Outcome, ending: Ending, message: OutboxMessage)
 
 
 def _explanation(kind: Kind, outcome: Outcome, ending: Ending, message: OutboxMessage) -> str | None:
-    """Return what we say ourselves: why it was given up, or what went wrong where no peer said anything."""
+    """Explain why delivery was abandoned, or describe a failure that had no remote reply."""
     if kind == "failure" and not ending.final:
         given_up = outcome["result"].get("description", "").partition(GIVEN_UP)[0]
         return given_up if ending.replied else f"{given_up}; {ending.description}"
@@ -148,16 +147,15 @@ def _explanation(kind: Kind, outcome: Outcome, ending: Ending, message: OutboxMe
         return None
     before = (message.properties.get("results") or [None])[-1]
     if ending.state == "process" and ending.result == "timeout" and isinstance(before, Mapping):
-        return f"{ending.description}; the last attempt ended with: {before.get('description') or before.get('result')}"
+        return f"{ending.description}; last error: {before.get('description') or before.get('result')}"
     return ending.description
 
 
 def make_notice(message: OutboxMessage, outcome: Outcome, *, with_content: bool = True) -> Notice:
-    """
-    Return the notice that *outcome* has.
+    """Build the DSN recorded in *outcome*.
 
     Args:
-        with_content: May the content come back with it? ``False`` where a larger one was refused.
+        with_content: Whether the original body may be returned; false if the broker rejected the full DSN.
     """
     said = outcome["notice"]
     original = _original(message, said)
@@ -193,7 +191,7 @@ def _original(message: OutboxMessage, said: Mapping[str, Any]) -> Original:
     return Original(
         envelope=message.envelope,
         content=message.content,
-        # RFC 8689 §5; and what is in the message store is too large to come back.
+        # Return only headers for REQUIRETLS (RFC 8689 §5) and for stored content, which is too large.
         ret="HDRS" if message.requiretls or message.key is not None else said["ret"],
         envelope_id=message.dsn.envid,
         arrived_at=_time(message.properties.get("received")),

@@ -1,8 +1,8 @@
-"""Which addresses of mail hosts are not worth a try now? Those that refused or timed out again and again.
+"""Circuit breaker for MX addresses that repeatedly refuse connections or time out.
 
-An address is offline for some minutes after failures in a row over some time; the next MX host is used meanwhile. Then
-one more failure is enough. A host may refuse one of our source addresses and take another, so each has its own view.
-No clock; bounded, and what is forgotten is merely tried again.
+After sustained failures, an address is skipped for a few minutes in favor of the next MX host; one more failure then
+takes it offline again. State is kept per source IP, since a host may block only some of ours. The table is bounded, and
+evicted addresses are simply retried.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from dataclasses import dataclass
 from mtaq.deliver.route import Target
 from mtaq.telemetry.metrics import gauge
 
-#: Failures in a row that make an address offline, when the first of them is so old.
+#: An address goes offline after this many consecutive failures spanning at least ``MIN_FAILURE_SPAN_S``.
 FAILURES = 3
 FAILING_S = 20.0
 OFFLINE_S = 180.0
-#: An address that took a connection as lately as this is not dead: it has had enough of us.
+#: An address that accepted a connection this recently is throttling us rather than down.
 ALIVE_S = 60.0
-#: Addresses remembered.
+#: Maximum addresses tracked.
 MOST = 10_000
 
-OFFLINE = gauge("mtaq_delivery_offline_ips", "Addresses of mail hosts that are not tried for some minutes.")
+OFFLINE = gauge("mtaq_delivery_offline_ips", "MX addresses temporarily skipped after repeated connection failures.")
 
 _Key = tuple[str | None, str]
 
 
 @dataclass(slots=True)
 class _Record:
-    """Failures in a row, when the first of them was, and when the address last took us."""
+    """The consecutive failure count, the time of the first failure, and the time of the last success."""
 
     failures: int = 0
     since: float = 0.0
@@ -38,10 +38,10 @@ class _Record:
 
 
 class OfflineAddresses:
-    """What is known of addresses.
+    """Tracks which MX addresses are offline.
 
     Args:
-        on_offline: Called with source, target and reason when one goes offline.
+        on_offline: Called with the source IP, target and reason when an address goes offline.
     """
 
     def __init__(self, *, now: Callable[[], float], on_offline: Callable[[str | None, Target, str], None]) -> None:
@@ -51,7 +51,7 @@ class OfflineAddresses:
         self._offline: OrderedDict[_Key, float] = OrderedDict()
 
     def online(self, targets: Sequence[Target], source: str | None) -> list[Target]:
-        """Return those of *targets* that may be tried."""
+        """Return the *targets* that are not offline."""
         now = self._now()
         self._come_back(now)
         if not self._offline:
@@ -59,13 +59,13 @@ class OfflineAddresses:
         return [target for target in targets if (source, target.address) not in self._offline]
 
     def listed(self) -> list[tuple[str | None, str, float]]:
-        """Return source, address and the seconds left of each that is offline."""
+        """Return the source IP, address and remaining seconds for each offline address."""
         now = self._now()
         self._come_back(now)
         return [(source, address, until - now) for (source, address), until in self._offline.items()]
 
     def failed(self, source: str | None, target: Target, reason: str) -> None:
-        """There was no connection, or no greeting on it."""
+        """Record a failed connection or a missing greeting."""
         now, key = self._now(), (source, target.address)
         record = self._record(key)
         record.failures += 1
@@ -78,7 +78,7 @@ class OfflineAddresses:
             self._on_offline(source, target, reason)
 
     def succeeded(self, source: str | None, target: Target) -> None:
-        """It greeted us."""
+        """Record a successful greeting."""
         record = self._record((source, target.address))
         record.failures = 0
         record.alive_at = self._now()

@@ -1,12 +1,12 @@
-"""Opens a connection to a site: tries its addresses in turn until one has taken our EHLO, with TLS where asked for.
+"""Connect to a site, trying its MX addresses in order until one accepts EHLO and meets the TLS policy.
 
-The next address follows on no connection, no greeting, a refusal up to EHLO, or a host that does not prove itself as
-``tls_policy`` wants it. Two refusals are enough, and one that is about our address. TLS that breaks where less would do
-is tried once more with less, on a new connection (RFC 7435 §3); a password never goes in clear. What came of each
-handshake is noted (``TlsSession``).
-Where connections have a rate, the caller has a turn for the first one, and each that follows waits for its own.
-Raises ``HostFailure`` when nothing is left, with the last transient ending where there was one: one host's final
-"no" is not the site's while another could not be asked.
+The next address is tried after a connection failure, a missing greeting, a rejection up to EHLO, or a TLS policy
+failure. The search stops after two rejections, or one that concerns our IP. If the policy allows it, a failed handshake
+is retried on a new connection with weaker security (RFC 7435 §3), but passwords are never sent in plaintext. Handshakes
+are recorded as ``TlsSession``.
+
+The caller charges the first connection to the rate limit; further ones are charged here. If all addresses fail, a
+transient failure takes precedence, because an unreachable host might still accept the mail.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from mtaq.smtp.client_commands import NO_REQUIRETLS
 from mtaq.smtp.client_session import ClientSession
 from mtaq.telemetry.dialogue import NOTE, Piece
 
-#: Waiting for a turn, how often it is looked whether there is any use in it still.
+#: How often to recheck while waiting for the connection rate limit.
 LOOK_S = 1.0
-#: Hosts of a site that refuse us before the others are left alone; more connections only make a block longer.
+#: Stop trying a site's hosts after this many rejections; more connections only prolong a block.
 MOST_REFUSALS = 2
 
-_NOT_OFFERED = Objection("starttls-not-supported", "the host offers no TLS")
+_NOT_OFFERED = Objection("starttls-not-supported", "the server does not offer STARTTLS")
 
 
 @dataclass(slots=True)
 class _Turns:
-    """Connections under one rate: the first has its turn."""
+    """Connection rate limit state; the caller has already paid for the first connection."""
 
     take: Callable[[], float]
     used: int = 0
@@ -49,19 +49,19 @@ class _Turns:
 
 @dataclass(frozen=True, slots=True)
 class _Way:
-    """One address that is tried."""
+    """An MX address to try, with its connection parameters."""
 
     target: Target
     source: str | None
     terms: Terms
     deadline: float
     turns: _Turns
-    is_secure: bool  # TLS from the first octet
+    is_secure: bool
     said: list[Piece]
 
 
 class Opener:
-    """Opens connections.
+    """Opens outbound SMTP connections.
 
     Attributes:
         options: May be replaced at any time.
@@ -89,17 +89,16 @@ class Opener:
     async def open(
         self, route: Route, source: str | None, tls: Demand, take_turn: Callable[[], float] = lambda: 0.0
     ) -> Connection:
-        """
-        Return a connection on which a transaction may begin.
+        """Return a connection that is ready for a transaction.
 
         Args:
-            source: Source address; ``None`` for the kernel's choice.
-            take_turn: Counts one more connection after the first and returns 0; or the seconds until one may be opened,
-                ``inf`` when none is wanted any more.
+            source: The source IP, or ``None`` to let the kernel choose.
+            try_acquire: Rate-limits connections after the first. Returns 0 to proceed, the seconds to wait, or ``inf``
+                to give up.
 
         Raises:
-            HostFailure: No host of the site can be used now, or never from *source* (``next_source``).
-            OutOfFiles: There is no descriptor for a connection, or for a look-up.
+            HostFailure: No host is usable now, or none is reachable from *source* (``try_next_source``).
+            OutOfFiles: No file descriptor is available for a connection or lookup.
         """
         if source is not None and not is_ip(source):
             raise HostFailure(_unbindable(f"{source} is not an IP address"))
@@ -143,14 +142,14 @@ class Opener:
         turns: _Turns,
         said: list[Piece],
     ) -> Connection:
-        """Open a connection to one address: agree on terms, connect, encrypt, log in."""
+        """Resolve the TLS policy for one address, then connect, start TLS and authenticate."""
         try:
             terms = await self._tls.terms(tls, target)
         except Refused as refusal:
             sessions.append(refusal.session)
             raise
         is_secure = target.port in self.options.delivery_secure_port
-        if is_secure:  # nothing can be said there in clear
+        if is_secure:  # no plaintext fallback on an implicit TLS port
             terms = replace(terms, checks=terms.checks or (Check(server_name=target.host),), clear=False)
         way = _Way(target, source, terms, deadline, turns, is_secure, said)
         connection = await self._encrypted(way, sessions)
@@ -164,7 +163,7 @@ class Opener:
         return connection
 
     async def _encrypted(self, way: _Way, sessions: list[TlsSession]) -> Connection:
-        """Shake hands as the terms want it; each handshake that fails costs a connection."""
+        """Try each TLS check that the policy allows, reconnecting after a failed handshake."""
         failure: HostFailure | None = None
         for check in way.terms.checks:
             connection = await self._connected(way)
@@ -176,7 +175,7 @@ class Opener:
                     if failure is None and connection.is_secure:
                         sessions.append(_session(way, connection, None))
                     raise
-                # A TLS 1.3 host says what it disliked only after the handshake: a connection lost at EHLO counts too.
+                # TLS 1.3 servers send alerts after the handshake, so a connection lost at EHLO is a TLS failure too.
                 if failure is None:
                     sessions.append(_session(way, connection, _objection_of(error)))
                 failure = HostFailure(_as_wanted(error, way))
@@ -192,7 +191,7 @@ class Opener:
         raise failure
 
     async def _shaken_hands(self, connection: Connection, check: Check, way: _Way) -> bool:
-        """Begin TLS where the host offers it; False when it does not."""
+        """Start TLS; return false if the server does not offer it."""
         around = self._surroundings
         context = around.verified if check.by_authorities else around.unverified
         if way.is_secure:
@@ -205,7 +204,7 @@ class Opener:
         return await connection.start_tls(context, check, way.deadline, today=self._tls.clock())
 
     async def _connected(self, way: _Way) -> Connection:
-        """Connect once there is a turn, and greet, unless TLS comes first."""
+        """Wait for the rate limit, connect, and exchange greetings unless the port uses implicit TLS."""
         target, source = way.target, way.source
         way.turns.used += 1
         while way.turns.used > 1 and (wait_s := way.turns.take()) > 0:
@@ -227,7 +226,7 @@ class Opener:
             raise HostFailure(_unbindable(str(error))) from error
         except OSError as error:
             if is_out_of_files(error):
-                raise OutOfFiles(f"no connection to {target.host}: {error.strerror}") from error
+                raise OutOfFiles(f"cannot connect to {target.host}: {error.strerror}") from error
             ending = _not_connected(error, facts)
             way.said.append((self._now(), NOTE, ending.description))
             raise HostFailure(ending) from error
@@ -244,7 +243,7 @@ class Opener:
 
 @asynccontextmanager
 async def _closed_on_failure(connection: Connection) -> AsyncIterator[None]:
-    """Take leave of a host that fails us, and close whatever else happens; the connection stays open otherwise."""
+    """Close the connection with QUIT on ``HostFailure``, and abort it on any other exception."""
     try:
         yield
     except HostFailure:
@@ -273,14 +272,14 @@ def _session(way: _Way, connection: Connection, problem: Objection | None) -> Tl
 
 
 def _objection_of(failure: HostFailure) -> Objection:
-    """Return what was wrong with a handshake, for reports."""
+    """Describe a failed handshake for TLS-RPT."""
     if isinstance(failure, Distrusted):
         return failure.objection
     return Objection(kind_of(failure.__cause__), failure.ending.description)
 
 
 def _as_wanted(failure: HostFailure, way: _Way) -> Ending:
-    """A host that is not who it should be ends the matter where that is wanted; a broken handshake never does."""
+    """Make a verification failure permanent if the policy requires it; handshake errors stay transient."""
     is_other = isinstance(failure, Distrusted) or isinstance(failure.__cause__, ssl.SSLCertVerificationError)
     return _for_good(failure.ending) if is_other and way.terms.final else failure.ending
 
@@ -290,7 +289,7 @@ def _for_good(ending: Ending) -> Ending:
 
 
 def _after(sessions: list[TlsSession], ending: Ending) -> Ending:
-    """Return *ending* with the handshakes before it."""
+    """Return *result* with the preceding TLS sessions attached."""
     if not sessions:
         return ending
     peer = ending.peer or PeerFacts(host=sessions[-1].mx_host)
@@ -302,25 +301,25 @@ def _family(ip: str) -> int:
 
 
 def _is_refusal(ending: Ending) -> bool:
-    """Did a host say that it does not want us, whatever the message?"""
+    """Return whether the server rejected the session rather than a message."""
     return ending.state in ("intro", "ehlo", "auth") and ending.code is not None
 
 
 def _most_telling(failures: Sequence[Ending]) -> Ending:
-    """Return the last transient one, one with a host's own words if there is any; else the last."""
+    """Return the last transient failure, preferring one with a server reply; otherwise the last failure."""
     transient = [ending for ending in reversed(failures) if not ending.final]
     return next(filter(_is_refusal, transient), transient[0] if transient else failures[-1])
 
 
 def _is_silence(ending: Ending) -> bool:
-    """Was there no connection, or one without a greeting?"""
+    """Return whether the connection failed or no greeting arrived."""
     return (
         ending.state in ("connect", "intro") and ending.code is None and ending.result in ("error", "timeout", "lost")
     )
 
 
 def _all_offline(route: Route) -> Ending:
-    text = f"every mail host of {route.site} refused connections or was silent again and again; tried again later"
+    text = f"all MX hosts of {route.site} are temporarily marked offline after repeated connection failures"
     return Ending(state="connect", result="error", status="4.4.1", description=text)
 
 
@@ -337,19 +336,19 @@ def _not_connected(error: OSError, facts: PeerFacts) -> Ending:
 
 
 def _no_turn(target: Target) -> Ending:
-    text = f"no further connection may be opened in time, to {target.host} [{target.address}]"
+    text = f"timed out waiting for the connection rate limit to allow {target.host} [{target.address}]"
     return Ending(state="process", result="timeout", status="4.4.5", description=text)
 
 
 def _no_tls(way: _Way) -> Ending:
-    text = f"{way.target.host} offers no TLS, which is required"
+    text = f"TLS is required, but {way.target.host} does not offer it"
     peer = PeerFacts(host=way.target.host, destination=way.target.address, tls_policy=way.terms.word, dialogue=way.said)
     ending = Ending(state="starttls", result="error", status="4.7.4", description=text, peer=peer)
     return _for_good(ending) if way.terms.final else ending
 
 
 def _no_promise(facts: PeerFacts) -> Ending:
-    """RFC 8689 §4.2.1; the next host may promise it."""
+    """Return the failure for a host without REQUIRETLS; the next host may support it (RFC 8689 §4.2.1)."""
     return replace(answered("mailfrom", NO_REQUIRETLS, facts), ours=True)
 
 
@@ -358,7 +357,7 @@ def _unbindable(description: str) -> Ending:
 
 
 def _wrong_family(route: Route, source: str | None) -> Ending:
-    text = f"no mail host of {route.site} has an address of the family of {source}"
+    text = f"no MX host of {route.site} has an address in the same family (IPv4 or IPv6) as source IP {source}"
     return Ending(state="connect", result="error", status="4.4.4", description=text, next_source=True)
 
 

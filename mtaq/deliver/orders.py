@@ -1,8 +1,7 @@
-"""What operators ordered at run time, applied to one message: rewrite rules, suppressions, forced errors, pauses, and
-what they want done about replies.
+"""Apply runtime rules to a message: rewrites, suppressions, forced errors, pauses, and response and flood patterns.
 
-The entries and which of them hold are ``state.control``'s. A rule that makes something of a message that cannot
-be sent delays it: the mistake is the operator's, and no reason to return mail.
+Rule matching lives in ``mtaq.state``. A rewrite that produces an invalid message defers it, because an operator's
+mistake must not bounce mail.
 """
 
 from __future__ import annotations
@@ -32,36 +31,31 @@ from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
 from mtaq.telemetry.vocabulary import DELIVERY_FLOOD
 
-#: What is paused without an end is looked at again so often; ending the pause requeues it.
+#: Recheck interval for indefinitely paused mail. Lifting the pause requeues it immediately.
 PAUSE_LOOK_S = 600.0
-#: Paused mail comes back spread over this share of its wait, and no longer than the time after it.
+#: Paused mail resumes with jitter: this fraction of its wait, up to the maximum.
 SPREAD, LONGEST_SPREAD_S = 0.1, 60.0
 
 FLOODS = counter("mtaq_delivery_floods", "Replies that matched a flood pattern.")
 
 
 class Orders:
-    """The orders that hold.
-
-    Attributes:
-        control: Where they are found.
-    """
+    """Applies the active rules, held in ``control``, to deliveries."""
 
     def __init__(
         self, control: LiveControl, *, events: EventLog, rng: random.Random, on_flood: Callable[[], None]
     ) -> None:
-        """Use *control*; *on_flood* is called when a flood pattern took effect."""
+        """Use the rules in *control*; *on_flood* is called when a flood pattern takes effect."""
         self.control = control
         self._on_flood = on_flood
         self._events = events
         self._rng = rng
 
     def rewritten(self, message: OutboxMessage, options: DeliverOptions) -> OutboxMessage:
-        """
-        Return *message* as the rewrite rules have it, for one attempt.
+        """Return *message* with the rewrite rules applied, for this attempt only.
 
         Raises:
-            HostFailure: They made something of it that cannot be sent.
+            HostFailure: The rewritten message is invalid.
         """
         rewritten = rewrite(self.control, message.envelope, message.recipient, tags=message.tags)
         if rewritten is None:
@@ -73,12 +67,12 @@ class Orders:
             return changed
         except BadMessage as error:
             raise HostFailure(_not_rewritten(f"{error} (by rule {', '.join(rewritten.rules)})")) from error
-        except HostFailure as failure:  # an address that is none
+        except HostFailure as failure:  # invalid address
             ending = replace(failure.ending, state="rewrite", code=451, status="4.3.5", final=False)
             raise HostFailure(ending) from failure
 
     def refusal(self, recipient: Address, sender_domain: str, message: OutboxMessage) -> Ending | None:
-        """Return why *recipient* gets nothing now: it is suppressed, or an error is forced."""
+        """Return a failure if *recipient* is suppressed or matches a forced error, otherwise ``None``."""
         suppression = suppression_for(self.control, recipient, sender_domain=sender_domain, tags=message.tags)
         if suppression is not None:
             text = suppression.reason or "the recipient is on the suppression list"
@@ -96,7 +90,7 @@ class Orders:
         )
 
     def pause(self, way: Way, sender_domain: str, message: OutboxMessage, now: datetime) -> NotYet | None:
-        """Return how long *message* has to wait because of a pause; ``None`` when it need not."""
+        """Return a postponement if a pause applies to *message*, otherwise ``None``."""
         control = self.control
         pause = pause_for(
             control,
@@ -112,11 +106,11 @@ class Orders:
         if pause.expires_at is None or pause.expires_at - now > timedelta(days=1):
             return PAUSE_LOOK_S * self._rng.uniform(0.9, 1.1)
         left_s = max(0.0, (pause.expires_at - now).total_seconds())
-        # To the second, as the queues are, and behind its end.
+        # Delay queues have one-second resolution, so add a second to return after the pause expires.
         return left_s + 1.0 + self._rng.uniform(0.0, min(left_s * SPREAD, LONGEST_SPREAD_S))
 
     def hear(self, ending: Ending, way: Way, message: OutboxMessage) -> Ending:
-        """Return *ending* as operators want it understood; a flood pattern that matches takes effect."""
+        """Trigger matching flood patterns and return *result* as modified by response patterns."""
         if ending.peer is None and ending.state != "connect":
             return ending
         self._flood(ending, way, message)

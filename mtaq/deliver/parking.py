@@ -1,7 +1,7 @@
-"""What may not go yet waits in the delay queues, outside of the prefetch window: why, until when, and what it carries.
+"""Parking: hold messages that cannot be sent yet in the delay queues, outside the prefetch window.
 
-A parked message has the body it came with, so journal and claims know it again; what delivery has to remember of it
-stands in AMQP headers. They also say which site it is for and why it waits, for scans that requeue parked mail.
+The body is unchanged, so the journal and claims still recognize the message. Scheduling state goes in AMQP headers,
+along with the site and reason that requeue scans filter on.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Literal
 
 from mtaq.model.times import format_time, parse_time
 
-#: ``throttle``: its turn under the limits is later. ``full``: more wait for a slow site than fit in memory, or this
-#: process has no descriptor left. ``pause``: an operator, or a flood pattern, wants nothing to go there. ``warm-up``:
-#: today's messages have gone. ``storage``: the message store does not answer.
+#: ``throttle``: rate-limited. ``full``: a slow site's ready queue is full, or file descriptors ran out. ``pause``:
+#: paused by an operator or flood pattern. ``warm-up``: the daily cap is reached. ``storage``: the message store is
+#: unavailable.
 Reason = Literal["throttle", "full", "pause", "warm-up", "storage"]
 REASONS: tuple[Reason, ...] = ("throttle", "full", "pause", "warm-up", "storage")
 
@@ -27,26 +27,26 @@ LINE_HEADER = "parked-line"
 TIMES_HEADER = "parked-times"
 SEEN_HEADER = "parked-seen"
 
-#: On every parked copy; the others are left out where there is nothing to say.
+#: All parking headers; optional ones are omitted when empty.
 HEADERS = (UNTIL_HEADER, REASON_HEADER, SITE_HEADER, SOURCE_HEADER, LINE_HEADER, TIMES_HEADER, SEEN_HEADER)
 
-#: Counted no further: waits have long been the longest then.
+#: The backoff reaches its maximum well before this count.
 _MOST_TIMES = 100
-#: AMQP headers are no place for long texts; a site is the names of all its hosts.
+#: A site name lists all its MX hosts, so it is truncated to keep AMQP headers small.
 _LONGEST = 500
 
 Headers = Mapping[str, str | int | bool]
 
 
 class NotYet(Exception):
-    """A message was not begun, and is to be looked at again later.
+    """No attempt was made, and the message should be parked.
 
     Attributes:
-        wait_s: In how many seconds.
-        reason: Why.
-        line: In which line it has a place; empty for none.
-        site: Where it was to go, when that is known.
-        source: From where, likewise.
+        wait_s: Seconds to wait.
+        reason: Why the message must wait.
+        reservation_key: The schedule in which it reserved a send time; empty if none.
+        site: The destination site, if known.
+        source: The source IP, if known.
     """
 
     def __init__(
@@ -62,14 +62,14 @@ class NotYet(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parked:
-    """What a message that was parked remembers.
+    """Scheduling state saved in a parked message's headers.
 
     Attributes:
-        until: When it was to come back; it may come earlier, when somebody sent it forward.
-        source: From where it was to go; ``None`` when that was open.
-        line: As in ``NotYet``.
-        times: How often in a row it was parked because a site was slow.
-        seen_at: Its first pick-up by delivery.
+        until: The scheduled return time; a flush can return the message earlier.
+        source: The source IP, if one had been chosen.
+        reservation_key: See ``Postponed``.
+        times: Consecutive times the message was parked because the site was slow.
+        seen_at: When a delivery worker first consumed the message.
     """
 
     until: datetime
@@ -80,7 +80,7 @@ class Parked:
 
 
 def read_parked(headers: Headers) -> Parked | None:
-    """Return what *headers* of a consumed message remember; ``None`` when it was not parked."""
+    """Parse the parking headers; return ``None`` if the message was not parked."""
     if UNTIL_HEADER not in headers:
         return None
     try:
@@ -92,14 +92,14 @@ def read_parked(headers: Headers) -> Parked | None:
             times=min(max(times, 0), _MOST_TIMES) if isinstance(times, int) else 0,
             seen_at=parse_time(str(headers[SEEN_HEADER])),
         )
-    except (KeyError, ValueError):  # not ours, then
+    except (KeyError, ValueError):  # not written by mtaq
         return None
 
 
 def parked_headers(
     why: NotYet, until: datetime, seen_at: datetime, before: Parked | None
 ) -> dict[str, str | int | bool]:
-    """Return the headers of a message that is parked *until* then, and was parked *before* or not."""
+    """Return the headers for parking a message until *until*; *previous* is its last parking state."""
     headers: dict[str, str | int | bool] = {
         UNTIL_HEADER: format_time(until),
         REASON_HEADER: why.reason,
@@ -116,10 +116,10 @@ def parked_headers(
 
 
 def site_headers(site: str) -> dict[str, str | int | bool]:
-    """Return what a message that is tried again remembers of where it goes, for scans that requeue mail."""
+    """Return the header that lets requeue scans select a deferred message by site."""
     return {SITE_HEADER: site[:_LONGEST]} if site else {}
 
 
 def carried_headers(headers: Headers) -> dict[str, str | int | bool]:
-    """Return what a parked message still has to remember when it goes back as it came."""
+    """Return the parking headers to preserve when a message is republished unchanged."""
     return {name: headers[name] for name in HEADERS if name in headers}

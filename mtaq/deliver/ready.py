@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Ready queues: which job may wait in one, and how many connections does it get?
+"""Ready queue admission and connection pool sizing.
 
-A *ready queue* holds the jobs that may share connections, and knows those connections; a *group* is all queues under
-one cap on connections. Decides only: connections are opened, and jobs are carried, by ``mtaq.deliver.dispatch``.
+A *ready queue* holds jobs that can share connections. A *connection group* is the set of queues under one connection
+cap. This module only makes decisions; ``dispatch`` opens the connections and runs the jobs.
 """
 
 from __future__ import annotations
@@ -29,34 +29,34 @@ from mtaq.smtp.client_commands import Transaction
 from mtaq.state.kinds.throttle import LimitsInForce
 from mtaq.state.kinds.warm_up import DailyCap
 
-#: Under a rate, so much time's worth of messages is held ready: the delay queues are precise to two seconds.
+#: Seconds' worth of rate-limited mail kept in memory, matching the precision of the delay queues.
 READY_S: Final = 2.0
-#: And no more than this.
+#: Maximum rate-limited messages kept in memory per queue.
 MOST_READY: Final = 50
-#: A message whose turn is further away than this is not held for it.
+#: A message that must wait longer than this is parked instead of held in memory.
 HOLD_S: Final = 5.0
-#: Nobody is sent away for less: the delay queues could not keep it.
+#: The shortest delay that the delay queues can honor.
 SHORTEST_S: Final = 2.0
-#: No line is longer, though some message's patience may be.
+#: The furthest ahead that a send time can be reserved, regardless of message expiry.
 LONGEST_S: Final = 366 * 86_400.0
-#: When memory is short, a site without rates holds what it can send in this time, but always a few messages. The slow
-#: ones together hold a quarter of the prefetch, however many they are.
+#: Under congestion, an unthrottled site may hold as much mail as it can send in ``SLOW_S``, and at least a few
+#: messages. All slow sites together may hold a quarter of the prefetch.
 SLOW_S: Final = 20.0
 FEW: Final = 20
 SLOW_SHARE: Final = 0.25
-#: Connections of a site that never answered a message, which may be a tarpit; with memory short, one.
+#: Connection limit until a site answers its first message, in case it is a tarpit. Under congestion the limit is one.
 UNPROVEN: Final = 2
-#: Slow is a site whose first message has waited so long while it said nothing; and so long although it answers others.
+#: How long the oldest job must wait before a site counts as slow: if the site is silent, and if it is replying.
 JUDGED_AFTER_S: Final = 3.0
 LATE_S: Final = 10.0
-#: A site is not slow when we are: when this process has no time left, and so much of what it does for the site is
-#: sending. Sending mail away then costs the time in which it could go.
+#: A CPU-bound process that sends at least this fraction of a site's jobs is itself the bottleneck. Parking more mail
+#: would only take CPU time away from sending.
 OUR_FAULT: Final = 0.1
-#: A connection works at least so long before it is closed for the sake of another process.
+#: Minimum lifetime of a connection before it yields to another process.
 SLICE_S: Final = 1.0
-#: How often it is looked whether other processes want a connection, or have one to spare.
+#: How often to check whether other processes need or have released a connection.
 CLAIM_RETRY_S: Final = 0.25
-#: Waits of what a slow site has no room for; doubled each time, up to the last.
+#: Initial and maximum parking delay for a slow site's overflow; the delay doubles each time.
 FULL_S, FULL_LONGEST_S = 15.0, 300.0
 
 QueueKey = tuple[str | None, Demand, Route, LimitsInForce, DailyCap | None]
@@ -64,18 +64,18 @@ QueueKey = tuple[str | None, Demand, Route, LimitsInForce, DailyCap | None]
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """One transaction that waits for a connection.
+    """A transaction waiting for a connection.
 
     Attributes:
-        transaction: With one forward-path.
-        deadline: The loop's time at which the attempt must have ended.
-        patience_s: Seconds after which its message would have expired.
-        parked: What it remembers of waiting in the delay queues; ``None`` when it did not.
-        early_s: How much too early it came back from there; at most 0 when it did not.
-        done: Where its ending goes.
-        since: The loop's time at which it came.
-        stale: How many reused connections failed under it.
-        urgent: It passes those that are not.
+        transaction: A single-recipient transaction.
+        deadline: Event loop time by which the attempt must finish.
+        expires_in_s: Seconds until the message expires.
+        parked: State saved when the message was last parked, if it was.
+        early_s: Seconds by which it returned ahead of schedule; 0 or less if it did not.
+        future: Receives the attempt result.
+        queued_at: Event loop time at which the job was queued.
+        stale_count: Number of stale pooled connections it has hit.
+        urgent: Whether it goes ahead of normal-priority jobs.
     """
 
     transaction: Transaction
@@ -90,11 +90,11 @@ class Job:
 
     @property
     def size_bytes(self) -> int:
-        """Of its content."""
+        """The size of the message content."""
         return self.transaction.size_bytes
 
     def end(self, how: Ending | Exception) -> None:
-        """Return *how* it ended to its caller, unless that has given up."""
+        """Resolve the job's future, unless it is already done or cancelled."""
         if self.done.done():
             return
         if isinstance(how, Ending):
@@ -103,17 +103,17 @@ class Job:
             self.done.set_exception(how)
 
     def has_place(self, line: bytes) -> bool:
-        """Does it come back for its place in *line*?"""
+        """Return whether the message was parked with a reservation under this key."""
         return bool(line) and self.parked is not None and self.parked.line == line
 
 
 class Jobs:
-    """Jobs in the order in which they begin: urgent ones first, but now and then one of the others."""
+    """A two-level priority queue: urgent jobs go first, but normal jobs get a periodic turn."""
 
     def __init__(self) -> None:
         self._urgent: deque[Job] = deque()
         self._others: deque[Job] = deque()
-        self._passed = 0  # urgent ones since one of the others had its turn
+        self._passed = 0  # urgent jobs since the last normal one
 
     def __len__(self) -> int:
         return len(self._urgent) + len(self._others)
@@ -126,35 +126,35 @@ class Jobs:
 
     @property
     def urgent(self) -> int:
-        """How many are urgent."""
+        """The number of urgent jobs."""
         return len(self._urgent)
 
     @property
     def oldest(self) -> Job:
-        """The one that has waited longest of those that are not urgent, if there are any."""
+        """The oldest normal job or, if there is none, the newest urgent job."""
         return self._others[0] if self._others else self._urgent[-1]
 
     @property
     def first(self) -> Job:
-        """The one that begins next."""
+        """The next job to run."""
         return self._next_line()[0]
 
     def add(self, job: Job) -> None:
-        """Put *job* behind its like."""
+        """Add *job* at the back of its priority level."""
         (self._urgent if job.urgent else self._others).append(job)
 
     def put_back(self, job: Job) -> None:
-        """Put *job* before its like."""
+        """Add *job* at the front of its priority level."""
         (self._urgent if job.urgent else self._others).appendleft(job)
 
     def take_first(self) -> Job:
-        """Take out the one that begins next."""
+        """Remove and return the next job to run."""
         job = self._next_line().popleft()
         self._passed = self._passed + 1 if job.urgent and self._others else 0
         return job
 
     def take_last(self) -> Job:
-        """Take out the one that would begin last."""
+        """Remove and return the job that would run last."""
         return (self._others or self._urgent).pop()
 
     def _next_line(self) -> deque[Job]:
@@ -163,15 +163,15 @@ class Jobs:
 
 @dataclass(eq=False, slots=True)
 class Group:
-    """Every connection under one cap.
+    """The ready queues that share a connection cap.
 
     Attributes:
-        counter: Under what the processes of the instance count them together.
-        cap: Of them; ``None`` for what the configuration says, 0 for none.
-        connections: Of this process, being opened ones included.
-        leaving: Of those, which close so that other processes have a share.
-        full_until: No connection is opened before: others have them all.
-        wanted: Does another process want one, as far as was seen at ``asked_at``?
+        counter: Key of the cross-process connection count.
+        cap: Connection limit; ``None`` for the configured default, 0 for unlimited.
+        connections: This process's connections, including those being opened.
+        yielding: Connections that are closing in favor of other processes.
+        full_until: When to try again after other processes used up the cap.
+        share_requested: Whether another process needed a connection as of ``checked_at``.
     """
 
     counter: bytes
@@ -184,12 +184,12 @@ class Group:
     queues: dict[QueueKey, ReadyQueue] = field(default_factory=dict)
 
     def most(self, options: DeliverOptions) -> float:
-        """Return how many connections there may be, in all processes together."""
+        """Return the connection limit across all processes."""
         cap = options.delivery_connections_per_site if self.cap is None else self.cap
         return cap or math.inf
 
     def owes(self, since: float, now: float, options: DeliverOptions, meters: Meters) -> bool:
-        """Should a connection that works *since* then close, because another process has less than its share?"""
+        """Return whether a connection opened at *since* should close to give another process its share."""
         if meters.processes == 1 or now - since < SLICE_S:
             return False
         if self.connections - len(self.leaving) <= self.most(options) / meters.processes:
@@ -202,29 +202,29 @@ class Group:
 
 @dataclass(eq=False, slots=True)
 class ReadyQueue:
-    """Jobs that may share connections, and those connections.
+    """Jobs that can share connections, and their connection pool. Times are event loop times.
 
     Attributes:
-        is_current: Was a job put in since limits were last changed?
-        since: When it was made.
-        connections: Those that are ready for work or working, each with the loop's time when it was opened.
+        is_current: Whether a job was added since the limits last changed.
+        since: When the queue was created.
+        connections: Open connections and when each was opened.
         opening: Connections being opened.
-        without_slot: Of those, how many wait until the instance may have one more.
-        idle: Connections without work, the most recently used last; true wakes one to work, false to close.
-        woken: Of those, how many have been woken and did not yet take a job.
-        ceiling: No more connections than this until ``ceiling_until``.
-        held_until: No message begins before, by its limits.
-        closed_until: No connection is opened before, by its limits.
-        busy: Jobs that are being carried.
-        moved_at: When a job was last taken up after a rest, or ended.
-        speed: Jobs a second, lately, while others waited.
-        late_s: How long its oldest job had waited at the last look; 0 when none did, or it may not be judged yet.
-        turned_away: For want of room, since the last look.
-        away: Jobs that were sent away for want of room, and did not come back to this process.
-        answered: Jobs that ended with a reply; ``answered_at`` is the loop's time of the last one.
-        done: Jobs carried since the last look.
-        pace: Jobs a second, lately.
-        room: Jobs it may hold while memory is short, those being carried included.
+        without_slot: How many of those are waiting for an instance-wide slot.
+        idle: Wake-up futures of idle connections, most recently used last; true means work, false means close.
+        woken: Connections that were woken but have not taken a job yet.
+        ceiling: Temporary connection limit, valid until ``ceiling_until``.
+        held_until: When the rate limits next allow a message.
+        closed_until: When the rate limits next allow a connection.
+        busy: Jobs in progress.
+        progress_at: When a job last finished, or started after an idle period.
+        backlog_throughput: Smoothed jobs per second, measured only while there is a backlog.
+        late_s: Wait of the oldest job at the last update; 0 if below the threshold.
+        overflow_count: Jobs parked for lack of capacity since the last update.
+        parked_count: Jobs parked for lack of capacity that have not returned to this process.
+        reply_count: Jobs that got a reply, most recently at ``last_reply_at``.
+        completed_count: Jobs completed since the last update.
+        throughput: Smoothed jobs per second.
+        capacity: Maximum jobs under congestion, including those in progress.
     """
 
     group: Group
@@ -257,15 +257,15 @@ class ReadyQueue:
     turned_away: int = 0
     away: int = 0
 
-    # How many connections?
+    # Pool sizing.
 
     @property
     def starves(self) -> bool:
-        """Is there work, and no connection to do it?"""
+        """Whether the queue has jobs but no connection."""
         return bool(self.jobs) and not (self.connections or self.opening)
 
     def may_open_one(self, now: float, options: DeliverOptions, *, crowded: bool) -> bool:
-        """Is there work for one more connection, and may this process open it?"""
+        """Return whether another connection is both needed and allowed."""
         group, connections = self.group, len(self.connections) + self.opening
         return (
             len(self.jobs) > self.opening + self.woken
@@ -277,58 +277,55 @@ class ReadyQueue:
         )
 
     def most_connections(self, now: float, *, crowded: bool) -> int:
-        """Return how many connections it has earned: what never answers must not double them, nor fill the memory."""
+        """Return the slow-start connection limit, which keeps unresponsive sites from tying up resources."""
         if crowded and now - max(self.answered_at, self.since) >= JUDGED_AFTER_S:
             return 1
         return max(1 if crowded else UNPROVEN, 2 * self.answered)
 
     def wake_one(self, *, to_work: bool) -> bool:
-        """Wake a connection that rests, to work or to close; false when none does."""
+        """Wake an idle connection to work or to close; return false if none is idle."""
         if not self.idle:
             return False
-        self.idle.pop(-1 if to_work else 0).set_result(to_work)  # those used longest ago may grow old and close
+        self.idle.pop(-1 if to_work else 0).set_result(to_work)  # reuse the newest so that the oldest can time out
         self.woken += 1
         return True
 
     def should_yield(self, now: float, options: DeliverOptions) -> bool:
-        """Has another queue under the same cap no connection, and can it have none while one of these works on?"""
+        """Return whether a connection should close so that a starved queue in the group can open one."""
         group = self.group
         if len(group.queues) == 1 or (group.connections < group.most(options) and now >= group.full_until):
             return False
         return any(other.starves and now >= other.held_until for other in group.queues.values())
 
-    # How many jobs?
+    # Admission control.
 
     @property
     def held(self) -> int:
-        """How many jobs wait here or are being carried."""
+        """The number of waiting and running jobs."""
         return len(self.jobs) + self.busy
 
     def messages_per_connection(self, options: DeliverOptions) -> int:
-        """Return how many messages a connection carries."""
+        """Return the maximum number of messages per connection."""
         limit = self.limiter.limits.messages_per_connection
         return int(limit.amount) if limit and limit.amount else options.delivery_messages_per_connection
 
     def interval_s(self, job: Job, options: DeliverOptions) -> float:
-        """Return how far apart messages like *job*'s can go; 0 without rates."""
+        """Return the minimum interval between messages of this job's size, or 0 without rate limits."""
         return self.limiter.interval_s(job.size_bytes, self.messages_per_connection(options))
 
     @property
     def is_slow(self) -> bool:
-        """Did it keep its messages waiting, and hardly take any?"""
+        """Whether jobs are overdue and throughput is close to zero."""
         return self.late_s > 0 and self.speed * SLOW_S < FEW
 
     def look(self, seconds: float, *, now: float, crowded: bool, few: float = FEW, strained: bool = False) -> None:
-        """See how fast it is, *seconds* after the last look; when memory is short, it may hold so much and no more.
-
-        *strained* is a process that has no time left.
-        """
+        """Update the throughput estimates for the last *seconds*, and limit the capacity under congestion."""
         rate = self.done / seconds
         self.pace += (rate - self.pace) * 0.3
-        if self.jobs or self.turned_away:  # else it was not to be seen how fast it could be
+        if self.jobs or self.turned_away:  # only a backlog reveals the site's maximum rate
             self.speed += (rate - self.speed) * (0.3 if self.speed else 1.0)
         waited_s = now - self.jobs.oldest.since if self.jobs else 0.0
-        if self.busy:  # what is under way and does not come to its end waits as well
+        if self.busy:  # stalled transactions count as waiting too
             waited_s = max(waited_s, now - self.moved_at)
         is_silent = now - max(self.answered_at, self.since) >= JUDGED_AFTER_S
         self.late_s = waited_s if waited_s >= (JUDGED_AFTER_S if is_silent else LATE_S) else 0.0
@@ -339,12 +336,12 @@ class ReadyQueue:
         self.done = self.turned_away = 0
 
     def objection(self, job: Job, options: DeliverOptions, rng: random.Random) -> NotYet | None:
-        """Return why *job* cannot wait here; ``None`` when it can."""
+        """Return a postponement if *job* cannot be queued, otherwise ``None``."""
         limits, held = self.limiter.limits, len(self.jobs)
         if self.limiter.day_is_full:
             return self.not_yet(0.0, "warm-up")
         if job.urgent and self.jobs.urgent < FEW:
-            return None  # not behind the line of those that wait elsewhere; it takes the next turn there is
+            return None  # urgent mail bypasses the reservations of parked mail
         interval_s = self.interval_s(job, options) if self.limiter.line else 0.0
         if limits.ready_messages is not None and 0 < limits.ready_messages.amount <= held:
             return self.sent_away(job, interval_s) if interval_s else self.full(job, rng)
@@ -356,7 +353,7 @@ class ReadyQueue:
         limiter = self.limiter
         room = min(max(limiter.burst, math.ceil(READY_S / interval_s)), MOST_READY)
         if job.has_place(limiter.line):
-            if job.early_s > SHORTEST_S:  # somebody sent it forward, and the limits are what they were
+            if job.early_s > SHORTEST_S:  # flushed early, but the limits are unchanged
                 return self.not_yet(job.early_s, "throttle", line=limiter.line)
             return None if len(self.jobs) < 2 * room else self.full(job, rng)
         if len(self.jobs) < room and limiter.ahead_s() <= READY_S:
@@ -364,17 +361,17 @@ class ReadyQueue:
         return self.sent_away(job, interval_s)
 
     def put_off(self, job: Job, wait_s: float, options: DeliverOptions) -> NotYet | None:
-        """Return how *job*, the first, waits elsewhere for a turn so far away; ``None`` when it can be held here."""
+        """Return a postponement if *wait_s* is too long to hold *job* in memory, otherwise ``None``."""
         if wait_s <= HOLD_S:
             return None
-        if job.urgent:  # not behind the line, in which a newsletter may have hours
+        if job.urgent:  # skip the reservations, which bulk mail may have filled for hours
             return self.not_yet(wait_s, "throttle")
         if job.has_place(self.limiter.line):
             return self.not_yet(wait_s, "throttle", line=self.limiter.line)
         return self.sent_away(job, self.interval_s(job, options))
 
     def sent_away(self, job: Job, takes_s: float) -> NotYet:
-        """Return *job*'s place in the line, or the end of its message's life."""
+        """Postpone *job* to the next free send time, or to its expiry if that comes first."""
         limiter = self.limiter
         patience_s = min(max(SHORTEST_S, job.patience_s), LONGEST_S)
         place_s = limiter.place(takes_s=takes_s, not_before_s=max(SHORTEST_S, limiter.ahead_s()), within_s=patience_s)
@@ -383,9 +380,9 @@ class ReadyQueue:
         return self.not_yet(place_s, "throttle", line=limiter.line)
 
     def full(self, job: Job, rng: random.Random) -> NotYet:
-        """Say that there is no room for *job*; a place in the line that it has is kept.
+        """Postpone *job* because the queue is full, keeping any reservation.
 
-        Each time it waits longer, but not so long that the site would have nothing to do.
+        The delay grows each time, but is capped so that the site does not run out of work.
         """
         times = job.parked.times if job.parked is not None else 0
         self.turned_away += 1
@@ -395,5 +392,5 @@ class ReadyQueue:
         return self.not_yet(wait_s, "full", line=self.limiter.line if job.has_place(self.limiter.line) else b"")
 
     def not_yet(self, wait_s: float, reason: Reason, *, line: bytes = b"") -> NotYet:
-        """Say that a job has to wait elsewhere."""
+        """Return a postponement for this queue's site and source IP."""
         return NotYet(wait_s, reason, line=line, site=self.route.site, source=self.source)

@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Logs and counts what became of messages: one line and one count for each attempt."""
+"""Log events and metrics for delivery attempts."""
 
 from __future__ import annotations
 
@@ -36,44 +36,44 @@ from mtaq.telemetry.vocabulary import (
     Fields,
 )
 
-ATTEMPTS: Final = counter("mtaq_deliveries", "Attempts to deliver a message.", ("outcome",))
+ATTEMPTS: Final = counter("mtaq_deliveries", "Delivery attempts, by outcome.", ("outcome",))
 _OUTCOMES: Final = {"delivered": DELIVERY_DELIVERED, "deferred": DELIVERY_DEFERRED, "failed": DELIVERY_FAILED}
 
 REDELIVERED: Final = counter(
-    "mtaq_delivery_redelivered", "Messages that the broker handed out again, by what is known of the first time.",
+    "mtaq_delivery_redelivered", "Messages redelivered by the broker, by what is known of the earlier attempt.",
     ("outcome",),
 )  # fmt: skip
 _REDELIVERED: Final = {outcome: REDELIVERED.labels(outcome) for outcome in ("known", "not-sent", "unknown")}
 
-NOTICES: Final = counter("mtaq_notices", "Notices to senders (RFC 3464).", ("kind",))
+NOTICES: Final = counter("mtaq_notices", "Bounces and other DSNs generated (RFC 3464).", ("kind",))
 _NOTICES: Final = {kind: NOTICES.labels(kind) for kind in ("failure", "delay", "success")}
 
-PARKED: Final = counter("mtaq_delivery_parked", "Messages sent back to wait, which is no attempt.", ("reason",))
+PARKED: Final = counter("mtaq_delivery_parked", "Messages parked without a delivery attempt.", ("reason",))
 _PARKED: Final = {reason: PARKED.labels(reason) for reason in REASONS}
 
 _SUBJECT: Final = re.compile(rb"\n(?i:subject)[ \t]*:([^\n]*+(?:\n[ \t][^\n]*+)*+)")
 
-#: How often it is logged that messages of a site wait for their turn, and how many sites are remembered for that.
+#: Throttling is logged once per interval per site, tracking at most this many sites.
 TELL_S: Final = 60.0
 MOST_TOLD: Final = 1000
 
 
-#: Why a message may have been sent before: its content was going out when a process died, or another instance had it.
+#: Why a message may already have been sent: a process died while sending it, or another instance consumed it.
 Doubt = Literal["interrupted", "elsewhere"]
 
 
 class Reporter:
-    """Reports outcomes, and what has to wait."""
+    """Logs and counts delivery outcomes and parked messages."""
 
     def __init__(self, events: EventLog, *, now: Callable[[], float]) -> None:
-        """*now* is a clock in seconds that nobody sets back."""
+        """Log to *events*; *now* is a monotonic clock in seconds."""
         self._events = events
         self._now = now
         self._counts = {word: TurnCounter(ATTEMPTS.labels(word)) for word in _OUTCOMES}
         self._told: dict[tuple[str, str | None], float] = {}
 
     def parked(self, work: Work, why: NotYet, until: datetime) -> None:
-        """Log and count that a message waits *until* then."""
+        """Log and count a parked message."""
         _PARKED[why.reason].inc()
         message = work.message
         self._events.write(
@@ -100,7 +100,7 @@ class Reporter:
         return True
 
     def redelivered(self, message: OutboxMessage, sent: Literal[True] | Doubt | None) -> None:
-        """Count that the broker handed out *message* again, and log it if that may cause a second mail."""
+        """Count a broker redelivery, and log it if it may cause duplicate mail."""
         _REDELIVERED["known" if sent is True else "unknown" if sent else "not-sent"].inc()
         if sent and sent is not True:
             self._events.write(
@@ -113,7 +113,7 @@ class Reporter:
             )
 
     def duplicate(self, message: OutboxMessage, outcome: str) -> None:
-        """Log that *message* came again after its outcome."""
+        """Log the redelivery of a message that already has an outcome."""
         self._events.write(
             DELIVERY_DUPLICATE,
             message_id=message.message_id,
@@ -124,7 +124,7 @@ class Reporter:
         )
 
     def report(self, work: Work, ending: Ending, outcome: Outcome) -> None:
-        """Log and count what an attempt came to."""
+        """Log and count the outcome of an attempt."""
         message, result, peer, word = work.message, outcome["result"], ending.peer, outcome["outcome"]
         fields: Fields = {
             "message_id": message.message_id,
@@ -172,8 +172,8 @@ class Reporter:
 
 
 def _subject(message: OutboxMessage, top: bytes) -> object:
-    """Return the subject as it is sent: a script may have changed it since it was described."""
-    if not top:  # only the message store has it
+    """Return the outgoing subject, which a consumer script may have changed since it was extracted."""
+    if not top:  # the headers are only in the message store
         described = message.properties.get("extracted")
         return described.get("subject") if isinstance(described, dict) else None
     found = _SUBJECT.search(b"\n" + top)
@@ -186,10 +186,10 @@ def _subject(message: OutboxMessage, top: bytes) -> object:
 
 
 def _detail(work: Work, dialogue: Sequence[Piece]) -> Detail:
-    """Return what the history has beyond the log: how a script returned the message, and what was said."""
+    """Return the extra data for the message history: the outbox message and the SMTP transcript."""
     message, headers, top = work.message, work.consumed.headers, top_of(work.message.content)
     subject = _subject(message, top)
-    if message.attempts or UNTIL_HEADER in headers:  # known since it came the first time
+    if message.attempts or UNTIL_HEADER in headers:  # the message itself was recorded on first delivery
         return Detail(headers, dialogue=dialogue, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0

@@ -1,9 +1,8 @@
-"""Which of the waiting mail is meant, and how it is requeued: to be attempted now, whatever it waits for.
+"""Select mail in the delay queues and requeue it for immediate delivery.
 
-Mail waits in the delay queues for a reason: delivery parked it (``deliver.parking``), it failed and is tried again, or
-its sender scheduled it. What is requeued keeps body and ``message_id``, so journal and claims know it; a header
-says that its time counts for nothing this once. Limits and pauses hold as ever: where they are what they were, it is
-parked again, with the place that it had. Decides only; never fails on what somebody else published.
+Delayed mail is parked, deferred, or scheduled by its sender. A requeued message keeps its body and ``message_id``, so
+the journal and claims recognize it, and gets a header that overrides its due time once. Limits and pauses still apply:
+if they are unchanged, it is parked again with the same reservation. Malformed messages never raise here.
 """
 
 from __future__ import annotations
@@ -20,21 +19,21 @@ from mtaq.deliver.parking import REASON_HEADER, REASONS, SITE_HEADER, SOURCE_HEA
 from mtaq.model.parcel import OUTBOX_TYPE, Parcel, Waiting, copied
 from mtaq.smtp.grammar import parse_mailbox
 
-#: AMQP header: attempt it now, whatever ``nextattempt`` says.
+#: AMQP header that requests an immediate attempt regardless of ``nextattempt``.
 REQUEUE_HEADER = "forward"
-#: Headers of what has to be published again on the way, and is not meant.
+#: Headers added to unselected messages that a scan has to republish.
 AGAIN = {REDELIVERED_HEADER: True}
 
 Cause = Literal["throttle", "full", "pause", "warm-up", "storage", "retry", "scheduled", "other"]
 CAUSES: tuple[Cause, ...] = (*REASONS, "retry", "scheduled", "other")
-"""Why mail waits. ``scheduled``: its sender wants it sent later. ``other``: another process worked on it."""
+"""Why mail is waiting. ``scheduled``: delayed by its sender. ``other``: it was claimed by another process."""
 
-#: What is meant when nothing is said of causes: the sender's wishes are left alone.
+#: By default, mail scheduled by its sender is not requeued.
 USUAL: frozenset[Cause] = frozenset((*REASONS, "retry", "other"))
 
 
 class WaitingMail:
-    """What is known of a message that waits. The body is read when it is asked for, and once."""
+    """A view of a queued message that parses the body lazily."""
 
     def __init__(self, waiting: Waiting) -> None:
         self.waiting = waiting
@@ -42,7 +41,7 @@ class WaitingMail:
 
     @functools.cached_property
     def properties(self) -> Mapping[str, Any]:
-        """Its JSON object; empty when it is none."""
+        """The message JSON, or an empty mapping if the body is not a JSON object."""
         try:
             found = orjson.loads(self.waiting.body)
         except orjson.JSONDecodeError:
@@ -51,7 +50,7 @@ class WaitingMail:
 
     @functools.cached_property
     def cause(self) -> Cause:
-        """Why it waits."""
+        """Why the message is waiting."""
         reason = self.headers.get(REASON_HEADER)
         for known in REASONS:
             if reason == known:
@@ -62,42 +61,42 @@ class WaitingMail:
 
     @property
     def site(self) -> str:
-        """Where it was to go, the names of all mail hosts; empty when it never came so far."""
+        """The destination site (its MX hostnames); empty if the message was never routed."""
         return str(self.headers.get(SITE_HEADER, ""))
 
     @property
     def source(self) -> str | None:
-        """From which address it was to go; ``None`` when that was open."""
+        """The source IP, if one had been chosen."""
         return str(self.headers[SOURCE_HEADER]) if SOURCE_HEADER in self.headers else None
 
     @property
     def recipient(self) -> str:
-        """Its forward-path as written; empty when it has none."""
+        """The recipient as written; empty if missing."""
         found = self.properties.get("recipient")
         return found if isinstance(found, str) else ""
 
     @property
     def domain(self) -> str:
-        """Of the forward-path, in A-labels; empty when it has none."""
+        """The recipient domain in A-labels; empty if missing."""
         return domain_of(self.recipient)
 
     @property
     def id(self) -> str:
-        """Our message-id, or empty."""
+        """The mtaq message ID; empty if missing."""
         found = self.properties.get("message-id")
         return found if isinstance(found, str) else self.waiting.correlation_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """Conditions; what is ``None`` or empty says nothing, and all others must hold.
+    """Criteria for selecting waiting mail. All criteria that are set must match.
 
     Attributes:
-        site: Name of a site, of one of its mail hosts, or ``*.example.com`` for any host below that.
-        domain: Of the forward-path, in A-labels; ``*.example.com`` for any below that.
-        source: One of our addresses.
-        causes: Why it waits.
-        ids: Our message-ids.
+        site: A site name, one of its MX hosts, or a wildcard such as ``*.example.com``.
+        domain: A recipient domain in A-labels, or a wildcard.
+        source: A source IP.
+        causes: Reasons for waiting.
+        ids: mtaq message IDs.
     """
 
     site: str | None = None
@@ -107,7 +106,7 @@ class Wanted:
     ids: frozenset[str] = frozenset()
 
     def covers(self, mail: WaitingMail) -> bool:
-        """Is *mail* meant?"""
+        """Return whether *mail* matches the filter."""
         if self.site is not None and not names_site(self.site, mail.site):
             return False
         if self.source is not None and self.source != mail.source:
@@ -119,28 +118,28 @@ class Wanted:
         return not self.ids or mail.id in self.ids
 
     def choose(self, waiting: Waiting) -> Parcel | None:
-        """Return what is published in the place of *waiting*; for ``Broker.scan``."""
+        """``Broker.scan`` callback: return the message to republish, or ``None`` if it does not match."""
         return requeued(waiting) if self.covers(WaitingMail(waiting)) else None
 
 
 def requeued(waiting: Waiting) -> Parcel:
-    """Return *waiting* as it is requeued."""
+    """Return a copy of the message, marked for immediate delivery."""
     return copied(waiting, {**waiting.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}, type=OUTBOX_TYPE)
 
 
 def names_site(name: str, site: str) -> bool:
-    """Does *name* (of a site, of a host, or a wildcard) mean *site*?"""
+    """Return whether *name* (a site, MX host or wildcard) matches *site*."""
     name, site = name.lower(), site.lower()
     return bool(site) and (name == site or any(covers_name(name, host) for host in site.split(",")))
 
 
 def covers_name(pattern: str, name: str) -> bool:
-    """Is *name* the domain *pattern*, or below it when it begins with ``*.``?"""
+    """Return whether *name* equals *pattern* or is a subdomain of a ``*.`` pattern."""
     return name.endswith(pattern[1:]) and len(name) >= len(pattern) if pattern.startswith("*.") else name == pattern
 
 
 def domain_of(recipient: str) -> str:
-    """Return the domain of a forward-path as written; empty when it is none."""
+    """Return the normalized domain of a recipient address."""
     return _domain_of(recipient.rpartition("@")[2])
 
 

@@ -1,12 +1,13 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What follows from an outcome, in the order of safety: journal, results confirmed, settled, and only then the ack.
+"""Publish the retries, bounces and results of an outcome in a crash-safe order.
 
-Everything is computed from the outcome in the journal, so after a crash it is done again exactly so: the retry copy has
-the same body and the same AMQP ``message_id``, and a second one is recognised. That a message without ``message_id``
-was sent back to wait is in the journal too: its copy gets an id that the original has not. While broker or journal are
-away everything is tried again, ever more slowly, as long as the process lives; the outbox message stays unacknowledged
-meanwhile. What the broker refuses for good (no such queue, too large) goes to the dead queue with the reason, at worst
-as it came, so that nothing is lost and nothing holds its place for ever.
+The order is: write the journal, wait for publisher confirms, settle the journal entry, acknowledge. All messages are
+derived from the journaled outcome, so after a crash they are rebuilt with the same body and AMQP ``message_id`` and
+recognized as duplicates. Parking a message without ``message_id`` is journaled too, because its copy gets a new ID.
+
+While the broker or journal is unavailable, operations are retried indefinitely with backoff and the outbox message
+stays unacknowledged. A permanently rejected publish (missing queue, too large) is dead-lettered with the reason,
+falling back to the original message, so mail is neither lost nor stuck.
 """
 
 from __future__ import annotations
@@ -52,22 +53,22 @@ from mtaq.telemetry.vocabulary import DELIVERY_HELD, OUTBOX_DEAD
 T = TypeVar("T")
 
 PUBLISH_TIMEOUT_S: Final = 30.0
-#: Waits between tries; the last repeats.
+#: Retry delays; the last one repeats.
 BACKOFF_S: Final[tuple[float, ...]] = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
-#: Offers of a retry copy until its refusal is believed: two minutes, which a queue that is full for now gets over.
+#: Rejected publishes before giving up: about two minutes, enough for a briefly full queue to drain.
 MAX_REFUSALS: Final = 10
-#: Reasons go into an AMQP header.
+#: Reasons are truncated to fit in an AMQP header.
 MAX_REASON: Final = 500
-#: AMQP's own limit, in octets.
+#: The AMQP limit, in bytes.
 MAX_CORRELATION_ID: Final = 255
 
 
 @dataclass(slots=True)
 class Work:
-    """One queue message in flight, whose key is claimed.
+    """An outbox message that this process has claimed.
 
     Attributes:
-        number: Which one it is of equal ones without AMQP ``message_id``, which share their key; 0 for one with.
+        number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
     """
 
     consumed: Consumed
@@ -76,17 +77,17 @@ class Work:
     number: int = 0
 
     def identify(self, outcome: Outcome) -> None:
-        """Note in *outcome* what distinguishes this message from others with its key."""
+        """Add the fields to *outcome* that distinguish this message from others with the same key."""
         outcome["number"], outcome["identity"] = self.number, uuid.uuid4().hex
 
     @property
     def priority(self) -> int:
-        """Return how urgent it is: as it was published, or else as its JSON says."""
+        """The AMQP priority, falling back to the priority in the JSON."""
         return self.consumed.priority or min(max(self.message.priority, 0), 255)
 
 
 class Results:
-    """Publishes what follows from outcomes."""
+    """Journals outcomes and publishes their retries, bounces and results."""
 
     def __init__(
         self,
@@ -108,7 +109,7 @@ class Results:
         self._sleep = sleep
 
     async def record(self, work: Work, outcome: Outcome) -> None:
-        """Make *outcome* safe; insists until the journal has it."""
+        """Write *outcome* to the journal, retrying until it is durable."""
         message = _changed(work, outcome) if "changes" in outcome else work.message
         queues = self._queues(message, outcome)
         settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
@@ -116,16 +117,16 @@ class Results:
         await self._insist(self._journal.record, work.key, outcome, settled=settled)
 
     async def look_up(self, key: bytes) -> JournalEntry | None:
-        """Return what the journal has under *key*; insists until it answers."""
+        """Return the journal entry for *key*, retrying until the journal is available."""
         return await self._insist(self._journal.look_up, key)
 
     async def finish(self, work: Work, outcome: Outcome) -> None:
-        """Do what follows from *outcome*, which is in the journal."""
+        """Publish the messages for a journaled *outcome* and settle its entry."""
         if outcome["outcome"] == "parked":
             await self._publish_parked(work, outcome)
             self._journal.settle(work.key)
             return
-        homeless: list[str | None] = []  # why something could not be put anywhere
+        homeless: list[str | None] = []  # publishes that even the dead-letter queue rejected
         if "changes" in outcome:
             work = replace(work, message=_changed(work, outcome))
         if outcome["outcome"] == "deferred":
@@ -148,7 +149,7 @@ class Results:
             self._journal.settle(work.key)
 
     def _queues(self, message: OutboxMessage, outcome: Outcome) -> list[str]:
-        """Return where the result goes."""
+        """Return the queues that receive the result."""
         names, chosen = self._names, message.queues
         if outcome["outcome"] == "deferred":
             wanted = [chosen.get("retry", names.retry)]
@@ -159,11 +160,11 @@ class Results:
         return [name for name in wanted if name]
 
     async def park(self, work: Work, until: datetime, headers: Headers | None = None) -> None:
-        """Send *work* back to the outbox until *until*, with *headers* to remember, and ack: this is no attempt."""
+        """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt."""
         outcome: Outcome = {"outcome": "parked", "next": until.isoformat()}
         if headers is not None:
             outcome["headers"] = headers
-        if work.consumed.publish_id:  # the copy has it too, and so the same key
+        if work.consumed.publish_id:  # the copy keeps the ID and therefore the key
             await self._publish_parked(work, outcome)
         else:
             work.identify(outcome)
@@ -179,10 +180,10 @@ class Results:
         until = datetime.fromisoformat(outcome["next"])
         refusal = await self._publish(self._names.outbox, parcel, until=until, refusals=MAX_REFUSALS)
         if refusal is not None:
-            await self._bury(work.consumed, f"not due yet, and the queue refuses to keep it: {refusal}")
+            await self._bury(work.consumed, f"not due yet, but the delay queue rejected it: {refusal}")
 
     async def set_aside(self, consumed: Consumed, delay_s: float) -> bool:
-        """Send what another process works on back to the outbox for *delay_s*, and ack; false when it is refused."""
+        """Delay a message claimed by another process and ack it; return false if the broker rejects the copy."""
         until = self._clock() + timedelta(seconds=delay_s)
         if await self._publish(self._names.outbox, _same_again(consumed), until=until) is not None:
             return False
@@ -190,7 +191,7 @@ class Results:
         return True
 
     async def bury(self, consumed: Consumed, reason: str) -> None:
-        """Move what cannot be understood to the dead queue, as it came, and ack."""
+        """Move an invalid message unchanged to the dead-letter queue and ack it."""
         await self._bury(consumed, reason)
         consumed.ack()
 
@@ -209,7 +210,7 @@ class Results:
         await self._publish(self._names.dead, parcel, refusals=math.inf)
 
     async def _publish_retry(self, work: Work, outcome: Outcome) -> str | None:
-        """Publish the retry copy; return why, if it could not be put anywhere."""
+        """Publish the retry; return the reason if it could be neither published nor dead-lettered."""
         changes = {
             "results": _results(work.message, outcome),
             "nextattempt": _next_attempt(work.message, outcome),
@@ -224,16 +225,16 @@ class Results:
         refusal = await self._publish(self._names.outbox, parcel, until=due_at, refusals=MAX_REFUSALS)
         if refusal is None:
             return None
-        return await self._move_aside(work, parcel, f"deferred, but the queue refuses it: {refusal}")
+        return await self._move_aside(work, parcel, f"deferred, but the delay queue rejected it: {refusal}")
 
     async def _publish_notice(self, work: Work, outcome: Outcome) -> str | None:
-        """Publish the notice to the sender; return why, if it could not be put anywhere."""
+        """Publish the DSN; return the reason if it could be neither published nor dead-lettered."""
         try:
             notice, queue = make_notice(work.message, outcome), outcome["notice"]["queue"]
-        except Exception as error:  # it would come back every time, and the result is what counts
+        except Exception as error:  # would recur on redelivery and must not block the result
             self._events.bug(error, message_id=work.message.message_id)
             return None
-        # Done again after a crash it may be there twice, and says so: if delivery gets both, it knows the second one.
+        # A crash can publish this twice, so mark it for a journal lookup.
         parcel = Parcel(
             body=notice.body,
             type=DSN_TYPE,
@@ -264,7 +265,10 @@ class Results:
         outcome: Outcome,
         shorter: Callable[[], bytes],
     ) -> str | None:
-        """Publish a refused result or notice *shorter*, or to a queue made for it; return why, if it fits nowhere."""
+        """Retry a rejected result or DSN with a shorter body or a newly declared queue, else dead-letter it.
+
+        Returns the reason if dead-lettering fails too.
+        """
         if isinstance(refusal, TooLarge):
             parcel = replace(parcel, body=shorter())
             refusal = await self._publish(queue, parcel)
@@ -277,11 +281,11 @@ class Results:
         if refusal is None:
             return None
         what = "notice" if parcel.type == DSN_TYPE else "result"
-        reason = f"{outcome['outcome']}, but queue {queue} refuses the {what}: {refusal}"
+        reason = f"{outcome['outcome']}, but queue {queue} rejected the {what}: {refusal}"
         return await self._move_aside(work, parcel, reason)
 
     async def _move_aside(self, work: Work, parcel: Parcel, reason: str) -> str | None:
-        """Put what was refused into the dead queue; return *reason* if that refuses it too."""
+        """Dead-letter a rejected message; return *reason* if that is rejected too."""
         message = work.message
         names = {
             "message_id": message.message_id or None,
@@ -307,9 +311,9 @@ class Results:
     async def _publish(
         self, queue: str, parcel: Parcel, *, until: datetime | None = None, refusals: float = 1
     ) -> UnconfirmedPublish | None:
-        """Publish *parcel*, to be consumed not before *until*; return why not, once it was refused *refusals* times.
+        """Publish a message, delayed to *until*; return the error after *max_rejections* rejections.
 
-        What is too large is too large for ever, and is offered once. While the broker is away it is tried again.
+        Oversized messages are not retried. Broker outages are retried indefinitely.
         """
         tries = refused = 0
         while True:
@@ -329,7 +333,7 @@ class Results:
             tries += 1
 
     async def _insist(self, action: Callable[..., Awaitable[T]], *args: Any, **named: Any) -> T:
-        """Do *action* until journal or broker are there for it."""
+        """Retry *action* with backoff while the journal or broker is unavailable."""
         tries = 0
         while True:
             try:
@@ -340,20 +344,20 @@ class Results:
 
 
 def _changed(work: Work, outcome: Outcome) -> OutboxMessage:
-    """Return the message as a response pattern has it from now on."""
+    """Return the message with a response pattern's changes applied."""
     return change_outbox(work.message, outcome["changes"])
 
 
 def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
-    """Return the message with its header section alone: the message store has all of it under *key*."""
+    """Return the message with only its headers; the full content is stored under *key*."""
     return replace(message, content=message.content[: body_start(message.content)], key=parse_key(key))
 
 
 def _same_again(consumed: Consumed, correlation_id: str = "", headers: Headers | None = None) -> Parcel:
-    """Return the message as it came, to be published again, with *headers* in the place of those it was parked with.
+    """Copy a consumed message for republishing, replacing its parking headers with *headers*.
 
-    A crash before the ack leaves two, and so does a lost confirm. Body and ``message_id`` stay what they were, on
-    however many trips, and the header says that there may be another: so one of them will be recognised.
+    A lost confirm or a crash before the ack leaves two copies. They share a body and ``message_id``, and the
+    redelivered header triggers a journal lookup, so only one is sent.
     """
     return Parcel(
         body=consumed.body,
@@ -382,7 +386,7 @@ def _follow_up(work: Work, body: bytes, kind: str, publish_id: str | None = None
 
 
 def _carried(consumed: Consumed) -> dict[str, str | int | bool]:
-    """Return the headers that stay with a message from reception to result; never those of the broker."""
+    """Return the headers propagated from receipt to result, which exclude the broker's own."""
     traceparent = consumed.headers.get(TRACE_HEADER)
     return {} if traceparent is None else {TRACE_HEADER: traceparent}
 
@@ -396,7 +400,7 @@ def _result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
 
 
 def _short_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
-    """Return the result without what may be large: content asked for by ``keepmime``, and ``extracted``."""
+    """Encode the result without its large parts: ``keepmime`` content and ``extracted``."""
     properties = {name: value for name, value in message.properties.items() if name != "extracted"}
     short = replace(message, properties=properties, keep_content=False)
     if outcome["outcome"] == "deferred":
@@ -422,5 +426,5 @@ def _cut(message_id: str) -> str:
 
 
 def _derived_id(identity: bytes, purpose: bytes) -> str:
-    """Return an AMQP ``message_id`` that another process would derive likewise from the same outcome."""
+    """Derive a deterministic AMQP ``message_id`` from an outcome's identity."""
     return str(uuid.UUID(bytes=hashlib.sha256(identity + purpose).digest()[:16], version=4))

@@ -1,8 +1,8 @@
-"""Where does mail for a domain go? First its site, by MX; then, when a connection is opened, the addresses to try.
+"""MX routing: map a domain to its site, then resolve the site to IP addresses when connecting.
 
-Null MX, loops and forbidden addresses are decided here (RFC 5321 §5.1, RFC 7505); the look-ups themselves, and the
-fall-back to A and AAAA, are the resolver's. Raises ``HostFailure`` with the ending that holds for every message to
-that domain; DNS that is silent is transient, DNS that says no is final unless the operator configured the host.
+This module handles null MX, mail loops and forbidden addresses (RFC 5321 §5.1, RFC 7505); the resolver handles the
+A/AAAA fallback. Errors raise ``HostFailure``. DNS timeouts are transient and negative answers are permanent, unless the
+operator configured the host.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from mtaq.smtp.grammar import a_label_domain
 from mtaq.state.control import LiveControl
 from mtaq.state.kinds.dns_override import DnsOverride, dns_override
 
-#: MX hosts that are looked at; no honest domain has more.
+#: Maximum MX hosts considered per domain.
 MAX_HOSTS = 20
-#: Addresses tried in one attempt.
+#: Maximum addresses tried per attempt.
 MAX_TARGETS = 20
-#: So many equal characters in a row are not a coincidence.
+#: This many consecutive characters of a secret count as a leak.
 TELLING = 8
 
 _Located = tuple[MailHost, Sequence[str]]
@@ -37,13 +37,13 @@ _Located = tuple[MailHost, Sequence[str]]
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """User and password at a smarthost (RFC 4954)."""
+    """The username and password for a smarthost (RFC 4954)."""
 
     user: str
     password: str = field(repr=False)
 
     def is_told_by(self, text: str) -> bool:
-        """Does *text* hold the password or a part of it, as it is or as it is sent (RFC 4616 §2)?"""
+        """Return whether *text* contains part of the password, in plain or base64 form (RFC 4616 §2)."""
         password = self.password.encode()
         sent = (b64encode(secret).decode() for secret in (password, b"\0%b\0%b" % (self.user.encode(), password)))
         return any(_shares(text, secret) for secret in (self.password, *sent))
@@ -51,19 +51,19 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """The way to one site. Messages with equal routes can share connections.
+    """The route to a site. Messages with equal routes can share connections.
 
-    Anybody can write the hosts of others into his DNS, in an order of his own, and hosts that an operator named for
-    somebody: what is allowed there, and what fails there, is not for the others.
+    Any domain can list another's MX hosts in any order, or list hosts that the operator configured. Equality therefore
+    includes the order and ``is_configured``, so that permissions and failures do not leak between routes.
 
     Attributes:
-        site: Its name: equal for all domains with the same MX hosts (or the same smarthost).
-        hosts: By preference, which counts from 0 without gaps; equal ones by name.
-        port: At all of them.
-        named: The operator named the host: any address of it is allowed.
-        is_smarthost: The host relays for us, as opposed to being the recipient's server.
-        login: Who we are there; ``None`` without a login.
-        security: What is demanded there, whatever the message says; ``None`` for nothing of its own.
+        site: The name shared by all domains with the same MX hosts or smarthost.
+        hosts: Sorted by preference (renumbered from 0), then by name.
+        port: The default port for all hosts.
+        is_configured: Whether the operator named the host, which allows private addresses.
+        is_smarthost: Whether the host relays for us rather than serving the recipient's domain.
+        login: SMTP AUTH credentials, if any.
+        security: A TLS level that overrides the message's, if any.
     """
 
     site: str
@@ -77,13 +77,13 @@ class Route:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
-    """Where delivery stands among hosts.
+    """Address checks and TLS contexts for outbound connections.
 
     Attributes:
-        is_own: Would a connection to this IP address end on this host?
-        is_private: Is this IP address one that cannot be reached on the Internet?
-        unverified: TLS without looking at the certificate.
-        verified: TLS with a certificate that is valid for the host's name.
+        is_own: Returns whether an IP address belongs to this host.
+        is_private: Returns whether an IP address is not publicly routable.
+        unverified_tls: Skips certificate verification.
+        verified_tls: Verifies the certificate and hostname.
     """
 
     is_own: Callable[[str], bool]
@@ -94,7 +94,7 @@ class Surroundings:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One address to connect to, and the name its certificate must have."""
+    """An address to connect to, and the hostname that its certificate must match."""
 
     host: str
     address: str
@@ -102,7 +102,7 @@ class Target:
 
 
 class Router:
-    """Finds routes.
+    """Resolves domains to routes and routes to addresses.
 
     Attributes:
         options: May be replaced at any time.
@@ -124,14 +124,13 @@ class Router:
         self._rng = rng
 
     async def route(self, domain: str, smarthost: Smarthost | None = None) -> Route:
-        """
-        Return the way to *domain* (as in an ``Address``), or to the *smarthost* that the message names.
+        """Return the route to *domain* (normalized as in ``Address``) or to the message's *smarthost*.
 
-        With a sink every domain is a site of its own and DNS is not asked: a test must not depend on it.
+        With an SMTP sink, each domain is its own site and no DNS query is made, so tests do not depend on DNS.
 
         Raises:
-            HostFailure: It has no mail host, or DNS was silent.
-            OutOfFiles: DNS could not be asked.
+            HostFailure: The domain has no mail server, or DNS timed out.
+            OutOfFiles: No file descriptor is available for the query.
         """
         options = self.options
         if smarthost is None and options.smarthost is not None:
@@ -160,7 +159,7 @@ class Router:
             hosts = await self._resolver.mail_hosts(a_label_domain(domain))
         except NoSuchDomain as error:
             if error.null_mx:
-                raise HostFailure(_dns_error(556, "5.1.10", f"{domain} takes no mail (null MX)")) from error
+                raise HostFailure(_dns_error(556, "5.1.10", f"{domain} does not accept mail (null MX)")) from error
             raise HostFailure(_dns_error(550, "5.1.2", str(error))) from error
         except OutOfFiles:
             raise
@@ -171,12 +170,11 @@ class Router:
         return _ranked(hosts)
 
     async def targets(self, route: Route) -> list[Target]:
-        """
-        Return the addresses of *route* in the order to try them: by preference, hosts of equal preference shuffled.
+        """Return the route's addresses in MX preference order, shuffling hosts of equal preference.
 
         Raises:
-            HostFailure: There is none that may be connected to.
-            OutOfFiles: DNS could not be asked.
+            HostFailure: The route has no allowed address.
+            OutOfFiles: No file descriptor is available for the query.
         """
         if self.options.smtp_sink_address is not None:
             sink = self.options.smtp_sink_address
@@ -202,13 +200,13 @@ class Router:
             if route.named:
                 text = f"the configured host {route.site} does not resolve to an IP address"
                 raise HostFailure(Ending(state="dns", result="error", code=451, status="4.4.4", description=text))
-            raise HostFailure(_dns_error(550, "5.4.4", f"no address for the mail hosts of {route.site}"))
+            raise HostFailure(_dns_error(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}"))
         if not route.named and not self.options.delivery_allow_private:
             found = self._allowed(route, found, certain=silent is None)
         return self._in_order(route, found)
 
     def _allowed(self, route: Route, found: list[_Located], *, certain: bool) -> list[_Located]:
-        """Leave out us and everything behind us (RFC 5321 §5.1), and addresses that the Internet does not have."""
+        """Remove private addresses, and MX hosts that are no more preferred than this host (RFC 5321 §5.1)."""
         own = [host.preference for host, addresses in found if any(map(self._surroundings.is_own, addresses))]
         if own:
             found = [(host, addresses) for host, addresses in found if host.preference < min(own)]
@@ -219,8 +217,8 @@ class Router:
         if any(addresses for _, addresses in allowed):
             return allowed
         if not certain:
-            raise HostFailure(_dns_timeout(f"no answer about some mail hosts of {route.site}"))
-        raise HostFailure(_dns_error(550, "5.4.4", f"the mail hosts of {route.site} have only private addresses"))
+            raise HostFailure(_dns_timeout(f"DNS lookup timed out for some MX hosts of {route.site}"))
+        raise HostFailure(_dns_error(550, "5.4.4", f"the MX hosts of {route.site} have only private addresses"))
 
     def _in_order(self, route: Route, found: list[_Located]) -> list[Target]:
         targets = []
@@ -232,7 +230,7 @@ class Router:
 
 
 def _ranked(hosts: Sequence[MailHost]) -> tuple[MailHost, ...]:
-    """Leave only the order of *hosts*: domains differ in the numbers and in the order of equal ones."""
+    """Sort *hosts* and renumber their preferences so that equivalent MX sets compare equal."""
     ordered = sorted(hosts)[:MAX_HOSTS]
     ranks = {preference: rank for rank, preference in enumerate(dict.fromkeys(host.preference for host in ordered))}
     return tuple(host._replace(preference=ranks[host.preference]) for host in ordered)
@@ -261,7 +259,7 @@ def _shares(text: str, secret: str) -> bool:
 
 
 def is_ip(text: str) -> bool:
-    """Is *text* an IP address?"""
+    """Return whether *text* is an IP address."""
     try:
         ipaddress.ip_address(text)
     except ValueError:

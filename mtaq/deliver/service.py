@@ -1,7 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Delivery in one process: the outbox consumed, each message brought to its outcome, and the end of it all.
+"""The delivery flow: consume the outbox and take each message through to its outcome.
 
-``DeliveryService.deliver`` is the life of a message from top to bottom. Connections are the dispatcher's.
+Start reading at ``DeliveryService.deliver``. The dispatcher manages the connections.
 """
 
 from __future__ import annotations
@@ -64,43 +64,47 @@ from mtaq.state.control import LiveControl
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
 
-#: How often, and how many times, a message is looked at again that another process works on. Then it is sent away for a
-#: while: a process that stands still shall not fill the prefetch of the others with what it holds.
+#: Polling of a message claimed by another process. After the last poll the message is delayed, so that a hung process
+#: cannot fill the other processes' prefetch windows.
 CLAIM_POLL_S: Final = 0.5
 CLAIM_POLLS: Final = 120
 SET_ASIDE_S: Final = 60.0
 JOURNAL_POLL_S: Final = 0.5
-#: How long a message is kept after a bug met its results, before it is given back: a fault that comes back every time
-#: shall not spin.
+#: Delay before requeuing a message after an unexpected error, so that a persistent fault does not spin.
 BUG_PAUSE_S: Final = 30.0
-#: Part of the grace period kept for what follows from the last outcomes.
+#: The part of the shutdown grace period reserved for publishing results.
 RESULTS_GRACE_S: Final = 5.0
-#: Changes of the runtime state that come together are looked at together.
+#: Rule changes within this interval trigger a single recheck.
 RECONSIDER_S: Final = 0.1
 
 _EXPIRED: Final = Ending(
-    state="process", result="timeout", code=554, status="5.4.7", description="not delivered in time", final=True
+    state="process",
+    result="timeout",
+    code=554,
+    status="5.4.7",
+    description=("message expired before it could be delivered"),
+    final=True,
 )
 
 
 @dataclass(kw_only=True)
 class Tools:
-    """What delivery stands on, shared by the processes of a host.
+    """The resources that the delivery service depends on.
 
     Attributes:
-        broker: The queues.
-        journal: What was done with which message.
-        claims: Who works on what.
-        contents: What is in the message store.
-        keys: Who came first with which ``idempotency-key``.
-        slots: Connections of the instance.
-        meters: What limits are counted with.
-        control: What operators change at run time.
-        inquire: Gives DNS to verify one chain of seals with; ``None`` when none is verified here.
-        declare: Creates queues that messages name; ``None`` when ``rabbitmq-declare`` is off.
-        may_be_sent: May another instance have sent what comes back, and was never handed to this one?
-        clock: Time of day, timezone-aware.
-        sleep: Waits.
+        broker: The message queues.
+        journal: Durable record of outcomes.
+        claims: Cross-process locks on messages in flight.
+        contents: Access to the message store.
+        keys: Claimed idempotency keys.
+        slots: The instance's connection slots.
+        meters: Shared rate limit counters.
+        control: The active runtime rules.
+        new_dns_lookup: Creates a DNS lookup for one ARC validation; ``None`` disables validation.
+        declare: Declares queues named by messages; ``None`` if ``rabbitmq-declare`` is off.
+        peer_may_have_sent: Returns whether another instance may have sent a redelivered message.
+        clock: Timezone-aware wall clock.
+        sleep: Replaceable in tests.
     """
 
     broker: Broker
@@ -124,10 +128,10 @@ class Tools:
 
 
 class DeliveryService:
-    """Delivers what is in the outbox until stopped."""
+    """Delivers outbox messages until stopped."""
 
     def __init__(self, options: DeliverOptions, names: DeliveryNames, tools: Tools) -> None:
-        """Put the stages together; nothing runs before ``start``."""
+        """Wire up the delivery stages; nothing runs until ``start``."""
         self._options, self._names, self._tools = options, names, tools
         self._loop = asyncio.get_running_loop()
         self._clock, self._rng, events = tools.clock, tools.rng, tools.events
@@ -195,13 +199,13 @@ class DeliveryService:
         self._consumer = self._tools.broker.consume(names.outbox, prefetch=names.prefetch, on_message=self._take)
 
     def _take(self, consumed: Consumed) -> None:
-        """Called by the broker's adapter: losing the broker must not cut off what begins here."""
+        """Run each delivery in its own task, so that losing the broker connection does not interrupt it."""
         task = self._loop.create_task(self._deliver_safely(consumed))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _deliver_safely(self, consumed: Consumed) -> None:
-        """Give a message back whose life did not come to its end; what nobody foresaw is logged."""
+        """Deliver a message, logging unexpected errors and requeuing it if it did not finish."""
         is_done = False
         try:
             try:
@@ -210,7 +214,7 @@ class DeliveryService:
                 return
             except Stopped:
                 return
-            except Exception as error:  # the top of a message's life: it stays queued
+            except Exception as error:  # top-level handler: the message stays queued
                 self._events.bug(error, message_id=consumed.correlation_id)
             await self._tools.sleep(BUG_PAUSE_S)
         finally:
@@ -218,14 +222,13 @@ class DeliveryService:
                 consumed.requeue()
 
     async def deliver(self, consumed: Consumed) -> None:
-        """
-        Bring one message of the outbox to its outcome; when this returns it has been acknowledged.
+        """Deliver one outbox message, publish its result, and acknowledge it.
 
-        The order is what keeps mail safe: the claim, so that nobody else sends it; the journal before anything that
-        follows from the outcome; all of that confirmed before the ack.
+        The order makes a crash safe: claim the message, send it, record the outcome in the journal, wait for the
+        result's publisher confirm, and only then acknowledge.
 
         Raises:
-            Stopped: It was not begun.
+            ShuttingDown: No attempt was made.
         """
         key, claims, results = key_of(consumed), self._claims, self._results
         was_here = claims.note_here(key)
@@ -248,7 +251,7 @@ class DeliveryService:
             if schedule.until is not None:
                 return await results.park(work, schedule.until)
             while self._tools.journal.state is BrokerState.DOWN:
-                # Nothing is begun whose outcome could not be noted: after a restart it would be sent twice.
+                # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
                 await self._wait_for_disk()
 
             started = self._loop.time()
@@ -269,7 +272,7 @@ class DeliveryService:
             )
             if outcome["outcome"] == "deferred":
                 await self._contents.put(message, outcome)
-            await results.record(work, outcome)  # before anything else: after a crash it must not be sent again
+            await results.record(work, outcome)  # journal first, so that a crash cannot cause a resend
             claims.note_sent(key)
             self._reporter.report(work, ending, outcome)
             await results.finish(work, outcome)
@@ -283,7 +286,7 @@ class DeliveryService:
     async def _attempt(
         self, work: Work, started: float, schedule: Schedule, parked: Parked | None
     ) -> tuple[Ending, OutboxMessage] | NotYet:
-        """Fetch what the message store has of a message, and return what ``Attempts.make`` does, or why it waits."""
+        """Load any stored content and run an attempt; return its result or the postponement."""
         try:
             if work.message.key is not None or work.message.template is not None:
                 work.message = await self._found(work)
@@ -301,20 +304,19 @@ class DeliveryService:
             return why
 
     async def _claim(self, consumed: Consumed, key: bytes) -> bool | None:
-        """
-        Claim a message; return whether another one with its key may have been dealt with meanwhile.
+        """Claim a message and return whether another copy may have been processed meanwhile.
 
-        ``None`` when another process holds on to it: it comes again later.
+        Returns ``None`` if another process kept the claim and the message was delayed instead.
 
         Raises:
-            Stopped: Another process works on it, and this one stops, or has lost the broker.
+            ShuttingDown: The worker stopped or lost the broker while waiting for the claim.
         """
         claims = self._claims
         if not consumed.publish_id and is_first_time(consumed):
             claims.count(key)
         polls = 0
         while not claims.take(key):
-            # Another process, or this one before it lost the broker, works on it: the journal will have its outcome.
+            # Claimed by another process, or by this one before a reconnect; the owner will journal the outcome.
             if self._stopping or consumed.is_stale:
                 raise Stopped
             if polls >= CLAIM_POLLS and consumed.publish_id:
@@ -324,7 +326,7 @@ class DeliveryService:
             await self._tools.sleep(CLAIM_POLL_S)
             polls += 1
         if consumed.headers.get(REDELIVERED_HEADER):
-            claims.expect_twin(key)  # the first copy says nothing of this one, and may be handed out after it
+            claims.expect_twin(key)  # the unmarked original may arrive after this copy
             return True
         return polls > 0 or claims.expects_twin(key)
 
@@ -337,18 +339,18 @@ class DeliveryService:
             return await written(message, len(consumed.body), now=self._clock(), message_id=name)
         except (BadMessage, MemoryError):
             raise
-        except Exception as error:  # it would come back every time
+        except Exception as error:  # would recur on every redelivery
             self._events.bug(error, message_id=consumed.correlation_id)
-            raise BadMessage(f"internal error, logged as a bug: {type(error).__name__}") from error
+            raise BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details") from error
 
     async def _found(self, work: Work) -> OutboxMessage:
-        """Return the message with what is in the message store of it; see ``Contents.find``."""
+        """Return the message with its stored content resolved; see ``StoredContent.load``."""
         if not needs_store(work.message):
             return work.message
         return await self._contents.find(work.message, work.consumed.correlation_id or work.consumed.publish_id)
 
     async def _is_done(self, work: Work, *, contested: bool, was_here: bool) -> bool:
-        """Was it attempted before, whatever became of the process? Then only what follows is done, if it was not."""
+        """Finish publishing any journaled outcome; return whether this message was already attempted."""
         consumed, key, claims, message = work.consumed, work.key, self._claims, work.message
         equal = 0 if consumed.publish_id else claims.counted(key)
         if equal > 1 or must_ask_journal(consumed, attempts=message.attempts, contested=contested):
@@ -363,7 +365,7 @@ class DeliveryService:
                 if is_done:
                     claims.note_sent(key)
                     self._reporter.duplicate(message, entry.data["outcome"])
-                if not entry.settled:  # also of an equal message, whose entry will be replaced
+                if not entry.settled:  # even for an identical message, since its entry will be overwritten
                     await self._results.finish(work, entry.data)
                 if is_done:
                     return True
@@ -375,7 +377,7 @@ class DeliveryService:
     def _conclude(
         self, work: Work, ending: Ending, sent: OutboxMessage, schedule: Schedule, *, duration_ms: int
     ) -> Outcome:
-        """Return what *ending* means for the message, its notice included."""
+        """Build the outcome of an attempt, including any DSN."""
         now = self._clock()
         outcome = conclude(
             ending, sent, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=self._rng
@@ -395,7 +397,7 @@ class DeliveryService:
         return outcome
 
     async def _park(self, work: Work, why: NotYet, schedule: Schedule, before: Parked | None) -> None:
-        """Nothing was begun, and it has to wait: outside of the prefetch window, and no longer than it lives."""
+        """Park a postponed message, at most until it expires."""
         now = self._clock()
         left = schedule.expires_at - now
         until = schedule.expires_at if why.wait_s >= left.total_seconds() else now + timedelta(seconds=why.wait_s)
@@ -410,7 +412,7 @@ class DeliveryService:
         await self._tools.sleep(JOURNAL_POLL_S)
 
     def reload(self, options: DeliverOptions) -> None:
-        """Use *options* from the next message and the next connection on."""
+        """Apply *options* to subsequent messages and connections."""
         self._options = options
         self._router.options = options
         self._opener.options = options
@@ -421,14 +423,14 @@ class DeliveryService:
         self._notices.options = options
 
     def show(self, what: str) -> list[view.Row]:
-        """Return what this process has to say of ``sites`` or ``connections``; of anything else nothing."""
+        """Return this process's rows for ``sites`` or ``connections``; other topics have none."""
         if what == "sites":
             resting = self._attempts.unwelcome.listed(self._clock())
             return view.sites(self._dispatcher, [*self._offline.listed(), *resting], self._tools.control)
         return view.connections(self._dispatcher, self._loop.time()) if what == "connections" else []
 
     async def stop(self, grace_s: float = 30.0) -> None:
-        """Take nothing more, give back what was not begun, let the rest finish for *grace_s* seconds, give it back."""
+        """Stop consuming, give running attempts *grace_s* seconds to finish, and requeue everything else."""
         self._stopping = True
         if self._reconsidering is not None:
             self._reconsidering.cancel()
@@ -443,7 +445,7 @@ class DeliveryService:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _reconsider_soon(self) -> None:
-        """Have what waits looked at again, once for many changes."""
+        """Schedule a debounced recheck of waiting jobs."""
         if self._reconsidering is None:
             self._reconsidering = self._loop.call_later(RECONSIDER_S, self._reconsider)
 

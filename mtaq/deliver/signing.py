@@ -1,12 +1,12 @@
-"""What goes out is signed: by the keys that the message brings, and by those that operators gave its From domain.
+"""DKIM signing and ARC sealing, using the message's own keys and those configured for its From domain.
 
-``Signing.plan`` finds out, before there is a connection, what has to be done to a message and whether it can be done;
-it is done when a server takes the message (``Transaction.variant_for``), because only then it is known whether that
-takes binary content, and because what has to wait its turn would be signed for nothing. Nothing is changed behind it.
+``SigningPlanner.plan`` validates the keys before connecting. Signing itself is the last step
+(``Transaction.variant_for``), because the server's extensions decide whether the content must be re-encoded, and
+signing a message that is then parked would be wasted work.
 
-A message that asks for what cannot be signed fails, ``process``/``invalid``. A key of the operator's that cannot be
-used defers it: mail that was to be signed does not go unsigned. Where RFC 8617 wants no seal, or nobody can tell whose
-domain From claims, it goes without, and the log says so. Keys are in no error, no log line and no ``repr``.
+An invalid signing request fails the message with ``process``/``invalid``. An unusable configured key defers it, so that
+it is never sent unsigned. If RFC 8617 forbids a seal or the From domain is unknown, that step is skipped and logged.
+Keys never appear in errors, logs or ``repr``.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from mtaq.state.kinds.dkim import DkimKey, dkim_keys
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import DELIVERY_UNSIGNED
 
-#: More signatures than this are left to a thread: each takes 0.3 ms.
+#: Each signature takes about 0.3 ms; more than this many are computed in a thread.
 QUICK_SIGNATURES = 3
-#: What one signature adds to a message at most, as far as rates are concerned.
+#: Upper estimate of a signature's size, for byte rate limits.
 SIGNATURE_BYTES = 1_500
 
 _VERDICTS: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
@@ -61,12 +61,12 @@ class _Sealing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Plan:
-    """What is done to a content for the server that takes it.
+    """The conversion and signing to apply once the server's extensions are known.
 
     Attributes:
-        signers: The first one's signature is topmost.
-        tell: Logs why it went without something.
-        converts: Is 8-bit content encoded for who does not take it?
+        signers: The first signer's header goes on top.
+        log_unsigned: Logs why a signature or seal was skipped.
+        convert_8bit: Whether to encode 8-bit content for servers without 8BITMIME.
     """
 
     signers: tuple[Signer, ...]
@@ -76,12 +76,11 @@ class _Plan:
     converts: bool
 
     async def variant(self, transaction: Transaction, peer: PeerExtensions) -> Transaction:
-        """
-        Return *transaction* as *peer* gets it.
+        """Return *transaction* converted and signed for *peer*.
 
         Raises:
-            HostFailure: It cannot be signed.
-            StoreError: It cannot be read.
+            HostFailure: The message cannot be signed.
+            StoreError: The stored body cannot be read.
         """
         converts = self._converts(transaction, peer)
         if not (converts or self.signers or self.sealing):
@@ -99,7 +98,7 @@ class _Plan:
 
     def _converts(self, transaction: Transaction, peer: PeerExtensions) -> bool:
         if transaction.stored is not None:
-            return False  # all of it would have to be in memory
+            return False  # conversion would load the whole body into memory
         if transaction.body == "binarymime":
             return not (peer.chunking and peer.binarymime)
         return self.converts and not peer.eightbitmime and not transaction.content.isascii()
@@ -119,7 +118,7 @@ class _Plan:
                 content = without_binary(content, seven_bit=self.converts and not peer.eightbitmime)
                 body = "7bit" if content.isascii() else "8bitmime"
             except CannotConvert:
-                pass  # the session objects to binary content; 8-bit content goes as it is, and mostly arrives so
+                pass  # the session rejects binary content; 8-bit content is sent as is, which usually works
         if self.signers or self.sealing is not None:
             content, untold = self._signed(
                 with_crlf_header(content) if body == "binarymime" else content, transaction.stored
@@ -141,10 +140,10 @@ class _Plan:
 
 
 class Signing:
-    """Finds out what is signed by whom.
+    """Determines which keys sign a message.
 
     Attributes:
-        converts: ``delivery-convert-8bit``; may be replaced at any time.
+        convert_8bit: ``delivery-convert-8bit``; may be replaced at any time.
     """
 
     def __init__(
@@ -156,11 +155,11 @@ class Signing:
         events: EventLog,
         clock: Callable[[], datetime],
     ) -> None:
-        """Sign with the keys of messages and of *control*.
+        """Sign with per-message keys and the keys in *control*.
 
         Args:
-            inquire: Gives DNS for one check; without it no chain is verified here, and so none prolonged that
-                reception did not judge.
+            new_dns_lookup: Creates a DNS lookup for one ARC validation. Without it, only chains validated on receipt
+                are extended.
         """
         self._control = control
         self._names = names
@@ -171,15 +170,14 @@ class Signing:
         self.converts = True
 
     async def plan(self, message: OutboxMessage, transaction: Transaction) -> Transaction:
-        """
-        Return *transaction* with what makes its variants; itself when nothing is to be done to it.
+        """Return *transaction* with a signing plan attached, or unchanged if it needs none.
 
         Args:
-            message: As it is in the outbox.
-            transaction: Made of it, header edits included.
+            message: The outbox message.
+            transaction: Its transaction, with header edits applied.
 
         Raises:
-            HostFailure: It asks for what cannot be signed, or a key of the runtime state cannot be used now.
+            HostFailure: A signing request is invalid, or a configured key is unusable.
         """
         ours = self._keys_for(message, transaction.content)
         if not (message.dkim or ours or transaction.body == "binarymime" or not transaction.content.isascii()):
@@ -211,7 +209,7 @@ class Signing:
             return ()
         claimed = authors(content)
         if claimed.problem is not None:
-            self._tell(message, f"no key is looked for: {claimed.problem}")
+            self._tell(message, f"cannot select a DKIM key: {claimed.problem}")
         found = [key for domain in claimed.domains for key in dkim_keys(self._control, _spelled(domain))]
         if found and not self._names.is_trusted(message.properties):
             self._tell(message, "stored keys are not used for mail from an untrusted client (connection.trusted)")
@@ -219,10 +217,10 @@ class Signing:
         return list(dict.fromkeys(found))
 
     async def _signer_asked(self, request: DkimRequest) -> Signer:
-        """Return who signs as *request* says.
+        """Build a signer from the message's ``dkim`` property.
 
         Raises:
-            HostFailure: Nobody can.
+            HostFailure: The request is invalid.
         """
         try:
             key = await self._keys.key(request.key)
@@ -244,10 +242,10 @@ class Signing:
             raise _invalid(str(error), "5.7.5") from None
 
     async def _signer_of(self, key: DkimKey) -> Signer:
-        """Return who signs with a key of the operator's.
+        """Build a signer from a configured key.
 
         Raises:
-            HostFailure: It cannot be used now.
+            HostFailure: The key is unusable.
         """
         try:
             return Signer(
@@ -257,14 +255,14 @@ class Signing:
                 names=_encoded(name.lower() for name in key.headers if ";" not in name),
             )
         except (UnusableKey, CannotSign) as error:
-            text = f"the DKIM key {key.id} of this system cannot be used: {error}"
+            text = f"DKIM key {key.id} cannot be used: {error}"
             ending = Ending(state="process", result="error", code=451, status="4.7.5", description=text)
             raise HostFailure(ending) from None
 
     async def _sealing(
         self, message: OutboxMessage, transaction: Transaction, signers: Sequence[Signer]
     ) -> _Sealing | None:
-        """Return the set to be added; one at most, however many keys are for ARC."""
+        """Return the ARC set to add, if any. Only the first ARC key is used."""
         signer = next(
             (signer for signer, request in zip(signers, message.dkim, strict=True) if "arc" in request.protocols), None
         )
@@ -277,13 +275,13 @@ class Signing:
         if found is None:
             found = await self._verified(before, len(original))
         if found not in _VERDICTS:
-            self._tell(message, "not sealed: the keys of the chain cannot be looked up now")
+            self._tell(message, "not sealed: DNS lookup of the ARC chain's keys failed")
             return None
         results = self._results(message, before, None if told.get("arc") == found else found)
         return _Sealing(signer, _VERDICTS[found], results)
 
     async def _verified(self, message: SignedMessage, size_bytes: int) -> str:
-        """Verify the chain of *message* here and now."""
+        """Validate the ARC chain of *message* and return the verdict."""
         if not has_sets(message):
             return "none"
         if self._inquire is None:
@@ -302,14 +300,14 @@ class Signing:
 
 
 def _arc_check(message: OutboxMessage) -> dict[str, Any]:
-    """Return what reception found of the chain; empty when it did not look."""
+    """Return the ARC check recorded on receipt, or an empty dict if there was none."""
     checks = message.properties.get("checks")
     items = checks if isinstance(checks, list) else []
     return next((item for item in items if isinstance(item, dict) and isinstance(item.get("arc"), str)), {})
 
 
 def _verdict_told(told: dict[str, Any], message: SignedMessage) -> str | None:
-    """Return reception's verdict if it is about the chain that *message* has."""
+    """Return the verdict recorded on receipt, if it applies to the message's current chain."""
     if not has_sets(message):
         return "none"
     is_about_it = told.get("instances") == highest_instance(message)
@@ -317,7 +315,7 @@ def _verdict_told(told: dict[str, Any], message: SignedMessage) -> str | None:
 
 
 def _spelled(domain: str) -> str:
-    """Return a domain as operators' entries are spelled."""
+    """Normalize a domain for rule lookup."""
     try:
         return parse_domain(domain)
     except ValueError:
@@ -329,7 +327,7 @@ def _encoded(names: Iterable[str]) -> tuple[bytes, ...]:
 
 
 def _each_once(signers: Sequence[Signer]) -> tuple[Signer, ...]:
-    """Of equal names the first: a message's own key goes before the operator's."""
+    """Keep the first signer per domain, selector and algorithm, so that the message's own key wins."""
     return tuple({(one.domain, one.selector, one.key.algorithm): one for one in reversed(signers)}.values())[::-1]
 
 

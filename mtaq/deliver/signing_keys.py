@@ -1,7 +1,7 @@
-"""Private keys by their PEM: each is read once, however many messages are signed with it.
+"""LRU cache of parsed DKIM private keys, indexed by a digest of their PEM.
 
-Reading one takes 35 ms and more, so it is done in a thread, for all who wait for it together; and what is no key is
-not looked at again. The last ones that were used are kept, under a digest.
+Parsing takes 35 ms or more, so it runs in a thread and concurrent callers share the result. Invalid keys are cached
+too.
 """
 
 from __future__ import annotations
@@ -12,24 +12,22 @@ from collections import OrderedDict
 
 from mtaq.mailauth.dkim_sign_key import SigningKey, UnusableKey, load_key
 
-#: Keys that are kept, and keys that are read at a time.
 MOST_KEYS = 512
 READ_AT_ONCE = 2
 
 
 class KeyRing:
-    """Private keys, each read once for all messages that need it; the last ones that were used are kept."""
+    """Parses each private key once and caches the most recently used ones."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[bytes, asyncio.Task[SigningKey | UnusableKey]] = OrderedDict()
         self._turns = asyncio.Semaphore(READ_AT_ONCE)
 
     async def key(self, pem: str) -> SigningKey:
-        """
-        Return the key in *pem*.
+        """Return the key in *pem*.
 
         Raises:
-            UnusableKey: It is none for DKIM.
+            UnusableKey: The key is not valid for DKIM.
         """
         name = hashlib.sha256(pem.encode("utf-8", "replace")).digest()
         reading = self._known.get(name)

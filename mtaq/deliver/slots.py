@@ -1,7 +1,7 @@
-"""Who gets the next connection slot? In the order of asking, when the instance has none left for a while.
+"""FIFO queue for the instance's outbound connection slots.
 
-The slots are shared with other processes, so while somebody waits here they are looked for again and again; a slot
-that this process gives back is not kept for it either: a process with all of them would keep them.
+Slots are shared between processes, so waiters poll for them. A released slot returns to the shared pool rather than to
+a local waiter, so that one process cannot monopolize them.
 """
 
 from __future__ import annotations
@@ -13,23 +13,20 @@ from collections.abc import Callable
 from mtaq.net.slots import Slots
 from mtaq.telemetry.metrics import gauge
 
-#: How often a full instance is asked for a free slot.
+#: Polling interval while all slots are in use.
 RETRY_S = 0.05
-#: That it is full is logged this often at most.
+#: Minimum interval between log events about slot exhaustion.
 LOG_S = 60.0
 
-WAITING = gauge("mtaq_delivery_slots_wanted", "Connections to mail hosts that wait for others of the instance to end.")
+WAITING = gauge("mtaq_delivery_slots_wanted", "Outbound connections waiting for a free connection slot.")
 
 
 class SlotQueue:
-    """Those who wait for a slot, in one event loop.
+    """The tasks of one event loop that are waiting for a slot.
 
     Args:
-        make_room: Called while somebody waits: closes a connection that does nothing.
-        on_full: Called when somebody begins to wait, now and then.
-
-    Attributes:
-        waiting: Those who wait.
+        make_room: Called while tasks are waiting; closes an idle connection.
+        on_full: Called, at a limited rate, when a task starts waiting.
     """
 
     def __init__(self, slots: Slots, *, make_room: Callable[[], object], on_full: Callable[[], None]) -> None:
@@ -43,7 +40,7 @@ class SlotQueue:
         self._stopped = False
 
     async def take(self) -> int | None:
-        """Return a slot once there is one; ``None`` when stopped. A caller that is cancelled holds none."""
+        """Wait for a slot; return ``None`` once stopped. Cancellation does not leak a slot."""
         slot = None if self._stopped or self.waiting else self._slots.take()
         if slot is not None or self._stopped:
             return slot
@@ -60,15 +57,15 @@ class SlotQueue:
             WAITING.dec()
 
     def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
-        """Note that *slot* is for *counter*, unless that has *cap* already, over all processes; may it be?"""
+        """Assign *slot* to *counter*; return false if that already has *cap* slots across all processes."""
         return self._slots.claim_for(slot, counter, cap)
 
     def release(self, slot: int) -> None:
-        """Give a slot back, once what has been closed until now is really closed."""
+        """Release a slot on the next loop iteration, after pending socket closes have run."""
         self._loop.call_soon(self._slots.release, slot)
 
     def stop(self) -> None:
-        """Nobody waits any more, and nobody gets one."""
+        """Wake all waiters and stop granting slots."""
         self._stopped = True
         if self._retry is not None:
             self._retry.cancel()
@@ -98,7 +95,7 @@ class SlotQueue:
             self.waiting.popleft()
 
     def _forget(self, waiter: asyncio.Future[int | None]) -> None:
-        """Leave the queue; a slot that was granted in the same moment goes back."""
+        """Remove a cancelled waiter, releasing any slot it was just granted."""
         if waiter in self.waiting:
             self.waiting.remove(waiter)
         elif not waiter.cancelled() and (slot := waiter.result()) is not None:

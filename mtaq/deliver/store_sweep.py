@@ -139,7 +139,7 @@ async def sweep_store(store: MessageStore, broker: Broker, settings: Settings, e
             events.write(STORE_SWEEP_SKIPPED, reason=str(error))
         except StoreError as error:
             events.write(STORE_LOST, reason=str(error))
-        except Exception as error:  # the top of a task: the next sweep may succeed
+        except Exception as error:  # top-level handler: the next sweep may succeed
             events.bug(error)
         else:
             if result.deleted:

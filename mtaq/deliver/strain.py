@@ -1,23 +1,23 @@
-"""Is this process what mail waits for?"""
+"""Detect whether the delivery process is CPU-bound."""
 
 from __future__ import annotations
 
 import time
 from pathlib import Path
 
-#: Of the calling thread: nanoseconds on a processor, and nanoseconds that it waited for one.
+#: Nanoseconds that the calling thread has spent running and waiting for a CPU.
 _SCHEDULED = Path("/proc/thread-self/schedstat")
 
 
 class Strain:
-    """How much of its time a thread works, or waits for a processor that others have."""
+    """Measures the fraction of time that a thread is running or runnable."""
 
     def __init__(self) -> None:
-        """Begin with the calling thread, which has to be the one that asks."""
+        """Start measuring the calling thread; later calls must come from the same thread."""
         self._wanted_s, self._at = _wanted_s(), time.monotonic()
 
     def share(self) -> float:
-        """Return the share since the last call; near 1 for a thread that never waits for anybody else."""
+        """Return the utilization since the last call; close to 1 means CPU-bound."""
         wanted_s, at = _wanted_s(), time.monotonic()
         share = (wanted_s - self._wanted_s) / max(at - self._at, 1e-6)
         self._wanted_s, self._at = wanted_s, at
@@ -27,6 +27,6 @@ class Strain:
 def _wanted_s() -> float:
     try:
         worked, waited, _ = _SCHEDULED.read_text("ascii").split()
-    except (OSError, ValueError):  # another system, or a kernel without these figures: the wait is not known
+    except (OSError, ValueError):  # no schedstat on this system, so run queue time is unknown
         return time.thread_time()
     return (int(worked) + int(waited)) / 1e9

@@ -1,9 +1,8 @@
-"""Sweeps of the delay queues: one at a time in an instance, and by themselves when something was freed.
+"""Sweep the delay queues automatically when a rule change releases parked mail.
 
-Every delivery process watches the runtime state and sees the same changes within two seconds. Each waits until the
-others know as well, or what one requeues another would park again; then the first to get the lock sweeps. In the
-lock's file stands when a sweep of this kind began last: who noticed something before that has nothing left to do. By
-themselves sweeps take no more than a part of the time, however often something changes.
+Each process waits for the change to reach the others, which would otherwise park the mail again. The first to get the
+lock then runs the sweep and records its start time in the lock file, so that the others can skip theirs. A cooldown
+bounds the time spent sweeping, however often rules change.
 """
 
 from __future__ import annotations
@@ -27,28 +26,28 @@ from mtaq.net.counters import uptime_s
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 
-#: By then every process knows of a change, as far as the state promises.
+#: Time for a rule change to reach every process.
 KNOWN_S = 2.5
-#: How often the lock is tried, and the end of a limit looked for.
+#: Polling interval for the lock, and the margin after a limit expires.
 POLL_S = 0.25
-#: Between two sweeps so many times what the last one took, and at least so long.
+#: The cooldown is this multiple of the last sweep's duration, with a minimum.
 REST, LEAST_REST_S = 5.0, 2.0
 RETRY_S = 10.0
 LOCK_FILE = "sweep.lock"
 
 
 class SweepLock:
-    """The right to sweep, for one holder in the instance; freed by the kernel when it dies."""
+    """An instance-wide sweep lock, released by the kernel if its holder dies."""
 
     def __init__(self, run_directory: Path) -> None:
         self._path = run_directory / LOCK_FILE
 
     @contextlib.asynccontextmanager
     async def held(self, on_wait: Callable[[], None] = lambda: None) -> AsyncIterator[SweepNote]:
-        """Wait for the lock, however long; *on_wait* is called once when somebody else has it.
+        """Wait indefinitely for the lock; *on_wait* is called once if it is contended.
 
         Raises:
-            OSError: The file cannot be opened.
+            OSError: The lock file cannot be opened.
         """
         fd = open_private(self._path)
         try:
@@ -64,13 +63,13 @@ class SweepLock:
 
 
 class SweepNote:
-    """When the last sweep began that requeued whatever was freed."""
+    """The start time of the last automatic sweep, stored in the lock file."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
     def began_at(self) -> float:
-        """Return it, by ``uptime_s``; 0 for never since the host was started."""
+        """Return the start time on the ``uptime_s`` clock, or 0 if there was no sweep since boot."""
         with contextlib.suppress(ValueError, KeyError, TypeError):
             noted = json.loads(os.pread(self._fd, 1000, 0))
             began_at = float(noted["began_at"])
@@ -78,7 +77,7 @@ class SweepNote:
         return 0.0
 
     def note(self, began_at: float) -> None:
-        """Write it down."""
+        """Record the start time of a sweep."""
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, json.dumps({"began_at": began_at}).encode(), 0)
 
@@ -92,7 +91,7 @@ def _try_lock(fd: int) -> bool:
 
 
 class AutomaticSweeps:
-    """Requeues what was freed, for one delivery process."""
+    """Background task that requeues released mail."""
 
     def __init__(
         self,
@@ -116,19 +115,19 @@ class AutomaticSweeps:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to watch. What was freed while nothing ran is looked for at once."""
+        """Start watching, with an initial sweep for mail released while mtaq was stopped."""
         self._noticed_at = uptime_s()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def changed(self, kinds: frozenset[str]) -> None:
-        """Entries of these kinds changed; for ``Control.on_change``."""
+        """Handle a change to the given rule types; registered with ``on_change``."""
         if kinds & KINDS:
             self._noticed_at = uptime_s()
-            self._is_freed |= self._freed.is_freed()  # now: an entry may be gone again before the next look
+            self._is_freed |= self._freed.is_freed()  # check now, before the rule can change again
             self._changed.set()
 
     async def stop(self) -> None:
-        """End a sweep under way: what is not requeued stays where it is."""
+        """Cancel any running sweep, leaving the remaining messages in place."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -139,19 +138,19 @@ class AutomaticSweeps:
                 await self._wait_for_change()
                 self._is_freed |= self._freed.is_freed()
                 continue
-            self._is_freed = False  # what is freed from here on wants another sweep
+            self._is_freed = False  # later changes need another sweep
             try:
                 rest_s = await self._sweep(self._noticed_at)
             except (BrokerError, OSError) as error:
                 self._events.write(DELIVERY_NOT_SWEPT, reason=str(error))
                 rest_s, self._is_freed = RETRY_S, True
-            except Exception as error:  # the top of a task: mail comes out by itself, only later
+            except Exception as error:  # top-level handler: the mail still returns when it is due
                 self._events.bug(error)
                 rest_s = RETRY_S
             await asyncio.sleep(rest_s)
 
     async def _wait_for_change(self) -> None:
-        """Wait until entries changed, or a limit ends."""
+        """Wait until a rule changes or a limit expires."""
         end = self._freed.next_end()
         wait_s = None if end is None else max((end - self._clock()).total_seconds(), 0.0) + POLL_S
         try:
@@ -162,7 +161,7 @@ class AutomaticSweeps:
         self._changed.clear()
 
     async def _sweep(self, noticed_at: float) -> float:
-        """Sweep, unless somebody has done it since; return how long to rest."""
+        """Sweep unless another process has done so since *noticed_at*; return the cooldown in seconds."""
         await asyncio.sleep(KNOWN_S)
         async with self._lock.held() as note:
             began_at = uptime_s()

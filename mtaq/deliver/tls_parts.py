@@ -1,4 +1,4 @@
-"""What delivery knows of TLS beside connections: policies of domains, and reports to their owners."""
+"""Setup and background tasks for TLS policies (DANE, MTA-STS) and TLS reporting."""
 
 from __future__ import annotations
 
@@ -26,20 +26,17 @@ from mtaq.state.control import LiveControl
 from mtaq.state.kinds.dkim import dkim_keys
 from mtaq.telemetry.events import EventLog
 
-#: How often policies are looked through for those that end soon.
+#: How often to check for MTA-STS policies that expire soon.
 KEEP_FRESH_S = 3600.0
 
 
 class TlsParts:
-    """The policies and reports of one delivery worker.
+    """Owns the TLS policies and TLS reports of one delivery worker.
 
     Args:
-        hostname: Our name, where the configuration does not say who reports.
-        number: Of the worker; the first one does what one process must do.
-        control: Which domains are signed for.
-
-    Attributes:
-        policies: For the service.
+        hostname: Used for the default report sender.
+        number: The worker number; worker 1 runs the instance-wide tasks.
+        control: The active rules, for DKIM key lookup.
     """
 
     def __init__(
@@ -103,7 +100,7 @@ class TlsParts:
     def _is_signed(self, address: str) -> bool:
         try:
             return bool(dkim_keys(self._control, parse_domain(address.rpartition("@")[2])))
-        except ValueError:  # an address literal, for which nobody signs
+        except ValueError:  # an address literal cannot have a DKIM key
             return False
 
     def _destination(self, queue: str) -> Destination:
@@ -124,11 +121,11 @@ class TlsParts:
             self._reports.tally.count_policy(domain, kind, reason)
 
     async def start(self) -> None:
-        """Begin what is done beside mail; what was counted today is read first."""
+        """Load today's session counts and start the background tasks."""
         if self._reports is not None:
             await self._reports.tally.load()
             if self._is_first:
-                self._reports.may_send()  # says so in the log while there is time to mend it
+                self._reports.may_send()  # warn about a missing DKIM key before reports are due
             self._tasks.append(asyncio.create_task(self._repeat(self._reports.work, FLUSH_S)))
         if self._is_first:
             self._tasks.append(asyncio.create_task(self._repeat(self._keep_fresh, KEEP_FRESH_S)))
@@ -138,7 +135,7 @@ class TlsParts:
             await asyncio.sleep(every_s)
             try:
                 await work()
-            except Exception as error:  # the top of a task: mail goes on, and so does the next time
+            except Exception as error:  # top-level handler: try again at the next interval
                 self._events.bug(error, role="deliver")
 
     async def _keep_fresh(self) -> None:
@@ -146,13 +143,13 @@ class TlsParts:
             await self._sts.keep_fresh()
 
     def reload(self, settings: Settings) -> None:
-        """Use what of *settings* can change while running."""
+        """Apply the reloadable settings."""
         self._settings = settings
         if self._reports is not None:
             self._reports.where = self._destination(self._reports.where.queue)
 
     async def stop(self) -> None:
-        """Write down what was counted, and go."""
+        """Stop the background tasks and save the session counts."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,12 +1,12 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""How must a mail host prove itself before it gets a message: what is demanded, and what that means for one host?
+"""Outbound TLS policy: combine the TLS level, REQUIRETLS, DANE and MTA-STS.
 
-A ``Demand`` is made for each message from its level of security, the sender's wishes and the domain's own policies;
-messages with equal demands share connections. ``Terms`` are made of it for each host that is tried. The handshake is
-the opener's; DANE (RFC 7672) and MTA-STS (RFC 8461) only ever make a demand stronger, and where both speak, DANE does.
+Each message gets a ``TlsRequirement``, and messages with equal requirements share connections. The requirement becomes
+a ``TlsPlan`` for each MX host, which the connector carries out. DANE (RFC 7672) and MTA-STS (RFC 8461) can only
+strengthen a requirement, and DANE takes precedence.
 
-A refusal (``HostFailure``) is transient, because an attacker who can disturb DNS or TLS must not be able to return
-mail; it is final only with REQUIRETLS (RFC 8689 §4.2.1).
+Policy failures are transient, so that an attacker who disrupts DNS or TLS cannot bounce mail. They are permanent only
+with REQUIRETLS (RFC 8689 §4.2.1).
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from mtaq.smtp.grammar import a_label_domain
 from mtaq.state.kinds.tls import DemandedSecurity
 
 TlsWord = Literal["none", "opportunistic", "required", "verified", "dane", "mta-sts"]
-"""``tls-policy`` in results."""
+"""Values of ``tls-policy`` in results."""
 
-#: How long a message waits for the records of all hosts, before the first is tried.
+#: Timeout for prefetching the TLSA records of all MX hosts.
 LOOK_AHEAD_S: Final = 10.0
-#: Domains that one session is counted for.
+#: Maximum domains that one session is reported for.
 MAX_DOMAINS: Final = 1_000
 
 _TLS_REQUIRED: Final = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.MULTILINE)
@@ -49,17 +49,17 @@ _TLS_REQUIRED: Final = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.M
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Demand:
-    """What a message demands of the connection it goes by.
+    """The transport security that a message requires.
 
     Attributes:
-        security: Without any policy.
-        dane: Are the names of the mail hosts proved, so that their TLSA records count?
-        dane_only: A host must prove itself by them.
-        sts: The domain's policy, if it has one.
-        names: Further names that the certificate of a host may have (RFC 7672 §3.2.2).
-        requiretls: REQUIRETLS was given.
-        proved: With REQUIRETLS: are the names of the hosts proved, or the operator's?
-        reported: Does what comes of it go into reports to the domain's owner?
+        security: The TLS level before domain policies are applied.
+        dane: Whether the MX records are DNSSEC-validated, so that TLSA records apply.
+        dane_only: Whether DANE verification is mandatory.
+        sts: The domain's MTA-STS policy, if any.
+        names: Additional acceptable certificate names (RFC 7672 §3.2.2).
+        requiretls: Whether the sender specified REQUIRETLS.
+        mx_is_trusted: For REQUIRETLS, whether the hosts are DNSSEC-validated or configured by the operator.
+        is_reportable: Whether sessions are included in TLS reports.
     """
 
     security: Security
@@ -74,14 +74,14 @@ class Demand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """One way to shake hands.
+    """The verification settings for one handshake.
 
     Attributes:
-        server_name: For SNI.
-        by_authorities: ``ssl`` verifies the certificate, by the authorities that the system trusts.
-        by_alternative_name: The name must stand among the certificate's alternative names (RFC 8461 §4.1).
-        tlsa: The usable records that the chain must match; empty without DANE.
-        names: For those.
+        server_name: The SNI hostname.
+        verify_pki: Verify the certificate against the system CAs.
+        require_san: Require the hostname to be a subject alternative name (RFC 8461 §4.1).
+        tlsa: Usable TLSA records that the chain must match; empty without DANE.
+        names: Acceptable certificate names for DANE.
     """
 
     server_name: str
@@ -92,31 +92,31 @@ class Check:
 
     @property
     def verifies(self) -> bool:
-        """Is the host who it should be, once this has succeeded?"""
+        """Whether passing this check authenticates the server."""
         return self.by_authorities or bool(self.tlsa)
 
     def objection(self, session: ssl.SSLObject, now: datetime) -> Objection | None:
-        """Return what is wrong with the host behind *session*, beyond what ``ssl`` has verified."""
+        """Run the checks that ``ssl`` does not perform; return the problem, if any."""
         if self.tlsa:
             return dane.objection(presented_chain(session), self.tlsa, self.names, now=now)
         if self.by_alternative_name:
             alternatives = (session.getpeercert() or {}).get("subjectAltName", ())
             if not any(each[0] == "DNS" for each in alternatives):
-                return Objection("certificate-host-mismatch", "the certificate has no alternative name")
+                return Objection("certificate-host-mismatch", "the certificate has no subject alternative name")
         return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """What is demanded of one host.
+    """How to secure the connection to one MX host.
 
     Attributes:
-        word: For results.
-        checks: Ways to shake hands, the strictest first; the next follows on a new connection where one fails.
-        clear: May mail go in clear, where none succeeds or is offered?
-        final: Is a refusal final?
-        judged: What reports to the domain's owner say that it was judged by.
-        flaw: What is wrong with that already, though mail may go.
+        label: The ``tls-policy`` value for results.
+        checks: Handshakes to try, strictest first, each on a new connection.
+        allow_plaintext: Whether to fall back to plaintext if TLS fails or is not offered.
+        final: Whether a failure is permanent.
+        applied_policy: The policy named in TLS reports.
+        policy_problem: A problem that is reported but does not block delivery.
     """
 
     word: TlsWord
@@ -128,7 +128,7 @@ class Terms:
 
 
 def ignores_policies(content: bytes) -> bool:
-    """Does the author of *content* want it delivered whatever policies the recipient has (RFC 8689 §5)?"""
+    """Return whether ``TLS-Required: No`` asks us to ignore the recipient's TLS policies (RFC 8689 §5)."""
     if _TLS_REQUIRED.search(content, 0, header_end(content)) is None:
         return False
     values = [field.value.lower() for field in fields(content, whole=True) if field.name.lower() == b"tls-required"]
@@ -136,7 +136,7 @@ def ignores_policies(content: bytes) -> bool:
 
 
 class Refused(HostFailure):
-    """A host must not get mail, whatever it presents."""
+    """The policy rules out this host, regardless of its certificate."""
 
     def __init__(self, ending: Ending, word: TlsWord, judged: Judged, objection: Objection) -> None:
         super().__init__(ending)
@@ -154,14 +154,14 @@ class Refused(HostFailure):
 
 
 class TlsPolicies:
-    """Makes demands and terms.
+    """Builds TLS requirements and per-host plans.
 
     Args:
-        names: DNS; ``None`` without policies.
-        trusts_dnssec: Does it say what is proved? Else there is no DANE, and nothing is asked for it.
-        sts: ``None`` without MTA-STS.
-        tell: Called with a domain (A-labels) and each session that a message to it has seen first.
-        clock: Time of day, for certificates.
+        resolver: ``None`` disables domain policies.
+        trusts_dnssec: Whether the resolver's AD flag is trusted; otherwise DANE is disabled.
+        sts: ``None`` disables MTA-STS.
+        on_session: Called once per domain (in A-labels) and session.
+        clock: Wall clock for certificate validity.
 
     Attributes:
         policies: ``delivery-tls-policies``; may be replaced at any time.
@@ -185,11 +185,10 @@ class TlsPolicies:
         self._tell = tell
 
     async def demand(self, transaction: Transaction, route: Route, demanded: DemandedSecurity) -> Demand:
-        """
-        Return what *transaction* demands on its *route*.
+        """Return the TLS requirement of *transaction* on *route*.
 
         Args:
-            demanded: What message, operators, smarthost or configuration say.
+            level: The TLS level from the message, rules, smarthost or configuration.
         """
         dane_only = demanded == "dane-only"
         security: Security = "required" if demanded == "dane-only" else demanded
@@ -217,14 +216,14 @@ class TlsPolicies:
         )
 
     def tell(self, domain: str, sessions: Sequence[TlsSession]) -> None:
-        """Count *sessions* for *domain*, each once, however many messages have waited for it."""
+        """Report each session once for *domain*, however many messages shared it."""
         for session in sessions:
             if self._tell is not None and domain not in session.domains and len(session.domains) < MAX_DOMAINS:
                 session.domains.add(domain)
                 self._tell(domain, session)
 
     async def _is_proved(self, domain: str, route: Route, names: Resolver) -> bool:
-        """Does DNSSEC prove that mail for *domain* goes to the hosts of *route*?"""
+        """Return whether DNSSEC validates the hosts of *route* as MX hosts of *domain*."""
         try:
             located = await names.locate_mail_hosts(a_label_domain(domain))
         except (NoSuchDomain, ResolverTimeout, ValueError):
@@ -232,7 +231,10 @@ class TlsPolicies:
         return located.secure and {host.name for host in route.hosts} <= {host.name for host in located.found}
 
     async def _further_names(self, domain: str, route: Route, names: Resolver) -> tuple[str, ...]:
-        """RFC 7672 §3.2.2: the certificates of some hosts name the domain; then connections belong to it alone."""
+        """Return *domain* as an acceptable certificate name if any host uses DANE-TA (RFC 7672 §3.2.2).
+
+        Such connections cannot be shared with other domains.
+        """
         look_ups = [find_tlsa(host.name, host.port or route.port, names.ask) for host in route.hosts]
         try:
             async with asyncio.timeout(LOOK_AHEAD_S):
@@ -243,12 +245,11 @@ class TlsPolicies:
         return (a_label_domain(domain),) if any(record.usage == dane.DANE_TA for record in records) else ()
 
     async def terms(self, demand: Demand, target: Target) -> Terms:
-        """
-        Return what *demand* means for *target*.
+        """Return the TLS plan for *target*.
 
         Raises:
-            HostFailure: It must not get the message.
-            OutOfFiles: DNS could not be asked.
+            HostFailure: The policy rules out this host.
+            OutOfFiles: No file descriptor is available for a DNS query.
         """
         published = None
         if demand.dane and self._names is not None:
@@ -260,7 +261,7 @@ class TlsPolicies:
                 objection = Objection("dnssec-invalid", str(error))
                 raise Refused(_without_tlsa(target, objection.text), "dane", Judged("tlsa"), objection) from error
         if demand.dane_only and (published is None or not dane.usable(published.records)):
-            text = f"DANE is demanded, and DNSSEC proves no TLSA record of {target.host} that can be used"
+            text = f"DANE is required, but {target.host} has no usable DNSSEC-validated TLSA record"
             raise HostFailure(_refused(target, text, "dane", final=False))
         if published is None:
             return _beside_dane(demand, target)
@@ -274,7 +275,7 @@ def _by_dane(published: TlsaRecords, demand: Demand, target: Target) -> Terms:
         names = tuple(dict.fromkeys((published.base, target.host, *demand.names)))
         check = Check(server_name=published.base, tlsa=records, names=names)
         return Terms(word="dane", checks=(check,), final=demand.requiretls, judged=judged)
-    # RFC 7672 §2.2: TLS is a must, and nothing is left that DANE verifies by.
+    # RFC 7672 §2.2: with only unusable records, TLS is mandatory but DANE cannot authenticate the host.
     terms = _beside_dane(demand, target)
     flaw = Objection("tlsa-invalid", "no TLSA record is usable")
     word: TlsWord = terms.word if terms.checks and terms.checks[0].verifies else "dane"
@@ -284,7 +285,7 @@ def _by_dane(published: TlsaRecords, demand: Demand, target: Target) -> Terms:
 def _beside_dane(demand: Demand, target: Target) -> Terms:
     policy = demand.sts
     if demand.requiretls and not (demand.proved or (policy is not None and policy.names(target.host))):
-        text = f"REQUIRETLS: neither DNSSEC nor MTA-STS says that {target.host} is a mail host of the domain"
+        text = f"REQUIRETLS: neither DNSSEC nor MTA-STS confirms that {target.host} is an MX host of the domain"
         raise HostFailure(_refused(target, text, "verified", final=True))
     terms = _by_level(demand, target)
     return terms if policy is None else _by_sts(policy, terms, target)
@@ -306,7 +307,7 @@ def _by_sts(policy: StsPolicy, terms: Terms, target: Target) -> Terms:
             return replace(terms, word="mta-sts", checks=(check,), clear=False, judged=judged)
         checks = terms.checks if any(each.verifies for each in terms.checks) else (check, *terms.checks)
         return replace(terms, word="mta-sts", checks=checks, judged=judged)
-    flaw = Objection("validation-failure", f"the MTA-STS policy of the domain does not name {target.host}")
+    flaw = Objection("validation-failure", f"the domain's MTA-STS policy does not list {target.host}")
     if policy.mode == "enforce":
         raise Refused(_refused(target, flaw.text, "mta-sts", final=terms.final), "mta-sts", judged, flaw)
     return replace(terms, word="mta-sts", judged=judged, flaw=flaw)

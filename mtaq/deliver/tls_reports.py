@@ -1,9 +1,9 @@
-"""Publishes each day's reports on TLS, one for each domain whose owner wants it, as messages (RFC 8460 §4.1, §5).
+"""Publish daily TLS reports to the domains that request them (RFC 8460 §4.1, §5).
 
-Every process counts (``tls_tally``); one of them, whichever holds the lock, puts the files of a day together some time
-after its end. A message is outbox JSON: in the outbox it is sent, elsewhere a script finds the report beside it. A
-domain is noted when its reports are confirmed, so a crash or an absent broker costs neither a report nor, but for the
-one under way, brings it twice. What could not be published for three days is dropped.
+Every process counts sessions (``session_counts``). After the day ends, the process holding the lock merges the counts
+and publishes the reports as outbox JSON; on other queues the parsed report is included for consumer scripts. Progress
+is recorded per domain after the confirm, so a crash or outage loses no report and duplicates at most one. Unpublished
+reports are dropped after three days.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.history import Detail
 from mtaq.telemetry.vocabulary import TLS_REPORT_HELD, TLS_REPORTED
 
-#: How often ``work`` is called.
+#: Interval between calls to ``run_once``.
 FLUSH_S = 300.0
-#: The others have written what they counted by then; and RFC 8460 §4.1 wants reports spread over some hours.
+#: The delay lets other processes flush their counts, and spreads reports over several hours (RFC 8460 §4.1).
 FIRST_AFTER_S, LAST_AFTER_S = 900.0, 4 * 3600.0
 GIVE_UP_AFTER = timedelta(days=3)
 PUBLISH_TIMEOUT_S = 30.0
-#: For the last look-ups when stopping.
+#: Timeout for the final DNS lookups at shutdown.
 STOP_S = 3.0
 
 _FILE = re.compile(r"(\d{4}-\d\d-\d\d)\.[^.]+\.json")
@@ -51,13 +51,13 @@ _FILE = re.compile(r"(\d{4}-\d\d-\d\d)\.[^.]+\.json")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Destination:
-    """Where reports go.
+    """Where and as whom reports are published.
 
     Attributes:
-        queue: As messages.
-        sends: That queue is the outbox: what cannot be delivered as mail is not for it.
-        submitter: Who reports.
-        server_id: For ids.
+        queue: The queue that receives the reports.
+        is_outbox: Whether that is the outbox, which can only handle ``mailto:`` destinations.
+        submitter: The reporting organization.
+        server_id: Prefix of message IDs.
     """
 
     queue: str
@@ -67,12 +67,12 @@ class Destination:
 
 
 class TlsReports:
-    """Counts into *tally*, and publishes what all processes have counted.
+    """Merges the session counts of all processes and publishes the reports.
 
     Args:
-        folder: The tally's.
-        where: May be replaced at any time.
-        is_signed: Would a mail from that address be signed now? Owners have to ignore reports without (RFC 8460 §3).
+        directory: Where the counts are stored.
+        destination: May be replaced at any time.
+        is_signed: Returns whether mail from an address is DKIM-signed; unsigned reports are ignored (RFC 8460 §3).
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class TlsReports:
         self._after_s = rng.uniform(FIRST_AFTER_S, LAST_AFTER_S)
 
     async def work(self) -> None:
-        """Write what was counted, and publish what is due. What cannot be done now is done the next time."""
+        """Save the counts and publish due reports. Failures are retried on the next call."""
         try:
             await self.tally.flush()
             await self._publish_due()
@@ -107,22 +107,22 @@ class TlsReports:
             self._events.write(TLS_REPORT_HELD, reason=str(error))
 
     def may_send(self) -> bool:
-        """May reports go out now? Without a signature they may not; a script behind another queue signs itself."""
+        """Return whether reports can be sent, logging if not. Only the outbox needs a key; scripts sign their own."""
         where = self.where
         if not where.sends or self._is_signed(where.submitter.contact):
             return True
         domain = where.submitter.name
-        reason = f"no DKIM key signs for {domain}, which reports need; `mtaq dkim generate {domain} SELECTOR` makes one"
+        reason = f"TLS reports must be signed, but {domain} has no DKIM key; run `mtaq dkim generate {domain} SELECTOR`"
         self._events.write(TLS_REPORT_HELD, queue=where.queue, reason=reason)
         return False
 
     async def stop(self) -> None:
-        """Write what was counted, for who comes after."""
+        """Save the counts for the next start."""
         try:
             async with asyncio.timeout(STOP_S):
                 await self.tally.flush()
-        except OSError as error:  # TimeoutError is one
-            self._events.write(TLS_REPORT_HELD, reason=str(error) or "no time left")
+        except OSError as error:  # includes TimeoutError
+            self._events.write(TLS_REPORT_HELD, reason=str(error) or "timed out during shutdown")
 
     async def _publish_due(self) -> None:
         due = [day for day in self._days() if self._clock() >= _begin(day) + timedelta(days=1, seconds=self._after_s)]
@@ -157,7 +157,7 @@ class TlsReports:
                 path.unlink(missing_ok=True)
 
     async def _publish_for(self, domain: str, day: date, policies: dict[Judged, PolicyCount]) -> bool:
-        """Publish the reports about *day* for *domain*; is nothing left to do?"""
+        """Publish the reports for *domain* and *day*; return false if this must be retried."""
         answer = await self._ask(Question(f"_smtp._tls.{domain}", "TXT"))
         if answer.found is Found.FAILED:
             return False
@@ -181,8 +181,8 @@ class TlsReports:
         return True
 
     def _properties(self, report: dict[str, Any], domain: str, recipient: str, day: datetime) -> dict[str, Any] | None:
-        """Return the message for one destination; ``None`` when the outbox could do nothing with it."""
-        where, now = self.where, day + timedelta(days=1)  # the same whenever it is made
+        """Return the message for one destination, or ``None`` if the outbox cannot deliver it."""
+        where, now = self.where, day + timedelta(days=1)  # a fixed date keeps the message deterministic
         beside = {} if where.sends else {"tls-report": report}
         if "://" in recipient:
             return {"rua": recipient, **beside} if beside else None
@@ -190,7 +190,7 @@ class TlsReports:
         entropy = hashlib.sha256(f"{report['report-id']} {recipient}".encode()).digest()[:RANDOM_BYTES]
         return {
             "message-id": recipient_id(transaction_id(where.server_id, now=now, random=entropy), 1),
-            "envelope": "",  # a report that comes back must not be reported on
+            "envelope": "",  # the null sender prevents bounce loops
             "recipient": recipient,
             "mime": mime.decode("ascii"),
             "tags": ["tls-report"],
@@ -217,7 +217,7 @@ def _identity(server_id: str, domain: str, day: date) -> str:
 
 @contextlib.contextmanager
 def _locked(path: Path) -> Iterator[bool]:
-    """Hold the lock *path*, if nobody else does; the kernel frees that of a process that dies."""
+    """Try to lock *path* and yield whether that succeeded. The kernel releases the lock if the process dies."""
     handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:

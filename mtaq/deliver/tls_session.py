@@ -1,6 +1,6 @@
-"""What came of one handshake, or of what was to be one: for the log, the numbers and the reports to its domain's owner.
+"""The result of a TLS negotiation, for logs, metrics and TLS reports.
 
-A session is seen by every message that waited for it; ``domains`` keeps that it is counted once for each domain.
+Many messages can share a session; ``domains`` ensures that it is counted once per domain.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from mtaq.telemetry.metrics import counter
 
 SESSIONS = counter(
     "mtaq_delivery_tls_sessions",
-    "Handshakes with mail hosts, by what was demanded of the host and by what was wrong (`ok`: nothing).",
+    "Outbound TLS handshakes, by policy and outcome (`ok` or the failure type).",
     ("policy", "outcome"),
 )
 
@@ -29,23 +29,23 @@ ResultType = Literal[
     "sts-policy-invalid",
     "sts-webpki-invalid",
 ]
-"""What can be wrong (RFC 8460 §4.3)."""
+"""TLS-RPT failure types (RFC 8460 §4.3)."""
 
 PolicyType = Literal["tlsa", "sts", "no-policy-found"]
-"""What a session was judged by (RFC 8460 §4.4)."""
+"""TLS-RPT policy types (RFC 8460 §4.4)."""
 
 # OpenSSL, include/openssl/x509_vfy.h
 _EXPIRED = {9, 10}  # not yet valid, expired
-_NOT_TRUSTED = {2, 18, 19, 20, 21, 27, 28}  # no issuer, signed by itself, not trusted, rejected
+_NOT_TRUSTED = {2, 18, 19, 20, 21, 27, 28}  # unknown issuer, self-signed, untrusted, rejected
 _OTHER_NAME = {62, 64}  # host name, IP address
 
 
 class Objection(NamedTuple):
-    """Why a host is not believed to be the one it should be.
+    """Why a server failed TLS verification.
 
     Attributes:
-        kind: For reports.
-        text: For the operator.
+        kind: The TLS-RPT result type.
+        text: A description for the operator.
     """
 
     kind: ResultType
@@ -53,12 +53,12 @@ class Objection(NamedTuple):
 
 
 class Judged(NamedTuple):
-    """The policy that a session was judged by.
+    """The policy applied to a session.
 
     Attributes:
-        type: What kind.
-        strings: The policy itself, as reports show it.
-        patterns: Of MX hosts, for ``sts``.
+        type: The TLS-RPT policy type.
+        strings: The policy text as shown in reports.
+        patterns: MX patterns, for ``sts`` only.
     """
 
     type: PolicyType
@@ -71,17 +71,17 @@ UNJUDGED = Judged("no-policy-found")
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class TlsSession:
-    """One handshake, or the lack of one.
+    """A successful, failed or skipped TLS handshake.
 
     Attributes:
-        judged: By what policy.
-        mx_host: With whom.
-        mx_helo: What it calls itself; empty when it never said.
-        remote_ip: Its address; empty when it was not reached.
-        local_ip: Ours, likewise.
-        failure: What was wrong; ``None`` for success.
-        reason: In words.
-        domains: Those that it is counted for already.
+        applied_policy: The policy in force.
+        mx_host: The MX hostname.
+        mx_helo: The name in the server's greeting; empty if there was none.
+        remote_ip: Empty if the server was not reached.
+        local_ip: Empty if the server was not reached.
+        failure: The failure type, or ``None`` on success.
+        reason: A description of the failure.
+        domains: Domains for which the session has been counted.
     """
 
     judged: Judged
@@ -95,13 +95,13 @@ class TlsSession:
 
 
 def counted(policy: str, session: TlsSession) -> TlsSession:
-    """Count *session*, made under *policy* (``tls-policy`` of results), and return it."""
+    """Count *session* in the metrics under its ``tls-policy`` label, and return it."""
     SESSIONS.labels(policy, session.failure or "ok").inc()
     return session
 
 
 def kind_of(error: BaseException | None) -> ResultType:
-    """Return what a failed handshake is called in reports."""
+    """Map a handshake error to its TLS-RPT result type."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return "validation-failure"
     code = error.verify_code

@@ -1,8 +1,7 @@
-"""Counts handshakes for the owners of domains who want to know (RFC 8460 §4): one process's part of each day.
+"""Per-process daily TLS session counts for TLS-RPT (RFC 8460 §4).
 
-What is counted lies in a file of the process's own, written anew now and then, and read again when the process is
-started again; a process that is killed loses what it counted since. Only domains that publish where reports go are
-kept. Numbers are bounded; what goes beyond is dropped, and counted as that.
+Each process periodically rewrites its own file and reloads it on restart; a kill loses the counts since the last write.
+Only domains with a TLS-RPT record are kept. Sessions beyond the size limits are dropped and counted in a metric.
 """
 
 from __future__ import annotations
@@ -22,31 +21,29 @@ from mtaq.reports.tlsrpt_compose import MAX_TEXT, Failing, PolicyCount, destinat
 from mtaq.telemetry.metrics import counter
 
 _FORMAT = 1
-#: Policies of domains that one process counts in a day, and ways in which sessions fail by each.
+#: Maximum policies per process and day, and distinct failures per policy.
 MAX_POLICIES = 20_000
 MAX_FAILURES = 100
-#: Bytes of one file that are read; it is never written so large.
+#: Read limit per file; larger than any file that we write.
 MAX_BYTES = 256 * 1024 * 1024
-#: How long a day that is over is kept for domains of which DNS says nothing; its reports are written after that.
+#: How long after midnight to keep retrying failed TLS-RPT lookups. Reports are built after this.
 KEPT_FOR = timedelta(minutes=10)
-#: Domains whose records are looked up at a time.
+#: Concurrent TLS-RPT record lookups.
 AT_ONCE = 20
 
-DROPPED = counter(
-    "mtaq_tls_reports_dropped", "Handshakes that are missing in reports, because there were too many kinds."
-)
+DROPPED = counter("mtaq_tls_reports_dropped", "TLS sessions omitted from reports because a size limit was reached.")
 
 Counts = dict[str, dict[Judged, PolicyCount]]
-"""By domain and policy."""
+"""Session counts by domain and policy."""
 
 
 class TlsTally:
-    """What one process counts.
+    """Counts the TLS sessions of one process.
 
     Args:
-        folder: Shared with the other processes.
-        process: Which of them this is; the same after a restart.
-        ask: Finds out who wants reports.
+        directory: Shared by all processes.
+        process: A name for this process that is stable across restarts.
+        lookup: Looks up TLS-RPT records.
     """
 
     def __init__(self, folder: Path, process: str, *, ask: Ask, clock: Callable[[], datetime]) -> None:
@@ -75,7 +72,7 @@ class TlsTally:
         self._count(domain, session.judged, failing)
 
     def count_policy(self, domain: str, kind: ResultType, reason: str) -> None:
-        """Count that the MTA-STS policy of *domain* cannot be had."""
+        """Count a failure to fetch the MTA-STS policy of *domain*."""
         self._count(domain, Judged("sts"), Failing(kind, reason=reason[:MAX_TEXT]))
 
     def _count(self, domain: str, judged: Judged, failing: Failing | None) -> None:
@@ -97,7 +94,7 @@ class TlsTally:
         self._changed.add(day)
 
     async def load(self) -> None:
-        """Go on where this process was stopped today."""
+        """Reload today's counts after a restart."""
         today = self._clock().astimezone(UTC).date()
         known = await asyncio.to_thread(read_counts, [self._path(today)])
         if known:
@@ -106,15 +103,14 @@ class TlsTally:
             self._sizes[today] = sum(map(len, self._days[today].values()))
 
     async def flush(self) -> None:
-        """
-        Write what was counted since, for domains that want to know; forget the others, and days that are over.
+        """Save the counts of domains that request reports; discard other domains and past days.
 
         Raises:
-            OSError: It cannot be written; it is kept for the next time.
+            OSError: The write failed; the counts are kept for the next call.
         """
         now = self._clock().astimezone(UTC)
         for day in sorted(self._changed):
-            self._changed.discard(day)  # what is counted from now on may not be in these rows
+            self._changed.discard(day)  # sessions counted during the awaits mark the day dirty again
             try:
                 if not await self._forget_who_wants_nothing(day):
                     self._changed.add(day)
@@ -135,7 +131,7 @@ class TlsTally:
         self._wanted.intersection_update(domain for counts in self._days.values() for domain in counts)
 
     async def _forget_who_wants_nothing(self, day: date) -> bool:
-        """Return whether DNS could say of everybody."""
+        """Drop domains without a TLS-RPT record; return whether all lookups succeeded."""
         unknown = [domain for domain in self._days[day] if domain not in self._wanted]
         for start in range(0, len(unknown), AT_ONCE):
             some = unknown[start : start + AT_ONCE]
@@ -152,7 +148,7 @@ class TlsTally:
 
 
 def read_counts(paths: Iterable[Path]) -> Counts:
-    """Return what all the files of a day say together; one that cannot be read says nothing. Waits for the disk."""
+    """Merge the count files of a day, skipping unreadable ones. Blocks on disk I/O."""
     return _merged(_read(path) for path in paths)
 
 

@@ -1,7 +1,7 @@
-"""At which sites is one of our source addresses not wanted for now? Where it was refused before any mail.
+"""Back off a source IP at a site that rejected it before MAIL.
 
-It rests there for some minutes: each further connection could make a block longer, and what waits may leave from
-another address. Until then the refusal answers for the site. Bounded; what is forgotten is merely asked again.
+Further connections could prolong the block, so the cached rejection is returned for a few minutes while mail uses other
+source IPs. The table is bounded, and evicted entries are simply retried.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import NamedTuple
 from mtaq.deliver.ending import Ending
 from mtaq.deliver.route import Route
 
-#: Longest rest. A shorter first retry interval shortens it, so that a message that comes again is really tried.
+#: Maximum backoff. It is shortened to the first retry interval, so that a retry really connects.
 REST_S = 300.0
-#: Refusals remembered.
+#: Maximum cached rejections.
 MOST = 10_000
 
 _Key = tuple[str | None, Route]
@@ -28,20 +28,20 @@ class _Refusal(NamedTuple):
 
 
 class UnwelcomeSources:
-    """What is known of source addresses; ``None`` is the kernel's choice."""
+    """Active backoffs by source IP and route; a source of ``None`` is the kernel's default IP."""
 
     def __init__(self) -> None:
         self._refusals: OrderedDict[_Key, _Refusal] = OrderedDict()
 
     def refusal(self, source: str | None, route: Route, now: datetime) -> Ending | None:
-        """Return what the site said to *source*; ``None`` when it may be asked."""
+        """Return the cached rejection if *source* is backing off from *route*, otherwise ``None``."""
         if not self._refusals:
             return None
         known = self._refusals.get((source, route))
         return known.ending if known is not None and known.since <= now < known.until else None
 
     def note(self, source: str | None, route: Route, ending: Ending, now: datetime, rest_s: float) -> bool:
-        """Let *source* rest there; false when it does already, as for others that waited for the same answer."""
+        """Start a backoff; return false if one is already active."""
         if self.refusal(source, route, now) is not None:
             return False
         peer = ending.peer
@@ -60,7 +60,7 @@ class UnwelcomeSources:
         return True
 
     def listed(self, now: datetime) -> list[tuple[str | None, str, float]]:
-        """Return source, site and the seconds left of each that rests."""
+        """Return the source IP, site and remaining seconds of each active backoff."""
         return [
             (source, route.site, (known.until - now).total_seconds())
             for (source, route), known in self._refusals.items()

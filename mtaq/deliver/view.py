@@ -1,4 +1,4 @@
-"""What one delivery process is doing, for operators: its sites and its connections. Changes nothing."""
+"""Read-only views of a delivery process's sites and connections, for ``mtaq show``."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ from mtaq.state.control import LiveControl
 from mtaq.state.kinds.pause import pause_for
 from mtaq.state.scopes import Way
 
-#: More rows than this are of no use to anybody; how many were left out is shown.
+#: Listings are truncated to this many rows.
 MOST_ROWS = 5000
 
 Row = Mapping[str, Any]
 
 
 def sites(dispatcher: Dispatcher, offline: Sequence[tuple[str | None, str, float]], control: LiveControl) -> list[Row]:
-    """
-    Return a row for each site and source with work or connections, and one for each item of *offline*.
+    """Return a row for each active site and source IP, and for each item of *offline*.
 
     Args:
-        offline: Source address, the address or site that is not tried from there, and for how many seconds more.
+        offline: Tuples of source IP, skipped address or site, and remaining seconds.
     """
     rows = [_site(queue, control) for queue in dispatcher.queues()]
     rows += [{"offline": ip, "source": source, "seconds": round(left_s)} for source, ip, left_s in offline]
@@ -31,7 +30,7 @@ def sites(dispatcher: Dispatcher, offline: Sequence[tuple[str | None, str, float
 
 
 def connections(dispatcher: Dispatcher, now: float) -> list[Row]:
-    """Return a row for each connection to a mail host; *now* is the loop's time."""
+    """Return a row for each outbound connection; *now* is the event loop time."""
     rows: list[Row] = []
     for queue in dispatcher.queues():
         for connection, since in queue.connections.items():

@@ -63,7 +63,7 @@ async def test_no_connection_is_made_where_none_may_be(authority):
     """A domain's owner cannot have us knock at doors inside; a second address is tried when the first is dead."""
     async with PolicyServer(authority, "mta-sts.a.test") as server:
         server.serve(POLICY)
-        with pytest.raises(PolicyUnavailable, match="no address that may be connected to"):
+        with pytest.raises(PolicyUnavailable, match="allowed IP address"):
             await server.fetcher(allows=False)("a.test")
         assert server.names == []
         assert await server.fetcher(addresses=["127.0.0.99", "127.0.0.1"])("a.test") == POLICY.encode()

@@ -226,7 +226,7 @@ async def test_what_cannot_be_kept_holds_all_the_same(site):
     """The disk is full: until the next restart; the log says so."""
     (site.folder / "mta-sts").write_text("a file in the folder's place")
     assert [await site.mode() for _ in range(2)] == ["enforce"] * 2
-    assert "not kept over a restart" in site.lines.of("mta_sts.unavailable")[0]["reason"]
+    assert "cannot save" in site.lines.of("mta_sts.unavailable")[0]["reason"]
 
 
 async def test_memory_is_bounded(site, monkeypatch):

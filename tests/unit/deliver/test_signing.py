@@ -231,9 +231,7 @@ async def test_an_operators_key_that_cannot_be_used_defers() -> None:
     world = World(replace(state_key(), pem="SECRET"))
     ending = await failure(world, outbox())
     assert (ending.state, ending.result, ending.final, ending.code) == ("process", "error", False, 451)
-    assert ending.description == (
-        "the DKIM key rsa._domainkey.example.com of this system cannot be used: not a private key in PEM"
-    )
+    assert ending.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a private key in PEM")
 
 
 async def test_nobody_can_tell_whose_it_is() -> None:
@@ -241,7 +239,7 @@ async def test_nobody_can_tell_whose_it_is() -> None:
     world = World(state_key())
     transaction = await world.plan(outbox(mime="Subject: x\r\n\r\n"))
     assert transaction.variant_for is None
-    assert world.unsigned == ["no key is looked for: no From field"]
+    assert world.unsigned == ["cannot select a DKIM key: no From field"]
 
 
 # Seals.
@@ -350,7 +348,7 @@ async def test_no_seal_on_what_cannot_be_judged(world: Callable[[], World], chec
     content = (await around.sent(message)).content
     assert SignedMessage(content).count(b"arc-seal") == 1
     assert signers(content) == ["ed.example.com"]
-    assert around.unsigned == ["not sealed: the keys of the chain cannot be looked up now"]
+    assert around.unsigned == ["not sealed: DNS lookup of the ARC chain's keys failed"]
 
 
 # Binary content.
