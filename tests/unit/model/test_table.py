@@ -69,8 +69,8 @@ def test_the_same_table(content):
         ("Ada,ada@example.com\n", 1, "cannot identify"),
         ("email,mail\nada@example.com,grace@example.com\n", 1, "'email' and 'mail'"),
         ("\nemail,mail 2\nada@example.com,grace@example.com\n", 2, "'mail 2'"),
-        ("email,Valid to\nada@example.com,2036-01-02\n", 1, "name it until"),
-        ("email,untill\nada@example.com,2036-01-02\n", 1, "name it until"),
+        ("email,Valid to\nada@example.com,2036-01-02\n", 1, "rename it to until"),
+        ("email,untill\nada@example.com,2036-01-02\n", 1, "rename it to until"),
     ],
 )
 def test_columns_that_are_not_certain(text, line, words):
