@@ -1,6 +1,6 @@
-"""What consumer scripts import: the queues of mtaq, on RabbitMQ or embedded, without their details.
+"""The client library for consumer scripts, for RabbitMQ or the embedded queue.
 
-``mtaq.client.sync`` has the same names for scripts without ``async``.
+``mtaq.client.sync`` offers the same API without ``async``.
 """
 
 from mtaq.client.batches import BatchConsumption, MessageBatch

@@ -1,7 +1,7 @@
-"""Several messages in one block: all of them are acknowledged, or none.
+"""Batch consumption: the messages of a batch are acknowledged together or not at all.
 
-When the block fails on several messages, it gets them again in two halves, and so on, down to those that fail alone.
-Only these count a try and may end in the dead queue; the others never do because of them.
+A failed batch is split in half repeatedly until the failing messages are isolated. Only those use up a try and can end
+in the dead-letter queue.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _log = logging.getLogger("mtaq.client")
 
 
 class MessageBatch(Sequence[Message]):
-    """Messages for one ``async with batch:``. One that was settled in the block, by itself, stays as it is."""
+    """A batch for use in ``async with batch:``. Messages settled individually inside the block are left alone."""
 
     def __init__(
         self, messages: Sequence[Message], failed: Callable[[Sequence[Message], Exception], Awaitable[bool]]
@@ -60,10 +60,10 @@ class MessageBatch(Sequence[Message]):
 
 
 class BatchConsumption:
-    """The messages of one queue, a batch at a time, until it is stopped."""
+    """An async iterator over a queue's messages in batches."""
 
     def __init__(self, messages: Consumption, *, size: int, wait_s: float) -> None:
-        """A batch has *size* messages at most, and comes at the latest *wait_s* after its first one."""
+        """Collect up to *size* messages per batch, waiting at most *wait_s* after the first one."""
         self._messages = messages
         self._size = size
         self._wait_s = wait_s
@@ -96,14 +96,14 @@ class BatchConsumption:
         return None
 
     async def aclose(self) -> None:
-        """Stop, and give back what was fetched and not handed to the script: after a ``break``, say."""
+        """Stop consuming and requeue prefetched messages, for example after a ``break``."""
         while self._halves:
             _give_back(self._halves.popleft())
         await self._messages.aclose()
 
     async def _collect(self) -> Sequence[Message]:
         first = await self._messages.next()
-        if first is None or first.tries:  # what failed alone comes alone: nothing else is done twice because of it
+        if first is None or first.tries:  # retry a failed message alone, so that it cannot fail others
             return [first] if first else []
         messages, give_up = [first], asyncio.get_running_loop().time() + self._wait_s
         try:
@@ -118,13 +118,13 @@ class BatchConsumption:
         return messages
 
     async def _failed(self, messages: Sequence[Message], error: Exception) -> bool:
-        """Say what becomes of *messages*, whose block raised *error*; return whether the script goes on."""
+        """Handle *error* raised while processing *messages*; return whether the script should continue."""
         if len(messages) == 1:
             return await self._messages.failed(messages[0], error)
         if isinstance(error, BrokerUnavailable):
             _give_back(messages[1:])
             return await self._messages.failed(messages[0], error)
-        _log.warning("a batch of %d failed; its halves are tried alone", len(messages), exc_info=error)
+        _log.warning("a batch of %d failed; retrying each half separately", len(messages), exc_info=error)
         again = [self._messages.afresh(message) for message in messages]
         middle = len(again) // 2
         self._halves.extend((again[:middle], again[middle:]))

@@ -1,12 +1,12 @@
-"""The messages of one queue, and what happens to one on which the script fails.
+"""Consume a queue, retrying and dead-lettering messages that the script fails on.
 
-A failing message is published back to the end of its queue with a header that counts the tries, then acked. So the
-count means failures of the script and nothing else (a broker's own delivery count also grows with every restart), the
-same on both kinds of queue, and a bad message does not stand in the way of the others. A crash between the two leaves
-two copies: at-least-once, as everywhere.
+A failed message is republished to the back of its queue with a header that counts the tries, and then acknowledged.
+Unlike the broker's delivery count, which also grows on every restart, this counts only script failures. It works on
+both brokers, and a bad message does not block the others. A crash between the two steps leaves two copies
+(at-least-once).
 
-The copy also says when it may be tried again. Only the outbox has delays, so a script that gets the copy too early
-holds it, and after a few seconds puts it behind the others: what is held takes the place of other messages.
+The copy also carries its retry time. Only the outbox supports delays, so a copy that arrives early is held in memory.
+It occupies a prefetch slot, so after a few seconds it is moved to the back of the queue.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from mtaq.model.errors import AccessRefused, BrokerError, BrokerUnavailable, Sto
 from mtaq.model.parcel import OUTBOX_TYPE, Consumed, Parcel, QueueSpec
 from mtaq.store.content import MessageStore
 
-#: Wait before the next message when the broker is away, and before a missing queue is looked for again.
+#: Delay after a broker outage, and between checks for a missing queue.
 _PAUSE_S = 1.0
-#: Pauses after the first, second, … failure of a script on a message: a service that it needs may restart meanwhile.
+#: Retry delays after the first, second, … failure; long enough for a service that the script needs to restart.
 PAUSES_S = (1.0, 5.0, 30.0, 120.0)
-#: Longest that a message is held here for its pause before others get its place.
+#: Maximum time a message that is not yet due may occupy a prefetch slot.
 _HOLD_S = 5.0
 
 _log = logging.getLogger("mtaq.client")
@@ -48,7 +48,7 @@ MakeMessage = Callable[[Consumed, dict[str, Any], Failed], Message]
 
 
 class Consumption:
-    """The messages of one queue, one after the other, until it is stopped."""
+    """An async iterator over a queue's messages."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Consumption:
         self._make = make
         self._consumer: Consumer | None = None
         self._arrived: asyncio.Queue[Consumed | None] = asyncio.Queue()
-        self._resting: dict[int, Consumed] = {}  # by identity: what is held for its pause
+        self._resting: dict[int, Consumed] = {}  # messages not yet due, keyed by id()
         self._starting = asyncio.Lock()
         self._stopped = asyncio.Event()
 
@@ -91,14 +91,14 @@ class Consumption:
 
     @property
     def is_stopped(self) -> bool:
-        """Does it hand out nothing more?"""
+        """Whether the iteration has been stopped."""
         return self._stopped.is_set()
 
     async def next(self, give_up: float | None = None) -> Message | None:
-        """Return the next message; ``None`` when stopped, and when the loop's clock shows *give_up* before one comes.
+        """Return the next message, or ``None`` when stopped or when the deadline *give_up* (event loop time) passes.
 
         Raises:
-            BrokerError: There is no such queue.
+            BrokerError: The queue does not exist.
         """
         async with self._starting:
             if self._consumer is None and not self._stopped.is_set():
@@ -110,7 +110,7 @@ class Consumption:
             except TimeoutError:
                 return None
             if self._stopped.is_set():
-                self._arrived.put_nowait(consumed)  # wakes the next task, or goes back below
+                self._arrived.put_nowait(consumed)  # wakes the next task, or is requeued below
             elif consumed is not None and not await self._rests(consumed):
                 message = await self._understood(consumed)
                 if message is not None:
@@ -119,9 +119,9 @@ class Consumption:
         return None
 
     async def _rests(self, consumed: Consumed) -> bool:
-        """Keep back what the script is not to have now; it comes again."""
+        """Withhold a message that is stale or not yet due; return whether it was withheld."""
         held = self._resting.pop(id(consumed), None) is not None
-        if consumed.is_stale:  # what a lost connection had brought comes again; the script shall not act on both
+        if consumed.is_stale:  # its connection was lost, so the broker will redeliver it
             return True
         due = consumed.headers.get(DUE_HEADER)
         left_s = due / 1000 - time.time() if isinstance(due, int) else 0.0
@@ -137,11 +137,11 @@ class Consumption:
         return True
 
     def _rested(self, consumed: Consumed) -> None:
-        if id(consumed) in self._resting:  # else it was given back
+        if id(consumed) in self._resting:  # otherwise it was requeued
             self._arrived.put_nowait(consumed)
 
     async def aclose(self) -> None:
-        """Stop, and give back what was fetched and not handed to the script: after a ``break``, say."""
+        """Stop consuming and requeue prefetched messages, for example after a ``break``."""
         self.stop()
         await self._give_back()
 
@@ -152,7 +152,7 @@ class Consumption:
             )
 
     async def _found(self) -> bool:
-        """Look for the queue until it is there; ``False`` when stopped before."""
+        """Wait for the queue to exist; return ``False`` if stopped first."""
         give_up = asyncio.get_running_loop().time() + self._wait_s
         waiting = False
         while not self._stopped.is_set():
@@ -163,7 +163,7 @@ class Consumption:
                 raise BrokerError(str(error)) from error
             except TopologyMismatch as error:
                 if asyncio.get_running_loop().time() >= give_up:
-                    problem = f"there is no queue {self._queue!r}: `mtaq run` declares those it is set up for"
+                    problem = f"there is no queue {self._queue!r}: `mtaq run` declares only the configured queues"
                     raise BrokerError(problem) from error
             if not waiting:
                 _log.warning("there is no queue %r yet; waiting up to %g s for it", self._queue, self._wait_s)
@@ -173,7 +173,7 @@ class Consumption:
         return False
 
     def stop(self) -> None:
-        """Let the iteration end; may be called from it, too."""
+        """End the iteration. Safe to call from inside the loop."""
         self._stopped.set()
         self._arrived.put_nowait(None)
 
@@ -205,20 +205,20 @@ class Consumption:
         return message
 
     def afresh(self, message: Message) -> Message:
-        """Return *message* as it came, to be handed out again."""
+        """Return an unmodified copy of *message* for another try."""
         again = self._made(message.consumed, orjson.loads(message.consumed.body))
         again.was_handed_out = True
         return again
 
     async def refuse(self, message: Message, reason: str) -> None:
-        """Move what no script can read to the dead queue."""
+        """Move an unparsable message to the dead-letter queue."""
         await self._settle(message, self._bury(message, reason))
 
     async def failed(self, message: Message, error: Exception) -> bool:
-        """Say what becomes of *message*, whose block raised *error*.
+        """Retry or dead-letter *message* after its block raised *error*.
 
         Returns:
-            Whether the script goes on. A publish that was refused ends it: mostly a queue is missing.
+            Whether the script should continue. A rejected publish stops it, since that usually means a missing queue.
         """
         if isinstance(error, BrokerUnavailable | StoreUnavailable):
             await self._wait_for_broker(message, error)
@@ -232,7 +232,7 @@ class Consumption:
         return not isinstance(error, BrokerError)
 
     async def _settle(self, message: Message, publish: Awaitable[None]) -> None:
-        """Ack *message* once *publish* has put it elsewhere; if that fails it stays where it is."""
+        """Acknowledge *message* once *publish* succeeds; otherwise leave it in its queue."""
         try:
             await publish
         except BrokerUnavailable as error:
@@ -244,7 +244,7 @@ class Consumption:
             message.ack()
 
     async def _wait_for_broker(self, message: Message, error: BrokerUnavailable | StoreUnavailable) -> None:
-        _log.warning("%r goes back to its queue: %s", message, error)
+        _log.warning("requeueing %r: %s", message, error)
         message.requeue()
         await asyncio.sleep(_PAUSE_S)
 
@@ -266,7 +266,7 @@ class Consumption:
 
 
 def _copy(message: Message, headers: Mapping[str, str | int | bool], publish_id: str | None) -> Parcel:
-    """The message as it came, whatever the script has done to it since."""
+    """Copy the message as it was received, ignoring the script's changes."""
     consumed = message.consumed
     return Parcel(
         body=consumed.body,

@@ -1,4 +1,4 @@
-"""Where a script finds the queues when nobody tells it: as the programs of mtaq do, from the environment."""
+"""Read the broker and message store addresses from the same environment variables as mtaq."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ _DEFAULT = "amqp://guest:guest@localhost/"
 
 
 def address_from_environment() -> str:
-    """Return ``MTAQ_RABBITMQ_ADDRESS``, else what stands in the file that ``MTAQ_RABBITMQ_ADDRESS_FILE`` names, else
-    RabbitMQ on this host.
+    """Return the broker address from ``MTAQ_RABBITMQ_ADDRESS`` or ``MTAQ_RABBITMQ_ADDRESS_FILE``.
+
+    The default is RabbitMQ on localhost.
 
     Raises:
-        OSError: That file cannot be read.
+        OSError: The file cannot be read.
     """
     return _value(_KEY) or _DEFAULT
 

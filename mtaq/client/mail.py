@@ -1,6 +1,6 @@
-"""What the outbox gets for a plain message: a JSON object for each recipient.
+"""Convert an email to outbox messages, one JSON object per recipient.
 
-Pure; raises ``ValueError`` in words for the script's author, before anything is sent.
+Does no I/O. Invalid input raises ``ValueError`` before anything is sent.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from mtaq.model.codec import content_property
 from mtaq.model.identity import recipient_id, transaction_id
 from mtaq.smtp.grammar import parse_mailbox
 
-#: In the place of a server's name in ``message-id``.
+#: Used instead of ``server-id`` in ``message-id``.
 _SENDER_ID = "script"
-#: Who sends, the most exact first (RFC 5322 §3.6.2, §3.6.6).
+#: Headers that name the sender, most specific first (RFC 5322 §3.6.2, §3.6.6).
 _SENDER_FIELDS = (b"resent-sender", b"resent-from", b"sender", b"from")
 
 _ADDRESS_FIELDS = ("From", "Sender", "Reply-To", "To", "Cc", "Bcc")
@@ -43,13 +43,13 @@ def outbox_messages(
     now: datetime,
     random: bytes,
 ) -> list[dict[str, Any]]:
-    """Return a message for each recipient, without ``Bcc``, with ``Date`` and ``Message-ID``.
+    """Return one message per recipient, with ``Bcc`` removed and ``Date`` and ``Message-ID`` added.
 
     Args:
-        recipients: With or without display names; ``None``: those in To, Cc and Bcc.
-        envelope: The reverse-path, empty for the null one; ``None``: the address in Sender or From.
-        properties: What else they have.
-        random: So many random bytes as ``identity.RANDOM_BYTES`` says.
+        recipients: Addresses, with or without display names; ``None`` uses To, Cc and Bcc.
+        envelope: The envelope sender, empty for the null sender; ``None`` uses Sender or From.
+        properties: Additional JSON properties.
+        random: ``RANDOM_BYTES`` random bytes for the message ID.
     """
     content = mail if isinstance(mail, bytes) else _flat(mail)
     if recipients is None:
@@ -59,7 +59,7 @@ def outbox_messages(
         written = [mailbox for text in given for mailbox in mailboxes_in(text)]
     people = list(dict.fromkeys(str(parse_mailbox(one, strict=False, smtputf8=True)) for one in written))
     if not people:
-        raise ValueError("nobody to send to: no recipients are given, and none are in To, Cc and Bcc")
+        raise ValueError("no recipients: pass them as an argument, or set To, Cc or Bcc")
     if envelope is None:
         envelope = _sender(content)
     elif envelope:
@@ -69,7 +69,7 @@ def outbox_messages(
     missing = missing_fields(content, noted_names(content), now=now, message_id=identity)
     name, text = content_property(b"".join((*missing.values(), without_hidden(content))))
     shared = {"envelope": envelope, name: text, **properties}
-    # Python writes other header sections in ASCII; one that came as octets is the script's own affair.
+    # Python writes non-ASCII headers only for international addresses. Raw bytes are the script's responsibility.
     is_international = content is not mail and not content[: header_end(content)].isascii()
     if is_international or not "".join((envelope, *people)).isascii():
         shared.setdefault("smtputf8", True)
@@ -84,7 +84,7 @@ def _flat(mail: EmailMessage) -> bytes:
         mail = _with_readable_addresses(mail)
     values = chain.from_iterable(mail.get_all(name, ()) for name in ("from", "sender", "to", "cc", "bcc"))
     addresses = chain.from_iterable(getattr(value, "addresses", ()) for value in values)
-    # Python encodes such an address as it does a subject, and nobody has that one (RFC 2047 §5).
+    # Python would turn a non-ASCII address into an encoded-word, which is undeliverable (RFC 2047 §5).
     international = any(not address.addr_spec.isascii() for address in addresses)
     octets = BytesIO()
     policy = mail.policy.clone(utf8=True) if international and isinstance(mail.policy, EmailPolicy) else mail.policy
@@ -93,7 +93,7 @@ def _flat(mail: EmailMessage) -> bytes:
 
 
 def _with_readable_addresses(mail: EmailMessage) -> EmailMessage:
-    """Return *mail* of Python's older classes, such as ``MIMEText``: those encode an address together with its name."""
+    """Encode display names separately; legacy classes such as ``MIMEText`` would encode the address too."""
     written = {name: ", ".join(map(str, mail.get_all(name, ()))) for name in _ADDRESS_FIELDS}
     odd = {name: text for name, text in written.items() if not text.isascii()}
     if odd:
@@ -109,4 +109,4 @@ def _sender(content: bytes) -> str:
     for name in _SENDER_FIELDS:
         for address in addresses_in(text_of(found.get(name, b""))):
             return str(parse_mailbox(address, strict=False, smtputf8=True))
-    raise ValueError("no address in Sender or From: give the envelope")
+    raise ValueError("no address in Sender or From: pass the envelope sender as envelope=")

@@ -1,6 +1,6 @@
-"""One message taken from a queue, as a consumer script sees it: a mapping of its JSON, with typed access beside it.
+"""A consumed message as a script sees it: a mapping of JSON properties, plus typed accessors.
 
-What becomes of it when the script fails is ``mtaq.client.queues``'s decision.
+Failure handling is in ``mtaq.client.consumption``.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from mtaq.model.parcel import SCRIPT_HEADER, TRACE_HEADER, Consumed
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore
 
-#: Headers of our own on a copy that goes back to its queue after a failure.
+#: Headers set on a message that is republished after a failure.
 TRIES_HEADER = "tries"  #: how many times its consumer has failed
 ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy
 REDELIVERED_HEADER = "redelivered"  #: an earlier copy may have been acted on
-DUE_HEADER = "due"  #: when it may be tried again, in milliseconds since 1970
+DUE_HEADER = "due"  #: retry time, in Unix milliseconds
 OUR_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
 
 _NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
-#: Told of the exception that ended a message's block; returns whether that settles the matter.
+#: Called with the exception raised in a message's block; returns whether to suppress it.
 Failed = Callable[["Message", Exception], Awaitable[bool]]
 
 
 class Message(MutableMapping[str, Any]):
-    """A message that was handed out: a mapping of its JSON properties, to be read and changed at will.
+    """A consumed message: a mutable mapping of its JSON properties.
 
-    ``async with message:`` acks it when the block ends; when the block raises, the message is tried again, and after
-    the last try it goes to the dead queue (``Queues.consume``). ``ack`` and ``requeue`` are for other patterns; only
-    the first settlement counts.
+    ``async with message:`` acknowledges it when the block ends. If the block raises, the message is retried, and
+    dead-lettered after the last try (see ``Queues.consume``). Use ``ack`` and ``requeue`` for manual control; only the
+    first such call has an effect.
     """
 
     def __init__(self, consumed: Consumed, properties: dict[str, Any], failed: Failed) -> None:
@@ -54,9 +54,9 @@ class Message(MutableMapping[str, Any]):
         self._failed = failed
         self._settled = False
         self._published = 0
-        self.was_handed_out = False  #: by this script, which then failed on a batch
+        self.was_handed_out = False  #: already processed by this script in a batch that failed
         self._taken_ms = int(time.time() * 1000)
-        self.store: MessageStore | None = None  #: where content is that the JSON does not have
+        self.store: MessageStore | None = None  #: holds content that is not inline in the JSON
 
     def __getitem__(self, name: str) -> Any:
         return self._properties[name]
@@ -78,23 +78,23 @@ class Message(MutableMapping[str, Any]):
 
     @property
     def envelope(self) -> str:
-        """The reverse-path; empty for the null one."""
+        """The envelope sender; empty for the null sender."""
         return str(self.get("envelope") or "")
 
     @property
     def recipient(self) -> str:
-        """The forward-path."""
+        """The envelope recipient."""
         return str(self.get("recipient") or "")
 
     @property
     def content(self) -> bytes:
-        """Header section and body, byte for byte; assigning puts other content into the JSON.
+        """The raw headers and body. Assign to replace the content.
 
-        What is in the message store is fetched while everything else waits; for large content see ``stream``.
+        Fetching from the message store blocks the event loop; use ``stream`` for large content.
 
         Raises:
-            BadMessage: It carries none, or none that can be read.
-            StoreError: The message store does not give it.
+            BadMessage: The content is missing or cannot be decoded.
+            StoreError: The content cannot be read from the message store.
         """
         return b"".join(self.blocks())
 
@@ -108,9 +108,9 @@ class Message(MutableMapping[str, Any]):
             self._properties["size"] = len(content)
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the content in pieces, for scripts without ``async`` and for threads. Raises as ``content``.
+        """Yield the content in chunks, synchronously. Raises the same exceptions as ``content``.
 
-        If it was damaged, that shows in place of the last piece.
+        Corrupt content raises an error instead of yielding the last chunk.
         """
         stored = self._stored()
         if stored is None:
@@ -122,7 +122,7 @@ class Message(MutableMapping[str, Any]):
             yield from store.blocks(key)
 
     async def stream(self) -> AsyncIterator[bytes]:
-        """Yield the same, for an ``async for``."""
+        """Yield the content in chunks; the async version of ``blocks``."""
         stored = self._stored()
         if stored is None:
             yield content_of(self._properties)
@@ -134,7 +134,7 @@ class Message(MutableMapping[str, Any]):
             yield block
 
     def _stored(self) -> tuple[bytes, MessageStore, StoredKey] | None:
-        """Return where the content is that is not in the JSON."""
+        """Return the headers, store and key of stored content, or ``None`` if the content is inline."""
         properties = self._properties
         if not is_stored(properties):
             return None
@@ -149,21 +149,21 @@ class Message(MutableMapping[str, Any]):
         return header or b"", self.store, key if header is not None else key._replace(header_bytes=0)
 
     def email(self) -> EmailMessage:
-        """Return the content, parsed. To send it changed: ``message.content = parsed.as_bytes()``.
+        """Parse the content. To apply changes, assign ``message.content = parsed.as_bytes()``.
 
         Raises:
-            BadMessage: As for ``content``.
+            BadMessage: The content is missing or cannot be decoded.
         """
         return email.message_from_bytes(self.content, policy=email.policy.SMTP)
 
     @property
     def queue(self) -> str:
-        """The queue it came from."""
+        """The name of the queue the message was consumed from."""
         return self.consumed.queue
 
     @property
     def redelivered(self) -> bool:
-        """It, or an earlier copy, was handed out before: somebody may have acted on it already."""
+        """Whether a consumer may already have processed this message or an earlier copy."""
         headers = self.consumed.headers
         return (
             self.consumed.redelivered
@@ -174,55 +174,55 @@ class Message(MutableMapping[str, Any]):
 
     @property
     def tries(self) -> int:
-        """How many times a consumer has failed on it."""
+        """The number of times a consumer has failed on this message."""
         tries = self.consumed.headers.get(TRIES_HEADER, 0)
         return tries if isinstance(tries, int) else 0
 
     @property
     def origin(self) -> str:
-        """AMQP message_id of its first copy; empty if its publisher gave none."""
+        """The AMQP message_id of the first copy; empty if the publisher set none."""
         return str(self.consumed.headers.get(ORIGIN_HEADER) or self.consumed.publish_id)
 
     @property
     def trace(self) -> dict[str, str | int | bool]:
-        """The headers that stay with it wherever it goes; never what a broker wrote (``x-death``)."""
+        """The tracing headers to propagate on publish. Excludes broker headers such as ``x-death``."""
         headers = self.consumed.headers
         return {name: headers[name] for name in (TRACE_HEADER,) if name in headers}
 
     @property
     def times(self) -> str:
-        """When the first script took it and when the last one returned it, that is now: for ``SCRIPT_HEADER``."""
+        """The ``SCRIPT_HEADER`` value: the time the first script received the message, and the current time."""
         taken = str(self.consumed.headers.get(SCRIPT_HEADER) or self._taken_ms).partition("-")[0]
         return f"{taken}-{int(time.time() * 1000)}"
 
     @property
     def is_settled(self) -> bool:
-        """Was it acked or given back?"""
+        """Whether the message has been acknowledged or requeued."""
         return self._settled
 
     def ack(self) -> None:
-        """Be done with it: the queue forgets it."""
+        """Acknowledge the message, removing it from the queue."""
         if not self._settled:
             self._settled = True
             self.consumed.ack()
 
     def requeue(self) -> None:
-        """Give it back to its queue, to be handed out again soon, redelivered."""
+        """Return the message to its queue for redelivery."""
         if not self._settled:
             self._settled = True
             self.consumed.requeue()
 
     def next_message_id(self, queue: str) -> str | None:
-        """Return the AMQP message_id of the next publish that is made of this message.
+        """Return the AMQP message_id for the next publish of this message, or ``None`` to generate one.
 
-        It follows from origin, queue and place, so a script that died after the publish and before the ack, and runs
-        again, gives its second copy the same one. ``None``: a fresh one.
+        The ID is derived from the origin, queue and sequence number, so a script that crashes between publish and ack
+        gives the duplicate the same ID.
         """
         self._published += 1
         return self.derived_id(queue, str(self._published))
 
     def derived_id(self, queue: str, purpose: str) -> str | None:
-        """Return an AMQP message_id that follows from this message's origin; ``None`` if that is not known."""
+        """Return an AMQP message_id derived from ``origin``, or ``None`` if the origin is unknown."""
         return str(uuid.uuid5(_NAMESPACE, f"{self.origin}\n{queue}\n{purpose}")) if self.origin else None
 
     async def __aenter__(self) -> Self:

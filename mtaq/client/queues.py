@@ -1,7 +1,6 @@
-"""Access to the queues for consumer scripts: connect, consume, publish.
+"""Queue access for consumer scripts: connect, consume and publish.
 
-Decides with which properties a message is published on. Nothing is declared here: the queues are ``mtaq run``'s. Every
-failure is a ``BrokerError``.
+Queues are declared by ``mtaq run``, never here. Broker failures raise ``BrokerError``.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ from mtaq.model.spellings import published_form
 from mtaq.model.stored_key import new_name
 from mtaq.store.content import MessageStore
 
-#: The largest a RabbitMQ 3.x takes; a broker that takes less says so itself.
+#: The RabbitMQ 3.x message size limit; a broker with a lower limit rejects the publish.
 _MAX_SIZE_BYTES = 128 << 20
-#: JSON of more than this is not for a broker: RabbitMQ 4 takes 16 MB as it is installed.
+#: Larger messages go to the message store: RabbitMQ 4 accepts 16 MB by default.
 _LARGE_BYTES = 8 << 20
 _STORE_THREADS = 4
-#: Recipients of one message that are published together.
+#: Number of a message's recipients published concurrently.
 _SENT_AT_ONCE = 100
 
 
@@ -51,18 +50,18 @@ _SENT_AT_ONCE = 100
 async def connect(
     address: str, *, timeout_s: float = 30.0, verify: bool = True, storage: str | None = None
 ) -> AsyncIterator[Queues]:
-    """Connect to the queues for the length of the block.
+    """Connect to the broker for the duration of the block.
 
     Args:
-        address: ``amqp(s)://user:password@host/vhost``, the nodes of a cluster separated by commas, or
-            ``embedded:///folder`` on the host of that queue, as the user who owns it.
-        timeout_s: Longest wait for a publish.
-        verify: Check the broker's certificate.
-        storage: The relay's ``storage-address``, where large content is; ``None`` for ``MTAQ_STORAGE_ADDRESS``, if set.
+        address: ``amqp(s)://user:password@host/vhost`` (comma-separated for a cluster), or
+            ``embedded:///directory``, which requires running on the same host as the directory's owner.
+        timeout_s: Publish timeout.
+        verify: Whether to verify the broker's certificate.
+        storage: The relay's ``storage-address``; ``None`` uses ``MTAQ_STORAGE_ADDRESS``, if set.
 
     Raises:
-        ConfigError: Not such an address.
-        BrokerUnavailable: No broker answered in time.
+        ConfigError: An address is invalid.
+        BrokerUnavailable: No broker responded in time.
     """
     options = BrokerOptions(
         addresses=parse_addresses(address),
@@ -92,7 +91,7 @@ def _store_at(address: str, timeout_s: float) -> MessageStore | None:
 
 
 class ConsumeOptions(TypedDict, total=False):
-    """What ``Queues.consume`` takes for messages and for batches."""
+    """Keyword arguments of ``Queues.consume`` that apply with or without batching."""
 
     prefetch: int
     tries: int
@@ -102,7 +101,7 @@ class ConsumeOptions(TypedDict, total=False):
 
 
 class Queues:
-    """The queues of one broker."""
+    """A broker connection for consuming and publishing messages."""
 
     def __init__(self, broker: Broker, *, timeout_s: float, store: MessageStore | None = None) -> None:
         self._broker = broker
@@ -138,22 +137,21 @@ class Queues:
         batch_wait_s: float = 1.0,
         make: MakeMessage = Message,
     ) -> Consumption | BatchConsumption:
-        """Take messages from *queue*, in an ``async for``; several tasks may share one.
+        """Consume *queue* with ``async for``. Several tasks may share the iterator.
 
         Args:
-            queue: What is consumed.
-            prefetch: Most messages held here, unsettled, at a time.
-            tries: A message on which the script has failed so often goes to *dead*, the reason in its header.
-            dead: That queue. What is no JSON object goes there at once.
-            wait_s: How long a missing queue is waited for: ``mtaq run`` may still be starting.
-            pauses_s: Seconds until a message is tried again after the first, second, … failure; the last repeats, and
-                with none it is tried again at once.
-            batch: Hand them out in batches of so many, each for one ``async with``; *prefetch* is no less then.
-            batch_wait_s: How long after its first message a batch comes that is not full.
-            make: Class of the messages.
+            queue: The queue name.
+            prefetch: Maximum number of unacknowledged messages.
+            tries: Number of failures after which a message is moved to *dead*, with the reason in a header.
+            dead: The dead-letter queue. Messages that are not JSON objects go there immediately.
+            wait_s: How long to wait for a missing queue, since ``mtaq run`` may still be starting.
+            pauses_s: Retry delays after the first, second, … failure. The last repeats; empty retries immediately.
+            batch: Yield batches of up to this many messages; *prefetch* is raised to match.
+            batch_wait_s: Maximum wait for a batch to fill, counted from its first message.
+            make: The message class or factory.
 
         Raises:
-            BrokerError: From the iteration: there is no such queue.
+            BrokerError: During iteration, if the queue does not exist.
         """
         consumption = Consumption(
             self.put,
@@ -175,9 +173,9 @@ class Queues:
     async def results(
         self, queue: str = "results", *, make: MakeMessage = Message, **options: Unpack[ConsumeOptions]
     ) -> AsyncGenerator[DeliveryResult, None]:
-        """Take what became of messages from a result queue, each for one ``async with``.
+        """Consume delivery results from a result queue. Process each one in an ``async with`` block.
 
-        What is not a result goes to the dead queue. The other arguments are those of ``consume``.
+        Messages that are not results are dead-lettered. The other arguments are the same as for ``consume``.
         """
         async with contextlib.aclosing(self.consume(queue, make=make, **options)) as messages:
             async for message in messages:
@@ -196,27 +194,27 @@ class Queues:
         delay: float = 0.0,
         priority: int | None = None,
     ) -> None:
-        """Publish *message* to *queue*; when this returns it is safe there.
+        """Publish *message* to *queue* and wait for the broker's confirm.
 
-        A message that was consumed keeps its trace, its priority and its identity. Where there is a message store,
-        content of more than 8 MB goes there: a broker may not take it.
+        A consumed message keeps its trace context, priority and ID. If a message store is configured, content over 8 MB
+        is stored there, since the broker might reject it.
 
         Args:
-            queue: Where it goes; it must exist.
-            message: One that was consumed, changed or not, or any mapping that JSON can hold.
-            delay: Seconds until it may be taken; > 0 only for the outbox.
-            priority: AMQP priority; ``None`` = the JSON's ``priority``, else the consumed message's own.
+            queue: The destination queue, which must exist.
+            message: A consumed message or any JSON-serializable mapping.
+            delay: Seconds before the message becomes available; only the outbox supports delays.
+            priority: AMQP priority; defaults to the JSON ``priority``, then to the consumed message's priority.
 
         Raises:
-            BrokerUnavailable: Not confirmed in time. It may be there nevertheless.
-            QueueFull: It is not there: the disk of the embedded queue is almost full.
-            UnconfirmedPublish: Refused: no such queue, none with delays, too large.
-            StoreUnavailable: The message store did not take the content.
+            BrokerUnavailable: The confirm timed out. The message may still have been queued.
+            QueueFull: The embedded queue's disk is almost full. The message was not queued.
+            UnconfirmedPublish: The queue is missing or does not support delays, or the message is too large.
+            StoreUnavailable: The content could not be written to the message store.
         """
         parcel = _parcel(queue, message, priority)
         if self._store is not None and len(parcel.body) > _LARGE_BYTES:
             parcel = replace(parcel, body=await _without_content(parcel, self._store))
-        if delay > 0:  # a broker that dies while it ends the delay may have the message twice afterwards
+        if delay > 0:  # a broker crash as the delay expires can duplicate the message
             parcel = replace(parcel, headers={**parcel.headers, REDELIVERED_HEADER: True})
         await self.put(queue, parcel, delay_s=delay)
 
@@ -230,22 +228,24 @@ class Queues:
         delay: float = 0.0,
         **properties: Any,
     ) -> list[str]:
-        """Send *mail*: one outbox message for each recipient. ``Bcc`` is taken out, ``Date`` and ``Message-ID`` added.
+        """Queue *mail* for delivery, as one outbox message per recipient.
+
+        ``Bcc`` is removed; ``Date`` and ``Message-ID`` are added if missing.
 
         Args:
-            mail: A message with its header section.
-            recipients: Who gets it; ``None``: everybody in To, Cc and Bcc.
-            envelope: The reverse-path, ``""`` for the null one; ``None``: the address in Sender or From.
-            outbox: The queue.
-            delay: Seconds until it may be sent.
-            properties: Others of the outbox, with ``_`` for ``-``: ``tags=["invoice"]``, ``idempotency_key="…"``.
+            mail: The complete message, including headers.
+            recipients: The envelope recipients; ``None`` uses To, Cc and Bcc.
+            envelope: The envelope sender, ``""`` for the null sender; ``None`` uses Sender or From.
+            outbox: The name of the outbox queue.
+            delay: Seconds to wait before delivery.
+            properties: Outbox properties, with ``_`` for ``-``: ``tags=["invoice"]``, ``idempotency_key="…"``.
 
         Returns:
-            The ``message-id`` of each, in the order of the recipients.
+            One ``message-id`` per recipient, in order.
 
         Raises:
-            ValueError: Nobody to send to, or what is written is not an address. Nothing was sent.
-            BrokerError: As for ``publish``. Some may have been sent.
+            ValueError: There are no recipients, or an address is invalid. Nothing was queued.
+            BrokerError: See ``publish``. Some recipients may have been queued.
         """
         messages = outbox_messages(
             mail,
@@ -264,17 +264,17 @@ class Queues:
         return [message["message-id"] for message in messages]
 
     async def put(self, queue: str, parcel: Parcel, *, delay_s: float = 0.0) -> None:
-        """Publish *parcel* as it is."""
+        """Publish an already encoded queue message."""
         await self._broker.publish(queue, parcel, timeout_s=self._timeout_s, delay_s=delay_s)
 
     def stop(self) -> None:
-        """End every ``async for`` over a queue after the message it is at; what was fetched beyond it goes back."""
+        """End every ``async for`` loop after its current message, and requeue prefetched messages."""
         self._stopping = True
         for consumption in self._consumptions:
             consumption.stop()
 
     def stop_on_signals(self) -> None:
-        """``stop`` at the first SIGINT or SIGTERM; the second one does what it always does."""
+        """Call ``stop`` on the first SIGINT or SIGTERM. A second signal has its default effect."""
         loop = asyncio.get_running_loop()
 
         def stop() -> None:
@@ -287,7 +287,7 @@ class Queues:
 
 
 async def _without_content(parcel: Parcel, store: MessageStore) -> bytes:
-    """Return the JSON of *parcel* with its content in *store*; as it is if it has none, a template, or its own key."""
+    """Move the content to *store* and return the new JSON. Templates and already stored messages are unchanged."""
     properties = orjson.loads(parcel.body)
     if (
         "data" in properties
@@ -309,7 +309,7 @@ async def _without_content(parcel: Parcel, store: MessageStore) -> bytes:
 
 
 def _parcel(queue: str, message: Message | Mapping[str, Any], priority: int | None) -> Parcel:
-    priority = _priority(message) if priority is None else operator.index(priority)  # NumPy's integers are no int
+    priority = _priority(message) if priority is None else operator.index(priority)  # accepts NumPy integers
     message_id = message.get("message-id")
     correlation_id = message_id if isinstance(message_id, str) else ""
     if not isinstance(message, Message):

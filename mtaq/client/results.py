@@ -1,4 +1,4 @@
-"""What became of a message, read from the JSON in the result queues."""
+"""Typed access to the delivery results in the result queues."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mtaq.model.times import parse_time
 
 State = Literal["delivered", "deferred", "failed"]
 
-#: What mtaq knows, at the top of the JSON; the rest is the sender's own.
+#: Top-level JSON properties defined by mtaq; all others are custom properties.
 KNOWN_PROPERTIES = frozenset((
     "body", "checks", "connection", "data", "delayed", "dkim", "dsn", "envelope", "extracted", "headers", "hostname",
     "idempotency-key", "inlinecss", "ips", "keepmime", "key", "maxattempts", "maxdelivertime", "message-id", "mime",
@@ -27,20 +27,20 @@ KNOWN_PROPERTIES = frozenset((
 
 @dataclass(frozen=True, kw_only=True)
 class DeliveryResult:
-    """The last attempt to deliver to one recipient. ``async with result:`` is that of its message.
+    """The latest delivery attempt for one recipient. ``async with result:`` settles the underlying message.
 
     Attributes:
-        recipient: The forward-path.
-        state: ``deferred``: it is tried again.
-        code: Reply code; 0 when there was none.
-        text: What the other side said, or what went wrong here.
-        category: Why it was not delivered, in one word, such as ``bad-mailbox``; empty when it was.
-        time: When that was known, UTC.
-        attempt: Number of the attempt, from 1.
-        message_id: That of the outbox message.
-        tags: Those of the outbox message.
-        properties: What the sender added to the outbox message beyond the properties that mtaq knows.
-        message: All of the JSON.
+        recipient: The envelope recipient.
+        state: ``delivered``, ``failed``, or ``deferred`` if the message will be retried.
+        code: The SMTP reply code; 0 if there was no reply.
+        text: The remote server's reply, or the local error.
+        category: The failure category, such as ``bad-mailbox``; empty if delivered.
+        time: The time of the result, in UTC.
+        attempt: The attempt number, starting at 1.
+        message_id: The ID of the outbox message.
+        tags: The tags of the outbox message.
+        properties: The custom properties of the outbox message.
+        message: The complete JSON message.
     """
 
     recipient: str
@@ -57,10 +57,10 @@ class DeliveryResult:
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Read *message*, of a result queue; for batches: ``[DeliveryResult.of(message) for message in batch]``.
+        """Parse a message from a result queue. For batches: ``[DeliveryResult.of(message) for message in batch]``.
 
         Raises:
-            BadMessage: It is not a result.
+            BadMessage: The message is not a delivery result.
         """
         try:
             last = message["results"][-1]
@@ -78,7 +78,7 @@ class DeliveryResult:
                 message=message,
             )
         except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
-            raise BadMessage(f"not a result of mtaq: {error!r}") from error
+            raise BadMessage(f"not a delivery result: {error!r}") from error
 
     async def __aenter__(self) -> Self:
         return self
@@ -96,6 +96,6 @@ def _state(message: Message, last: Mapping[str, Any]) -> State:
             return cast(State, state)
     if last["result"] == "accepted":
         return "delivered"
-    # A copy without the header: the time of the next attempt stays in the JSON when that was the last one.
+    # No outcome header. ``nextattempt`` stays in the JSON after the final attempt, so compare the times.
     again = (message.get("nextattempt") or {}).get("time")
     return "deferred" if again and parse_time(again) > parse_time(last["time"]) else "failed"

@@ -1,6 +1,6 @@
-"""``mtaq.client`` for plain scripts: the same names without ``async`` and ``await``.
+"""The synchronous version of ``mtaq.client``.
 
-The asynchronous library runs in a thread of its own; every call here waits for it.
+The async client runs in a background thread, and each call blocks until it completes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class _Loop:
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run *coroutine* there and wait for it; an interrupt here cancels it."""
+        """Run *coroutine* on the loop and wait for the result. Interrupting the caller cancels it."""
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             return future.result()
@@ -46,16 +46,16 @@ class _Loop:
             raise
 
     def call(self, function: Callable[[], object]) -> None:
-        """Have *function* called there, soon."""
+        """Schedule *function* on the loop."""
         self._loop.call_soon_threadsafe(function)
 
     @property
     def is_open(self) -> bool:
-        """Was it not closed yet?"""
+        """Whether the loop is still open."""
         return not self._loop.is_closed()
 
     def close(self) -> None:
-        """End the thread; what an interrupt left running there is cancelled."""
+        """Cancel any remaining tasks and stop the thread."""
         asyncio.run_coroutine_threadsafe(_cancel_the_rest(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -70,7 +70,7 @@ async def _cancel_the_rest() -> None:
 
 
 class Message(async_message.Message):
-    """As ``mtaq.client.Message``, with a plain ``with message:``."""
+    """Synchronous ``mtaq.client.Message``, for use in ``with message:``."""
 
     def __init__(
         self, loop: _Loop, consumed: Consumed, properties: dict[str, Any], failed: async_message.Failed
@@ -79,11 +79,11 @@ class Message(async_message.Message):
         self._loop = loop
 
     def ack(self) -> None:
-        """As ``mtaq.client.Message.ack``."""
+        """Acknowledge the message, removing it from the queue."""
         self._loop.call(super().ack)
 
     def requeue(self) -> None:
-        """As ``mtaq.client.Message.requeue``."""
+        """Return the message to its queue for redelivery."""
         self._loop.call(super().requeue)
 
     def __enter__(self) -> Self:
@@ -96,7 +96,7 @@ class Message(async_message.Message):
 
 
 class MessageBatch(Sequence[Message]):
-    """As ``mtaq.client.MessageBatch``, with a plain ``with batch:``."""
+    """Synchronous ``mtaq.client.MessageBatch``, for use in ``with batch:``."""
 
     def __init__(self, loop: _Loop, batch: async_batches.MessageBatch) -> None:
         self._loop = loop
@@ -122,7 +122,7 @@ class MessageBatch(Sequence[Message]):
 
 
 class DeliveryResult(async_results.DeliveryResult):
-    """As ``mtaq.client.DeliveryResult``, with a plain ``with result:``."""
+    """Synchronous ``mtaq.client.DeliveryResult``, for use in ``with result:``."""
 
     message: Message
 
@@ -136,7 +136,7 @@ class DeliveryResult(async_results.DeliveryResult):
 
 
 class Queues:
-    """As ``mtaq.client.Queues``."""
+    """Synchronous ``mtaq.client.Queues``."""
 
     def __init__(self, loop: _Loop, queues: async_queues.Queues) -> None:
         self._loop = loop
@@ -162,7 +162,7 @@ class Queues:
         batch: int | None = None,
         batch_wait_s: float = 1.0,
     ) -> Iterator[Any]:
-        """As ``mtaq.client.Queues.consume``, for a plain ``for``."""
+        """Iterate over a queue; see ``mtaq.client.Queues.consume``."""
         options: async_queues.ConsumeOptions = {
             "prefetch": prefetch,
             "tries": tries,
@@ -182,13 +182,13 @@ class Queues:
             while (found := self._loop.run(consumption.next())) is not None:
                 yield MessageBatch(self._loop, found) if isinstance(found, async_batches.MessageBatch) else found
         finally:
-            if self._loop.is_open:  # else the broker took everything back when it was closed
+            if self._loop.is_open:  # otherwise closing the connection has requeued everything
                 self._loop.run(consumption.aclose())
 
     def results(
         self, queue: str = "results", **options: Unpack[async_queues.ConsumeOptions]
     ) -> Iterator[DeliveryResult]:
-        """As ``mtaq.client.Queues.results``, for a plain ``for``."""
+        """Iterate over delivery results; see ``mtaq.client.Queues.results``."""
         results = self._queues.results(queue, make=functools.partial(Message, self._loop), **options)
 
         async def following() -> async_results.DeliveryResult | None:
@@ -209,7 +209,7 @@ class Queues:
         delay: float = 0.0,
         priority: int | None = None,
     ) -> None:
-        """As ``mtaq.client.Queues.publish``."""
+        """Publish a message; see ``mtaq.client.Queues.publish``."""
         self._loop.run(self._queues.publish(queue, message, delay=delay, priority=priority))
 
     def send(
@@ -222,16 +222,16 @@ class Queues:
         delay: float = 0.0,
         **properties: Any,
     ) -> list[str]:
-        """As ``mtaq.client.Queues.send``."""
+        """Queue an email for delivery; see ``mtaq.client.Queues.send``."""
         sending = self._queues.send(mail, recipients, envelope=envelope, outbox=outbox, delay=delay, **properties)
         return self._loop.run(sending)
 
     def stop(self) -> None:
-        """As ``mtaq.client.Queues.stop``; may be called from a signal handler and from other threads."""
+        """Stop consuming. Safe to call from signal handlers and other threads."""
         self._loop.call(self._queues.stop)
 
     def stop_on_signals(self) -> None:
-        """As ``mtaq.client.Queues.stop_on_signals``; in the main thread."""
+        """Call ``stop`` on the first SIGINT or SIGTERM. Must be called from the main thread."""
         usual = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
 
         def stop(_number: int, _frame: object) -> None:
@@ -247,7 +247,7 @@ class Queues:
 def connect(
     address: str, *, timeout_s: float = 30.0, verify: bool = True, storage: str | None = None
 ) -> Iterator[Queues]:
-    """As ``mtaq.client.connect``, for a plain ``with``."""
+    """Connect to the broker in a ``with`` block; see ``mtaq.client.connect``."""
     loop = _Loop()
     connecting = async_queues.connect(address, timeout_s=timeout_s, verify=verify, storage=storage)
     try:

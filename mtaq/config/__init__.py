@@ -1,4 +1,4 @@
-"""The option table, and what is made of it: settings, example file, reference."""
+"""Configuration: option definitions, loading and validation, and the generated example file and reference."""
 
 from mtaq.config.addresses import HostPort
 from mtaq.config.delivery import DeliverOptions, DnsOptions, Security, TlsPolicyName

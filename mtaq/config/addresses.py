@@ -1,7 +1,7 @@
-"""Value types that name places: IP addresses, ranges of them, ports, hosts, the broker.
+"""Parsers for network values: IP addresses, CIDR ranges, ports, hosts and broker URLs.
 
-Syntax only; nothing is looked up or opened. A parser raises ``ValueError`` saying what is wrong and what is expected;
-those of values that may hold a password never repeat the value.
+Only syntax is checked. Parsers raise ``ValueError`` describing the expected format, and never echo a value that may
+contain a password.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ _HOST_NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 
 
 class HostPort(NamedTuple):
-    """A host, by IP address or name, without brackets; and a TCP or UDP port."""
+    """A hostname or IP address (without brackets) and a port."""
 
     host: str
     port: int
 
 
 def port(text: str) -> int:
-    """One port, 1-65535."""
+    """Parse a port number, 1-65535."""
     return _port(text)
 
 
 def ports(text: str) -> tuple[int, ...]:
-    """Ports and ranges, ``25,2525,1024-1026``, in the order written, each once."""
+    """Parse ports and ranges such as ``25,2525,1024-1026``, keeping their order and dropping duplicates."""
     found: list[int] = []
     for item in split(text, ","):
         first, dash, last = (part.strip() for part in item.partition("-"))
         low, high = _port(first), _port(last if dash else first)
         if low > high:
-            raise ValueError(f"{item!r} runs backwards; expected {high}-{low}")
+            raise ValueError(f"port range {item!r} is reversed; expected {high}-{low}")
         found.extend(range(low, high + 1))
     return tuple(dict.fromkeys(found))
 
 
 def ip_addresses(text: str) -> tuple[str, ...]:
-    """IP addresses separated by ``;``, each in its canonical text (RFC 5952)."""
+    """Parse ``;``-separated IP addresses into canonical form (RFC 5952)."""
     return tuple(dict.fromkeys(_ip_text(item) for item in split(text, ";")))
 
 
@@ -58,12 +58,12 @@ def _ip_text(text: str) -> str:
 
 
 def ranges(text: str) -> Ranges:
-    """Networks in CIDR notation or single addresses, separated by ``;``; empty holds nobody."""
+    """Parse ``;``-separated CIDR networks or IP addresses. An empty list matches nothing."""
     return Ranges(_network(item) for item in split(text, ";"))
 
 
 def mappable_ranges(text: str) -> Ranges:
-    """As ``ranges``, or the word ``non-loopback`` for every address that leaves this host."""
+    """Like ``ranges``, but also accept the keyword ``non-loopback``."""
     return Ranges(EVERYTHING, excluding=LOOPBACK) if text == "non-loopback" else ranges(text)
 
 
@@ -75,11 +75,11 @@ def _network(text: str) -> Network:
             meant = ip_network(text, strict=False)
         except ValueError:
             raise ValueError(f"{text!r} is not a network; expected CIDR like 192.0.2.0/24, separated by ;") from None
-        raise ValueError(f"{text!r} has bits set behind its prefix; expected {meant}") from None
+        raise ValueError(f"{text!r} has host bits set; expected {meant}") from None
 
 
 def host(text: str) -> str:
-    """A host name or an IP address, without brackets."""
+    """Parse a hostname or IP address, removing any brackets."""
     bare = _without_brackets(text)
     try:
         return str(plain_address(bare))
@@ -90,12 +90,12 @@ def host(text: str) -> str:
 
 
 def sink_host(text: str) -> str | None:
-    """As ``host``; empty and MailerQ's ``0.0.0.0`` mean none."""
+    """Like ``host``, but return ``None`` for an empty value or MailerQ's ``0.0.0.0``."""
     return host(text) if text not in ("", "0.0.0.0") else None  # noqa: S104 - compared with, not bound to
 
 
 def smtp_name(text: str) -> str:
-    """A name for the banner and EHLO: a domain or an address literal like ``[192.0.2.1]`` (RFC 5321 §4.1.3)."""
+    """Parse a banner or EHLO name: a domain or an address literal like ``[192.0.2.1]`` (RFC 5321 §4.1.3)."""
     if text.startswith("[") and text.endswith("]"):
         tag, address = ("IPv6:", text[6:-1]) if text[1:6].lower() == "ipv6:" else ("", text[1:-1])
         try:
@@ -112,7 +112,7 @@ def smtp_name(text: str) -> str:
 
 
 def nameservers(text: str) -> tuple[HostPort, ...]:
-    """Name servers separated by ``,``: an IP address, with a port if it is not 53."""
+    """Parse comma-separated resolver IP addresses, each with an optional port (default 53)."""
     found = []
     for item in split(text, ","):
         server = _host_port(item, default_port=53)
@@ -120,13 +120,13 @@ def nameservers(text: str) -> tuple[HostPort, ...]:
             found.append(HostPort(str(plain_address(server.host)), server.port))
         except ValueError:
             raise ValueError(
-                f"{item!r} is not an IP address; expected like 192.0.2.1, 192.0.2.1:5353, [::1]:53"
+                f"{item!r} is not an IP address; expected one like 192.0.2.1, 192.0.2.1:5353 or [::1]:53"
             ) from None
     return tuple(found)
 
 
 def listen_address(text: str) -> HostPort:
-    """``[host:]port`` with an IP address; without a host only this machine may connect."""
+    """Parse ``[ip:]port``. The IP address defaults to loopback."""
     host_text, colon, port_text = text.rpartition(":")
     if not colon:
         return HostPort("127.0.0.1", _port(text))
@@ -134,7 +134,7 @@ def listen_address(text: str) -> HostPort:
 
 
 def console_ip(text: str) -> str:
-    """One IP address of this host, without brackets; ``0.0.0.0`` and ``::`` are all of them."""
+    """Parse the console's listen address; ``0.0.0.0`` and ``::`` mean all interfaces."""
     try:
         return str(plain_address(_without_brackets(text)))
     except ValueError:
@@ -156,14 +156,14 @@ def _without_brackets(text: str) -> str:
 
 
 def broker_addresses(text: str) -> tuple[str, ...]:
-    """Nodes of one RabbitMQ cluster, ``amqp(s)://user:password@host:port/vhost``, or one ``embedded:///folder``.
+    """Parse the ``amqp(s)://`` URLs of a RabbitMQ cluster's nodes, or a single ``embedded:///directory``.
 
     Raises:
-        ValueError: What is expected; the value itself is never repeated, it may hold a password.
+        ValueError: The value is invalid. It is not echoed, since it may contain a password.
     """
     found = split(text, ",")
     if not found:
-        raise ValueError("no address given; expected amqp://user:password@host/vhost or embedded:///folder")
+        raise ValueError("no address given; expected amqp://user:password@host/vhost or embedded:///directory")
     for number, address in enumerate(found, start=1):
         try:
             _check_broker_address(address)
@@ -171,9 +171,14 @@ def broker_addresses(text: str) -> tuple[str, ...]:
             which = f"address {number} of {len(found)}: " if len(found) > 1 else ""
             raise ValueError(f"{which}{error}") from None
     if len(found) > 1 and any(address.startswith("embedded:") for address in found):
-        raise ValueError("the embedded queue stands alone; expected one embedded:///folder, or amqp addresses only")
+        raise ValueError(
+            "the embedded queue cannot be combined with other addresses; expected one embedded:/// "
+            "URL, or only amqp URLs"
+        )
     if len({_but_host_and_port(address) for address in found}) > 1:
-        raise ValueError("the nodes of one cluster differ only in host and port; expected the rest to be the same")
+        raise ValueError(
+            "cluster node URLs may differ only in host and port; expected the same credentials, vhost and parameters"
+        )
     return tuple(found)
 
 
@@ -187,28 +192,26 @@ def _check_broker_address(address: str) -> None:
         parts = urlsplit(address)
         has_port = parts.port != 0
     except ValueError:
-        raise ValueError(
-            "not a URL with a port from 1 to 65535; expected amqp://user:password@host:5672/vhost"
-        ) from None
+        raise ValueError("invalid URL or port; expected amqp://user:password@host:5672/vhost") from None
     if parts.scheme == "embedded":
         _check_embedded(address, parts)
     elif parts.scheme not in ("amqp", "amqps"):
-        raise ValueError("unknown form; expected amqp://, amqps:// or embedded:/// (a comma in a password is %2C)")
+        raise ValueError("unknown scheme; expected amqp://, amqps:// or embedded:/// (encode a comma as %2C)")
     elif not parts.hostname or not has_port or "/" in parts.path[1:] or parts.fragment:
-        raise ValueError("expected amqp://user:password@host:port/vhost (elsewhere, / is %2F, ? is %3F, # is %23)")
+        raise ValueError("expected amqp://user:password@host:port/vhost (encode / as %2F, ? as %3F, # as %23)")
     elif any(name not in _BROKER_PARAMETERS for name, _ in parse_qsl(parts.query, keep_blank_values=True)):
-        raise ValueError("unknown parameter behind the ?; expected cafile, certfile or keyfile (elsewhere, ? is %3F)")
+        raise ValueError("unknown query parameter; expected cafile, certfile or keyfile (encode a literal ? as %3F)")
 
 
 def _check_embedded(address: str, parts: SplitResult) -> None:
     if not address.startswith("embedded:///") or parts.path in ("", "/") or parts.query or parts.fragment:
         raise ValueError(
-            "a folder is missing; expected embedded:/// and an absolute path: embedded:///var/lib/mtaq/queue"
+            "missing directory; expected embedded:/// and an absolute path: embedded:///var/lib/mtaq/queue"
         )
 
 
 def mask_urls(text: str) -> str:
-    """Hide the passwords in a list of URLs; a text without the form of a URL is hidden whole."""
+    """Mask the passwords in a list of URLs. Items that are not URLs are masked entirely."""
     return ",".join(_mask_url(item) for item in split(text, ","))
 
 

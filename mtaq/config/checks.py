@@ -1,7 +1,7 @@
-"""Contradictions: what no single value shows.
+"""Consistency checks across configuration options.
 
-Each check looks at settings whose values all parse and notes what does not go together; what depends on files stands in
-``file_checks``. A check is left out when a key it needs is wrong already, so that one mistake is told once.
+Checks that touch the filesystem are in ``file_checks``. A check is skipped if one of its keys failed to parse, so each
+error is reported only once.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SUBMISSION_PORTS = (587, 465)
 
 
 def check_ports(draft: Draft, findings: Findings) -> None:
-    """``@port`` names a port that is there; no port is both plain and secure, or the metrics port as well."""
+    """Check that every ``@port`` override names a configured port and that no port is used twice."""
     listen, metrics = draft.settings.listen, draft.settings.process.metrics_port
     for entry in draft.entries.values():
         if entry.port is not None and entry.port not in draft.ports():
@@ -36,123 +36,124 @@ def check_ports(draft: Draft, findings: Findings) -> None:
         problem = f"port {port} is also in smtp-port; expected each port in one of the lists"
         draft.blame(findings, problem, "smtp-secure-port")
     if metrics is not None and metrics.port in draft.ports():
-        draft.blame(findings, f"port {metrics.port} takes mail; expected another port", "metrics-port")
+        draft.blame(findings, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")
 
 
 def check_console(draft: Draft, findings: Findings) -> None:
-    """The console has a port of its own, and is open to others only with a login."""
+    """Check that the console has its own port and is exposed only with authentication."""
     settings = draft.settings
     console, metrics = settings.console, settings.process.metrics_port
     if console.www_port is None:
         return
     if console.www_port in draft.ports() or (metrics is not None and metrics.port == console.www_port):
-        draft.blame(findings, f"port {console.www_port} is taken by another key; expected another port", "www-port")
+        draft.blame(findings, f"port {console.www_port} is used by another option; expected another port", "www-port")
     if console.listen_ip != console.www_ip:
-        draft.advise(findings, f"no login is needed, so the console listens on {console.listen_ip} alone", "www-ip")
+        draft.advise(findings, f"www-auth is not set, so the console listens only on {console.listen_ip}", "www-ip")
 
 
 def check_archive(draft: Draft, findings: Findings) -> None:
-    """The queue of the copies is none that mtaq or the operator's script works on."""
+    """Check that the archive queue is not used for anything else."""
     queues = draft.settings.queues
     taken = {getattr(queues, key.replace("-", "_")): key for key in _QUEUES}
     for port, options in draft.open_ports():
         name = options.smtp_archive.queue if options.smtp_archive else None
         if name is not None and (name in taken or is_part_of(name, queues.rabbitmq_outbox)):
-            problem = f"queue {name} is {taken.get(name, 'part of the outbox')}; expected one of its own"
+            problem = f"queue {name} is {taken.get(name, 'part of the outbox')}; expected a dedicated queue"
             draft.blame(findings, problem, "smtp-archive", port=port)
 
 
 def check_relay(draft: Draft, findings: Findings) -> None:
-    """Mail that only who has logged in may send needs a way to log in."""
+    """Check that ports which relay only for authenticated clients offer authentication."""
     for port, options in draft.open_ports():
         if options.smtp_relay == "authenticated" and not options.smtp_auth and not options.smtp_tls_client_ca:
-            problem = f"nobody can log in on port {port}; expected smtp-auth or smtp-tls-client-ca as well"
+            problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
             draft.blame(findings, problem, "smtp-relay", port=port)
 
 
 def check_submission(draft: Draft, findings: Findings) -> None:
-    """Where users submit mail, strangers would get past what the mail exchanger checks (RFC 6409 §4.3)."""
+    """Check that untrusted clients cannot use a submission port to bypass the MX port's checks (RFC 6409 §4.3)."""
     for port, options in draft.open_ports():
         can_log_in = bool(options.smtp_auth or options.smtp_tls_client_ca)
         if options.smtp_auth_required:
             if not can_log_in:
-                problem = f"nobody can log in on port {port}; expected smtp-auth or smtp-tls-client-ca as well"
+                problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
                 draft.blame(findings, problem, "smtp-auth-required", port=port)
         elif (port in SUBMISSION_PORTS or (can_log_in and port != 25)) and options.smtp_range.covers_internet:
             problem = (
-                f"port {port} takes mail to local addresses from everybody, without a login; "
-                f"expected smtp-auth-required@{port}: true"
+                f"port {port} accepts mail for local addresses without authentication; expected "
+                f"smtp-auth-required@{port}: true"
             )
             draft.advise(findings, problem, "smtp-auth", "smtp-tls-client-ca", "smtp-range", port=port)
 
 
 def check_open_relay(draft: Draft, findings: Findings) -> None:
-    """Nobody on the Internet may have mail relayed at once just by connecting."""
+    """Reject a configuration that would make mtaq an open relay."""
     if draft.settings.queues.rabbitmq_inbox != draft.settings.queues.rabbitmq_outbox:
         return
     for port, options in draft.open_ports():
         if options.relay == "range" and options.smtp_range.covers_internet:
             problem = (
-                f"an open relay on port {port}: everybody may connect and the inbox is the outbox; "
-                "expected a smaller range, smtp-relay: none, or another rabbitmq-inbox"
+                f"an open relay on port {port}: anyone may connect and the inbox is the outbox; expected a smaller "
+                "range, smtp-relay: none, or another rabbitmq-inbox"
             )
             draft.blame(findings, problem, "smtp-range", port=port)
 
 
 def check_persistence(draft: Draft, findings: Findings) -> None:
-    """Queues in memory alone are faster, and mail in them has been answered with 250."""
+    """Warn about non-persistent queues, which can lose accepted mail."""
     for name in ("rabbitmq-durable", "rabbitmq-persistent"):
         entry = draft.entries.get(name)
         if entry is not None and not getattr(draft.settings.queues, name.replace("-", "_")):
-            problem = "waiting mail is lost when RabbitMQ restarts; expected true, unless that is meant"
+            problem = "queued mail is lost when RabbitMQ restarts; set this to true unless that is acceptable"
             findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
 
 
 def check_proxies(draft: Draft, findings: Findings) -> None:
-    """Who may send a PROXY header may claim to be anybody."""
+    """Warn if anyone may send a PROXY header and so spoof their IP address."""
     entry = draft.entries.get("smtp-proxy")
     if entry is not None and draft.settings.reception.smtp_proxy.covers_internet:
-        problem = "everybody may claim any address, so smtp-range keeps nobody out; expected your own proxies"
+        problem = "any client can spoof its IP address and bypass smtp-range; list only your own proxies"
         findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
 
 
 def check_extract(draft: Draft, findings: Findings) -> None:
-    """Header fields that choose queues, hosts and source addresses are not for strangers."""
+    """Warn if untrusted clients can choose queues, hosts and source IPs through x-mq headers."""
     for port, options in draft.open_ports():
         names = (f"smtp-range@{port}", "smtp-range")
         entry = next((draft.entries[name] for name in names if name in draft.entries), None)
         if entry is not None and options.smtp_extract == "true" and options.smtp_range.covers_internet:
-            problem = f"port {port} believes x-mq fields of everybody; expected smtp-extract: trusted or false"
+            problem = f"port {port} trusts x-mq headers from any client; expected smtp-extract: trusted or false"
             findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
 
 
 def check_rejects(draft: Draft, findings: Findings) -> None:
-    """A message is refused for what was checked only, and what was not checked is not told."""
+    """Check that the checks used for rejections and result headers are enabled."""
     for port, options in draft.open_ports():
         for check in options.smtp_check_reject:
             if check not in options.smtp_check:
                 problem = f"{check} is not checked on port {port}; expected it in smtp-check as well"
                 draft.blame(findings, problem, "smtp-check-reject", port=port)
         if options.smtp_auth_results and not options.smtp_check:
-            draft.advise(findings, f"nothing is checked on port {port}; expected smtp-check as well",
+            draft.advise(findings, f"no checks are enabled on port {port}; expected smtp-check as well",
                          "smtp-auth-results", port=port)  # fmt: skip
         if options.smtp_received_spf and not (options.smtp_auth_results and "spf" in options.smtp_check):
-            draft.advise(findings, f"not written on port {port}; expected smtp-auth-results, and spf in smtp-check",
+            draft.advise(findings, f"no effect on port {port}; requires smtp-auth-results, and spf in smtp-check",
                          "smtp-received-spf", port=port)  # fmt: skip
 
 
 def check_greeting(draft: Draft, findings: Findings) -> None:
-    """Nobody is cut as silent while it waits to be greeted."""
+    """Check that clients cannot time out during the greeting delay."""
     for port, options in draft.open_ports():
         if options.smtp_greeting_delay >= options.smtp_timeout:
             problem = (
-                f"port {port} ends sessions after {options.smtp_timeout} s (smtp-timeout); expected less than that"
+                f"sessions on port {port} time out after {options.smtp_timeout} s (smtp-timeout); expected a "
+                "shorter delay"
             )
             draft.blame(findings, problem, "smtp-greeting-delay", port=port)
 
 
 def check_connections(draft: Draft, findings: Findings) -> None:
-    """No side's cap is above that of both together."""
+    """Check that the inbound and outbound connection limits do not exceed the total."""
     listen = draft.settings.listen
     for key, cap in (
         ("smtp-connections-in", listen.smtp_connections_in),
@@ -164,22 +165,22 @@ def check_connections(draft: Draft, findings: Findings) -> None:
 
 
 def check_queues(draft: Draft, findings: Findings) -> None:
-    """Nothing that mtaq publishes about a message goes back into the outbox as a message."""
+    """Check for queue name conflicts, such as results being published to the outbox."""
     queues = draft.settings.queues
     accepted = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
     for key in (*_MAY_BE_OUTBOX, *_NEVER_OUTBOX):
         name = getattr(queues, key.replace("-", "_")) or ""
         if name == queues.rabbitmq_outbox and key in _NEVER_OUTBOX:
-            draft.blame(findings, "is the outbox, which would deliver it again; expected another queue", key)
+            draft.blame(findings, "is the outbox, so messages would be delivered again; expected another queue", key)
         elif name and key == "rabbitmq-refused" and name in accepted:
-            draft.blame(findings, "also takes accepted mail; expected a queue for what was refused alone", key)
+            draft.blame(findings, "also receives accepted mail; expected a dedicated queue for rejected mail", key)
         elif is_part_of(name, queues.rabbitmq_outbox):
             own = f"{urgent_queue(queues.rabbitmq_outbox)} and {queues.rabbitmq_outbox}.delay.*"
             draft.blame(findings, f"{own} are the outbox's urgent and delay queues; expected another name", key)
 
 
 def check_queue_type(draft: Draft, findings: Findings) -> None:
-    """Quorum queues cannot be told to forget."""
+    """Check that quorum queues are durable."""
     queues = draft.settings.queues
     if queues.rabbitmq_type == "quorum" and not queues.rabbitmq_durable:
         problem = "quorum queues are always durable; expected true, or rabbitmq-type: classic"
@@ -187,33 +188,35 @@ def check_queue_type(draft: Draft, findings: Findings) -> None:
 
 
 def check_smarthost(draft: Draft, findings: Findings) -> None:
-    """A user has a password, and a host to log in at."""
+    """Check that smarthost credentials are complete and that a smarthost is set."""
     deliver = draft.settings.deliver
     if (deliver.smarthost_username is None) != (deliver.smarthost_password is None):
-        problem = "a login takes both; expected smarthost-username and smarthost-password, or neither"
+        problem = "incomplete credentials; expected smarthost-username and smarthost-password, or neither"
         draft.blame(findings, problem, "smarthost-password", "smarthost-username")
     elif deliver.smarthost_username is not None and deliver.smarthost is None:
-        draft.blame(findings, "there is no smarthost to log in at; expected smarthost as well", "smarthost-username")
+        draft.blame(
+            findings, "credentials are set but there is no smarthost; expected smarthost as well", "smarthost-username"
+        )
 
 
 def check_dane(draft: Draft, findings: Findings) -> None:
-    """DANE rests on DNSSEC, which a resolver that is trusted has to prove."""
+    """Warn if DANE is enabled without a trusted DNSSEC-validating resolver."""
     entry, settings = draft.entries.get("delivery-tls-policies"), draft.settings
     if entry is not None and "dane" in settings.deliver.delivery_tls_policies and not settings.dns.dns_trust_ad:
-        problem = "no answer of DNS counts as proved, so dane does nothing; expected dns-trust-ad: true as well"
+        problem = "dane has no effect without DNSSEC validation; expected dns-trust-ad: true as well"
         findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
 
 
 def check_notices(draft: Draft, findings: Findings) -> None:
-    """Somebody learns that mail has failed (RFC 5321 §6.1)."""
+    """Warn if delivery failures are not reported anywhere (RFC 5321 §6.1)."""
     settings = draft.settings
     if settings.notice_queue is None and not (settings.queues.rabbitmq_failure or settings.queues.rabbitmq_results):
-        problem = "nobody learns of mail that fails; expected the outbox, or rabbitmq-failure as well"
+        problem = "delivery failures are not reported; set this to the outbox, or set rabbitmq-failure"
         draft.advise(findings, problem, "rabbitmq-dsn")
 
 
 def check_attempt_timeout(draft: Draft, findings: Findings) -> None:
-    """RabbitMQ closes the channel of who holds a message for 30 minutes, as it is installed."""
+    """Warn if an attempt can outlast RabbitMQ's default consumer timeout of 30 minutes."""
     entry = draft.entries.get("delivery-attempt-timeout")
     if entry is not None and draft.settings.deliver.delivery_attempt_timeout > 1700:
         problem = "close to or above RabbitMQ's consumer_timeout of 1800 seconds; raise that first"
@@ -264,4 +267,4 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[Draft, Findings], None]], ...] = 
     (("delivery-attempt-timeout",), check_attempt_timeout),
     (("delivery-tls-policies", "dns-trust-ad"), check_dane),
 )
-"""The keys a check needs, and the check."""
+"""Each check, with the keys it depends on."""

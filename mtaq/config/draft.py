@@ -1,4 +1,4 @@
-"""Settings that are not approved yet, and where each value was given, so that a mistake can be told at its place."""
+"""Unvalidated settings with the source of each value, so that errors can name a file and line."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from mtaq.config.settings import Settings
 
 @dataclass(frozen=True)
 class Draft:
-    """Settings not yet approved.
+    """Settings that have been parsed but not yet validated.
 
     Attributes:
-        settings: Built from what parses.
-        entries: Where each ``key`` or ``key@port`` that is not a default stands.
+        settings: The settings built from the values that parsed.
+        entries: The assignment for each explicitly set ``key`` or ``key@port``.
     """
 
     settings: Settings
     entries: dict[str, Assignment]
 
     def ports(self) -> list[int]:
-        """All ports configured, open or not."""
+        """Return all configured SMTP ports, including disabled ones."""
         return [*self.settings.listen.smtp_port, *self.settings.listen.smtp_secure_port]
 
     def open_ports(self) -> Iterator[tuple[int, ReceiveOptions]]:
-        """Yield each port that is not switched off, with its options."""
+        """Yield each enabled port with its options."""
         for port in self.ports():
             if self.settings.receive(port).smtp_enabled:
                 yield port, self.settings.receive(port)
 
     def blame(self, findings: Findings, problem: str, *keys: str, port: int | None = None) -> None:
-        """Note *problem* at the first of *keys* that was given, its ``@port`` form first."""
+        """Report an error against the first of *keys* that is set, preferring its ``@port`` override."""
         entry = self._entry(keys, port)
         if entry is None:
             findings.error(problem, source="default", key=keys[0])
@@ -42,7 +42,7 @@ class Draft:
             findings.error(problem, source=entry.source, line=entry.line, key=entry.name)
 
     def advise(self, findings: Findings, problem: str, *keys: str, port: int | None = None) -> None:
-        """Warn of *problem* at the first of *keys* that was given; of what is a default nobody is warned."""
+        """Report a warning against the first of *keys* that is set. Defaults never cause warnings."""
         entry = self._entry(keys, port)
         if entry is not None:
             findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)

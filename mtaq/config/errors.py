@@ -1,7 +1,4 @@
-"""All mistakes of one configuration together, because an operator mends them in one go.
-
-Collects only; what a mistake is, the reader and the checks decide.
-"""
+"""Collect configuration errors, so that the operator can fix them all at once."""
 
 from __future__ import annotations
 
@@ -9,17 +6,17 @@ from collections.abc import Sequence
 
 from mtaq.model.errors import ConfigError, MtaqError
 
-#: So many mistakes are spelled out.
+#: Further errors are only counted.
 MOST_SHOWN = 20
 
 
 class ConfigErrors(MtaqError):
-    """A configuration that must not be used.
+    """The configuration is invalid.
 
     Attributes:
-        errors: Every mistake found, in the order of their sources and lines; never empty. ``str()`` is one per line, of
-            the first ones, and how many more there are: somebody may give a log as the configuration.
-        warnings: What works but should be changed.
+        errors: All errors, ordered by source and line; never empty. ``str()`` lists only the first few, since
+            passing the wrong file can produce thousands.
+        warnings: Non-fatal problems.
     """
 
     def __init__(self, errors: Sequence[ConfigError], warnings: Sequence[str] = ()) -> None:
@@ -27,16 +24,16 @@ class ConfigErrors(MtaqError):
         self.warnings = tuple(warnings)
         lines = [str(error) for error in self.errors[:MOST_SHOWN]]
         if len(self.errors) > MOST_SHOWN:
-            lines.append(f"and {len(self.errors) - MOST_SHOWN} more mistakes")
+            lines.append(f"and {len(self.errors) - MOST_SHOWN} more errors")
         super().__init__("\n".join(lines))
 
 
 class Findings:
-    """What reading a configuration brought to light so far.
+    """The errors and warnings collected while loading a configuration.
 
     Attributes:
-        errors: Mistakes; one is enough to refuse the configuration.
-        warnings: What works but should be changed, as ``where: key: text``.
+        errors: Problems that make the configuration invalid.
+        warnings: Non-fatal problems, formatted as ``location: key: text``.
     """
 
     def __init__(self) -> None:
@@ -44,11 +41,11 @@ class Findings:
         self.warnings: list[str] = []
 
     def error(self, problem: str, *, source: str, line: int | None = None, key: str | None = None) -> None:
-        """Note a mistake; *problem* says what is wrong and what is expected, never a secret."""
+        """Record an error. *problem* should state the expected value and must not contain secrets."""
         self.errors.append(ConfigError(problem, source=source, line=line, key=key))
 
     def warn(self, problem: str, *, source: str, line: int | None = None, key: str | None = None) -> None:
-        """Note something that is accepted; the same words twice are noted once."""
+        """Record a warning, ignoring duplicates."""
         text = str(ConfigError(problem, source=source, line=line, key=key))
         if text not in self.warnings:
             self.warnings.append(text)

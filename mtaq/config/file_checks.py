@@ -1,6 +1,6 @@
-"""Contradictions between settings and this system: files, folders and the user that is to use them.
+"""Check that the configured files, directories and system user exist and are usable.
 
-Files are looked at, nothing else is opened. Started by root for another user, it is that user who must be able to.
+When mtaq starts as root with ``user`` set, access is checked for that user.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from mtaq.config.hooks import Executable
 from mtaq.config.logins import FileLogin, Login, ProgramLogin, SystemLogin
 
 SHADOW = "/etc/shadow"
-"""Where PAM looks for the passwords of system accounts."""
+"""The password file that PAM reads for system accounts."""
 
 
 def check_certificates(draft: Draft, findings: Findings) -> None:
-    """Certificate and key come together, can be read and fit; a secure port has them."""
+    """Check that certificates and keys are readable and match, and that implicit TLS ports have them."""
     for port, options in draft.open_ports():
         certificate, key = options.smtp_certificate, options.smtp_key
         if certificate and not key:
@@ -39,10 +39,10 @@ def _check_pair(draft: Draft, findings: Findings, certificate: str, key: str, po
                 (("smtp-certificate", certificate), ("smtp-key", key))]  # fmt: skip
     if all(readable):
         try:
-            # The pass phrase is given, empty, because OpenSSL would ask for one on the terminal.
+            # Pass an empty passphrase, or OpenSSL would prompt on the terminal.
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
         except (ssl.SSLError, ValueError, OSError):
-            problem = "no usable pair with its smtp-key; expected a certificate in PEM and its key without pass phrase"
+            problem = "invalid, or does not match smtp-key; expected a PEM certificate and its key without a passphrase"
             draft.blame(findings, problem, "smtp-certificate", port=port)
 
 
@@ -67,13 +67,13 @@ _ACCESS = {"-r": os.R_OK, "-w": os.W_OK, "-x": os.X_OK}
 
 
 def _can(user: str | None, test: str, path: str) -> bool:
-    """Ask the kernel, as that user: permissions of every folder above and access lists count as well."""
+    """Test access as *user*, so that parent directory permissions and ACLs are taken into account."""
     if not user or os.geteuid() != 0:
         return os.access(path, _ACCESS[test])
     try:
         entry = pwd.getpwnam(user)
     except KeyError:
-        return True  # told by check_user
+        return True  # reported by check_user
     groups = os.getgrouplist(user, entry.pw_gid)
     asked = subprocess.run(
         ["/usr/bin/test", test, path], user=entry.pw_uid, group=entry.pw_gid, extra_groups=groups, check=False
@@ -82,13 +82,13 @@ def _can(user: str | None, test: str, path: str) -> bool:
 
 
 def check_client_authorities(draft: Draft, findings: Findings) -> None:
-    """Certificate authorities of clients can be read, and stand on ports that have a certificate themselves."""
+    """Check that client CA files are valid and that their ports have a server certificate."""
     for port, options in draft.open_ports():
         path = options.smtp_tls_client_ca
         if path is None:
             continue
         if not options.smtp_certificate:
-            problem = f"port {port} has no certificate, so no client shows one; expected smtp-certificate as well"
+            problem = f"port {port} has no certificate, so TLS is disabled; expected smtp-certificate as well"
             draft.blame(findings, problem, "smtp-tls-client-ca", port=port)
         if _check_file(draft, findings, "smtp-tls-client-ca", path, port):
             try:
@@ -99,10 +99,10 @@ def check_client_authorities(draft: Draft, findings: Findings) -> None:
 
 
 def check_logins(draft: Draft, findings: Findings) -> None:
-    """Logins are taken under TLS only; the files that they come from are there for the user that asks."""
+    """Check that ports with SMTP AUTH have TLS and that the backends' files are accessible."""
     for port, options in draft.open_ports():
         if options.smtp_auth and not options.smtp_certificate and not options.smtp_key:
-            problem = f"port {port} has no certificate, and nobody logs in without TLS; expected smtp-certificate too"
+            problem = f"port {port} has no certificate, and SMTP AUTH requires TLS; expected smtp-certificate too"
             draft.blame(findings, problem, "smtp-auth", port=port)
         for login in options.smtp_auth:
             problem = _unusable(login, draft.settings.process.user)
@@ -111,7 +111,7 @@ def check_logins(draft: Draft, findings: Findings) -> None:
 
 
 def _unusable(login: Login, user: str | None) -> str:
-    """Return what keeps *user* from the file that a login comes from; empty when nothing does."""
+    """Return the reason *user* cannot access the backend's file, or an empty string."""
     who = f" by user {user}" if user else ""
     match login:
         case FileLogin(path) if not (os.path.isfile(path) and _can(user, "-r", path)):
@@ -125,7 +125,7 @@ def _unusable(login: Login, user: str | None) -> str:
 
 
 def check_hooks(draft: Draft, findings: Findings) -> None:
-    """Programs that hooks and pipelines name are there, and the user may run them."""
+    """Check that hook and pipeline programs exist and are executable."""
     user = draft.settings.process.user
     for port, options in draft.open_ports():
         named = [("smtp-hook", options.smtp_hook), *(("smtp-pipeline", step) for step in options.smtp_pipeline)]
@@ -136,24 +136,24 @@ def check_hooks(draft: Draft, findings: Findings) -> None:
 
 
 def check_spool(draft: Draft, findings: Findings) -> None:
-    """The watched folder and the one for failures are two folders, and files in both can be moved."""
+    """Check that the spool and failure directories exist, are writable and are distinct."""
     spool = draft.settings.spool
     for key, path in (("spool-directory", spool.spool_directory), ("spool-fail-directory", spool.spool_fail_directory)):
         if path is None:
             continue
         if not os.path.isdir(path):
-            draft.blame(findings, f"{path} is not a folder; expected one that exists", key)
+            draft.blame(findings, f"{path} is not a directory; expected one that exists", key)
         elif not _can(draft.settings.process.user, "-w", path):
-            draft.blame(findings, f"{path} cannot be written to; expected a folder that belongs to the user", key)
+            draft.blame(findings, f"{path} is not writable; expected a directory owned by the user mtaq runs as", key)
     directory, failed = spool.spool_directory, spool.spool_fail_directory
     if failed is not None and directory is None:
         draft.blame(findings, "spool-directory is missing; expected both or neither", "spool-fail-directory")
     elif failed is not None and directory is not None and os.path.realpath(failed) == os.path.realpath(directory):
-        draft.blame(findings, "is the watched folder itself; expected another folder", "spool-fail-directory")
+        draft.blame(findings, "is the same as spool-directory; expected another directory", "spool-fail-directory")
 
 
 def check_user(draft: Draft, findings: Findings) -> None:
-    """The user exists."""
+    """Check that the configured system user exists."""
     user = draft.settings.process.user
     if user is not None:
         try:

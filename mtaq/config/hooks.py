@@ -1,7 +1,7 @@
-"""Value types that name the operator's own code: ``python://``, ``exec://``, ``http(s)://``, and the built-in steps.
+"""Parsers for hook targets (``python://``, ``exec://``, ``http(s)://``) and built-in pipeline steps.
 
-Syntax only: nothing is imported, started or asked; that is ``mtaq.hooks``'s work. A parser raises ``ValueError`` saying
-what is expected and never repeats the value, which may hold a password.
+Only syntax is checked; ``mtaq.hooks`` loads and runs them. Parsers raise ``ValueError`` without echoing the value,
+which may contain a password.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _STEPS = f"{_FORMS}, sanitize-html, sanitize-html=strict|basic|relaxed or parse-
 
 @dataclass(frozen=True, slots=True)
 class PythonCode:
-    """``python://module:object``.
+    """A ``python://module:object`` hook.
 
     Attributes:
-        module: Dotted name of the module.
-        name: The object in it; dots lead further in.
+        module: The dotted module name.
+        name: The dotted path of the object within the module.
     """
 
     module: str
@@ -38,53 +38,53 @@ class PythonCode:
 
     @property
     def label(self) -> str:
-        """How logs and metrics call it."""
+        """The name used in logs and metrics."""
         return f"python://{self.module}:{self.name}"
 
 
 @dataclass(frozen=True, slots=True)
 class Executable:
-    """``exec:///path``: *path* is absolute."""
+    """An ``exec:///path`` hook; *path* is absolute."""
 
     path: str
 
     @property
     def label(self) -> str:
-        """How logs and metrics call it."""
+        """The name used in logs and metrics."""
         return f"exec://{self.path}"
 
 
 @dataclass(frozen=True, slots=True)
 class WebService:
-    """``http(s)://``: *url* as written; it may hold a password, and is never printed."""
+    """An ``http(s)://`` hook. *url* may contain a password and must not be printed."""
 
     url: str = field(repr=False)
 
     @property
     def label(self) -> str:
-        """How logs and metrics call it: without its secrets."""
+        """The name used in logs and metrics, with secrets masked."""
         return mask_hooks(self.url)
 
 
 @dataclass(frozen=True, slots=True)
 class SanitizeHtml:
-    """The built-in step that takes out of HTML what could act."""
+    """The built-in step that removes active content from HTML."""
 
     level: SanitizeLevel
 
     @property
     def label(self) -> str:
-        """How logs and metrics call it."""
+        """The name used in logs and metrics."""
         return f"sanitize-html={self.level}"
 
 
 @dataclass(frozen=True, slots=True)
 class ParseFull:
-    """The built-in step that describes texts and attachments in ``extracted``."""
+    """The built-in step that adds bodies and attachment metadata to ``extracted``."""
 
     @property
     def label(self) -> str:
-        """How logs and metrics call it."""
+        """The name used in logs and metrics."""
         return "parse-full"
 
 
@@ -93,7 +93,7 @@ Step = HookTarget | SanitizeHtml | ParseFull
 
 
 def hook(text: str) -> HookTarget:
-    """One URL of the operator's own code."""
+    """Parse a hook URL."""
     scheme, slashes, rest = text.partition("://")
     if not slashes or scheme not in _PARSERS:
         raise ValueError(f"not a hook; {_FORMS}")
@@ -101,7 +101,7 @@ def hook(text: str) -> HookTarget:
 
 
 def pipeline(text: str) -> tuple[Step, ...]:
-    """Steps in the order they run, separated by ``,``; a comma inside of one is written ``%2C``."""
+    """Parse comma-separated pipeline steps. A literal comma is written ``%2C``."""
     return tuple(_step(item) for item in split(text, ","))
 
 
@@ -120,14 +120,14 @@ def _step(text: str) -> Step:
 def _python(_text: str, rest: str) -> PythonCode:
     module, colon, name = rest.partition(":")
     if not colon or not all(part.isidentifier() for part in (*module.split("."), *name.split("."))):
-        raise ValueError("not the name of an object in a module; expected python://module:object")
+        raise ValueError("invalid module or object name; expected python://module:object")
     return PythonCode(module, name)
 
 
 def _executable(text: str, rest: str) -> Executable:
     path = unquote(rest, errors="surrogateescape")
     if not rest.startswith("/") or rest.endswith("/") or re.search("[?#]", rest) or not path.isprintable():
-        raise ValueError("not the path of a program; expected exec:///path (elsewhere, % is %25, ? is %3F, # is %23)")
+        raise ValueError("invalid program path; expected exec:///path (encode % as %25, ? as %3F, # as %23)")
     return Executable(path)
 
 
@@ -138,7 +138,7 @@ def _web_service(text: str, _rest: str) -> WebService:
     except ValueError:
         usable = False
     if not usable or not re.fullmatch(r"[!-~]+", text) or "#" in text:
-        raise ValueError("not a URL in ASCII; expected http(s)://user:password@host:port/path (elsewhere, @ is %40)")
+        raise ValueError("invalid or non-ASCII URL; expected http(s)://user:password@host:port/path (encode @ as %40)")
     return WebService(text)
 
 
@@ -151,7 +151,7 @@ _PARSERS: dict[str, Callable[[str, str], HookTarget]] = {
 
 
 def hook_timeout(text: str) -> float:
-    """As ``exact_seconds``, and not longer than a client waits."""
+    """Parse a hook timeout, which must not exceed the SMTP client timeout."""
     timeout_s = exact_seconds(text)
     if timeout_s > LONGEST_TIMEOUT_S:
         raise ValueError(f"{text!r} is longer than clients wait; expected at most {LONGEST_TIMEOUT_S} seconds")
@@ -159,7 +159,7 @@ def hook_timeout(text: str) -> float:
 
 
 def mask_hooks(text: str) -> str:
-    """Hide passwords and queries of web services in a list of hooks or steps; what has no known form is hidden."""
+    """Mask passwords and query strings in a list of hooks or steps. Unrecognized items are masked entirely."""
     return ",".join(_masked(item) for item in split(text, ","))
 
 

@@ -1,7 +1,7 @@
-"""From files, environment and command line to settings, or to the list of everything that is wrong.
+"""Load settings from the configuration file, the environment and the command line.
 
-Decides precedence, low to high: default, file, environment, command line; ``key@port`` always comes before ``key``.
-Fails with ``ConfigErrors``, which holds every mistake at once.
+Precedence, lowest first: default, file, environment, command line. ``key@port`` always overrides ``key``. All errors
+are raised together as ``ConfigErrors``.
 """
 
 from __future__ import annotations
@@ -21,16 +21,15 @@ DEFAULT_PATH = "/etc/mtaq/mtaq.conf"
 
 
 def load(*, path: str | None, environ: Mapping[str, str], overrides: Sequence[str]) -> Settings:
-    """
-    Read and check the configuration.
+    """Load and validate the configuration.
 
     Args:
-        path: The configuration file; ``None`` for the default one, which need not exist.
-        environ: The environment; only names that start with ``MTAQ_`` count.
-        overrides: Arguments of the command line, ``--key=value`` or ``--key``.
+        path: The configuration file; ``None`` for the default file, which need not exist.
+        environ: The environment; only ``MTAQ_`` variables are read.
+        overrides: Command-line arguments, ``--key=value`` or ``--key``.
 
     Raises:
-        ConfigErrors: At least one mistake; it holds them all.
+        ConfigErrors: The configuration is invalid.
     """
     findings = Findings()
     entries = _read(path, environ, overrides, findings)
@@ -46,14 +45,12 @@ def load(*, path: str | None, environ: Mapping[str, str], overrides: Sequence[st
 def load_some(
     keys: Collection[str], *, path: str | None, environ: Mapping[str, str], overrides: Sequence[str]
 ) -> Settings:
-    """
-    Read the options named by *keys* alone; the others have their defaults, and nothing is checked.
+    """Like ``load``, but read only *keys* and skip the consistency checks.
 
-    For programs that look for the instance and are not part of it: they need neither its certificates nor its right to
-    read them. Arguments are those of ``load``.
+    For commands that only connect to an instance and may lack permission to read its certificates.
 
     Raises:
-        ConfigErrors: A name that is no option, which may have been meant for one of *keys*, or a bad value of theirs.
+        ConfigErrors: One of *keys* has an invalid value, or a key is unknown (it may be a typo for one of them).
     """
     findings = Findings()
     entries = [entry for entry in _read(path, environ, overrides, findings) if entry.key in keys]
@@ -79,14 +76,13 @@ def _refuse_mistakes(findings: Findings) -> None:
 
 
 def check_merged(settings: Settings) -> None:
-    """
-    Check what a running instance must never become, of settings that are partly from before a reload.
+    """Check that a partially applied reload does not create an open relay.
 
-    Each file is right by itself. What is live of one and not of the other may still make a relay for everybody: a
-    range that is open to the Internet, and an inbox that stays the outbox until the restart.
+    The old and new files can each be safe while their mix is not: a wider ``smtp-range`` applies immediately, but the
+    inbox stays the outbox until a restart.
 
     Raises:
-        ConfigErrors: It would.
+        ConfigErrors: The merged settings are an open relay.
     """
     findings = Findings()
     check_open_relay(Draft(settings, {name: _entry(name, given) for name, given in settings.given.items()}), findings)
@@ -111,7 +107,7 @@ def _parses(entry: Assignment, findings: Findings) -> bool:
 def _cap_processes(effective: dict[str, Assignment], findings: Findings) -> None:
     entry, available = effective.get("smtp-threads"), cpu_count()
     if entry is not None and int(entry.text) > available:
-        problem = f"{entry.text} is more than the {available} CPUs here; {available} are used"
+        problem = f"{entry.text} is more than the {available} CPUs available; using {available}"
         findings.warn(problem, source=entry.source, line=entry.line, key=entry.key)
         effective["smtp-threads"] = replace(entry, text=str(available))
 

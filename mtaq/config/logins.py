@@ -1,7 +1,6 @@
-"""The forms of ``smtp-auth``: text to values, and text to what may be printed.
+"""Parse and mask the authentication backend URLs of ``smtp-auth``.
 
-Knows how the forms are written, not how anybody is asked. A mistake is a ``ValueError`` that never repeats the text,
-which may hold a password.
+Invalid input raises ``ValueError`` without echoing the value, which may contain a password.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ class HardcodedLogin:
     """``hardcoded://user:password,…``.
 
     Attributes:
-        passwords: By user; never empty.
+        passwords: (user, password) pairs; never empty.
     """
 
     passwords: tuple[tuple[str, str], ...] = field(repr=False)
@@ -28,8 +27,8 @@ class LdapLogin:
     """``ldap(s)://host:port/base_dn``.
 
     Attributes:
-        tls: TLS from the first byte, the certificate verified.
-        base_dn: What follows ``uid=<user>,`` in the name to bind as.
+        tls: Whether to use implicit TLS with certificate verification.
+        base_dn: The part of the bind DN after ``uid=<user>,``.
     """
 
     host: str
@@ -43,8 +42,8 @@ class RadiusLogin:
     """``radius://identifier:secret@host:port``.
 
     Attributes:
-        identifier: How we call ourselves to the server (NAS-Identifier).
-        secret: Shared with the server.
+        identifier: The NAS-Identifier.
+        secret: The shared secret.
     """
 
     identifier: str
@@ -58,7 +57,7 @@ class SystemLogin:
     """``users://user,pattern*``.
 
     Attributes:
-        patterns: Which system accounts may log in; ``*`` stands for any letters.
+        patterns: The system accounts that may log in, with ``*`` as a wildcard.
     """
 
     patterns: tuple[str, ...]
@@ -69,7 +68,7 @@ class HttpLogin:
     """``http(s)://host/path``.
 
     Attributes:
-        url: Asked with the client's Basic credentials; has none of its own.
+        url: The URL to request with the client's credentials (Basic authentication).
     """
 
     url: str
@@ -80,7 +79,7 @@ class FileLogin:
     """``file:///path``.
 
     Attributes:
-        path: Absolute; lines of ``user:crypt-hash``.
+        path: Absolute path of a file of ``user:crypt-hash`` lines.
     """
 
     path: str
@@ -91,14 +90,14 @@ class ProgramLogin:
     """``exec:///path``.
 
     Attributes:
-        path: Absolute; takes no arguments.
+        path: Absolute path of the program, which is run without arguments.
     """
 
     path: str
 
 
 Login = HardcodedLogin | LdapLogin | RadiusLogin | SystemLogin | HttpLogin | FileLogin | ProgramLogin
-"""One form."""
+"""The configuration of one authentication backend."""
 
 _FORMS = "hardcoded://, ldap://, ldaps://, radius://, users://, http://, https://, file:/// or exec:///"
 _find_bad_escape = re.compile("%(?![0-9A-Fa-f]{2})").search
@@ -107,11 +106,10 @@ _PORTS = {"ldap": 389, "ldaps": 636, "radius": 1812}
 
 
 def logins(text: str) -> tuple[Login, ...]:
-    """
-    Parse one or several forms, separated by blanks.
+    """Parse space-separated backend URLs.
 
     Raises:
-        ValueError: Which one is wrong and what is expected; never the text itself.
+        ValueError: A URL is invalid. The message gives its position, never its text.
     """
     forms = text.split()
     return tuple(_numbered(form, number, len(forms)) for number, form in enumerate(forms, start=1))
@@ -121,7 +119,7 @@ def _numbered(form: str, number: int, total: int) -> Login:
     try:
         return _login(form)
     except ValueError as error:
-        which = f"form {number} of {total}: " if total > 1 else ""
+        which = f"backend {number} of {total}: " if total > 1 else ""
         raise ValueError(f"{which}{error}") from None
 
 
@@ -129,7 +127,7 @@ def _login(form: str) -> Login:
     scheme, slashes, rest = form.partition("://")
     parse = _PARSERS.get(scheme)
     if not slashes or parse is None:
-        raise ValueError(f"unknown form; expected {_FORMS} (a blank inside of one is written %20)")
+        raise ValueError(f"unknown scheme; expected {_FORMS} (encode a space as %20)")
     return parse(scheme, rest)
 
 
@@ -138,7 +136,7 @@ def _hardcoded(_scheme: str, rest: str) -> HardcodedLogin:
     for item in rest.split(","):
         user, colon, password = item.partition(":")
         if not user or not colon or not password or ":" in password:
-            raise ValueError("expected hardcoded://user:password,user2:password2 (inside, , is %2C, : is %3A)")
+            raise ValueError("expected hardcoded://user:password,user2:password2 (encode , as %2C and : as %3A)")
         if _decoded(user) in passwords:
             raise ValueError("a user is given twice; expected one password for each")
         passwords[_decoded(user)] = _decoded(password)
@@ -157,7 +155,7 @@ def _radius(scheme: str, rest: str) -> RadiusLogin:
     parts = _parts(scheme, rest)
     has_more = parts.path not in ("", "/") or parts.query or parts.fragment
     if not parts.hostname or not parts.username or not parts.password or parts.netloc.count("@") > 1 or has_more:
-        raise ValueError("expected radius://identifier:secret@host:1812 (inside, @ is %40, / is %2F, # is %23)")
+        raise ValueError("expected radius://identifier:secret@host:1812 (encode @ as %40, / as %2F, # as %23)")
     identifier = _decoded(parts.username)
     if len(identifier.encode()) > 253:
         raise ValueError("expected an identifier of at most 253 bytes")
@@ -174,7 +172,7 @@ def _users(_scheme: str, rest: str) -> SystemLogin:
 def _http(scheme: str, rest: str) -> HttpLogin:
     parts = _parts(scheme, rest)
     if not parts.hostname or "@" in parts.netloc or parts.fragment or not f"{scheme}://{rest}".isascii():
-        raise ValueError(f"expected {scheme}://host/path; name and password sent there are those of the client")
+        raise ValueError(f"expected {scheme}://host/path without credentials; the client's credentials are sent")
     return HttpLogin(f"{scheme}://{rest}")
 
 
@@ -212,24 +210,24 @@ def _parts(scheme: str, rest: str) -> SplitResult:
             return parts
     except ValueError:
         pass
-    raise ValueError(f"expected {scheme}:// with a host, and a port from 1 to 65535 or none")
+    raise ValueError(f"expected {scheme}:// with a host and an optional port from 1 to 65535")
 
 
 def _decoded(text: str) -> str:
-    """Decode ``%XX``; what could end a line or a string elsewhere is refused."""
+    """Decode ``%XX`` escapes, rejecting control characters."""
     if _find_bad_escape(text):
-        raise ValueError("a % without two hexadecimal digits; expected %25 for a percent sign")
+        raise ValueError("invalid percent-encoding; expected %25 for a percent sign")
     try:
         decoded = unquote_to_bytes(text).decode()
     except UnicodeDecodeError:
-        raise ValueError("escapes that are not UTF-8; expected UTF-8") from None
+        raise ValueError("invalid percent-encoded text; expected UTF-8") from None
     if _find_control(decoded):
-        raise ValueError("holds control characters; expected plain text")
+        raise ValueError("contains control characters; expected plain text")
     return decoded
 
 
 def mask_logins(text: str) -> str:
-    """Hide passwords and secrets; what has no known form is hidden whole."""
+    """Mask passwords and secrets. Unrecognized items are masked entirely."""
     return " ".join(_mask(form) for form in text.split())
 
 

@@ -1,7 +1,7 @@
-"""Value types of reception that name mailboxes, tags and ciphers.
+"""Parsers for email addresses, tags and cipher strings.
 
-Syntax only. A parser raises ``ValueError`` saying what is wrong and what is expected. Mailboxes are taken in the form
-that operators have them in, a Dot-string at a domain name; ``mtaq.smtp.grammar`` knows the rest of RFC 5321, for peers.
+Addresses must be a Dot-string at a domain name; the full RFC 5321 syntax is in ``mtaq.smtp.grammar``. Invalid input
+raises ``ValueError``.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _LONGEST_TAG = 255
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Archive:
-    """Where a copy of everything accepted goes: one of the two.
+    """The destination for archive copies of accepted mail. Exactly one attribute is set.
 
     Attributes:
-        queue: It gets the JSON of every recipient.
-        address: It becomes one more recipient.
+        queue: A queue that receives each recipient's JSON.
+        address: An address that is added as an extra recipient.
     """
 
     queue: str | None = None
@@ -35,7 +35,7 @@ class Archive:
 
 
 def mailbox(text: str) -> Address:
-    """``local-part@domain``, in angle brackets or without; as ``mtaq.smtp.grammar`` would return it."""
+    """Parse ``local-part@domain``, with optional angle brackets, normalized as by ``mtaq.smtp.grammar``."""
     bare = text[1:-1] if text.startswith("<") and text.endswith(">") else text
     match = _MAILBOX.fullmatch(bare)
     if match is None or len(match[1]) > 64 or len(match[2]) > 253:
@@ -46,22 +46,22 @@ def mailbox(text: str) -> Address:
 def _with_u_labels(domain: str) -> str:
     try:
         return idna.decode(domain) if "xn--" in domain else domain
-    except ValueError:  # idna.IDNAError is one
+    except ValueError:  # includes idna.IDNAError
         return domain
 
 
 def reverse_paths(text: str) -> tuple[Address, ...]:
-    """Reverse-paths separated by ``;``; never the null one, which every notice has."""
+    """Parse ``;``-separated envelope senders. The null sender is rejected because bounces use it."""
     found = []
     for item in split(text, ";"):
         if item == "<>":
-            raise ValueError("'<>' is the sender of every notice of failure, not of probes alone; expected addresses")
+            raise ValueError("'<>' would match every bounce, not just probes; expected addresses")
         found.append(mailbox(item))
     return tuple(dict.fromkeys(found))
 
 
 def tags(text: str) -> tuple[str, ...]:
-    """Tags separated by ``,``, each once: printable, at most 255 characters."""
+    """Parse comma-separated tags of up to 255 printable characters, dropping duplicates."""
     found = tuple(dict.fromkeys(split(text, ",")))
     for item in found:
         if not item.isprintable() or len(item) > _LONGEST_TAG:
@@ -70,16 +70,16 @@ def tags(text: str) -> tuple[str, ...]:
 
 
 def archive(text: str) -> Archive:
-    """A mailbox, told by its ``@``, or else a queue."""
+    """Parse an archive destination: an address if it contains ``@``, otherwise a queue name."""
     return Archive(address=mailbox(text)) if "@" in text else Archive(queue=queue_name(text))
 
 
 def cipher_string(text: str) -> str:
-    """An OpenSSL cipher string that selects something for TLS 1.2; those of TLS 1.3 are not chosen by it."""
+    """Validate an OpenSSL cipher string for TLS 1.2. It does not affect TLS 1.3."""
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(text)
-    except (ssl.SSLError, ValueError):  # ValueError: a NUL inside
+    except (ssl.SSLError, ValueError):  # ValueError: embedded NUL
         raise ValueError(
-            f"{text[:80]!r} selects no cipher of TLS 1.2; expected an OpenSSL cipher string like ECDHE+AESGCM"
+            f"{text[:80]!r} selects no TLS 1.2 cipher; expected an OpenSSL cipher string like ECDHE+AESGCM"
         ) from None
     return text

@@ -1,4 +1,4 @@
-"""Value types of what is checked of a message: ``smtp-check`` and what follows from it."""
+"""Parsers for ``smtp-check`` and related options."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from urllib.parse import urlsplit
 from mtaq.config.values import choice, split
 
 Check = Literal["spf", "dkim", "dmarc", "arc", "iprev", "spam"]
-"""What can be checked, in the order of ``checks[]``."""
+"""The available checks, in the order of ``checks[]``."""
 
 Reject = Literal["spf", "dmarc", "spam"]
-"""What a message can be refused for."""
+"""The checks that can reject a message."""
 
 Recipients = Literal["local", "nonlocal"]
-"""For whom Authentication-Results is written."""
+"""The recipient classes that can get an Authentication-Results header."""
 
 Repair = Literal["line-ends", "long-lines", "date", "message-id", "bcc", "commands"]
-"""What is repaired of mail from programs that are careless."""
+"""The repairs available for malformed mail."""
 
 REPAIRS: tuple[Repair, ...] = get_args(Repair)
 
@@ -28,7 +28,7 @@ Word = TypeVar("Word", bound=str)
 
 
 def _some(*words: Word) -> Callable[[str], tuple[Word, ...]]:
-    """Some of *words*, separated by ``,``, in the order of *words*."""
+    """Return a parser for a comma-separated subset of *choices*. The result keeps the order of *choices*."""
     known = choice(*words)
 
     def parse(text: str) -> tuple[Word, ...]:
@@ -45,17 +45,17 @@ _some_repairs: Callable[[str], tuple[Repair, ...]] = _some(*REPAIRS)
 
 
 def repairs(text: str) -> tuple[Repair, ...]:
-    """``all``, ``none``, or some of ``REPAIRS``."""
+    """Parse ``all``, ``none`` or a subset of ``REPAIRS``."""
     if text.lower() == "all":
         return REPAIRS
     return () if text.lower() == "none" else _some_repairs(text)
 
 
 def filter_address(text: str) -> str:
-    """``http(s)://host:port``, a path in front of Rspamd's own perhaps; a name and password may stand in it.
+    """Parse ``http(s)://host:port``, with optional credentials and path prefix.
 
     Raises:
-        ValueError: What is expected; the value itself is never repeated, it may hold a password.
+        ValueError: The URL is invalid. It is not echoed, since it may contain a password.
     """
     try:
         parts = urlsplit(text)
@@ -63,5 +63,5 @@ def filter_address(text: str) -> str:
     except ValueError:
         usable = False
     if not usable or not text.isascii() or not text.isprintable() or any(mark in text for mark in " ?#"):
-        raise ValueError("not the address of a web server; expected http(s)://host:port")
+        raise ValueError("invalid URL; expected http(s)://host:port")
     return text.rstrip("/")

@@ -1,7 +1,4 @@
-"""One row of the option table, and how a section declares it.
-
-Describes only: the reader, the documents, the example file and ``mtaq config`` all work from these rows.
-"""
+"""Option definitions, which drive parsing, the reference, the example file and ``mtaq config``."""
 
 from __future__ import annotations
 
@@ -14,23 +11,23 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, kw_only=True)
 class Option:
-    """Everything there is to know about one key.
+    """The definition of one configuration key.
 
     Attributes:
-        parser: Turns the operator's text into the value; raises ``ValueError`` with what is expected.
-        default: As the operator would write it; a function where the machine decides.
-        words: What to print for a default that has no spelling of its own, such as "number of CPUs".
-        unit: Unit or list form, for the documents.
-        rfc: Where the rule comes from.
-        doc: What it does, in whole sentences.
-        example: Shown in the example file where it says more than the default.
-        per_port: Whether ``key@port`` overrides it for one port.
-        secret: Hides what must not be printed; ``None`` when nothing must.
-        reload: Whether a running instance takes a new value without a restart.
+        parser: Converts text to the value; raises ``ValueError`` describing the expected format.
+        default: The default as text, or a function if it depends on the machine.
+        default_doc: Describes a default that has no literal form, such as "number of CPUs".
+        unit: The unit or list format, for the documentation.
+        rfc: The relevant RFC section.
+        doc: The description for the reference and the example file.
+        example: A value to show in the example file instead of the default.
+        per_port: Whether ``key@port`` overrides are allowed.
+        secret: Masks the secrets in a value; ``None`` if it has none.
+        reload: Whether a change takes effect without a restart.
         aliases: Deprecated spellings.
-        obsolete: Why the key has no effect; empty for a key that has one.
-        key: Published spelling; from the field's name.
-        attribute: The field's name.
+        obsolete: The reason the key is ignored; empty otherwise.
+        key: The configuration key, derived from the field name.
+        attribute: The field name.
     """
 
     parser: Callable[[str], Any]
@@ -50,16 +47,16 @@ class Option:
 
     @property
     def default_text(self) -> str:
-        """The default as the operator would write it on this machine."""
+        """The default value on this machine, as text."""
         return self.default if isinstance(self.default, str) else self.default()
 
     @property
     def default_words(self) -> str:
-        """The default for the documents: the same on every machine."""
+        """The machine-independent default, for the documentation."""
         return self.words or self.default_text or "none"
 
     def shown(self, text: str) -> str:
-        """Return *text*, a value of this option, as it may be printed."""
+        """Return the value *text* with its secrets masked."""
         return self.secret(text) if self.secret else text
 
 
@@ -87,7 +84,7 @@ def option(
 
 
 def options_of(section: type[Any]) -> tuple[Option, ...]:
-    """Return the rows of a section in the order written."""
+    """Return a section's options in declaration order."""
     return tuple(
         replace(item.metadata["option"], key=item.name.replace("_", "-"), attribute=item.name)
         for item in fields(section)

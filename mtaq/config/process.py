@@ -1,4 +1,4 @@
-"""The options of the processes and their logs."""
+"""Process and logging options."""
 
 from __future__ import annotations
 
@@ -26,48 +26,48 @@ from mtaq.config.values import (
 LogFormat = Literal["auto", "json", "console"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
-#: Longest time that a transaction or an attempt under way is waited for when stopping.
+#: How long shutdown waits for transactions and delivery attempts in progress.
 GRACE_S = 30.0
 
 
 def cpu_count() -> int:
-    """CPUs that this process may use."""
+    """Return the number of CPUs available to this process."""
     return len(os.sched_getaffinity(0))
 
 
 def host_server_id() -> str:
-    """The host's name in the form of a ``server-id``: what does not fit becomes a dash."""
+    """Derive a ``server-id`` from the hostname, replacing invalid characters with dashes."""
     return re.sub("[^A-Za-z0-9-]+", "-", os.uname().nodename)[:31].strip("-") or "mtaq"
 
 
-# One option is one paragraph here; the formatter would give every argument a line. option() stands for a field.
+# Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 # ruff: noqa: RUF009
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessOptions:
-    """Folders, processes, identity."""
+    """Directories, worker processes and server identity."""
 
     data_directory: str = option(
         absolute_path, "/var/lib/mtaq",
-        doc="Folder for what must survive a restart, such as the delivery journal.")
+        doc="Directory for persistent data, such as the delivery journal.")
     run_directory: str = option(
         absolute_path, "/run/mtaq",
-        doc="Folder of an instance: all processes that share it share the connection caps.")
+        doc="Runtime directory. Processes that share it form one instance and share its connection limits.")
     user: str | None = option(
-        optional(str), "", words="stay who you are", example="mtaq",
-        doc="System user to become once the ports are bound.")
+        optional(str), "", words="the current user", example="mtaq",
+        doc="System user to switch to after binding the ports.")
     server_id: str = option(
-        server_id, host_server_id, words="the host's name", example="relay1",
-        doc="First part of message ids: 1 to 31 letters, digits or dashes, different on every host.")
+        server_id, host_server_id, words="the hostname", example="relay1",
+        doc="Prefix of message IDs: 1 to 31 letters, digits or dashes, unique per host.")
     smtp_threads: int = option(
         integer(1, 4096), lambda: str(cpu_count()), words="number of CPUs", example="2",
-        doc="Processes for reception, and as many for delivery. `mtaq run`, which does both, has half as many of each "
-            "where nothing is said. More than there are CPUs is lowered to that number.")
+        doc="Number of SMTP server processes, and of delivery processes. `mtaq run` starts both, so it defaults "
+            "to half the CPUs for each. Capped at the number of CPUs.")
     metrics_port: HostPort | None = option(
         optional(listen_address), "", unit="`[host:]port`", example="9100",
-        doc="HTTP port with `/metrics`, `/live` and `/ready`; `mtaq health` asks it. Without a host only this machine "
-            "may connect.")
+        doc="HTTP port for `/metrics`, `/live` and `/ready`, also used by `mtaq health`. Listens on loopback "
+            "unless a host is given.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,27 +76,29 @@ class LogOptions:
 
     application_log: tuple[str, ...] = option(
         log_targets, "stderr", unit="`,`", example="stderr,/var/log/mtaq/mtaq.log",
-        doc="`stdout`, `stderr`, `syslog` or absolute paths; empty logs nothing. "
-            "A file that was moved away or removed is opened anew within a second.")
+        doc="Log destinations: `stdout`, `stderr`, `syslog` or absolute paths; empty disables logging. A rotated "
+            "or deleted file is reopened within a second.")
     log_format: LogFormat = option(
         choice("auto", "json", "console"), "auto",
-        doc="`json`: one JSON object per line. `console`: for reading. `auto`: `console` on a terminal, else `json`.")
+        doc="`json`: one JSON object per line. `console`: human-readable. `auto`: `console` on a terminal, "
+            "otherwise `json`.")
     log_level: LogLevel = option(
-        choice("debug", "info", "warning", "error"), "info", reload=True, doc="The least important events logged.")
+        choice("debug", "info", "warning", "error"), "info", reload=True, doc="Minimum log level.")
     history_size: int = option(
         size_or_none, "1GB",
-        doc="Disk space in `data-directory` for the history of messages, which `mtaq trace`, `mtaq tail` and the "
-            "console read: the most, and never more than a quarter of what is free. 0 keeps none.")
+        doc="Maximum disk space in `data-directory` for the message history used by `mtaq trace`, `mtaq tail` and "
+            "the console. Never exceeds a quarter of the free space. 0 disables the history.")
     history_age: int = option(
-        seconds, "2592000", unit="seconds", doc="How long that history is kept.")
+        seconds, "2592000", unit="seconds", doc="Retention period of the message history.")
     history_dialogues: int = option(
         seconds_or_zero, "43200", unit="seconds",
-        doc="How long the SMTP dialogues of delivered messages are kept. Those of attempts that failed stay as long as "
-            "the history. Logins and content are never kept.")
+        doc="Retention period of SMTP transcripts for delivered messages. Transcripts of failed attempts are kept "
+            "as long as the history. Credentials and message content are never recorded.")
     history_subjects: bool = option(
-        boolean, "yes", doc="Keep the subjects of messages in that history, to find messages by them.")
+        boolean, "yes", doc="Record subjects in the message history, so that they can be searched.")
     traces_endpoint: str | None = option(
         optional(web_address), "", example="http://127.0.0.1:4318",
-        doc="OpenTelemetry receiver (OTLP over HTTP) that gets a trace for each message. Needs `mtaq[traces]`.")
+        doc="OpenTelemetry endpoint (OTLP over HTTP) that receives a trace for each message. Requires the "
+            "`traces` extra.")
     traces_percent: int = option(
-        integer(1, 100), "100", doc="How many messages of a hundred are traced.")
+        integer(1, 100), "100", doc="Percentage of messages to trace.")

@@ -1,4 +1,4 @@
-"""The options of the queues: which broker, which queues, how they are used."""
+"""Broker and queue options."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Encoding = Literal["gzip"]
 _encoding: Callable[[str], Encoding] = choice("gzip")
 
 
-# One option is one paragraph here; the formatter would give every argument a line. option() stands for a field.
+# Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 # ruff: noqa: RUF009
 
@@ -28,95 +28,100 @@ class QueueOptions:
     rabbitmq_address: tuple[str, ...] = option(
         broker_addresses, "amqp://guest:guest@localhost/", unit="URLs, `,`", secret=mask_urls,
         example="amqps://mtaq:secret@rabbit1.example.com/mail,amqps://mtaq:secret@rabbit2.example.com/mail",
-        doc="`amqp://` or `amqps://user:password@host:port/vhost`; several are nodes of one cluster, tried in turn. "
-            "`?cafile=`, `&certfile=` and `&keyfile=` name PEM files for `amqps://`. "
-            "`embedded:///path/to/folder` is the built-in durable queue of a single host, for trying out and for small "
-            "sites.")
+        doc="Broker URL: `amqp://` or `amqps://user:password@host:port/vhost`. For a cluster, list the nodes; "
+            "they are tried in order. `?cafile=`, `&certfile=` and `&keyfile=` set PEM files for `amqps://`. "
+            "`embedded:///path/to/directory` selects the built-in durable single-host queue, for evaluation and "
+            "small installations.")
     rabbitmq_verify: bool = option(
         boolean, "true", doc="Check the broker's certificate on `amqps://`.")
     rabbitmq_management: str | None = option(
-        optional(filter_address), "", secret=mask_urls, words="port 15672, or 15671 with TLS, of `rabbitmq-address`",
+        optional(filter_address), "", secret=mask_urls, words=(
+            "the `rabbitmq-address` host, port 15672 (15671 with TLS)"
+        ),
         example="https://rabbit1.example.com:15671",
         doc="`http(s)://host:port` of RabbitMQ's management API, used to check policies and delivery limits. "
             "Uses the credentials of `rabbitmq-address` unless the URL has its own.")
     rabbitmq_outbox: str = option(
-        queue_name, "outbox", aliases=("rabbitmq-queue",), doc="Queue that delivery consumes.")
+        queue_name, "outbox", aliases=("rabbitmq-queue",), doc="Queue of messages to deliver.")
     rabbitmq_inbox: str | None = option(
         optional(queue_name), "inbox",
-        doc="Queue where received mail goes. The same name as the outbox relays at once. "
-            "Explicitly empty discards received mail, except for what goes to `rabbitmq-local` or `rabbitmq-reports`, "
-            "and says so at start.")
+        doc="Queue for received mail. Set it to the outbox's name to relay directly. An empty value discards "
+            "received mail, except mail for `rabbitmq-local` or `rabbitmq-reports`, and logs a warning at startup.")
     rabbitmq_local: str | None = option(
         optional(queue_name), "", words="the inbox", example="local",
-        doc="Queue where mail for local addresses goes (`mtaq local`).")
+        doc="Queue for mail to local addresses (`mtaq local`).")
     rabbitmq_reports: str | None = option(
-        optional(queue_name), "", words="where other mail for local addresses goes", example="reports",
+        optional(queue_name), "", words="the same queue as other local mail", example="reports",
         rfc="RFC 3464, RFC 5965, RFC 8098, RFC 8460, RFC 9990",
-        doc="Queue where the reports among the mail for local addresses go, parsed: notices of delivery and "
-            "disposition, complaints, aggregate reports of DMARC and of TLS.")
+        doc="Queue for parsed reports sent to local addresses: bounces, read receipts, complaints, and DMARC and "
+            "TLS aggregate reports.")
     rabbitmq_refused: str | None = option(
-        optional(queue_name), "", words="they are not kept", example="refused",
-        doc="Queue that keeps messages that were refused for good, as evidence.")
+        optional(queue_name), "", words="not kept", example="refused",
+        doc="Queue that keeps permanently rejected messages for inspection.")
     rabbitmq_results: str | None = option(
-        optional(queue_name), "", example="results", doc="Queue that gets all final results.")
+        optional(queue_name), "", example="results", doc="Queue for all final delivery results.")
     rabbitmq_success: str | None = option(
-        optional(queue_name), "", example="success", doc="Queue that gets the results of delivered messages.")
+        optional(queue_name), "", example="success", doc="Queue for the results of delivered messages.")
     rabbitmq_failure: str | None = option(
-        optional(queue_name), "", example="failure", doc="Queue that gets the results of failed messages.")
+        optional(queue_name), "", example="failure", doc="Queue for the results of failed messages.")
     rabbitmq_retry: str | None = option(
         optional(queue_name), "", example="retry",
-        doc="Queue that gets a copy of each transient result; the message itself goes back to the outbox.")
+        doc="Queue for the result of each deferred attempt; the message itself returns to the outbox.")
     rabbitmq_dsn: str | None = option(
         optional(queue_name), "", words="see the description", example="outbox", rfc="RFC 3464, RFC 5321 §6.1",
-        doc="Queue where notices to senders go, as messages to deliver; the outbox's name has them sent. "
-            "Explicitly empty makes none. When it is not given they are sent if neither `rabbitmq-failure` nor "
-            "`rabbitmq-results` is set; but never about mail of strangers, whose reverse-path may be forged.")
+        doc="Queue for generated bounces and other DSNs. Set it to the outbox's name to send them, or to an empty "
+            "value to disable them. By default they are sent unless `rabbitmq-failure` or `rabbitmq-results` is "
+            "set, but never for mail from untrusted clients, whose envelope sender may be forged.")
     rabbitmq_tls_reports: str | None = option(
-        optional(queue_name), "", words="none are made", example="outbox", rfc="RFC 8460",
-        doc="Queue where each day's reports on TLS go, for the owners of domains who want them, as messages to "
-            "deliver; the outbox's name has them sent.")
+        optional(queue_name), "", words="disabled", example="outbox", rfc="RFC 8460",
+        doc="Queue for daily TLS reports (TLS-RPT) to domains that request them. Set it to the outbox's name to "
+            "send them.")
     rabbitmq_dead: str = option(
         queue_name, "dead",
-        doc="Queue for outbox messages that cannot be understood, with the reason in a header.")
+        doc="Dead-letter queue for invalid outbox messages. The reason is added as a header.")
     rabbitmq_exchange: str | None = option(
         optional(queue_name), "", words="the default exchange", example="mtaq",
         doc="Publish through this exchange, with the queue's name as routing key.")
     rabbitmq_declare: bool = option(
         boolean, "true",
-        doc="Declare and verify queues and exchange at start; a mismatch is explained and stops the start.")
+        doc="Declare and verify the queues and exchange at startup. A mismatch is a fatal error.")
     rabbitmq_type: QueueType = option(
         choice("quorum", "classic"), "quorum",
-        doc="Type of the queues declared. The queues that delay messages are always quorum queues.")
+        doc="Type of queue to declare. Delay queues are always quorum queues.")
     rabbitmq_durable: bool = option(
-        boolean, "true", doc="Declare queues that survive a restart of the broker; quorum queues always do, "
-            "and so does every queue where RabbitMQ takes no others, as newer versions may.")
+        boolean, "true", doc=(
+            "Declare queues that survive a broker restart. Quorum queues are always durable, as are all queues on "
+            "RabbitMQ versions that disallow transient ones."
+        ))
     rabbitmq_persistent: bool = option(
-        boolean, "true", doc="Publish messages that survive a restart of the broker.")
+        boolean, "true", doc="Publish persistent messages, which survive a broker restart.")
     rabbitmq_maxpriority: int | None = option(
         optional(integer(1, 255)), "", example="4",
-        doc="Levels of priority in classic queues, as `x-max-priority`. Quorum queues take no such limit and leave it "
-            "out. Urgent mail, with priority 5 or more, passes other mail in the outbox with or without it.")
+        doc="Number of priority levels in classic queues (`x-max-priority`); ignored for quorum queues. Urgent "
+            "mail (priority 5 or higher) overtakes other mail in the outbox regardless of this setting.")
     rabbitmq_encoding: Encoding | None = option(
         optional(_encoding), "", example="gzip",
-        doc="Compress what is published. What is consumed is recognised by its `content-encoding`.")
+        doc="Compress published messages. Consumed messages are decompressed according to their `content-encoding`.")
     rabbitmq_qos: int = option(
         integer(1, 2000), "1000",
-        doc="Messages handed out before the first is acknowledged (prefetch). RabbitMQ itself allows 65535; "
-            "2000 is what its quorum queues take for no limit.")
+        doc="Maximum number of unacknowledged messages (prefetch count). At most 2000, the value that quorum "
+            "queues use for an unlimited prefetch.")
     rabbitmq_throttle: int = option(
-        integer(1, 65535), "100", doc="Unconfirmed publishes per channel.")
+        integer(1, 65535), "100", doc="Maximum unconfirmed publishes per channel.")
     rabbitmq_maxsize: int = option(
         byte_count, "16MB", unit="bytes",
-        doc="Largest message the broker takes: 16 MB is the limit of RabbitMQ 4, 128MB that of 3.x. "
-            "SIZE announces what fits into it once encoded.")
+        doc="The broker's maximum message size: 16MB by default on RabbitMQ 4, 128MB on 3.x. The advertised SMTP "
+            "SIZE is reduced so that the encoded message fits.")
     rabbitmq_heartbeat: int = option(
-        integer(1, 3600), "30", unit="seconds", doc="A broker silent for twice as long counts as lost.")
+        integer(1, 3600), "30", unit="seconds", doc=(
+            "AMQP heartbeat interval. The connection is considered lost after two missed heartbeats."
+        ))
     rabbitmq_lazy: str = option(
-        str, "", doc="Accepted for files of MailerQ.",
-        obsolete="Quorum queues, and classic ones from RabbitMQ 3.12 on, keep messages on disk by themselves.")
+        str, "", doc="Accepted for MailerQ compatibility.",
+        obsolete="Quorum queues, and classic queues since RabbitMQ 3.12, always keep messages on disk.")
     rabbitmq_consumers: str = option(
-        str, "", doc="Accepted for files of MailerQ.",
-        obsolete="Each process has one connection to consume; `smtp-threads` sets their number.")
+        str, "", doc="Accepted for MailerQ compatibility.",
+        obsolete="Each process has one consumer connection; `smtp-threads` sets the number of processes.")
     rabbitmq_publishers: str = option(
-        str, "", doc="Accepted for files of MailerQ.",
-        obsolete="Each process has one connection to publish; `smtp-threads` sets their number.")
+        str, "", doc="Accepted for MailerQ compatibility.",
+        obsolete="Each process has one publisher connection; `smtp-threads` sets the number of processes.")

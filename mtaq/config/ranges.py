@@ -1,7 +1,7 @@
-"""Sets of IP addresses as operators write them: ``192.168.0.0/16;2001:db8::/32``.
+"""Sets of IP networks, such as ``192.168.0.0/16;2001:db8::/32``.
 
-Answers "is this peer in it?" for every connection, so answers are remembered. An IPv4-mapped IPv6 address counts as the
-IPv4 address it carries (RFC 4291 §2.5.5.2), in the list and in the question.
+Membership is tested for every connection, so results are cached. IPv4-mapped IPv6 addresses are treated as IPv4
+throughout (RFC 4291 §2.5.5.2).
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _GLOBAL_UNICAST = IPv6Network("2000::/3")
 
 
 def plain_network(text: str) -> Network:
-    """Parse a network or a single address; ``::ffff:192.0.2.0/120`` comes back as ``192.0.2.0/24``.
+    """Parse a network or a single address; ``::ffff:192.0.2.0/120`` becomes ``192.0.2.0/24``.
 
     Raises:
-        ValueError: Not a network, or one with bits set behind its prefix.
+        ValueError: The network is invalid or has host bits set.
     """
     network = ip_network(text)
     mapped = network.network_address.ipv4_mapped if isinstance(network, IPv6Network) else None
@@ -45,9 +45,9 @@ class Ranges:
     """An immutable set of IP addresses.
 
     Attributes:
-        networks: What is in it.
-        excluding: What is taken out again.
-        contains: Is this address in the set? What is no IP address (a Unix socket's peer) is in no set.
+        networks: The included networks.
+        excluding: The excluded networks.
+        contains: The membership test; false for anything that is not an IP address, such as a Unix socket peer.
     """
 
     __slots__ = ("contains", "excluding", "networks")
@@ -66,9 +66,9 @@ class Ranges:
 
     @property
     def covers_internet(self) -> bool:
-        """Does it hold at least half of IPv4, or half of IPv6's global unicast addresses (RFC 4291 §2.4)?
+        """Whether the set covers at least half of IPv4 or of global unicast IPv6 (RFC 4291 §2.4).
 
-        Half, because ``0.0.0.0/1`` opens the door to strangers just as ``0.0.0.0/0`` does.
+        The threshold is half because ``0.0.0.0/1`` is as dangerous as ``0.0.0.0/0``.
         """
         v4 = collapse_addresses(network for network in self.networks if isinstance(network, IPv4Network))
         v6 = collapse_addresses(network for network in self.networks if isinstance(network, IPv6Network))

@@ -1,8 +1,7 @@
-"""Where the text of each option comes from: the file, the environment, the command line.
+"""Read raw option values from the configuration file, the environment and the command line.
 
-Finds the pairs and their places; what a value means is the option's own parser's work. A name that is not known, a
-line that cannot be read, a file that is not there become findings; nothing is raised and no value is ever repeated,
-because what stands on a wrong line may be a password.
+Unknown keys, malformed lines and missing files are recorded as findings rather than raised. Values are never echoed,
+since a malformed line may contain a password.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ COMMAND_LINE = "command line"
 
 _NAME = re.compile(r"([A-Za-z0-9_-]+)(?:@([^\s:=@]*))?", re.ASCII)
 _COMMENT = re.compile(r"(^|\s)#.*")
-# A whole value in quotes, and perhaps a comment behind it.
+# A fully quoted value, optionally followed by a comment.
 _QUOTED = re.compile(r"""\s*(["'])((?:(?!\1).)*)\1\s*(?:\s#.*)?""")
 _PREFIX = "MTAQ_"
-#: Names the configuration file, for the command line.
+#: The environment variable equivalent to ``--config``.
 PATH_VARIABLE = "MTAQ_CONFIG"
 # Kubernetes (and Docker's links) set these variables for every service named "mtaq" or "mtaq-something".
 _SERVICE_LINK = re.compile(r"\w+_(SERVICE_(HOST|PORT(_\w+)?)|PORT_[0-9]+_(TCP|UDP|SCTP)(_[A-Z]+)?)", re.ASCII)
@@ -33,14 +32,14 @@ _SERVICE_LINK = re.compile(r"\w+_(SERVICE_(HOST|PORT(_\w+)?)|PORT_[0-9]+_(TCP|UD
 
 @dataclass(frozen=True)
 class Assignment:
-    """One option's text and its place.
+    """The raw value of one option and where it was set.
 
     Attributes:
-        key: Published spelling.
-        port: For ``key@port``, else ``None``.
-        text: The value, without surrounding blanks.
-        source: A file's path, ``environment`` or ``command line``.
-        line: Line in that file, else ``None``.
+        key: The canonical key.
+        port: The port of a ``key@port`` override, or ``None``.
+        text: The value, stripped of whitespace.
+        source: A file path, ``environment`` or ``command line``.
+        line: The line number, if the source is a file.
     """
 
     key: str
@@ -56,12 +55,12 @@ class Assignment:
 
     @property
     def origin(self) -> str:
-        """The place in words: ``file:line``, ``environment``, ``command line``."""
+        """The location for display: ``file:line``, ``environment`` or ``command line``."""
         return self.source if self.line is None else f"{self.source}:{self.line}"
 
 
 def read_file(path: str, findings: Findings, *, may_be_absent: bool = False) -> list[Assignment]:
-    """Read ``key: value`` lines; ``#`` at the start of a line or after a blank starts a comment, unless in quotes."""
+    """Read ``key: value`` lines. An unquoted ``#`` at the start of a line or after whitespace starts a comment."""
     try:
         text = in_utf8(Path(path).read_bytes())
         lines = text.split(b"\n" if b"\n" in text else b"\r")
@@ -89,7 +88,7 @@ def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: Fi
             continue
         name, colon, text = _COMMENT.sub("", line or "").partition(":")
         if line is None:
-            findings.error("not UTF-8; expected text in UTF-8", source=path, line=number)
+            findings.error("invalid encoding; expected UTF-8", source=path, line=number)
         elif not colon:
             findings.error("no colon on this line; expected `key: value`", source=path, line=number)
         else:
@@ -98,21 +97,21 @@ def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: Fi
 
 
 def _unquoted(entry: Assignment, written: str, findings: Findings) -> Assignment:
-    """Return *entry* with what stands in its quotes, if it has some; *written* is all that follows the colon."""
+    """Strip the quotes from *entry*'s value, if any. *raw_value* is everything after the colon."""
     quoted = _QUOTED.fullmatch(written)
     if quoted is None:
         if _may_be_cut(entry, written):
-            problem = "what follows the # is left out, as a comment; if it belongs to the value, put quotes around both"
+            problem = "the text after # is treated as a comment; quote the whole value to include it"
             findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
         return entry
     if OPTIONS[entry.key].secret is not None and "#" not in quoted[2] and quoted[2].strip() == quoted[2]:
-        problem = "the quotes are not part of the value; if they are, put quotes of the other kind around it"
+        problem = "the quotes are not part of the value; to include them, wrap the value in the other kind of quotes"
         findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
     return replace(entry, text=quoted[2])
 
 
 def _may_be_cut(entry: Assignment, written: str) -> bool:
-    """Could *written* be meant whole? A password is what it is; elsewhere a comment has a blank behind its ``#``."""
+    """Return whether the comment may be part of the value. Except in secrets, ``#`` plus a space is a comment."""
     if written == entry.text or (OPTIONS[entry.key].secret is None and re.search(r"\s#(\s|$)", written)):
         return False
     try:
@@ -143,7 +142,7 @@ def read_environment(environ: Mapping[str, str], findings: Findings) -> list[Ass
         if not text or _is_known(_option_name(variable)) or not variable.endswith("_FILE"):
             entries.extend(_entry(_option_name(variable), text, ENVIRONMENT, None, findings, called=variable))
         elif (plain := variable.removesuffix("_FILE")) in values:
-            findings.error(f"contradicts {plain}; expected one of them", source=ENVIRONMENT, key=variable)
+            findings.error(f"conflicts with {plain}; expected only one of them", source=ENVIRONMENT, key=variable)
         elif (content := _read_value(variable, text, findings)) is not None:
             entries.extend(_entry(_option_name(plain), content, ENVIRONMENT, None, findings, called=variable))
     return _without_repetitions(entries, findings)
@@ -182,11 +181,11 @@ def _option_name(variable: str) -> str:
 
 
 def _is_known(name: str) -> bool:
-    """Is this the name of a key, and not that of one with ``-file`` behind it?"""
+    """Return whether *name* is a key itself, rather than a key with a ``-file`` suffix."""
     key, _, port = name.partition("@")
     if port.endswith("file"):
         return False
-    if key.removesuffix("-file") in OPTIONS:  # patterns of MailerQ's keys, such as www-*, fit www-auth-file as well
+    if key.removesuffix("-file") in OPTIONS:  # MailerQ patterns such as www-* would also match www-auth-file
         return key in OPTIONS or key in ALIASES
     return is_key(key)
 
@@ -195,14 +194,14 @@ def _read_value(variable: str, path: str, findings: Findings) -> str | None:
     try:
         return in_utf8(Path(path).read_bytes()).decode().strip()
     except OSError as error:
-        findings.error(f"the file it names cannot be read: {error.strerror}", source=ENVIRONMENT, key=variable)
+        findings.error(f"the file cannot be read: {error.strerror}", source=ENVIRONMENT, key=variable)
     except ValueError:
-        findings.error("the file it names is not text in UTF-8", source=ENVIRONMENT, key=variable)
+        findings.error("the file is not valid UTF-8", source=ENVIRONMENT, key=variable)
     return None
 
 
 def read_command_line(overrides: Sequence[str], findings: Findings) -> list[Assignment]:
-    """Read ``--key=value``; a lone ``--key`` sets a boolean to true. Of several, the last counts."""
+    """Read ``--key=value`` arguments. A bare ``--key`` sets a boolean to true. The last occurrence wins."""
     entries: dict[str, Assignment] = {}
     for argument in overrides:
         name, equals, text = argument.removeprefix("--").partition("=")
@@ -218,10 +217,10 @@ def read_command_line(overrides: Sequence[str], findings: Findings) -> list[Assi
 def _entry(
     name: str, text: str, source: str, line: int | None, findings: Findings, *, called: str | None = None
 ) -> Iterator[Assignment]:
-    """Yield the entry that *name* leads to, or nothing and a finding; *called* is how the operator spelled it."""
+    """Yield the assignment for *name*, or record a finding. *display_name* is the operator's spelling."""
     match = _NAME.fullmatch(name)
     if match is None:
-        findings.error("not the name of an option; expected `key: value`", source=source, line=line, key=called)
+        findings.error("invalid option name; expected `key: value`", source=source, line=line, key=called)
         return
     spelled, port_text = match[1], match[2]
     key = ALIASES.get(spelled, spelled)
@@ -230,11 +229,11 @@ def _entry(
     if key not in OPTIONS:
         _unknown(key, called, source, line, findings)
     elif port_text is not None and not OPTIONS[key].per_port:
-        findings.error("takes no @port; expected the key alone", source=source, line=line, key=called)
+        findings.error("cannot be set per port; expected the key without @port", source=source, line=line, key=called)
     elif port_text is not None and port is None:
-        findings.error("expected a port from 1 to 65535 behind @", source=source, line=line, key=called)
+        findings.error("expected a port from 1 to 65535 after @", source=source, line=line, key=called)
     elif not text.isprintable():
-        findings.error("holds control characters; expected plain text", source=source, line=line, key=called)
+        findings.error("contains control characters; expected plain text", source=source, line=line, key=called)
     else:
         _note_old_names(key, spelled, called, source, line, findings)
         yield Assignment(key, port, text, source, line)
@@ -246,19 +245,19 @@ def _port(text: str | None) -> int | None:
 
 def _note_old_names(key: str, spelled: str, called: str, source: str, line: int | None, findings: Findings) -> None:
     if spelled != key:
-        findings.warn(f"deprecated spelling; write {key}", source=source, line=line, key=called)
+        findings.warn(f"deprecated spelling; use {key}", source=source, line=line, key=called)
     if OPTIONS[key].obsolete:
         findings.warn(f"has no effect. {OPTIONS[key].obsolete}", source=source, line=line, key=called)
 
 
 def _unknown(key: str, called: str, source: str, line: int | None, findings: Findings) -> None:
     if key in REFUSED:
-        findings.error(f"not a key of mtaq; expected {REFUSED[key]}", source=source, line=line, key=called)
+        findings.error(f"not supported by mtaq; expected {REFUSED[key]}", source=source, line=line, key=called)
         return
     instead = replacement(key)
     if instead is not None:
-        findings.warn(f"has no effect in mtaq; instead: {instead}", source=source, line=line, key=called)
+        findings.warn(f"has no effect in mtaq; replacement: {instead}", source=source, line=line, key=called)
         return
-    meant = nearest(key) if len(findings.errors) < MOST_SHOWN else None  # a search through all keys
-    hint = f"nearest known key: {meant}" if meant else "see `mtaq config docs`"
-    findings.error(f"unknown key; expected a key that exists ({hint})", source=source, line=line, key=called)
+    meant = nearest(key) if len(findings.errors) < MOST_SHOWN else None  # fuzzy matching is slow
+    hint = f"did you mean {meant}?" if meant else "see `mtaq config docs`"
+    findings.error(f"unknown key; {hint}", source=source, line=line, key=called)

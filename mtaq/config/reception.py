@@ -1,4 +1,4 @@
-"""The options of accepting mail."""
+"""Inbound SMTP options."""
 
 from __future__ import annotations
 
@@ -47,245 +47,245 @@ _relay: Callable[[str], Relay] = choice("authenticated", "range", "none")
 
 
 def extract(text: str) -> Extract:
-    """``true``, ``false`` (or any other spelling of a boolean), or ``trusted``."""
+    """Parse a boolean or ``trusted``."""
     if text.lower() == "trusted":
         return "trusted"
     try:
         return "true" if boolean(text) else "false"
     except ValueError:
-        raise ValueError(f"{text!r} is not known here; expected true, false or trusted") from None
+        raise ValueError(f"{text!r} is not valid; expected true, false or trusted") from None
 
 
-# One option is one paragraph here; the formatter would give every argument a line. option() stands for a field.
+# Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 # ruff: noqa: RUF009
 
 @dataclass(frozen=True, kw_only=True)
 class ListenOptions:
-    """Where connections are accepted."""
+    """Listen addresses, ports and connection limits."""
 
     smtp_ip: tuple[str, ...] = option(
         ip_addresses, "", words="all addresses", unit="IP addresses, `;`", example="192.0.2.10;2001:db8::10",
         doc="Local IP addresses to listen on, IPv4 and IPv6.")
     smtp_port: tuple[int, ...] = option(
         ports, "25", unit="ports and ranges, `,`", example="25,2525,1024-1026",
-        doc="Ports where a session starts in plain text; STARTTLS is offered when a certificate is set. "
-            "Empty opens none.")
+        doc="Plaintext SMTP ports; STARTTLS is offered when a certificate is set. May be empty.")
     smtp_secure_port: tuple[int, ...] = option(
         ports, "", unit="ports and ranges, `,`", rfc="RFC 8314 §3.3", example="465",
-        doc="Ports where TLS is spoken from the first byte; needs `smtp-certificate` and `smtp-key`.")
+        doc="Implicit TLS (SMTPS) ports. Requires `smtp-certificate` and `smtp-key`.")
     smtp_connections: int = option(
         integer(1, 1_000_000), "1000",
-        doc="Connections open at once, from clients and to mail hosts together, over all processes of the instance.")
+        doc="Maximum concurrent connections, inbound and outbound combined, across all processes of the instance.")
     smtp_connections_in: int | None = option(
         optional(integer(1, 1_000_000)), "", words="`smtp-connections`", example="750",
-        doc="Of these, connections from clients. What one side's cap leaves free is the other's reserve.")
+        doc="Maximum concurrent inbound connections. The rest of `smtp-connections` is reserved for delivery.")
     smtp_connections_out: int | None = option(
         optional(integer(1, 1_000_000)), "", words="`smtp-connections`", example="750",
-        doc="Of these, connections to mail hosts. Mail beyond it waits for a connection to become free.")
+        doc="Maximum concurrent outbound connections. Further mail waits for a free connection.")
     smtp_connections_wait: int = option(
         integer(0, 300), "5", unit="seconds",
-        doc="How long a client beyond these caps is left waiting before it is told `421 4.7.0`.")
+        doc="How long a client over the connection limit waits for a free slot before getting `421 4.7.0`.")
     smtp_memory: int = option(
         byte_count, "256MB", unit="bytes",
-        doc="Content held in memory by reception, divided evenly among its processes. Beyond it new content waits, "
-            "and is told `452 4.3.1` when that takes too long.")
+        doc="Memory limit for incoming message content, divided evenly among the SMTP server processes. At the "
+            "limit, new messages wait, and get `452 4.3.1` if the wait times out.")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReceiveOptions:
-    """Sessions, access and size limits of one port.
+    """SMTP sessions, access control and size limits.
 
-    The source address rules stand here as well, because reception writes the mapped address into the message.
+    Source IP mapping is included because the SMTP server writes the mapped IP into the message.
     """
 
     smtp_hostname: str | None = option(
         optional(smtp_name), "", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="mail.example.com",
-        words="reverse DNS of the local IP, then the system's name",
-        doc="Name in the banner, the reply to EHLO and the Received field.")
+        words="reverse DNS of the local IP, then the system hostname",
+        doc="Hostname used in the banner, the EHLO reply and the Received header.")
     smtp_range: Ranges = option(
         ranges, "", words="nobody", unit="networks, `;`", per_port=True, reload=True, aliases=("smtp-ranges",),
         example="127.0.0.0/8;192.168.0.0/16",
-        doc="Who may connect. Others get `554 5.7.1` and the connection is closed. Empty: nobody.")
+        doc="Networks allowed to connect. Other clients get `554 5.7.1` and are disconnected. Empty denies everyone.")
     smtp_proxy: Ranges = option(
         ranges, "", words="nobody", unit="networks, `;`", reload=True, example="192.0.2.5",
-        doc="Proxies that begin every connection with a PROXY header, version 1 or 2. The addresses in it then count "
-            "everywhere: for `smtp-range`, limits, mapping, logs and JSON. Whoever of them sends none is closed; "
-            "from everybody else such a header is bad SMTP.")
+        doc="Trusted proxies that use the PROXY protocol, version 1 or 2. The addresses in the header are used "
+            "for `smtp-range`, limits, IP mapping, logs and JSON. A proxy connection without the header is "
+            "closed; from other clients the header is an SMTP syntax error.")
     smtp_connections_per_ip: int = option(
         integer(1, 1_000_000), "100", per_port=True, reload=True,
-        doc="Connections from one client address, over all ports and processes; an IPv6 /64 counts as one. More get "
-            "`421 4.7.0`.")
+        doc="Maximum concurrent connections per client IP (per /64 for IPv6), across all ports and processes. "
+            "Further connections get `421 4.7.0`.")
     smtp_rate_per_ip: int | None = option(
         optional(integer(1, 1_000_000)), "", words="unlimited", per_port=True, reload=True, example="600",
-        doc="Messages from one client address in any 60 seconds, over all ports and processes; an IPv6 /64 counts as "
-            "one. They may come all at once; more get `450 4.7.1`.")
+        doc="Maximum messages per client IP (per /64 for IPv6) in any 60 seconds, across all ports and processes. "
+            "Bursts are allowed; further messages get `450 4.7.1`.")
     smtp_certificate: str | None = option(
         optional(absolute_path), "", per_port=True, rfc="RFC 3207", example="/etc/mtaq/mail.example.com.pem",
-        doc="PEM file with the certificate and its chain. A renewed file is read within a second; another path needs "
-            "a restart.")
+        doc="PEM file with the TLS certificate and its chain. A renewed file is reloaded within a second; "
+            "changing the path requires a restart.")
     smtp_key: str | None = option(
         optional(absolute_path), "", per_port=True, aliases=("smtp-privatekey",),
         example="/etc/mtaq/mail.example.com.key",
-        doc="PEM file with the private key of `smtp-certificate`, without a pass phrase.")
+        doc="PEM file with the private key for `smtp-certificate`, without a passphrase.")
     smtp_ciphers: str | None = option(
         optional(cipher_string), "", per_port=True, reload=True, words="OpenSSL's default",
         example="ECDHE+AESGCM:ECDHE+CHACHA20",
-        doc="OpenSSL cipher string for TLS 1.2. The ciphers of TLS 1.3 are all good, and are not chosen by it.")
+        doc="OpenSSL cipher string for TLS 1.2. It does not affect TLS 1.3.")
     smtp_tls_min: TlsFloor = option(
         choice("1.2", "1.3"), "1.2", per_port=True, reload=True, rfc="RFC 8996",
-        doc="Oldest version of TLS spoken.")
+        doc="Minimum TLS version.")
     smtp_tls_client_ca: str | None = option(
         optional(absolute_path), "", per_port=True, reload=True, rfc="RFC 8446 §4.3.2",
         example="/etc/mtaq/clients-ca.pem",
-        doc="PEM file of certificate authorities. Clients are asked for a certificate, and one signed by these counts "
-            "as login; without one they may go on, with one of another authority the handshake fails. Re-read like "
-            "`smtp-certificate`.")
+        doc="PEM file of CAs for client certificate authentication. A client with a certificate from one of these "
+            "CAs is authenticated. Clients without a certificate can still connect; one from another CA fails the "
+            "handshake. Reloaded like `smtp-certificate`.")
     smtp_auth: tuple[Login, ...] = option(
-        logins, "", unit="one or several forms, blanks between, asked in order", per_port=True, reload=True,
+        logins, "", unit="space-separated backends, tried in order", per_port=True, reload=True,
         secret=mask_logins, rfc="RFC 4954", example="file:///etc/mtaq/users",
-        doc="Who may log in: `hardcoded://user:password,…`, `file:///path`, `exec:///path`, `http(s)://host/path`, "
-            "`ldap(s)://host:port/base_dn`, `radius://identifier:secret@host:port`, `users://name,pattern*`. Only "
-            "announced and taken under TLS, so that the port needs a certificate.")
+        doc="SMTP AUTH backends: `hardcoded://user:password,…`, `file:///path`, `exec:///path`, "
+            "`http(s)://host/path`, `ldap(s)://host:port/base_dn`, `radius://identifier:secret@host:port`, "
+            "`users://name,pattern*`. AUTH is offered only over TLS, so the port needs a certificate.")
     smtp_auth_failures: int = option(
         integer(1, 1_000_000), "5", reload=True,
-        doc="Failed logins from one client address within 10 minutes before it is refused for 10 minutes.")
+        doc="Block a client IP for 10 minutes after this many failed logins within 10 minutes.")
     smtp_auth_required: bool = option(
         boolean, "false", per_port=True, reload=True, rfc="RFC 6409 §4.3",
-        doc="Take mail only from who has logged in, mail to local addresses as well; others get `530 5.7.0` at MAIL. "
-            "For the ports where your users submit mail, 587 and 465.")
+        doc="Require authentication for all mail, even to local addresses; other clients get `530 5.7.0` at MAIL. "
+            "Intended for the submission ports, 587 and 465.")
     smtp_enabled: bool = option(
         boolean, "true", per_port=True,
-        doc="`false` closes the port without touching the others: `smtp-enabled@2525: false`.")
+        doc="Set to `false` to disable a port: `smtp-enabled@2525: false`.")
     smtp_relay: Relay | None = option(
         optional(_relay), "", per_port=True, reload=True,
-        words="`authenticated` where `smtp-auth` is set, else `range`",
-        doc="For whom mail to other than local addresses is taken: `authenticated` for who has logged in (others get "
-            "`530 5.7.0`), `range` for everybody in `smtp-range`, `none` for nobody (`550 5.7.1`).")
+        words="`authenticated` if `smtp-auth` is set, otherwise `range`",
+        doc="Clients that may relay to non-local addresses: `authenticated` (others get `530 5.7.0`), `range` "
+            "(every client in `smtp-range`) or `none` (`550 5.7.1`).")
     smtp_validate_address: EnvelopeSyntax = option(
         choice("strict", "common", "loose"), "common", per_port=True, reload=True,
         rfc="RFC 5321 §4.1.2, RFC 6531 §3.3",
-        doc="Syntax demanded of envelope addresses. `common` takes any local-part of up to 512 octets, one `@` and a "
-            "valid domain; `loose` an address without angle brackets as well; `strict` only the local-parts of the "
-            "standard, of up to 64 octets. Control characters, `<` and `>` in an address are always refused.")
+        doc="Syntax check for envelope addresses. `common` accepts any local part of up to 512 bytes, one `@` and "
+            "a valid domain; `loose` also accepts addresses without angle brackets; `strict` accepts only "
+            "RFC-compliant local parts of up to 64 bytes. Control characters, `<` and `>` in an address are "
+            "always rejected.")
     smtp_repair: tuple[Repair, ...] = option(
-        repairs, "all", unit="words, `,`", per_port=True, reload=True, example="long-lines,bcc",
-        doc="What is repaired of careless mail, and named in `repaired` of the log: `all`, `none`, or some of "
+        repairs, "all", unit="keywords, `,`", per_port=True, reload=True, example="long-lines,bcc",
+        doc="Repairs to apply to malformed mail, logged in the `repaired` field: `all`, `none`, or any of "
             "`line-ends`, `long-lines`, `date`, `message-id`, `bcc` and `commands`. `line-ends`, `date` and "
-            "`message-id` are repaired for your own clients only.")
+            "`message-id` apply only to trusted clients.")
     smtp_sender_domain: DomainDemand = option(
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
-        doc="What is demanded of the domain of the reverse-path: `any` nothing, `qualified` that there is one "
-            "(`postmaster` alone excepted), `resolvable` that it has MX, A or AAAA records (`550 5.1.8`, and "
-            "`451 4.4.3` while DNS does not answer).")
+        doc="Check on the envelope sender's domain. `any` accepts everything; `qualified` requires a domain "
+            "(except for `postmaster`); `resolvable` requires MX, A or AAAA records (`550 5.1.8`, or `451 4.4.3` "
+            "on a DNS failure).")
     smtp_recipient_domain: DomainDemand = option(
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
-        doc="The same of forward-paths (`550 5.1.2`).")
+        doc="Like `smtp-sender-domain`, for recipient domains (`550 5.1.2`).")
     smtp_probe_senders: tuple[Address, ...] = option(
         reverse_paths, "", unit="addresses, `;`", reload=True, example="double-bounce@relay.example.com",
-        doc="Reverse-paths of servers that only ask whether an address exists: RCPT is answered as always, DATA "
-            "with `554 5.7.1`.")
+        doc="Envelope senders used for address verification probes: RCPT is answered normally, but DATA gets `554 "
+            "5.7.1`.")
     smtp_maxsize: int = option(
         byte_count, "100MB", unit="bytes", per_port=True, reload=True, rfc="RFC 1870",
-        doc="Largest content accepted, announced with SIZE; more gets `552 5.3.4`. "
-            "What `rabbitmq-maxsize` cannot hold once encoded is not announced either.")
+        doc="Maximum message size, advertised with SIZE; larger messages get `552 5.3.4`. The advertised size is "
+            "reduced if the encoded message would exceed `rabbitmq-maxsize`.")
     smtp_max_recipients: int = option(
         integer(1, 1_000_000), "1000", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.1.8",
-        doc="Recipients of one mail transaction; more get `452 4.5.3`.")
+        doc="Maximum recipients per transaction; further recipients get `452 4.5.3`.")
     smtp_protection: bool = option(
         boolean, "true", per_port=True, reload=True,
-        doc="Refuse clients on the blocked list (`mtaq block`) with `554 5.7.1`, and let it grow by itself: failed "
-            "logins (`smtp-auth-failures`) and repeated abuse of the protocol block a client for ten minutes.")
+        doc="Reject clients on the blocklist (`mtaq block`) with `554 5.7.1`, and automatically block clients for "
+            "10 minutes after failed logins (`smtp-auth-failures`) or repeated protocol abuse.")
     smtp_timeout: int = option(
         seconds, "300", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2.7",
-        doc="Longest silence inside a session before `421 4.4.2` is sent.")
+        doc="Idle timeout. The session is closed with `421 4.4.2`.")
     smtp_session_timeout: int = option(
         seconds, "3600", unit="seconds", per_port=True, reload=True,
-        doc="Longest duration of a session, so that one that trickles ends as well.")
+        doc="Maximum session duration, so that slow clients cannot hold a connection forever.")
     smtp_greeting_delay: float = option(
         seconds_or_zero, "0", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="2",
-        doc="How long clients wait for their greeting, so that those that speak before it show themselves; they get "
-            "`554 5.5.1`. Never under `smtp-secure-port` nor behind a proxy. With 0 only those are refused that have "
-            "spoken by the time they are accepted.")
+        doc="Delay before the greeting, to detect clients that send commands too early; they get `554 5.5.1`. Not "
+            "applied on `smtp-secure-port` or behind a proxy. With 0, only clients that have already sent data "
+            "when the connection is accepted are rejected.")
     smtp_max_hops: int = option(
         integer(1, 1000), "50", reload=True, rfc="RFC 5321 §6.3",
-        doc="Received fields in a message; more is taken for a loop and gets `554 5.4.6`.")
+        doc="Maximum number of Received headers. A message with more is rejected as a mail loop with `554 5.4.6`.")
     smtp_tags: tuple[str, ...] = option(
-        tags, "", unit="words, `,`", per_port=True, reload=True, example="newsletter,customer-9",
-        doc="Tags put on each message received.")
+        tags, "", unit="tags, `,`", per_port=True, reload=True, example="newsletter,customer-9",
+        doc="Tags added to every received message.")
     smtp_archive: Archive | None = option(
         optional(archive), "", per_port=True, example="journal@archive.example.com",
-        doc="Gets a copy of every message accepted. A name with `@` is an address: one more recipient, without "
-            "notices. Any other is a queue: it gets the JSON of each recipient.")
+        doc="Archive a copy of every accepted message. An email address is added as an extra recipient, without "
+            "DSNs. A value without `@` names a queue, which receives each recipient's JSON.")
     smtp_extract: Extract = option(
         extract, "true", per_port=True, reload=True, example="trusted",
-        doc="What is done with `x-mq-*` header fields. `true`: they become properties of the JSON and leave the "
-            "content. `trusted`: only for clients that logged in and for those in `smtp-extract-range`; from others "
-            "they are taken out and ignored. `false`: they stay where they are.")
+        doc="Handling of `x-mq-*` headers. `true` converts them to JSON properties and removes them. `trusted` "
+            "does so only for authenticated clients and those in `smtp-extract-range`; for other clients they are "
+            "removed and ignored. `false` leaves them in the message.")
     smtp_extract_range: Ranges = option(
         ranges, "", words="nobody", unit="networks, `;`", per_port=True, reload=True, example="192.168.0.0/16",
-        doc="Clients whose `x-mq-*` fields are believed under `smtp-extract: trusted` without a login.")
+        doc="Clients whose `x-mq-*` headers are honored without authentication under `smtp-extract: trusted`.")
     smtp_parse: Parse = option(
         choice("none", "headers", "full"), "headers", per_port=True, reload=True,
-        doc="What is read of the content and written into `extracted`: nothing, the header section, or (`full`) the "
-            "text and HTML bodies and a description of each attachment as well.")
+        doc="How much of the message to parse into `extracted`: `none`, `headers`, or `full`, which adds the text "
+            "and HTML bodies and attachment metadata.")
     smtp_check: tuple[Check, ...] = option(
-        checks, "", unit="words, `,`", per_port=True, reload=True, rfc="RFC 8601", example="spf,dkim,dmarc,spam",
-        doc="What is found out about a message after its content: `spf`, `dkim`, `dmarc`, `arc`, `iprev` and `spam`. "
-            "The results stand in `checks`; nothing is refused for them.")
+        checks, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 8601", example="spf,dkim,dmarc,spam",
+        doc="Checks to run on each received message: `spf`, `dkim`, `dmarc`, `arc`, `iprev` and `spam`. Results "
+            "are recorded in `checks`; use `smtp-check-reject` to reject mail.")
     smtp_check_reject: tuple[Reject, ...] = option(
-        rejects, "", unit="words, `,`", per_port=True, reload=True, rfc="RFC 7372", example="dmarc,spam",
-        doc="For what of it a message is refused: `spf` (its result is `fail`: `550 5.7.23`), `dmarc` (it failed, and "
-            "the owner of the domain wants such mail rejected: `550 5.7.1`), `spam` (over the threshold: "
-            "`550 5.7.1`). Mail of who has logged in is never refused for `spf` and `dmarc`.")
+        rejects, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 7372", example="dmarc,spam",
+        doc="Checks that reject a message: `spf` (result `fail`: `550 5.7.23`), `dmarc` (failure under a reject "
+            "policy: `550 5.7.1`) and `spam` (over the threshold: `550 5.7.1`). Authenticated clients are exempt "
+            "from `spf` and `dmarc`.")
     smtp_auth_results: tuple[Recipients, ...] = option(
-        auth_results, "", unit="words, `,`", per_port=True, reload=True, rfc="RFC 8601 §2", example="local",
-        doc="For which recipients the results are written into an Authentication-Results field: `local`, `nonlocal`. "
-            "Fields that claim to be ours are taken out of all mail, whatever stands here.")
+        auth_results, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 8601 §2", example="local",
+        doc="Recipients whose mail gets an Authentication-Results header: `local`, `nonlocal`. Incoming headers "
+            "that claim to be from this server are always removed.")
     smtp_received_spf: bool = option(
         boolean, "false", per_port=True, reload=True, rfc="RFC 7208 §9.1",
-        doc="Write a Received-SPF field as well, for the recipients of `smtp-auth-results`.")
+        doc="Also add a Received-SPF header for the recipients selected by `smtp-auth-results`.")
     smtp_authserv_id: str | None = option(
-        optional(smtp_name), "", reload=True, words="our name in the session", rfc="RFC 8601 §2.5",
+        optional(smtp_name), "", reload=True, words="the session's hostname", rfc="RFC 8601 §2.5",
         example="mx1.example.com",
-        doc="Our name in Authentication-Results. Fields that claim it, or the `smtp-hostname` of a port, are taken "
-            "out of all mail, so hosts that hand mail to one another need different names.")
+        doc="This server's identifier in Authentication-Results. Incoming headers with this identifier or any "
+            "port's `smtp-hostname` are removed, so servers that relay to each other need different names.")
     spamassassin_host: str = option(
-        host, "localhost", reload=True, doc="Where spamd listens, which `spam` asks.")
-    spamassassin_port: int = option(port, "783", reload=True, doc="Its port.")
+        host, "localhost", reload=True, doc="Host of SpamAssassin's spamd, for the `spam` check.")
+    spamassassin_port: int = option(port, "783", reload=True, doc="Port of spamd.")
     rspamd_address: str | None = option(
         optional(filter_address), "", reload=True, secret=mask_hooks, example="http://localhost:11333",
-        doc="`http(s)://host:port` of Rspamd's normal worker. When it is set, `spam` asks Rspamd in place of spamd.")
+        doc="`http(s)://host:port` of Rspamd's normal worker. When set, the `spam` check uses Rspamd instead of spamd.")
     smtp_hook: HookTarget | None = option(
         optional(hook), "", per_port=True, reload=True, secret=mask_hooks, example="exec:///usr/local/lib/mtaq/decide",
-        doc="Your own code that decides about senders, recipients and messages: `python://module:object`, "
-            "`exec:///path` or `http(s)://host/path`. Without an answer the client is told `451 4.7.1`.")
+        doc="Hook that accepts or rejects senders, recipients and messages: `python://module:object`, "
+            "`exec:///path` or `http(s)://host/path`. If the hook does not respond, the client gets `451 4.7.1`.")
     smtp_pipeline: tuple[Step, ...] = option(
         pipeline, "", unit="steps, `,`", per_port=True, reload=True, secret=mask_hooks,
         example="sanitize-html=basic,parse-full",
-        doc="Steps that an accepted message goes through before it is published, in order; each may change or drop "
-            "it. Built in: `sanitize-html`, with a level `sanitize-html=strict|basic|relaxed` (`basic` unless given), "
-            "and `parse-full`. Other steps are written as `smtp-hook` is.")
+        doc="Steps to run, in order, on each accepted message before it is queued; each can modify or drop it. "
+            "Built in: `sanitize-html`, optionally with a level (`sanitize-html=strict|basic|relaxed`, default "
+            "`basic`), and `parse-full`. Custom steps use the `smtp-hook` syntax.")
     smtp_hook_timeout: float = option(
         hook_timeout, "10", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2",
-        doc="Longest wait for an answer of the hook, and of each step of the pipeline. At most 300.")
+        doc="Timeout for each hook call and pipeline step. At most 300.")
     smtp_mappable_ips: Ranges = option(
         mappable_ranges, "non-loopback", unit="networks, `;`", reload=True,
         example="192.0.2.0/24;2001:db8::/64",
-        doc="Mail accepted on a local IP address in one of these leaves from that address; it is written into the "
-            "message's `ips`. `non-loopback` stands for every address but 127.0.0.0/8 and ::1; empty maps none. "
-            "A process that cannot bind the address uses `smtp-default-ips` and logs it.")
+        doc="Mail received on a local IP in these networks is sent from the same IP, which is recorded in the "
+            "message's `ips`. `non-loopback` means every address except 127.0.0.0/8 and ::1; empty disables "
+            "mapping. A process that cannot bind the IP logs this and uses `smtp-default-ips`.")
     smtp_unmappable_ips: Ranges = option(
         ranges, "", unit="networks, `;`", reload=True, example="192.0.2.28",
-        doc="Exceptions from `smtp-mappable-ips`.")
+        doc="Networks excluded from `smtp-mappable-ips`.")
     dsn_advertise: bool = option(
         boolean, "true", reload=True, rfc="RFC 3461",
-        doc="Offer DSN to your own clients: those that have logged in, that are in `smtp-extract-range`, or that may "
-            "relay from a `smtp-range` smaller than the Internet.")
+        doc="Advertise the DSN extension to trusted clients: those that are authenticated, are in "
+            "`smtp-extract-range`, or may relay from an `smtp-range` that does not cover the Internet.")
 
     @property
     def relay(self) -> Relay:
-        """``smtp_relay``, decided."""
+        """The effective ``smtp_relay`` policy, with its default resolved."""
         if self.smtp_relay is not None:
             return self.smtp_relay
         return "authenticated" if self.smtp_auth or self.smtp_tls_client_ca else "range"

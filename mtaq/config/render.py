@@ -1,6 +1,6 @@
-"""The configuration in words: the example file, the reference, the effective values.
+"""Render the example file, the reference page and the effective configuration.
 
-Everything comes from the option table; the same table gives the same text on every machine. Secrets are masked.
+The example and reference depend only on the option table, so they are identical on every machine. Secrets are masked.
 """
 
 from __future__ import annotations
@@ -14,78 +14,80 @@ from mtaq.config.settings import Settings
 from mtaq.config.table import OPTIONS, REFUSED, SECTION_OPTIONS, SECTIONS, WITHOUT_EFFECT
 
 _EXAMPLE_HEAD = f"""\
-# Configuration of mtaq, installed as {DEFAULT_PATH}.
+# mtaq configuration. The default location is {DEFAULT_PATH}.
 #
-# Lines of `key: value`; `#` at the start of a line or after a blank starts a comment.
-# Every key stands here with its default, or with an example where that says more.
-# `mtaq config check` finds all mistakes at once; docs/reference/configuration.md says more.
-# Keys marked @ take an override for one port: `smtp-range@587: 10.0.0.0/8`.
+# Each line is `key: value`. A `#` at the start of a line or after whitespace starts a comment.
+# Every key is listed below with its default or an example value.
+# Run `mtaq config check` to validate this file. See docs/reference/configuration.md for details.
+# Keys marked @ can be overridden per port: `smtp-range@587: 10.0.0.0/8`.
 """
 
 _REFERENCE_HEAD = f"""\
 # Configuration
 
-One file, `{DEFAULT_PATH}` or the one named by `--config PATH` or `MTAQ_CONFIG`: lines of `key: value`.
-A `#` at the start of a line or after a blank starts a comment.
-A value in quotes, `"` or `'`, is taken without them, and a `#` in it is part of it: `smarthost-password: "my #1"`.
-`mtaq config check` validates, `mtaq config show` prints the effective values and where each came from,
-`mtaq config example` prints a file with every key, `mtaq config docs` prints this page.
+mtaq reads one file of `key: value` lines: `{DEFAULT_PATH}`, or the path in `--config PATH` or `MTAQ_CONFIG`.
+A `#` at the start of a line or after whitespace starts a comment.
+To include a `#` in a value, wrap the value in single or double quotes: `smarthost-password: "my #1"`.
+
+- `mtaq config check` validates the configuration.
+- `mtaq config show` prints the effective values and their sources.
+- `mtaq config example` prints a file with every key.
+- `mtaq config docs` prints this page.
 
 ## Precedence
 
-From low to high:
+From lowest to highest:
 
-1. the built-in default;
-2. the file; the default file need not exist, one that is named must;
-3. the environment: `MTAQ_` and the key in capitals with underscores, `MTAQ_SMTP_PORT`;
-4. the command line: `--smtp-port=2525`; a lone `--key` sets a boolean to true.
+1. The built-in default.
+2. The configuration file, which is optional unless you specify its path.
+3. Environment variables: `MTAQ_` plus the key in upper case with underscores, such as `MTAQ_SMTP_PORT`.
+4. Command-line options, such as `--smtp-port=2525`; a bare `--key` sets a boolean to true.
 
-`MTAQ_<KEY>_FILE` names a file that holds the value, as container secrets do.
-An empty value counts as given: `rabbitmq-inbox:` is not the same as no line at all.
-Other variables that start with `MTAQ_` are errors, except those that Kubernetes sets for services.
+`MTAQ_<KEY>_FILE` reads the value from a file, such as a container secret.
+An empty value overrides the default: `rabbitmq-inbox:` is not the same as omitting the line.
+Unknown variables that start with `MTAQ_` are errors, except those that Kubernetes sets for services.
 An empty variable sets its key to the empty value if the key allows that, and is ignored otherwise.
 
-## One port's own values
+## Per-port overrides
 
-Keys marked @ take an override for the connections accepted on one port: `smtp-range@587: 10.0.0.0/8`.
-In the environment `@587` is written `__587`: `MTAQ_SMTP_RANGE__587`.
-An override comes before the plain key, wherever either of them stands.
+Keys marked @ can be overridden for one listening port: `smtp-range@587: 10.0.0.0/8`.
+In environment variables, write `@587` as `__587`: `MTAQ_SMTP_RANGE__587`.
+An override always takes precedence over the plain key, regardless of where each is set.
 
 ## Values
 
-- Sizes are bytes, or take `KB`, `MB`, `GB` (powers of 1024).
-- Durations are seconds, or take `m`, `h`, `d`.
+- Sizes are in bytes, or have the suffix `KB`, `MB` or `GB` (powers of 1024).
+- Durations are in seconds, or have the suffix `m`, `h` or `d`.
 - Booleans are `true` or `false`, `yes` or `no`, `1` or `0`.
-- Lists are separated by `;` or `,`, as each key says.
-- Networks are written in CIDR notation; an IPv4-mapped IPv6 address counts as IPv4.
-- Paths are absolute.
+- Lists are separated by `;` or `,`, as shown for each key.
+- Networks use CIDR notation; an IPv4-mapped IPv6 address is treated as IPv4.
+- Paths must be absolute.
 
-## Mistakes
+## Errors
 
-They are reported together, the first 20 of them, as `file:line: key: what is wrong, what is expected`.
-The exit status is 78 (`EX_CONFIG`).
-That includes unknown keys, contradictions, files that cannot be read, and an open relay:
-inbox and outbox the same queue, and an `smtp-range` that holds half of IPv4 or of IPv6 or more.
-Deprecated spellings and keys of MailerQ that have no effect are accepted with one warning each.
-Keys of MailerQ without which mail would go astray are mistakes that say what to write.
+Up to 20 errors are reported at once, as `file:line: key: problem`, with exit status 78 (`EX_CONFIG`).
+Errors include unknown keys, conflicting options, unreadable files and open relays.
+An open relay has the same queue as inbox and outbox, and an `smtp-range` covering at least half of IPv4 or IPv6.
+Deprecated spellings and ignored MailerQ keys cause a warning.
+MailerQ keys that are unsafe to ignore cause an error that names the replacement.
 Passwords are never printed.
 
 ## Reload
 
-`mtaq reload`, or SIGHUP, reads everything again.
-Keys marked *live* take effect without ending sessions; of the others the log says that a restart is needed.
-A file with mistakes changes nothing.
+`mtaq reload` or SIGHUP reloads the configuration.
+Keys marked *live* take effect without interrupting sessions; changes to other keys are logged as requiring a restart.
+If the new configuration is invalid, the old one stays in effect.
 """
 
 _TITLES = {
-    "listen": "Listening",
-    "reception": "Reception",
+    "listen": "Listeners",
+    "reception": "Inbound SMTP",
     "spool": "Spool directory",
     "queues": "Queues",
     "storage": "Message store",
     "deliver": "Delivery",
     "dns": "DNS",
-    "state": "Runtime state",
+    "state": "Rule database",
     "process": "Processes",
     "log": "Logs",
     "console": "Web console",
@@ -118,7 +120,7 @@ def render_reference() -> str:
 
 def _reference_section(name: str) -> str:
     summary = (SECTIONS[name].__doc__ or "").strip().splitlines()[0]
-    table = "| key | default | reload | meaning |\n|---|---|---|---|\n"
+    table = "| Key | Default | Reload | Description |\n|---|---|---|---|\n"
     return f"\n## {_TITLES[name]}\n\n{summary}\n\n{table}" + "".join(map(_reference_row, SECTION_OPTIONS[name]))
 
 
@@ -136,7 +138,7 @@ def _meaning(row: Option) -> Iterator[str]:
     if row.obsolete:
         yield f"No effect: {row.obsolete}"
     if row.unit:
-        yield f"Unit or form: {row.unit}."
+        yield f"Format: {row.unit}."
     if row.example:
         yield f"Example: `{row.shown(row.example)}`."
     if row.aliases:
@@ -146,8 +148,10 @@ def _meaning(row: Option) -> Iterator[str]:
 
 
 def _without_effect() -> str:
-    head = "\n## Keys of MailerQ without effect\n\nAccepted with a warning.\n\n| key | instead |\n|---|---|\n"
-    refused = "\nRefused, because mail would go astray without them:\n\n| key | expected |\n|---|---|\n"
+    head = (
+        "\n## Unsupported MailerQ keys\n\nThese keys are ignored with a warning:\n\n| Key | Replacement |\n|---|---|\n"
+    )
+    refused = "\nThese keys are errors, because ignoring them could misroute mail:\n\n| Key | Expected |\n|---|---|\n"
     return "".join(
         [
             head,

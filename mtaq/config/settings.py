@@ -1,7 +1,7 @@
-"""A configuration that was found right, as the parts of the program use it.
+"""The validated configuration.
 
-Built from effective texts alone, so that a supervisor can hand them to its worker processes through a pipe and both
-hold the same; reading and checking are ``mtaq.config.loading``'s work.
+Settings are built from raw text values only, so the supervisor can pass them to its workers through a pipe.
+``mtaq.config.loading`` reads and validates them.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from mtaq.config.storage import StorageOptions
 from mtaq.config.table import OPTIONS, SECTION_OPTIONS, SECTIONS
 
 Raw = dict[str, Any]
-"""The JSON-able form of ``Settings``. Holds secrets: for pipes, never for logs or command lines."""
+"""The JSON-serializable form of ``Settings``. Contains secrets: never log it or put it on a command line."""
 
 
 class Given(NamedTuple):
-    """What the operator gave for one ``key`` or ``key@port``.
+    """The unparsed value of one ``key`` or ``key@port``.
 
     Attributes:
-        text: As written.
+        text: The value as written.
         origin: ``file:line``, ``environment`` or ``command line``.
     """
 
@@ -40,23 +40,14 @@ class Given(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The effective configuration.
+    """The effective configuration, with one attribute per section.
 
     Attributes:
-        listen: Where connections are accepted.
-        reception: Reception on ports that nothing overrides; ask ``receive(port)`` instead.
-        spool: The watched folder.
-        queues: The broker and its queues.
-        storage: The message store.
-        deliver: Delivery.
-        dns: Look-ups.
-        state: The runtime state; ask ``database_address`` for its place.
-        process: Folders and processes.
-        log: The application log.
-        console: The web console.
-        ports: Reception where ``key@port`` overrides something.
-        given: What differs from the defaults, by ``key`` or ``key@port``. Holds secrets.
-        warnings: What the operator should change, one line each.
+        reception: Inbound SMTP options without per-port overrides; prefer ``receive(port)``.
+        state: Rule database options; use ``database_address`` for the effective location.
+        ports: Inbound SMTP options of the ports that have overrides.
+        raw_values: The explicitly set values, by ``key`` or ``key@port``. Contains secrets.
+        warnings: Configuration warnings, one line each.
     """
 
     listen: ListenOptions
@@ -75,25 +66,25 @@ class Settings:
     warnings: tuple[str, ...] = ()
 
     def receive(self, port: int) -> ReceiveOptions:
-        """Return the options of reception on *port*, overrides applied."""
+        """Return the inbound SMTP options for *port*, with overrides applied."""
         return self.ports.get(port, self.reception)
 
     @property
     def database_address(self) -> str:
-        """Where the runtime state is kept."""
+        """The URL of the rule database."""
         return self.state.database_address or f"sqlite://{quote(self.process.data_directory.rstrip('/'))}/mtaq.db"
 
     @property
     def notices_are_usual(self) -> bool:
-        """Is nothing said of ``rabbitmq-dsn``, not even that it is empty?"""
+        """Whether ``rabbitmq-dsn`` is unset. An empty value counts as set."""
         return "rabbitmq-dsn" not in self.given
 
     @property
     def notice_queue(self) -> str | None:
-        """Where notices to senders go, ``None`` for nowhere.
+        """The queue for generated DSNs, or ``None`` if they are disabled.
 
-        Where nothing is said of it, the outbox, unless failures have a queue: somebody has to learn of them (RFC 5321
-        §6.1).
+        Failures must be reported somewhere (RFC 5321 §6.1), so this defaults to the outbox unless a result queue
+        receives them.
         """
         queues = self.queues
         if not self.notices_are_usual:
@@ -106,21 +97,21 @@ class Settings:
         return dict.fromkeys(OPTIONS, "default") | {name: given.origin for name, given in self.given.items()}
 
     def to_raw(self) -> Raw:
-        """Return a form that JSON can carry to a worker process. Holds secrets."""
+        """Serialize the settings for a worker process. The result contains secrets."""
         return {"given": {name: list(given) for name, given in self.given.items()}, "warnings": list(self.warnings)}
 
     @classmethod
     def from_raw(cls, raw: Raw) -> Settings:
-        """Build what ``to_raw`` described; it was checked before and is not checked again."""
+        """Rebuild settings from the output of ``to_raw``, without validating them again."""
         return build({name: Given(*given) for name, given in raw["given"].items()}, tuple(raw["warnings"]))
 
 
 class ChangedKeys(NamedTuple):
-    """Which keys differ between two configurations.
+    """The keys that differ between two configurations.
 
     Attributes:
-        live: Keys, ``key`` or ``key@port``, that a running instance takes at once.
-        restart: Keys that need a restart.
+        live: Keys that take effect on reload.
+        restart: Keys that require a restart.
     """
 
     live: tuple[str, ...]
@@ -128,7 +119,7 @@ class ChangedKeys(NamedTuple):
 
 
 def build(given: Mapping[str, Given], warnings: tuple[str, ...] = ()) -> Settings:
-    """Build settings from texts that are known to parse."""
+    """Build settings from already validated raw values."""
     values = {row.attribute: _parsed(row, given.get(row.key)) for row in OPTIONS.values()}
     parts = {
         name: section(**{row.attribute: values[row.attribute] for row in SECTION_OPTIONS[name]})
@@ -152,23 +143,23 @@ def _per_port(reception: ReceiveOptions, given: Mapping[str, Given]) -> dict[int
 
 
 def changed_keys(old: Settings, new: Settings) -> ChangedKeys:
-    """Tell which keys' values differ, those that take effect at once apart from those that need a restart."""
+    """Return the changed keys, grouped by whether they require a restart."""
     names = [name for name in _names(old, new) if _value(old, name) != _value(new, name)]
     live = tuple(name for name in names if _is_live(name))
     return ChangedKeys(live, tuple(name for name in names if not _is_live(name)))
 
 
 def merge_live(running: Settings, new: Settings) -> Settings:
-    """Return *new* as far as a running instance can take it: where a restart is needed the running value stays."""
+    """Return *new*, but keep the running values of options that require a restart."""
     sources = ((name, new if _is_live(name) else running) for name in _names(running, new))
     return build({name: source.given[name] for name, source in sources if name in source.given}, new.warnings)
 
 
 def with_shared_processors(settings: Settings) -> Settings:
-    """Return *settings* for an instance that both receives and delivers.
+    """Adjust *settings* for an instance that both receives and delivers.
 
-    Where nothing is said of ``smtp-threads``, each role has half of the processors: more processes than there are
-    processors take a quarter of the rate, since each has connections of its own to the broker.
+    Unless ``smtp-threads`` is set, each role gets half the CPUs. Every process has its own broker connections, so
+    running more processes than CPUs costs about a quarter of the throughput.
     """
     if "smtp-threads" in settings.given:
         return settings

@@ -1,4 +1,4 @@
-"""The options of the runtime state: where it is kept, how processes hear of changes."""
+"""Options for the rule database and change notifications."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ _find_password = re.compile(r"password=[^&]*", re.IGNORECASE)
 
 
 def database_address(text: str) -> str:
-    """``sqlite:///path/to/file``, or a URL as PostgreSQL's own programs take it.
+    """Validate a ``sqlite:///path/to/file`` or libpq-style PostgreSQL URL.
 
     Raises:
-        ValueError: What is expected; the value itself is never repeated, it may hold a password.
+        ValueError: The URL is invalid. It is not echoed, since it may contain a password.
     """
     if not text.isprintable() or " " in text:
-        raise ValueError(f"a blank or a control character is in it; {_EXPECTED}")
+        raise ValueError(f"contains a space or control character; {_EXPECTED}")
     try:
         parts = urlsplit(text)
     except ValueError:
         raise ValueError(f"not a URL; {_EXPECTED}") from None
     if parts.scheme == "sqlite":
         if not text.startswith("sqlite:///") or not parts.path.strip("/") or parts.query or parts.fragment:
-            raise ValueError("a file is missing; expected sqlite:/// and an absolute path: sqlite:///var/lib/mtaq/x.db")
+            raise ValueError("missing file; expected sqlite:/// and an absolute path: sqlite:///var/lib/mtaq/x.db")
     elif parts.scheme not in ("postgresql", "postgres") or not re.match(r"postgres(ql)?://", text):
-        raise ValueError(f"unknown form; {_EXPECTED}")
+        raise ValueError(f"unknown scheme; {_EXPECTED}")
     return text
 
 
 def mask_database(text: str) -> str:
-    """Hide the passwords in an address, before the host and behind the ``?``."""
+    """Mask passwords in a database URL, including its query string."""
     scheme, slashes, rest = text.partition("://")
     if not slashes:
         return text and "***"
@@ -43,25 +43,25 @@ def mask_database(text: str) -> str:
     return _find_password.sub("password=***", f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{place}")
 
 
-# One option is one paragraph here; the formatter would give every argument a line. option() stands for a field.
+# Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 
 @dataclass(frozen=True, kw_only=True)
 class StateOptions:
-    """What operators change while mtaq runs: local addresses, the blocked list, names of source addresses."""
+    """Storage for rules that can be changed at runtime, such as local addresses, the blocklist and EHLO names."""
 
     database_address: str | None = option(
         optional(database_address), "", words="`mtaq.db` in `data-directory`", secret=mask_database,
         aliases=("database",),
         example="postgresql://mtaq:secret@db.example.com/mtaq",
-        doc="Database of the runtime state: `sqlite:///path/to/file` for the processes of one host, "
-            "`postgresql://user:password@host:port/database` for several instances. "
-            "The tables are made and brought up to date by mtaq.")
+        doc="Rule database: `sqlite:///path/to/file` for a single host, or "
+            "`postgresql://user:password@host:port/database` for several instances. mtaq creates and migrates the "
+            "tables.")
     database_ttl: int = option(
         seconds, "600", unit="seconds",
-        doc="Every process reads the whole runtime state again at least this often. "
-            "Changes made by mtaq's own verbs arrive within two seconds.")
+        doc="Maximum interval between full reloads of the rule database. Changes made with mtaq commands take "
+            "effect within two seconds.")
     cluster_exchange: str | None = option(
         optional(queue_name), "mtaq.cluster",
-        doc="RabbitMQ exchange by which processes tell each other that the runtime state has changed, and that "
-            "they deliver from the same outbox. Without it, or on the embedded queue, they look for changes.")
+        doc="RabbitMQ exchange that processes use to announce rule changes and to discover others delivering from "
+            "the same outbox. If empty, or with the embedded queue, they poll for changes.")

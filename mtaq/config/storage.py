@@ -1,6 +1,6 @@
-"""The options of the message store, and the form of its address.
+"""Message store options and URL parsing.
 
-An address always brings its own credentials: none are looked for at a cloud's metadata service.
+Credentials must be in the URL; cloud metadata services are never queried.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
 
 _policy: Callable[[str], StoragePolicy] = choice("all", "in", "out", "none")
-#: Nested folders, each with two digits of the name: 256 of them serve millions of messages.
+#: Levels of subdirectories, each named after two digits of the key. One level (256) handles millions of messages.
 DEFAULT_DEPTH = 1
 _BUCKET = r"[^/?#@]+"
 _S3 = re.compile(
@@ -28,22 +28,22 @@ _S3 = re.compile(
 _AZURE = re.compile(rf"(?:azure|az)://(?:(?P<user>[^:@/]*):(?P<secret>[^@]*)@)?(?P<bucket>{_BUCKET})(?P<rest>.*)")
 _GCS = re.compile(rf"gs://(?P<bucket>{_BUCKET})(?P<rest>.*)")
 _DATABASES = ("couchbase", "mongodb", "sqlite", "mysql", "postgresql", "postgres")
-_HERE = "expected a folder, dir:///var/lib/mtaq/store, or a bucket, s3://access:secret@region/bucket"
+_HERE = "expected a directory (dir:///var/lib/mtaq/store) or a bucket (s3://access:secret@region/bucket)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorageAddress:
-    """Where the message store is.
+    """A parsed message store URL.
 
     Attributes:
-        kind: A folder, one of three kinds of buckets, or a WebDAV server.
-        place: The folder, the bucket's name, or the server's URL.
-        prefix: What the names of objects begin with in the bucket; empty for nothing.
-        depth: Nested folders.
-        region: Of an S3 bucket.
-        endpoint: URL of a server that speaks like S3, Google's or Azure's; empty for theirs.
-        user: Access key, or the account.
-        secret: Its secret, or the path of a file with Google's service account.
+        kind: The storage backend; ``http`` is WebDAV.
+        location: The directory, bucket name or server URL.
+        prefix: The object name prefix within the bucket; may be empty.
+        depth: The number of subdirectory levels.
+        region: The S3 region.
+        endpoint: The URL of a compatible server; empty for the cloud provider's own.
+        user: The access key or account name.
+        secret: The secret key, or the path of a Google service account file.
     """
 
     kind: StorageKind
@@ -57,10 +57,10 @@ class StorageAddress:
 
 
 def storage_address(text: str) -> StorageAddress:
-    """``dir:///folder``, ``s3://access:secret@region/bucket``, ``gs://``, ``azure://`` or ``http(s)://``.
+    """Parse ``dir:///path``, ``s3://access:secret@region/bucket``, ``gs://``, ``azure://`` or ``http(s)://``.
 
     Raises:
-        ValueError: What is expected; the value itself is never repeated, it may hold a password.
+        ValueError: The URL is invalid. It is not echoed, since it may contain a password.
     """
     scheme, slashes, _ = text.partition("://")
     if text.startswith("/"):
@@ -69,15 +69,15 @@ def storage_address(text: str) -> StorageAddress:
     if read is not None:
         return read(text)
     if scheme.lower() in _DATABASES:
-        raise ValueError(f"messages are not kept in a database here; {_HERE}")
-    raise ValueError(f"unknown form; {_HERE}")
+        raise ValueError(f"a database cannot be used as the message store; {_HERE}")
+    raise ValueError(f"unknown scheme; {_HERE}")
 
 
 def _folder(text: str) -> StorageAddress:
     parts = urlsplit(text)
     if parts.netloc or parts.path in ("", "/"):
-        raise ValueError("a folder is missing; expected dir:/// and an absolute path: dir:///var/lib/mtaq/store")
-    given = _parameters(parts, "depth", "compression")  # the latter is MailerQ's, whose files nobody reads here
+        raise ValueError("missing directory; expected dir:/// and an absolute path: dir:///var/lib/mtaq/store")
+    given = _parameters(parts, "depth", "compression")  # MailerQ's "compression" is accepted and ignored
     depth = integer(0, 4)(given["depth"]) if "depth" in given else DEFAULT_DEPTH
     return StorageAddress(kind="dir", place=unquote(parts.path).rstrip("/"), depth=depth)
 
@@ -85,7 +85,7 @@ def _folder(text: str) -> StorageAddress:
 def _s3(text: str) -> StorageAddress:
     match = _S3.fullmatch(text)
     if match is None or not match["user"] or not match["secret"]:
-        raise ValueError("expected s3://access:secret@region/bucket (in the secret, @ is %40)")
+        raise ValueError("expected s3://access:secret@region/bucket (encode @ in the secret as %40)")
     prefix, endpoint = _rest(match["rest"])
     return StorageAddress(
         kind="s3", place=match["bucket"], prefix=prefix, region=match["region"], endpoint=endpoint,
@@ -116,7 +116,7 @@ def _gcs(text: str) -> StorageAddress:
 def _http(text: str) -> StorageAddress:
     parts = urlsplit(text)
     if not parts.hostname or parts.query or parts.fragment:
-        raise ValueError("expected http://user:password@host/folder")
+        raise ValueError("expected http://user:password@host/path")
     place = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl().rstrip("/")
     return StorageAddress(
         kind="http", place=place, user=unquote(parts.username or ""), secret=unquote(parts.password or "")
@@ -124,7 +124,7 @@ def _http(text: str) -> StorageAddress:
 
 
 def _rest(text: str) -> tuple[str, str]:
-    """Return the prefix and the endpoint behind a bucket's name."""
+    """Parse the part of the URL after the bucket name."""
     parts = urlsplit(text)
     endpoint = _parameters(parts, "endpoint").get("endpoint", "")
     if endpoint and not re.match(r"https?://[^/]", endpoint):
@@ -135,7 +135,7 @@ def _rest(text: str) -> tuple[str, str]:
 def _parameters(parts: SplitResult, *known: str) -> dict[str, str]:
     given = dict(parse_qsl(parts.query, keep_blank_values=True))
     if unknown := sorted(given.keys() - set(known)):
-        raise ValueError(f"{unknown[0][:20]!r} behind the ? is not known; expected {' or '.join(known)}")
+        raise ValueError(f"unknown query parameter {unknown[0][:20]!r}; expected {' or '.join(known)}")
     return given
 
 
@@ -150,30 +150,30 @@ def _queue_names(text: str) -> tuple[str, ...]:
 
 
 def mask_storage(text: str) -> str:
-    """Hide the secret of an address."""
+    """Mask the secret in a message store URL."""
     return text if text.startswith("/") else mask_urls(text.replace(",", "%2C"))
 
 
-# One option is one paragraph here; the formatter would give every argument a line. option() stands for a field.
+# Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 # ruff: noqa: RUF009
 
 @dataclass(frozen=True, kw_only=True)
 class StorageOptions:
-    """The message store: large content is kept beside the queues, see [Large messages](../guide/store.md)."""
+    """The message store keeps large content outside the queues; see [Large messages](../guide/store.md)."""
 
     storage_address: StorageAddress | None = option(
         optional(storage_address), "", unit="URL", secret=mask_storage, example="dir:///var/lib/mtaq/store",
-        doc="`dir:///folder`; `s3://access:secret@region/bucket`, with `?endpoint=https://host` for servers that speak "
-            "like S3; `gs://bucket?account=/service-account.json`; `azure://account:key@container`; "
-            "`http://user:password@host/folder` for WebDAV. All hosts of an instance need the same one. Empty: all "
-            "content is in the queues.")
+        doc="Message store URL: `dir:///path`; `s3://access:secret@region/bucket`, with `?endpoint=https://host` "
+            "for S3-compatible servers; `gs://bucket?account=/service-account.json`; "
+            "`azure://account:key@container`; or `http://user:password@host/path` for WebDAV. All hosts must use "
+            "the same store. If empty, all content stays in the queues.")
     storage_policy: StoragePolicy = option(
         _policy, "all",
-        doc="`in`: what is received goes there while it arrives. `out`: what is tried again later does. `all`: both. "
-            "`none`: the store is only read.")
+        doc="When to write to the store. `in`: while receiving a message. `out`: when deferring a message. `all`: "
+            "both. `none`: never (read-only).")
     storage_threshold: int = option(
-        byte_count, "1MB", doc="Content of more than this goes to the store.")
+        byte_count, "1MB", doc="Messages larger than this are kept in the store.")
     storage_ttl: int = option(
         seconds, "604800", unit="seconds",
         doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "
@@ -183,8 +183,8 @@ class StorageOptions:
         doc="Your own RabbitMQ queues that hold messages with stored content. The sweep reads them as well as mtaq's "
             "queues.")
     storage_timeout: int = option(
-        seconds, "20", unit="seconds", doc="Longest wait for one piece of content to be read or written.")
+        seconds, "20", unit="seconds", doc="Timeout for reading or writing one chunk of content.")
     storage_reschedule: int = option(
-        seconds, "120", unit="seconds", doc="When a message comes again whose content could not be read.")
+        seconds, "120", unit="seconds", doc="Retry delay for a message whose content could not be read.")
     storage_threads: int = option(
-        integer(1, 1000), "8", doc="Pieces that each process reads and writes at a time.")
+        integer(1, 1000), "8", doc="Maximum concurrent store reads and writes per process.")

@@ -1,7 +1,6 @@
-"""All sections in one table, and which names lead to which row.
+"""The registry of all configuration sections, keys and aliases.
 
-Knows names only: parsing is the rows' work, where a value came from the reader's. MailerQ's keys that have no effect
-here are listed with what replaces them, so that an operator of that product can bring his file.
+Unsupported MailerQ keys are listed with their replacements, so that an existing MailerQ configuration can be reused.
 """
 
 from __future__ import annotations
@@ -33,59 +32,59 @@ SECTIONS: dict[str, type[Any]] = {
     "log": LogOptions,
     "console": ConsoleOptions,
 }
-"""Attribute of ``Settings`` and its class, in the order of the documents."""
+"""The section class for each ``Settings`` attribute, in documentation order."""
 
 SECTION_OPTIONS: dict[str, tuple[Option, ...]] = {name: options_of(section) for name, section in SECTIONS.items()}
 
 OPTIONS: dict[str, Option] = {row.key: row for rows in SECTION_OPTIONS.values() for row in rows}
-"""Every row by its published key."""
+"""All options by key."""
 
 ALIASES: dict[str, str] = {alias: row.key for row in OPTIONS.values() for alias in row.aliases}
-"""Deprecated spelling → published key."""
+"""Deprecated spelling → canonical key."""
 
 WITHOUT_EFFECT: dict[str, str] = {
-    "license": "mtaq needs none",
-    "fetch-license": "mtaq needs none",
+    "license": "none; mtaq needs no license",
+    "fetch-license": "none; mtaq needs no license",
     "lock": "the processes of an instance share `run-directory`",
-    "heartbeat": "nothing is reported to anybody; the broker's is `rabbitmq-heartbeat`",
-    "heartbeat-enabled": "nothing is reported to anybody; the broker's is `rabbitmq-heartbeat`",
-    "daemon": "the service manager puts `mtaq run` into the background",
-    "disable-crash-*": "nothing is reported to anybody",
-    "render-useragent": "nothing is rendered",
-    "temporary-*": "waiting mail is kept in the outbox's delay queues; `rabbitmq-type` and `rabbitmq-declare` apply",
+    "heartbeat": "none; mtaq sends no usage reports (for AMQP heartbeats, see `rabbitmq-heartbeat`)",
+    "heartbeat-enabled": "none; mtaq sends no usage reports (for AMQP heartbeats, see `rabbitmq-heartbeat`)",
+    "daemon": "start `mtaq run` from a service manager",
+    "disable-crash-*": "none; mtaq sends no crash reports",
+    "render-useragent": "none; mtaq does not render pages",
+    "temporary-*": "deferred mail is kept in the outbox's delay queues; `rabbitmq-type` and `rabbitmq-declare` apply",
     "rabbitmq-flush-qos": "`rabbitmq-qos`",
     "cluster-address": "`rabbitmq-address`",
     "cluster-verify": "`rabbitmq-verify`",
-    "cluster-timeout": "instances meet only at the queues of `rabbitmq-address`",
+    "cluster-timeout": "none; instances communicate only through `rabbitmq-address`",
     "plugin-directory": "consumer scripts between the inbox and the outbox",
-    "proxy-server": "nothing is fetched over HTTP",
-    "dns-sockets": "every query has a random port of its own",
-    "dns-buffersize": "the kernel's buffers suffice; `dns-capacity` bounds the look-ups in flight",
+    "proxy-server": "none; mtaq does not download message content",
+    "dns-sockets": "none; each query uses a random source port",
+    "dns-buffersize": "`dns-capacity` limits concurrent lookups",
     "dns-threads": "`dns-capacity`",
     "dns-getaddrinfo": "`dns-nameserver`",
     "dns-expire": "`dns-min-ttl`",
     "dns-spread": "`dns-rotate`",
-    "database-threads": "nothing; no database is asked while mail is on its way",
-    "database-validate": "nothing; no database is asked while mail is on its way",
+    "database-threads": "none; message processing does not query the database",
+    "database-validate": "none; message processing does not query the database",
     "error-log": "`application-log`",
     "*-log-format": "`log-format`; the events are described in docs/reference/events.md",
     "*-bin-log-file": "`application-log`",
     "*-log-directory": "`application-log`",
     "*-log-prefix": "`application-log`",
-    "*-log-maxsize": "logrotate; moved files are opened anew",
-    "*-log-maxage": "logrotate; moved files are opened anew",
-    "*-log-history": "logrotate; moved files are opened anew",
-    "*-log-compression": "logrotate; moved files are opened anew",
+    "*-log-maxsize": "logrotate; rotated files are reopened automatically",
+    "*-log-maxage": "logrotate; rotated files are reopened automatically",
+    "*-log-history": "logrotate; rotated files are reopened automatically",
+    "*-log-compression": "logrotate; rotated files are reopened automatically",
     "log-directory": "`application-log`",
-    "log-history": "logrotate; moved files are opened anew",
+    "log-history": "logrotate; rotated files are reopened automatically",
     "*-log-file": "`application-log`",
-    "www-password": "`www-auth: hardcoded://user:password`; without it the console listens on this machine alone",
-    "www-*": "nothing; the web console needs no such setting",
+    "www-password": "`www-auth: hardcoded://user:password`; without it the console listens only on loopback",
+    "www-*": "none; the web console does not need this setting",
     "storage": "`storage-address`",
     "rabbitmq-minqos": "`rabbitmq-qos`",
-    "rabbitmq-retries": "waiting mail is kept in the outbox's delay queues",
-    "smtp-sink-username": "nothing, the test sink gets no login; `smarthost-username` for a real host",
-    "smtp-sink-password": "nothing, the test sink gets no login; `smarthost-password` for a real host",
+    "rabbitmq-retries": "deferred mail is kept in the outbox's delay queues",
+    "smtp-sink-username": "`smarthost-username`; the test sink does not use authentication",
+    "smtp-sink-password": "`smarthost-password`; the test sink does not use authentication",
     "dsn-mta": "`smtp-hostname`",
     "domain-max*": "`mtaq throttle`",
     "ip-max*": "`mtaq throttle`",
@@ -95,18 +94,18 @@ WITHOUT_EFFECT: dict[str, str] = {
     "max-messages": "`rabbitmq-qos`",
     "dns-force": "`dns-nameserver`",
     "dns-helofile": "`mtaq source`",
-    "repair-database": "nothing; the tables are brought up to date at start",
-    "notify-cluster": "nothing; changes arrive by themselves",
-    "spool-threads": "nothing; one process suffices",
-    "spool-open-files": "nothing; one process suffices",
-    "download-*": "nothing is downloaded; a consumer script completes the content",
+    "repair-database": "none; the tables are migrated at startup",
+    "notify-cluster": "none; changes propagate automatically",
+    "spool-threads": "none; one process handles the spool",
+    "spool-open-files": "none; one process handles the spool",
+    "download-*": "download content in a consumer script",
     "max-threads": "`smtp-threads`",
-    "max-memory": "nothing; the limits of the service manager or the container",
+    "max-memory": "the memory limit of the service manager or container",
 }
-"""MailerQ's keys, or patterns of them, that change nothing here → what replaces them."""
+"""Ignored MailerQ keys or key patterns, mapped to their replacements."""
 
 _BROKER_IN_PARTS = "`rabbitmq-address: amqp://user:password@host/vhost`"
-_LOGIN = "`smtp-auth: hardcoded://user:password`; without it clients need no login"
+_LOGIN = "`smtp-auth: hardcoded://user:password`; without it clients are not authenticated"
 
 REFUSED: dict[str, str] = {
     "rabbitmq-host": _BROKER_IN_PARTS,
@@ -115,23 +114,23 @@ REFUSED: dict[str, str] = {
     "rabbitmq-vhost": _BROKER_IN_PARTS,
     "smtp-username": _LOGIN,
     "smtp-password": _LOGIN,
-    "paused": "`mtaq pause`, before the outbox holds mail that must wait",
-    "purge-database": "no such line; nothing is deleted at start",
+    "paused": "`mtaq pause`, run before mail reaches the outbox",
+    "purge-database": "this line to be removed; mtaq deletes nothing at startup",
 }
-"""MailerQ's keys without which mail would go astray, or strangers could send → what is expected instead."""
+"""MailerQ keys that are unsafe to ignore (misrouted mail, missing authentication), mapped to their replacements."""
 
 
 def replacement(key: str) -> str | None:
-    """Return what replaces a key of MailerQ that has no effect here, or ``None`` for any other key."""
+    """Return the replacement for an ignored MailerQ key, or ``None`` for any other key."""
     return next((words for pattern, words in WITHOUT_EFFECT.items() if fnmatchcase(key, pattern)), None)
 
 
 def is_key(name: str) -> bool:
-    """Is this a key, under any of its names, or one of MailerQ's?"""
+    """Return whether *name* is a key, an alias or a known MailerQ key."""
     return name in OPTIONS or name in ALIASES or name in REFUSED or replacement(name) is not None
 
 
 def nearest(key: str) -> str | None:
-    """Return the known key that *key* was most likely meant to be."""
+    """Return the closest known key to a misspelled *key*, if any."""
     found = get_close_matches(key.lower().replace("_", "-"), [*OPTIONS, *ALIASES], n=1, cutoff=0.6)
     return ALIASES.get(found[0], found[0]) if found else None

@@ -1,7 +1,7 @@
-"""The simple value types: how an operator's text becomes a number, a size, a word.
+"""Parsers for simple values: numbers, sizes, durations and keywords.
 
-A parser takes the text without surrounding blanks and returns the value, or raises ``ValueError`` saying what is wrong
-and what is expected. Addresses, hosts and lists of them are ``mtaq.config.addresses``'s work.
+Each parser takes stripped text and returns the value, or raises ``ValueError`` describing the expected format. Network
+values are in ``mtaq.config.addresses``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _NUMBER = re.compile(r"[0-9]{1,15}", re.ASCII)
 
 
 def boolean(text: str) -> bool:
-    """``true/false``, ``1/0``, ``yes/no``, in any case."""
+    """Parse ``true/false``, ``1/0`` or ``yes/no``, ignoring case."""
     try:
         return _BOOLEANS[text.lower()]
     except KeyError:
@@ -31,18 +31,18 @@ def boolean(text: str) -> bool:
 
 
 def integer(lowest: int, highest: int) -> Callable[[str], int]:
-    """A whole number between two bounds, both allowed."""
+    """Return a parser for an integer in an inclusive range."""
 
     def parse(text: str) -> int:
         if not _NUMBER.fullmatch(text) or not lowest <= int(text) <= highest:
-            raise ValueError(f"{text!r} is out of place; expected a whole number from {lowest} to {highest}")
+            raise ValueError(f"{text!r} is not valid; expected a whole number from {lowest} to {highest}")
         return int(text)
 
     return parse
 
 
 def byte_count(text: str) -> int:
-    """Bytes: a plain number, or one with ``KB``, ``MB`` or ``GB`` (powers of 1024). At least 1."""
+    """Parse a positive size in bytes, with an optional ``KB``, ``MB`` or ``GB`` suffix (powers of 1024)."""
     match = _SIZE.fullmatch(text)
     size = int(match[1]) * _SIZE_UNITS[(match[2] or "").upper()] if match else 0
     if size < 1:
@@ -51,12 +51,12 @@ def byte_count(text: str) -> int:
 
 
 def size_or_none(text: str) -> int:
-    """As ``byte_count``, and 0 is allowed: it switches the thing off."""
+    """Like ``byte_count``, but allow 0 (disabled)."""
     return 0 if re.fullmatch("0+", text) else byte_count(text)
 
 
 def exact_seconds(text: str) -> float:
-    """Seconds, fractions allowed; ``10m``, ``2h`` and ``1d`` too. More than 0, at most ten years."""
+    """Parse a positive duration of up to ten years, such as ``1.5``, ``10m``, ``2h`` or ``1d``."""
     match = _DURATION.fullmatch(text)
     duration_s = float(match[1]) * _DURATION_UNITS[match[2] or ""] if match else -1.0
     if not 0 < duration_s <= _TEN_YEARS_S:
@@ -65,7 +65,7 @@ def exact_seconds(text: str) -> float:
 
 
 def seconds(text: str) -> int:
-    """Whole seconds; ``10m``, ``2h`` and ``1d`` too. At least 1, at most ten years."""
+    """Parse a duration in whole seconds, from one second to ten years; ``m``, ``h`` and ``d`` suffixes are allowed."""
     try:
         duration_s = exact_seconds(text)
     except ValueError:
@@ -76,12 +76,12 @@ def seconds(text: str) -> int:
 
 
 def seconds_or_zero(text: str) -> int:
-    """As ``seconds``, and 0 is allowed: it switches the thing off."""
+    """Like ``seconds``, but allow 0 (disabled)."""
     return 0 if re.fullmatch("0+[smhd]?", text) else seconds(text)
 
 
 def seconds_list(text: str) -> tuple[int, ...]:
-    """One or more durations in whole seconds, separated by ``,``."""
+    """Parse one or more comma-separated durations in whole seconds."""
     found = tuple(seconds(item) for item in split(text, ","))
     if not found:
         raise ValueError("no duration given; expected seconds separated by commas")
@@ -89,20 +89,20 @@ def seconds_list(text: str) -> tuple[int, ...]:
 
 
 def choice(*words: Word) -> Callable[[str], Word]:
-    """One of some words, in any case."""
+    """Return a case-insensitive parser for one of *choices*."""
     known = {word.lower(): word for word in words}
 
     def parse(text: str) -> Word:
         try:
             return known[text.lower()]
         except KeyError:
-            raise ValueError(f"{text!r} is not known here; expected {one_of(words)}") from None
+            raise ValueError(f"{text!r} is not valid; expected {one_of(words)}") from None
 
     return parse
 
 
 def optional(parser: Callable[[str], T]) -> Callable[[str], T | None]:
-    """What *parser* takes, or nothing: ``None`` stands for an empty value."""
+    """Wrap *parser* so that an empty value becomes ``None``."""
 
     def parse(text: str) -> T | None:
         return parser(text) if text else None
@@ -111,33 +111,33 @@ def optional(parser: Callable[[str], T]) -> Callable[[str], T | None]:
 
 
 def credential(text: str) -> str:
-    """A user name or a password, without control characters."""
+    """Validate a username or password, rejecting control characters."""
     if not text.isprintable():
-        raise ValueError("there are control characters in it; expected a text without")
+        raise ValueError("contains control characters; expected plain text")
     return text
 
 
 def mask_all(text: str) -> str:
-    """Hide a text; that there is none may be seen."""
+    """Mask a whole value. An empty value stays empty."""
     return "***" if text else ""
 
 
 def absolute_path(text: str) -> str:
-    """A path from the root, so that it means the same wherever the program is started."""
+    """Require an absolute path, so that it does not depend on the working directory."""
     if not text.startswith("/"):
         raise ValueError(f"{text!r} is not an absolute path; expected one that starts with /")
     return text
 
 
 def web_address(text: str) -> str:
-    """The address of a web server, without user and password."""
+    """Validate an HTTP(S) URL without credentials."""
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#@]*)?", text):
-        raise ValueError(f"{text!r} is not a web address; expected one such as http://127.0.0.1:4318")
+        raise ValueError(f"{text!r} is not an HTTP URL; expected one such as http://127.0.0.1:4318")
     return text
 
 
 def queue_name(text: str) -> str:
-    """A queue's or an exchange's name: 1-255 bytes, not one that the broker reserves (AMQP 0-9-1 §1.4.2.1)."""
+    """Validate a queue or exchange name: 1-255 bytes and not reserved (AMQP 0-9-1 §1.4.2.1)."""
     if not 1 <= len(text.encode()) <= 255:
         raise ValueError("expected a name of 1 to 255 bytes")
     if text.startswith("amq."):
@@ -146,35 +146,35 @@ def queue_name(text: str) -> str:
 
 
 def server_id(text: str) -> str:
-    """The first part of message ids: 1-31 letters, digits or dashes, so that an id stays within 64 characters."""
+    """Validate a message ID prefix: 1-31 letters, digits or dashes, so that IDs fit in 64 characters."""
     if not re.fullmatch("[A-Za-z0-9-]{1,31}", text):
-        raise ValueError(f"{text!r} does not fit into message ids; expected 1 to 31 letters, digits or dashes")
+        raise ValueError(f"{text!r} is not a valid server ID; expected 1 to 31 letters, digits or dashes")
     return text
 
 
 def log_targets(text: str) -> tuple[str, ...]:
-    """Where log lines go: ``stdout``, ``stderr``, ``syslog`` or absolute paths, separated by ``,``."""
+    """Parse comma-separated log destinations: ``stdout``, ``stderr``, ``syslog`` or absolute paths."""
     found = tuple(dict.fromkeys(split(text, ",")))
     for item in found:
         if item not in ("stdout", "stderr", "syslog") and not item.startswith("/"):
-            raise ValueError(f"{item!r} is not a log; expected stdout, stderr, syslog or an absolute path")
+            raise ValueError(f"{item!r} is not a log destination; expected stdout, stderr, syslog or an absolute path")
     return found
 
 
 class DeliveryTimeouts(NamedTuple):
-    """Longest waits in seconds while delivering, one per phase (RFC 5321 §4.5.3.2).
+    """Timeouts in seconds for each phase of a delivery (RFC 5321 §4.5.3.2).
 
     Attributes:
-        connect: For the TCP connection to one IP address.
-        banner: For the 220 greeting (§4.5.3.2.1).
-        ehlo: For the reply to EHLO or HELO.
-        tls: For the TLS handshake.
-        auth: For a login at a smarthost.
-        mail: For the reply to MAIL (§4.5.3.2.2).
-        rcpt: For the reply to RCPT (§4.5.3.2.3).
-        data: For the 354 (§4.5.3.2.4).
-        block: For the peer to take the next piece of content (§4.5.3.2.5).
-        dot: For the reply to the final dot (§4.5.3.2.6).
+        connect: The TCP connection to one IP address.
+        banner: The 220 greeting (§4.5.3.2.1).
+        ehlo: The reply to EHLO or HELO.
+        tls: The TLS handshake.
+        auth: SMTP AUTH with a smarthost.
+        mail: The reply to MAIL (§4.5.3.2.2).
+        rcpt: The reply to RCPT (§4.5.3.2.3).
+        data: The 354 reply (§4.5.3.2.4).
+        block: Sending one block of content (§4.5.3.2.5).
+        dot: The reply to the final dot (§4.5.3.2.6).
     """
 
     connect: float = 30
@@ -190,7 +190,7 @@ class DeliveryTimeouts(NamedTuple):
 
 
 def delivery_timeouts(text: str) -> DeliveryTimeouts:
-    """``connect=30,dot=10m``: what is named differs from RFC 5321, the rest stays."""
+    """Parse ``connect=30,dot=10m``. Unlisted phases keep their defaults."""
     named: dict[str, int] = {}
     for item in split(text, ","):
         name, equals, value = (part.strip() for part in item.partition("="))
@@ -205,10 +205,10 @@ def delivery_timeouts(text: str) -> DeliveryTimeouts:
 
 
 def split(text: str, separator: str) -> list[str]:
-    """Split a list; blanks around items and empty items do not count."""
+    """Split a list, stripping whitespace and dropping empty items."""
     return [item for item in (part.strip() for part in text.split(separator)) if item]
 
 
 def one_of(words: Sequence[str]) -> str:
-    """``a, b or c``."""
+    """Format *choices* as ``a, b or c``."""
     return " or ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)

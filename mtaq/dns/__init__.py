@@ -1,1 +1,1 @@
-"""The resolver and its cache."""
+"""A caching DNS stub resolver."""

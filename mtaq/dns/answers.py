@@ -1,9 +1,9 @@
-"""Answers, out of the cache or from the name servers.
+"""DNS lookups with caching, query deduplication and serve-stale.
 
-Answers are kept for their time to live, raised to the operator's floor and cut at a ceiling; negative answers too
-(RFC 2308), and failures for some seconds (RFC 9520 §3.2), so that a dead domain's messages do not queue for the name
-servers. Equal questions in flight are asked once. When no server answers, an answer whose time ran out at most five
-minutes ago stands in, and the question goes on (RFC 8767). Nothing here raises.
+Answers, including negative ones (RFC 2308), are cached for their TTL, clamped between ``dns-min-ttl`` and a maximum.
+Failures are cached for a few seconds (RFC 9520 §3.2), so that mail for a dead domain does not tie up the resolvers. If
+no server responds, an answer that expired up to five minutes ago is served while the query continues (RFC 8767).
+Lookups never raise.
 """
 
 from __future__ import annotations
@@ -19,40 +19,38 @@ from mtaq.dns.records import TYPES, name_of
 from mtaq.model.dns import DnsAnswer, Found, Question
 from mtaq.telemetry.metrics import counter
 
-#: Answers are asked again after a day, whatever their owner says.
+#: TTLs are capped at one day.
 MAX_TTL_S = 86_400
-#: One to three hours is what RFC 2308 §5 found to work for negative answers.
+#: RFC 2308 §5 recommends one to three hours.
 MAX_NEGATIVE_TTL_S = 3_600
 #: RFC 9520 §3.2: failures are kept for at least 1 s and at most 5 minutes.
 FAILURE_TTL_S = 5
-#: How long an answer may stand in after its time ran out.
+#: How long an expired answer may still be served.
 STALE_S = 300
-#: RFC 8767 §5 (client response timer): how long a server may keep us waiting when there is such an answer.
+#: RFC 8767 §5 client response timer: how long to wait before serving a stale answer.
 STALE_AFTER_S = 1.8
-#: Entries kept.
+#: Maximum number of cache entries.
 CACHE_SIZE = 20_000
-#: Memory that they take. A common answer takes about 700 bytes; 500 of the largest that fit into DNS fill it.
+#: Cache memory limit. A typical answer takes about 700 bytes; 500 maximum-size answers fill the cache.
 CACHE_BYTES = 32 * 1024 * 1024
-#: What an entry takes beside its records.
+#: Estimated size of an entry, excluding its records.
 ENTRY_BYTES = 500
-#: Questions known here that wait for an answer; further ones fail at once.
+#: Maximum pending lookups; further ones fail immediately.
 MAX_OPEN = 10_000
 
-QUESTIONS = counter(
-    "mtaq_dns_questions", "Questions to the name servers, by type and by what came of them.", ("type", "outcome")
-)
-HITS = counter("mtaq_dns_cache_hits", "Questions answered out of the cache.")
-STALE = counter("mtaq_dns_stale_answers", "Times that an answer whose time was over stood in for silent name servers.")
+QUESTIONS = counter("mtaq_dns_questions", "DNS queries, by record type and outcome.", ("type", "outcome"))
+HITS = counter("mtaq_dns_cache_hits", "DNS lookups answered from the cache.")
+STALE = counter("mtaq_dns_stale_answers", "Expired DNS answers served because the resolvers did not respond.")
 
 _COUNT = {(kind, found): QUESTIONS.labels(kind, found.name.lower()) for kind in TYPES for found in Found}
 
 
 class Answers:
-    """The cache, and the questions in flight.
+    """Looks up DNS records through the cache, sharing identical in-flight queries.
 
     Args:
-        min_ttl_s: The floor; 0 keeps answers as long as published.
-        clock: Seconds for the times to live; never going back.
+        min_ttl_s: The minimum TTL; 0 uses the published TTL.
+        clock: A monotonic clock, in seconds.
     """
 
     def __init__(self, servers: NameServers, *, min_ttl_s: int, clock: Callable[[], float]) -> None:
@@ -62,7 +60,7 @@ class Answers:
         self._open: dict[Question, asyncio.Task[DnsAnswer]] = {}
 
     async def ask(self, question: Question) -> DnsAnswer:
-        """Return the answer to *question*."""
+        """Return the answer to *query*."""
         key = Question(question.name.lower().removesuffix("."), question.kind)
         answer = self._cache.get(key)
         if answer is not None:
@@ -71,7 +69,7 @@ class Answers:
         task = self._open.get(key)
         if task is None:
             if len(self._open) >= MAX_OPEN:
-                return DnsAnswer(Found.FAILED, reason="too many questions at a time")
+                return DnsAnswer(Found.FAILED, reason="too many concurrent DNS queries")
             try:
                 name = name_of(key.name)
             except ValueError as error:
@@ -81,7 +79,7 @@ class Answers:
         stale = self._cache.get_stale(key)
         if stale is not None and not (await asyncio.wait((task,), timeout=STALE_AFTER_S))[0]:
             return self._stand_in(key, stale)
-        return await asyncio.shield(task)  # one who stops waiting must not take the answer from the others
+        return await asyncio.shield(task)  # cancelling one waiter must not cancel the shared query
 
     async def _look_up(self, key: Question, name: dns.name.Name) -> DnsAnswer:
         published = await self._servers.ask(name, key.kind)

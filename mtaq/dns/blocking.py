@@ -1,6 +1,6 @@
-"""dnspython's own resolver, for a library that wants to be given one and waits for it.
+"""A synchronous dnspython resolver, for libraries that require one.
 
-For verbs only: it blocks, and knows neither our cache nor our bounds.
+Use it only in CLI commands: it blocks, and bypasses our cache and limits.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mtaq.dns.resolver import system_nameservers
 
 
 def blocking_resolver(nameservers: Sequence[tuple[str, int]]) -> dns.resolver.Resolver:
-    """Return a resolver that asks *nameservers*, ``(IP address, port)``; those of ``/etc/resolv.conf`` without any."""
+    """Return a resolver for the given ``(IP, port)`` pairs, or for ``/etc/resolv.conf`` if there are none."""
     resolver = dns.resolver.Resolver(configure=False)
     resolver.nameservers = [dns.nameserver.Do53Nameserver(*server) for server in nameservers or system_nameservers()]
     return resolver

@@ -1,8 +1,4 @@
-"""DNS answers, remembered for as long as they hold, and some time longer for when nobody answers.
-
-Knows nothing of DNS itself: keys and answers are opaque. Bounded in number and in memory; what was used longest ago
-goes first.
-"""
+"""An LRU cache with TTLs and a stale period, bounded by entry count and memory."""
 
 from __future__ import annotations
 
@@ -25,12 +21,12 @@ class _Entry(Generic[Value]):
 
 
 class Cache(Generic[Key, Value]):
-    """A map whose entries end.
+    """A mapping whose entries expire.
 
     Args:
-        size: Most entries held.
-        size_bytes: Most memory that they take together.
-        clock: Seconds from anywhere, never going back.
+        size: The maximum number of entries.
+        size_bytes: The maximum total size of the entries.
+        clock: A monotonic clock, in seconds.
     """
 
     def __init__(self, size: int, size_bytes: int, clock: Callable[[], float]) -> None:
@@ -40,7 +36,7 @@ class Cache(Generic[Key, Value]):
         self._entries: OrderedDict[Key, _Entry[Value]] = OrderedDict()
 
     def get(self, key: Key) -> Value | None:
-        """Return what was stored under *key*, or ``None`` when there is nothing or its time is over."""
+        """Return the value for *key*, or ``None`` if it is missing or expired."""
         entry = self._entries.get(key)
         if entry is None or self._clock() >= entry.fresh_until:
             return None
@@ -48,7 +44,7 @@ class Cache(Generic[Key, Value]):
         return entry.value
 
     def get_stale(self, key: Key) -> Value | None:
-        """Return what is still kept under *key*, although its time may be over."""
+        """Return the value for *key*, even if expired, until its stale period ends."""
         entry = self._entries.get(key)
         if entry is None:
             return None
@@ -58,7 +54,7 @@ class Cache(Generic[Key, Value]):
         return entry.value
 
     def put(self, key: Key, value: Value, ttl_s: float, *, size_bytes: int, stale_s: float = 0) -> None:
-        """Store *value* for *ttl_s* seconds, 0 or less stores nothing; and keep it *stale_s* seconds longer."""
+        """Cache *value* for *ttl_s*, plus *stale_s* as a stale entry. A TTL of 0 or less caches nothing."""
         self._drop(key)
         if ttl_s <= 0:
             return
@@ -69,7 +65,7 @@ class Cache(Generic[Key, Value]):
             self._drop(next(iter(self._entries)))
 
     def revive(self, key: Key, ttl_s: float) -> None:
-        """Let ``get`` return for *ttl_s* seconds what is stale under *key*; it is kept no longer for that."""
+        """Treat a stale entry as fresh for *ttl_s* seconds, without extending its stale period."""
         entry = self._entries.get(key)
         if entry is not None:
             entry.fresh_until = min(self._clock() + ttl_s, entry.kept_until)
@@ -84,5 +80,5 @@ class Cache(Generic[Key, Value]):
 
 
 def memory_of(value: Any) -> int:
-    """Return about how many bytes *value* takes, tuples with what is in them."""
+    """Estimate the size of *value* in bytes, including the contents of tuples."""
     return sys.getsizeof(value) + (sum(map(memory_of, value)) if isinstance(value, tuple) else 0)

@@ -1,12 +1,11 @@
-"""One question to one name server: a datagram, and TCP when the answer does not fit into one.
+"""Send one DNS query to one server over UDP, falling back to TCP on truncation.
 
-EDNS with 1,232 octets, so that no answer is fragmented. Every datagram has a port and an id of its own, and the kernel
-lets only the server asked answer it; what has another id, another question or cannot be read is ignored as if it had
-not come. What is cheap to send must not be dear to read: answers of very many records are refused unread, and what is
-larger than a datagram is read in a thread, one at a time.
+Each query uses its own ID and connected socket. Responses that are malformed or do not match the query are ignored. To
+limit CPU abuse, responses with too many records are rejected unparsed, and large ones are parsed in a single background
+thread.
 
-The time that the caller allows begins when the question has been sent, and an answer that is there when it is over
-counts: on a busy machine we hear late of what came at once. The sockets are plain ones, closed here whatever happens.
+The timeout starts once the query is sent. The socket is polled again when it expires, since a busy process may not have
+noticed a timely response.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ import dns.message
 
 from mtaq.telemetry.metrics import counter
 
-#: Largest UDP answer asked for: what passes everywhere without fragments (DNS flag day 2020).
+#: A UDP payload size that avoids fragmentation (DNS flag day 2020).
 EDNS_PAYLOAD = 1232
-#: Records in all sections of one answer. Each costs a tenth of a millisecond, and far more with long names.
+#: Maximum records per response. Each takes 0.1 ms to parse, and much longer with long names.
 MAX_RECORDS = 500
 
-TRUNCATED = counter("mtaq_dns_truncated", "Answers that did not fit into a datagram and were asked for over TCP.")
+TRUNCATED = counter("mtaq_dns_truncated", "Truncated DNS responses that were retried over TCP.")
 
 _HEADER = struct.Struct("!HHHHHH")
 _READER = ThreadPoolExecutor(1, "dns-reader")
@@ -40,27 +39,26 @@ _READER = ThreadPoolExecutor(1, "dns-reader")
 T = TypeVar("T")
 
 Patience = Callable[[], AbstractAsyncContextManager[object]]
-"""Begins the time for one answer: what waits inside gets ``TimeoutError`` when it is over."""
+"""Creates a context manager that raises ``TimeoutError`` when a response takes too long."""
 
 
 class UnusableAnswer(Exception):
-    """The server itself sent something that does not answer the question."""
+    """The server sent a malformed or oversized response."""
 
 
 async def exchange(
     query: dns.message.QueryMessage, server: tuple[str, int], *, wait_for_restart: bool, patience: Patience
 ) -> dns.message.QueryMessage:
-    """
-    Send *query* to *server* and return its response, whatever that says.
+    """Send *query* to *server* and return its response, whatever the response code.
 
     Args:
-        wait_for_restart: When nobody listens there, wait all the same: a server that restarts hears the next one.
-        patience: Entered when the question is out, and again for each step over TCP.
+        wait_for_restart: Keep waiting after "connection refused", so that a restarting server gets the retry.
+        make_timeout: Entered once the query is sent, and again for each TCP step.
 
     Raises:
-        UnusableAnswer: It answered nonsense over TCP, or far too much.
-        TimeoutError: *patience* was over, and nothing had come.
-        OSError: It cannot be reached, or ended the connection; or no socket can be made (``is_out_of_files``).
+        InvalidDnsResponse: The TCP response is malformed, or the response has too many records.
+        TimeoutError: No response arrived in time.
+        OSError: The server is unreachable or closed the connection, or no socket could be opened.
     """
     wire = query.to_wire()
     response = await _by_datagram(query, wire, server, wait_for_restart, patience)
@@ -69,7 +67,7 @@ async def exchange(
         data = await _by_tcp(wire, server, patience)
         response = await _read(data, query) if _is_for(data, query) else None
     if response is None:
-        raise UnusableAnswer(f"nonsense from {server[0]}")
+        raise UnusableAnswer(f"invalid response from {server[0]}")
     return response
 
 
@@ -82,7 +80,7 @@ async def _by_datagram(
 ) -> dns.message.QueryMessage | None:
     """Return the answer, or ``None`` when it was truncated."""
     with _socket(socket.SOCK_DGRAM, server) as sock:
-        sock.connect(server)  # from now on the kernel takes datagrams of nobody else
+        sock.connect(server)  # the kernel now drops datagrams from other hosts
         await asyncio.get_running_loop().sock_sendall(sock, wire)
         try:
             async with patience():
@@ -137,17 +135,17 @@ def _finish_connecting(sock: socket.socket) -> None:
 
 
 def _receive_rest(sock: socket.socket, data: bytearray) -> bytes:
-    """Add what has come to *data*; return the message when it is whole (RFC 1035 §4.2.2)."""
+    """Read into *data* and return the message once it is complete (RFC 1035 §4.2.2)."""
     while len(data) < 2 or len(data) < 2 + int.from_bytes(data[:2], "big"):
         chunk = sock.recv(65_537 - len(data))
         if not chunk:
-            raise ConnectionResetError("connection ended within an answer")
+            raise ConnectionResetError("connection closed in the middle of a response")
         data += chunk
     return bytes(data[2:])
 
 
 async def _until_done(sock: socket.socket, step: Callable[[], T], patience: Patience, *, to_write: bool = False) -> T:
-    """Return what *step* does as soon as it does not block; tried once more when the time is over."""
+    """Retry the non-blocking *step* until it succeeds, with one last try after the timeout."""
     try:
         async with patience():
             while True:
@@ -163,7 +161,7 @@ async def _until_done(sock: socket.socket, step: Callable[[], T], patience: Pati
 
 
 async def _ready(sock: socket.socket, *, to_write: bool = False) -> None:
-    """Wait until something came, or can be written. Reads nothing, so that whoever is interrupted loses nothing."""
+    """Wait until *sock* is readable or writable. Reads nothing, so cancellation loses no data."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
     add, remove = (loop.add_writer, loop.remove_writer) if to_write else (loop.add_reader, loop.remove_reader)
@@ -186,7 +184,7 @@ def _socket(kind: int, server: tuple[str, int]) -> socket.socket:
 
 
 def _is_for(data: bytes, query: dns.message.QueryMessage) -> bool:
-    """Is this a response with the id of *query* and one question? Looked at before anything else is read."""
+    """Check the header before parsing: it must be a response with *query*'s ID and one question."""
     if len(data) < _HEADER.size:
         return False
     id_, flags, questions, *_ = _HEADER.unpack_from(data)
@@ -198,11 +196,10 @@ def _is_truncated(data: bytes, query: dns.message.QueryMessage) -> bool:
 
 
 async def _read(data: bytes, query: dns.message.QueryMessage) -> dns.message.QueryMessage | None:
-    """
-    Return the response in *data*, or ``None`` when it cannot be read or answers another question.
+    """Parse *data*; return ``None`` if it is malformed or does not match *query*.
 
     Raises:
-        UnusableAnswer: It has too many records to be read here.
+        InvalidDnsResponse: The response has too many records.
     """
     if sum(_HEADER.unpack_from(data)[3:]) > MAX_RECORDS:
         if _parse(data, query, question_only=True) is not None:

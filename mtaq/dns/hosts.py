@@ -1,6 +1,6 @@
-"""The operator's own table of names, ``/etc/hosts`` (hosts(5)). It goes before DNS, as everywhere on the host.
+"""``/etc/hosts`` lookups (hosts(5)), which take precedence over DNS.
 
-A missing or unreadable file is an empty one; a line that cannot be read is passed over, as the C library does.
+As in the C library, an unreadable file is treated as empty and malformed lines are skipped.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 class HostsFile:
-    """``/etc/hosts``, read again when it has changed on disk."""
+    """The contents of ``/etc/hosts``, reloaded when the file changes."""
 
     def __init__(self, path: Path = Path("/etc/hosts")) -> None:
         self._path = path
@@ -25,7 +25,7 @@ class HostsFile:
         return list(self._addresses.get(name.lower(), ()))
 
     def name_of(self, ip: str) -> str | None:
-        """Return the first name that the file gives *ip*."""
+        """Return the first hostname listed for *ip*, if any."""
         self._refresh()
         return self._names.get(ip)
 

@@ -1,8 +1,8 @@
-"""The questions of one check: until when, and how many at a time?
+"""Time and concurrency limits for the DNS lookups of one mail authentication check.
 
-A check of hostile mail asks what its sender likes. It gets its answers within its time or none, and never has more
-than a few questions among those of everybody else. A question has half of the time that is left, so that after silence
-there is time to ask for something else. How many it may ask altogether is ``mailauth.asking``'s to count.
+The sender controls which names a check looks up, so each check gets a deadline and only a few concurrent queries. Each
+query may use half the remaining time, which leaves time for others after a timeout. ``mtaq.mailauth`` limits the total
+number of queries.
 """
 
 from __future__ import annotations
@@ -11,16 +11,15 @@ import asyncio
 
 from mtaq.model.dns import Ask, DnsAnswer, Found, Question
 
-#: Questions of one check at a time: as many as there are signatures, so that the keys of those who signed in somebody
-#: else's name are found missing even while all the others are silent.
+#: One query per DKIM signature, so that a forged signature's missing key is detected even if all other lookups hang.
 AT_ONCE = 8
 
 
 class Inquiry:
-    """Bounds *ask*; its own ``ask`` is what the check is given.
+    """Wraps a lookup function with a deadline and a concurrency limit.
 
     Args:
-        timeout_s: For all questions together, from now on.
+        timeout_s: The total time for all lookups, starting now.
     """
 
     def __init__(self, ask: Ask, *, timeout_s: float, at_once: int = AT_ONCE) -> None:
@@ -29,7 +28,7 @@ class Inquiry:
         self._slots = asyncio.Semaphore(at_once)
 
     async def ask(self, question: Question) -> DnsAnswer:
-        """Return the answer to *question*, or ``FAILED`` when the time is over."""
+        """Return the answer to *query*, or a ``FAILED`` answer on timeout."""
         left_s = max(0.0, self._deadline - asyncio.get_running_loop().time())
         try:
             async with asyncio.timeout_at(self._deadline - left_s / 2), self._slots:

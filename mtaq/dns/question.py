@@ -1,7 +1,6 @@
-"""One question to the name servers, until one of them has answered or the time is over.
+"""Query the configured resolvers, with retries, failover and CNAME following.
 
-Servers are asked in turn, aliases followed; knows no cache. Whatever goes wrong is an answer of its own (``FAILED``):
-nothing here raises.
+Nothing is cached here. Errors are returned as ``FAILED`` answers instead of being raised.
 """
 
 from __future__ import annotations
@@ -25,18 +24,18 @@ from mtaq.dns.turns import Turns
 from mtaq.model.dns import DnsAnswer, Found, RecordType
 from mtaq.model.errors import OutOfFiles, is_out_of_files
 
-#: Extra questions for a chain of aliases that the name server did not follow to its end.
+#: Maximum extra queries for a CNAME chain that the resolver left incomplete.
 MAX_ALIAS_QUESTIONS = 8
-#: Without a descriptor for a question, how long until it is tried again.
+#: Retry delay when no file descriptor is available.
 SHORTAGE_S = 0.5
 
 
 class TimedAnswer(NamedTuple):
-    """An answer, and how long it may be kept.
+    """A DNS answer with its TTL.
 
     Attributes:
-        ttl_s: Seconds, as published (RFC 2308 §5 for negative answers); 0 for failures.
-        silent: No server answered, so what it said before may stand in (RFC 8767 §4).
+        ttl_s: The published TTL (RFC 2308 §5 for negative answers); 0 for failures.
+        unanswered: No server responded, so a stale answer may be served (RFC 8767 §4).
     """
 
     answer: DnsAnswer
@@ -45,20 +44,20 @@ class TimedAnswer(NamedTuple):
 
 
 class ServerFailure(Exception):
-    """A name server answered that it cannot, or nothing that makes sense: it need not be asked again."""
+    """A resolver returned an error or an invalid response, so it is not retried for this query."""
 
 
 class NameServers:
-    """The servers that are asked, and how.
+    """A list of resolvers and their retry policy.
 
     Args:
-        servers: ``(IP address, port)``; never empty.
-        turns: Bounds the questions in flight.
-        attempts: Questions sent before giving up.
-        interval_s: Seconds waited for each, once it has been sent.
-        timeout_s: Seconds for everything together, waiting for a turn included.
-        rotate: Begin with another one each time, else always with the first.
-        trust_ad: Believe them what they say about DNSSEC, and ask for it (RFC 6840 §5.7).
+        servers: ``(IP address, port)`` pairs; never empty.
+        limiter: Limits the queries in flight.
+        attempts: The maximum number of queries per lookup.
+        interval_s: The timeout for each query, from when it is sent.
+        timeout_s: The total timeout, including waiting for a slot.
+        rotate: Whether to start each lookup with the next server.
+        trust_ad: Whether to request and trust the DNSSEC AD flag (RFC 6840 §5.7).
     """
 
     def __init__(
@@ -82,7 +81,7 @@ class NameServers:
         self._next = 0
 
     async def ask(self, name: dns.name.Name, kind: RecordType) -> TimedAnswer:
-        """Return the answer about the absolute *name*, aliases followed (RFC 1034 §3.6.2)."""
+        """Resolve the absolute *name*, following CNAMEs (RFC 1034 §3.6.2)."""
         try:
             async with asyncio.timeout(self._timeout_s):
                 return await self._follow(name, kind)
@@ -92,7 +91,7 @@ class NameServers:
             return TimedAnswer(DnsAnswer(Found.FAILED, reason=str(shortage), unasked=True), silent=True)
         except TimeoutError:
             return _failed("no answer in time", silent=True)
-        except dns.exception.DNSException as error:  # a chain without end, an answer in an NXDOMAIN
+        except dns.exception.DNSException as error:  # a CNAME loop, or records in an NXDOMAIN response
             return _failed(type(error).__name__)
 
     async def _follow(self, name: dns.name.Name, kind: RecordType) -> TimedAnswer:
@@ -106,7 +105,7 @@ class NameServers:
             if chain.answer is not None:
                 return TimedAnswer(DnsAnswer(Found.RECORDS, plain(kind, chain.answer), secure), ttl_s)
             is_dated = _has_soa(response)
-            none_for_s = ttl_s if is_dated else 0  # without an SOA nobody says how long (RFC 2308 §5)
+            none_for_s = ttl_s if is_dated else 0  # the negative TTL comes from the SOA (RFC 2308 §5)
             if response.rcode() == dns.rcode.NXDOMAIN:
                 return TimedAnswer(DnsAnswer(Found.NO_NAME, secure=secure), none_for_s)
             if not chain.cnames or is_dated:
@@ -115,12 +114,11 @@ class NameServers:
         return _failed("too many aliases")
 
     async def _response(self, name: dns.name.Name, kind: dns.rdatatype.RdataType) -> dns.message.QueryMessage:
-        """
-        Return the first response that answers, whatever it says of the name.
+        """Return the first NOERROR or NXDOMAIN response.
 
         Raises:
-            ServerFailure: None came.
-            OutOfFiles: Nobody could be asked.
+            ServerFailure: No server gave one.
+            OutOfFiles: No socket could be opened.
         """
         candidates = self._candidates()
         failure: Exception = ServerFailure("no name server")
@@ -152,19 +150,18 @@ class NameServers:
     async def _ask_one(
         self, name: dns.name.Name, kind: dns.rdatatype.RdataType, server: tuple[str, int], *, is_last: bool
     ) -> dns.message.QueryMessage:
-        """
-        Ask *server* once.
+        """Query *server* once.
 
         Raises:
-            ServerFailure: It cannot or will not answer.
-            OutOfFiles: It could not be asked.
+            ServerFailure: The server failed or refused the query.
+            OutOfFiles: No socket could be opened.
         """
         flags = dns.flags.RD | dns.flags.AD if self._trust_ad else dns.flags.RD
         query = dns.message.make_query(name, kind, use_edns=True, payload=EDNS_PAYLOAD, flags=flags)
         patience = partial(self._turns.patience, self._interval_s)
         try:
             response = await exchange(query, server, wait_for_restart=is_last, patience=patience)
-            if response.rcode() in (dns.rcode.FORMERR, dns.rcode.NOTIMP):  # from before EDNS (RFC 6891 §7)
+            if response.rcode() in (dns.rcode.FORMERR, dns.rcode.NOTIMP):  # no EDNS support (RFC 6891 §7)
                 query = dns.message.make_query(name, kind, use_edns=False, flags=flags)
                 response = await exchange(query, server, wait_for_restart=is_last, patience=patience)
         except (OSError, EOFError, UnusableAnswer) as error:
@@ -176,8 +173,8 @@ class NameServers:
         if response.rcode() not in (dns.rcode.NOERROR, dns.rcode.NXDOMAIN):
             raise ServerFailure(f"{dns.rcode.to_text(response.rcode())} from {server[0]}")
         if not response.answer and not response.flags & (dns.flags.AA | dns.flags.RA):
-            # A referral: this server neither knows nor asks on. Read as "no records" it would bounce all mail.
-            raise ServerFailure(f"{server[0]} does not resolve for us")
+            # A referral from a non-recursive server. Treating it as "no records" would bounce all mail.
+            raise ServerFailure(f"{server[0]} does not offer recursion")
         return response
 
 

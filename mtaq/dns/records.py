@@ -1,7 +1,7 @@
-"""Names and records as dnspython has them, and as ``mtaq.model.dns`` has them: plain text, numbers and bytes.
+"""Convert between dnspython's names and records and the plain values of ``mtaq.model.dns``.
 
-A name that is asked for is taken letter by letter: a backslash in it is a backslash, since the macros of SPF may write
-one. A name out of a record has the escapes of RFC 1035 §5.1 where its octets are not printable; no host has such.
+Query names are literal: a backslash is not an escape, because SPF macros can produce one. Names from records use RFC
+1035 §5.1 escapes for unprintable bytes, which valid hostnames never contain.
 """
 
 from __future__ import annotations
@@ -27,11 +27,10 @@ TYPES: Mapping[RecordType, dns.rdatatype.RdataType] = {
 
 
 def name_of(text: str) -> dns.name.Name:
-    """
-    Return the absolute name that *text* (without the last dot) spells.
+    """Convert *text*, which has no trailing dot, to an absolute DNS name.
 
     Raises:
-        ValueError: It cannot be a domain name: an empty or too long label, too long altogether, not ASCII.
+        ValueError: The name is too long or not ASCII, or a label is empty or too long.
     """
     try:
         return dns.name.Name((*text.encode("ascii").split(b"."), b""))
@@ -40,12 +39,12 @@ def name_of(text: str) -> dns.name.Name:
 
 
 def text_of(name: dns.name.Name) -> str:
-    """Return *name* in lower case without the last dot; the root, and so a null MX, is the empty text."""
+    """Return *name* in lower case without the trailing dot. The root (a null MX) becomes an empty string."""
     return "" if len(name) <= 1 else name.to_text(omit_final_dot=True).lower()
 
 
 def plain(kind: RecordType, records: Iterable[Any]) -> tuple[Any, ...]:
-    """Return dnspython's *records* as ``DnsAnswer.records`` describes them, in their order."""
+    """Convert dnspython records to the ``DnsAnswer.records`` format, keeping their order."""
     return tuple(map(_PLAIN[kind], records))
 
 

@@ -1,8 +1,7 @@
-"""Which hosts take mail for a domain, and where are they?
+"""Resolve MX hosts, IP addresses and reverse DNS names.
 
-``mtaq.dns.answers`` keeps answers, ``mtaq.dns.question`` asks the name servers. ``/etc/hosts`` goes before DNS where
-hosts are looked for, and takes no part where DNS is asked. Raises ``NoSuchDomain`` and ``ResolverTimeout``, nothing
-else; what is neither a clear yes nor a clear no is the latter.
+Host lookups consult ``/etc/hosts`` first; raw record lookups do not. Only ``NoSuchDomain`` and ``ResolverTimeout`` are
+raised, the latter for any inconclusive result.
 """
 
 from __future__ import annotations
@@ -38,16 +37,16 @@ class ResolverOptions:
     """The ``dns-*`` options.
 
     Attributes:
-        nameservers: ``(IP address, port)``; empty for those of ``/etc/resolv.conf``.
-        min_ttl_s: Least time an answer is kept (``dns-min-ttl``); 0 keeps it as long as published.
-        timeout_s: For one look-up, repeats included (``dns-timeout``).
-        interval_s: Before a question is repeated (``dns-interval``).
-        attempts: Questions before giving up (``dns-attempts``).
-        capacity: Questions in flight (``dns-capacity``).
-        rotate: Begin with another name server each time (``dns-rotate``), else always with the first.
-        trust_ad: Believe the name servers what they say about DNSSEC (``dns-trust-ad``).
-        hosts: The table of names that goes before DNS.
-        search: Completes configured host names.
+        nameservers: ``(IP address, port)`` pairs; empty to use ``/etc/resolv.conf``.
+        min_ttl_s: The minimum cache time; 0 uses the published TTL.
+        timeout_s: The timeout for a lookup, including retries.
+        interval_s: The delay before a query is resent.
+        attempts: The maximum number of queries per lookup.
+        capacity: The maximum number of queries in flight.
+        rotate: Whether to start each lookup with the next server.
+        trust_ad: Whether to trust the resolvers' DNSSEC validation.
+        hosts: The path of the hosts file.
+        search: The search domains for configured hostnames.
     """
 
     nameservers: tuple[tuple[str, int], ...] = ()
@@ -63,8 +62,8 @@ class ResolverOptions:
 
 
 def system_nameservers(path: Path = Path("/etc/resolv.conf")) -> tuple[tuple[str, int], ...]:
-    """Return the name servers of *path* (resolv.conf(5)); the local host when it names none, as the C library does."""
-    # dnspython can read it, too, but brings an HTTP client into each of our processes.
+    """Return the resolvers in resolv.conf(5), defaulting to localhost like the C library."""
+    # dnspython can parse this file, but that would import an HTTP client into every process.
     try:
         lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
     except OSError:
@@ -82,10 +81,10 @@ def _is_ip(text: str) -> bool:
 
 
 class Resolver:
-    """A stub resolver with its own cache; one per process.
+    """A caching stub resolver; use one per process.
 
     Args:
-        clock: Seconds for the cache's times to live; never going back.
+        clock: A monotonic clock for cache expiry, in seconds.
     """
 
     def __init__(self, options: ResolverOptions | None = None, *, clock: Callable[[], float] = time.monotonic) -> None:
@@ -104,33 +103,30 @@ class Resolver:
         self._search = options.search
 
     async def ask(self, question: Question) -> DnsAnswer:
-        """
-        Return the answer to *question*, from DNS alone: ``/etc/hosts`` takes no part.
+        """Look up *query* in DNS, ignoring ``/etc/hosts``. Never raises.
 
-        Never raises; what cannot be a domain name does not exist. The name of a PTR question is a reverse name
-        (``4.3.2.1.in-addr.arpa``).
+        Invalid names are reported as nonexistent. PTR queries take a reverse name such as ``4.3.2.1.in-addr.arpa``.
         """
         return await self._answers.ask(question)
 
     def inquiry(self, *, timeout_s: float) -> Ask:
-        """Return ``ask`` for one check: what is not answered in *timeout_s* seconds from now failed (``Inquiry``)."""
+        """Return a lookup function for one check, whose queries share a deadline *timeout_s* from now."""
         return Inquiry(self._answers.ask, timeout_s=timeout_s).ask
 
     async def mail_hosts(self, domain: str) -> Sequence[MailHost]:
-        """
-        Return the MX hosts of *domain* by preference, else the domain itself where it has addresses (RFC 5321 §5.1).
+        """Return the MX hosts of *domain* by preference, falling back to the domain itself (RFC 5321 §5.1).
 
-        Hosts of equal preference stand as the name server gave them. An IP address in place of a name in an MX record
-        is passed over: it is not allowed there, and a caller could take it for one that the operator named.
+        Hosts of equal preference keep the resolver's order. MX records that contain an IP address are skipped: they are
+        invalid, and could be mistaken for an address configured by the operator.
 
         Raises:
-            NoSuchDomain: It does not exist or has no mail host; ``.null_mx`` when it says so itself (RFC 7505).
-            ResolverTimeout: No answer.
+            NoSuchDomain: The domain does not exist or has no MX host; ``.null_mx`` is set for a null MX (RFC 7505).
+            ResolverTimeout: The lookup failed.
         """
         return list((await self.locate_mail_hosts(domain)).found)
 
     async def locate_mail_hosts(self, domain: str) -> Located[MailHost]:
-        """Return what ``mail_hosts`` does, and whether it is secure; raises the same."""
+        """Like ``resolve_mx``, but also report whether the answer is DNSSEC-validated."""
         domain = domain.rstrip(".").lower()
         if _ip(domain) is not None:
             return Located((MailHost(0, domain),))
@@ -147,14 +143,13 @@ class Resolver:
         return Located((MailHost(0, domain),), answer.secure)
 
     async def addresses(self, host: str) -> Sequence[str]:
-        """
-        Return the IP addresses of *host*, IPv6 first, those of each family as the name server gave them.
+        """Return the IP addresses of *host*, IPv6 first and otherwise in the resolver's order.
 
-        Where only one family was answered, its addresses are all there is.
+        If the lookup fails for one address family, the other family's addresses are still returned.
 
         Raises:
-            NoSuchDomain: It has none.
-            ResolverTimeout: No answer.
+            NoSuchDomain: The host has no addresses.
+            ResolverTimeout: The lookup failed.
         """
         return list((await self.locate_addresses(host)).found)
 
@@ -173,7 +168,7 @@ class Resolver:
         raise failure
 
     async def locate_addresses(self, host: str) -> Located[str]:
-        """Return what ``addresses`` does, and whether it is secure; raises the same."""
+        """Like ``addresses``, but also report whether the answer is DNSSEC-validated."""
         host = host.rstrip(".").lower()
         itself = _ip(host)
         if itself is not None:
@@ -191,10 +186,10 @@ class Resolver:
         raise NoSuchDomain(f"{host} has no address")
 
     async def reverse(self, ip: str) -> str | None:
-        """Return the name of *ip* by ``/etc/hosts`` or its PTR record; ``None`` when there is none or no answer.
+        """Return the hostname of *ip* from ``/etc/hosts`` or its PTR record, or ``None``.
 
-        The name is lower case and made of letters, digits, hyphens and underscores; nothing else comes out, since
-        the peer may have written it. It says nothing about who the peer is.
+        The peer may control the record, so only valid lowercase hostnames are returned, and they prove nothing about
+        its identity.
         """
         listed = self._hosts.name_of(ip)
         if listed is not None:
@@ -212,12 +207,12 @@ def _mail_hosts(domain: str, answer: DnsAnswer) -> tuple[MailHost, ...]:
     if named:
         return tuple(sorted(named, key=lambda host: host.preference))
     null_mx = not any(name for _, name in answer.records)
-    problem = "takes no mail (null MX)" if null_mx else "has no mail host that is a name"
+    problem = "does not accept mail (null MX)" if null_mx else "has no MX record with a valid hostname"
     raise NoSuchDomain(f"{domain} {problem}", null_mx=null_mx)
 
 
 def _can_be_host(name: str) -> bool:
-    """Is *name* neither empty nor an IP address, and without the escapes of octets that no host name has?"""
+    """Return whether *name* is non-empty, not an IP address, and free of escaped bytes."""
     return bool(name) and "\\" not in name and _ip(name) is None
 
 
@@ -226,7 +221,7 @@ def _ipv6_first(ips: Sequence[str]) -> tuple[str, ...]:
 
 
 def _ip(text: str) -> str | None:
-    """Return *text* as RFC 5952 spells it when it is an IP address; an IPv4-mapped one as IPv4."""
+    """Return the canonical form of an IP address (RFC 5952, IPv4-mapped as IPv4), or ``None`` if invalid."""
     try:
         return str(plain_address(text))
     except ValueError:
@@ -234,7 +229,7 @@ def _ip(text: str) -> str | None:
 
 
 def resolver_for(settings: Settings) -> Resolver:
-    """Return the resolver that *settings* describe."""
+    """Create a resolver from the ``dns-*`` settings."""
     dns = settings.dns
     return Resolver(
         ResolverOptions(

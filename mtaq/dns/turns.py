@@ -1,10 +1,8 @@
-"""Whose question may be in flight? At most ``dns-capacity`` at a time, and the silent ones do not keep the others out.
+"""Limit in-flight DNS queries to ``dns-capacity``, without letting unanswered ones starve the rest.
 
-Each sending of a question takes a turn, whose time begins when the question is out. Whoever has to wait for one cuts
-short the turn that is held longest, to half a second: enough for nearly every answer, and a question whose turn was cut
-short waits for its next, behind all that have not been sent yet. So names that are never answered, however many, delay
-others by half a second at most while fewer than twice the capacity come in a second; and without others waiting nothing
-is cut short.
+Each transmission holds a slot. When a query has to wait, the oldest slot's timeout is cut to half a second, and retries
+queue behind first attempts. Unresponsive names therefore delay other lookups by at most half a second, as long as fewer
+than twice the capacity arrive per second. Without contention, timeouts are unchanged.
 """
 
 from __future__ import annotations
@@ -17,32 +15,31 @@ from contextlib import asynccontextmanager
 
 from mtaq.telemetry.metrics import gauge
 
-#: How long a turn lasts at least. Nearly all answers come sooner, and for a late one the repeat finds it with the
-#: name server, which went on looking.
+#: Nearly all responses arrive sooner, and a retry finds a late answer in the resolver's cache.
 PATIENCE_S = 0.5
 
-IN_FLIGHT = gauge("mtaq_dns_in_flight", "Questions that a name server has been sent and has not answered.")
+IN_FLIGHT = gauge("mtaq_dns_in_flight", "DNS queries waiting for a response.")
 
 
 class Turns:
-    """A bound on the questions in flight.
+    """A priority semaphore for DNS queries.
 
     Args:
-        capacity: Turns at a time.
-        patience_s: What is left of a turn when others wait.
+        capacity: The number of slots.
+        contended_timeout_s: The query timeout while others are waiting.
     """
 
     def __init__(self, capacity: int, *, patience_s: float) -> None:
         self._free = capacity
         self._patience_s = patience_s
         self._numbers = itertools.count()
-        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap; those who gave up stay in it
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap; includes cancelled waiters
         self._wanted = 0
-        self._uncut: dict[asyncio.Timeout, float] = {}  # the oldest first; when it began
+        self._uncut: dict[asyncio.Timeout, float] = {}  # timer -> start time, oldest first
 
     @asynccontextmanager
     async def turn(self, attempt: int) -> AsyncIterator[None]:
-        """Wait for a turn, those of a lower *attempt* first, and hold it. Its time is bounded by ``patience``."""
+        """Acquire and hold a slot. Lower *attempt* numbers go first."""
         await self._take(attempt)
         try:
             yield
@@ -51,12 +48,7 @@ class Turns:
 
     @asynccontextmanager
     async def patience(self, timeout_s: float) -> AsyncIterator[None]:
-        """
-        Bound a wait within a turn to *timeout_s* from now, or less when others wait for theirs.
-
-        Raises:
-            TimeoutError: It is over.
-        """
+        """Raise ``TimeoutError`` after *timeout_s*, or sooner if other queries are waiting for a slot."""
         async with asyncio.timeout(min(timeout_s, self._patience_s) if self._wanted else timeout_s) as timer:
             if not self._wanted:
                 self._uncut[timer] = asyncio.get_running_loop().time()
@@ -79,12 +71,12 @@ class Turns:
         except asyncio.CancelledError:
             if future.cancelled():
                 self._wanted -= 1
-            else:  # the turn had just come
+            else:  # the slot was granted just before the cancellation
                 self._give_back()
             raise
 
     def _cut_short(self) -> None:
-        """End the turn held longest when it has lasted long enough, or as soon as it has."""
+        """Apply the contended timeout to the oldest slot that still has its full timeout."""
         while self._uncut:
             timer = next(iter(self._uncut))
             began = self._uncut.pop(timer)

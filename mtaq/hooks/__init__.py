@@ -1,4 +1,4 @@
-"""The operator's own decisions and steps; what a ``python://`` hook imports to look at mail and to answer."""
+"""The public API for ``python://`` hooks and pipeline steps."""
 
 from mtaq.hooks.objects import HookClient as Client
 from mtaq.hooks.objects import HookMessage as Message

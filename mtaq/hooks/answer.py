@@ -1,8 +1,7 @@
-"""What did the operator's code decide? From what it said to a ``Decision`` that is safe to act on.
+"""Validate a hook's response and convert it to a ``Decision``.
 
-Pure. A clear decision stands: a text that could not be sent is made harmless, because a line end in it must neither
-inject a reply nor turn a refusal into something else. Whatever is not clear is ``HookFailure``, which refuses for now:
-never an accept, never a bounce.
+Reply text is sanitized rather than rejected, so a line break can neither inject a reply nor override a clear decision.
+An ambiguous response raises ``HookFailure``, which defers the mail; it is never accepted or bounced.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from mtaq.hooks.code import CONTENT_POINTS, HookFailure, Point, Said
 from mtaq.hooks.objects import HookMessage
 from mtaq.model.decision import Action, Decision, accept, defer, drop, reject
 
-#: RFC 5321 §4.5.3.1.5: a reply line has 512 octets, of which code, status, blanks and CRLF take up to 20.
+#: RFC 5321 §4.5.3.1.5: a reply line is limited to 512 bytes, up to 20 of which are codes, spaces and CRLF.
 LONGEST_TEXT = 400
 
 _KEYS = {"action", "code", "status", "text", "message", "changes"}
@@ -25,21 +24,20 @@ _STATUS = re.compile(r"[45]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
 
 
 def judge(said: Said, point: Point, data: Mapping[str, Any]) -> Decision:
-    """
-    Return the decision in *said*, asked at *point* with *data*.
+    """Convert the *response* to a hook call at *point* with *data* into a decision.
 
     Raises:
-        HookFailure: It is none, or none that can be made at that point.
+        HookFailure: The response is invalid, or not allowed at this point.
     """
     fields = _fields(said.value, point)
     action = _action(fields, said)
     if action == "drop" and point not in CONTENT_POINTS:
         raise HookFailure(f"only a message can be dropped, not a {point}")
     if action == "reject" and point == "pipeline":
-        raise HookFailure("a step of a pipeline cannot reject: it changes, drops or defers")
+        raise HookFailure("a pipeline step cannot reject a message; it can only change, drop or defer it")
     if action in ("reject", "defer"):
         return _refusal(action, fields)
-    if point == "vrfy" and "code" in fields:  # the one command whose positive answer says something
+    if point == "vrfy" and "code" in fields:  # only VRFY has a meaningful positive reply
         return Decision("accept", fields["code"], fields.get("status", "2.1.5"), harmless(fields["text"]))
     _expect_code(fields, range(250, 251))
     if action == "drop":
@@ -49,7 +47,7 @@ def judge(said: Said, point: Point, data: Mapping[str, Any]) -> Decision:
 
 
 def _fields(value: Any, point: Point) -> dict[str, Any]:
-    """Return the answer as an object; what was given, echoed with or without changes, is a whole message."""
+    """Convert a response to a dict. An echo of the input, modified or not, is treated as a complete message."""
     if value is None:
         return {}
     if isinstance(value, bool):
@@ -59,10 +57,10 @@ def _fields(value: Any, point: Point) -> dict[str, Any]:
     if isinstance(value, HookMessage) or (isinstance(value, dict) and value.get("hook") == point):
         return {"message": dict(value)} if point in CONTENT_POINTS else {}
     if not isinstance(value, dict):
-        raise HookFailure(f"the answer is {type(value).__name__}, not an object, true or false")
+        raise HookFailure(f"the response is {type(value).__name__}, not an object, true or false")
     unknown = value.keys() - _KEYS
     if unknown:
-        raise HookFailure(f"the answer has unknown properties: {', '.join(sorted(map(repr, unknown)))[:200]}")
+        raise HookFailure(f"the response has unknown properties: {', '.join(sorted(map(repr, unknown)))[:200]}")
     return {name: item for name, item in value.items() if item is not None}
 
 
@@ -78,16 +76,16 @@ def _action(fields: Mapping[str, Any], said: Said) -> Action:
     if action is None:
         action = _implied(fields, said)
     elif action not in _ACTIONS:
-        raise HookFailure("action is none of accept, reject, defer and drop")
+        raise HookFailure("action must be accept, reject, defer or drop")
     fits = {"accept": _ACTIONS, "reject": ("reject", "defer"), "drop": ("drop",)}[said.verdict]
     if action not in fits:
-        raise HookFailure(f"the status says {said.verdict}, the answer says {action}")
+        raise HookFailure(f"the status means {said.verdict}, but the response's action is {action}")
     known: Action = action
     return known
 
 
 def _implied(fields: Mapping[str, Any], said: Said) -> Action:
-    """A refusal's code says whether it is for good."""
+    """Infer the action from the reply code, or else from the exit or HTTP status."""
     code = fields.get("code")
     if isinstance(code, int) and code >= 400 and said.verdict != "drop":
         return "defer" if code < 500 else "reject"
@@ -103,24 +101,24 @@ def _refusal(action: Action, fields: Mapping[str, Any]) -> Decision:
     _expect_code(fields, range(400, 500) if action == "defer" else range(500, 600))
     code, status = fields.get("code", usual.code), fields.get("status", usual.status)
     if not isinstance(status, str) or not _STATUS.fullmatch(status) or status[0] != str(code)[0]:
-        raise HookFailure(f"the enhanced status code does not fit the reply code {code}")
+        raise HookFailure(f"the enhanced status code does not match the reply code {code}")
     return Decision(action, code, status, harmless(fields.get("text", "")) or usual.text)
 
 
 def _expect_code(fields: Mapping[str, Any], codes: range) -> None:
-    """RFC 5321 §4.2.1: the second digit is 0 to 5; 421 is kept for closing the session, which no hook can do."""
+    """Validate the reply code (RFC 5321 §4.2.1). 421 is excluded because hooks cannot close the session."""
     code = fields.get("code", codes[0])
     if isinstance(code, bool) or not isinstance(code, int) or code not in codes or code % 100 > 59 or code == 421:
-        raise HookFailure(f"the reply code fits no such decision; {codes[0]} to {codes[-1]} is expected, and not 421")
+        raise HookFailure(f"invalid reply code for this action; expected {codes[0]} to {codes[-1]}, except 421")
 
 
 def _expect_unchanged(fields: Mapping[str, Any], action: Action) -> None:
     if "message" in fields or "changes" in fields:
-        raise HookFailure(f"{action} and a changed message exclude each other")
+        raise HookFailure(f"{action} cannot be combined with a changed message")
 
 
 def harmless(text: Any) -> str:
-    """Return *text* as one line of printable ASCII (RFC 5321 §4.2), not longer than a reply may be."""
+    """Reduce *text* to one line of printable ASCII that fits in a reply (RFC 5321 §4.2)."""
     if not isinstance(text, str):
         raise HookFailure("the text is not a string")
     line = " ".join(text[: 2 * LONGEST_TEXT].split())
@@ -134,7 +132,7 @@ def _changed(fields: Mapping[str, Any], point: Point, data: Mapping[str, Any]) -
     if point not in CONTENT_POINTS:
         raise HookFailure(f"there is no message to change at {point}")
     if whole is not None and changes is not None:
-        raise HookFailure("message and changes exclude each other")
+        raise HookFailure("message and changes are mutually exclusive")
     if changes is not None:
         whole = apply_changes(data, changes)
     return checked_message(whole, data)

@@ -1,7 +1,6 @@
-"""The built-in steps of pipelines: ``sanitize-html`` and ``parse-full``.
+"""The built-in pipeline steps ``sanitize-html`` and ``parse-full``.
 
-The work itself is ``mtaq.mime``'s; here is only how it becomes a change of the message. They are asked, counted and
-bounded like the operator's own steps.
+These wrap ``mtaq.mime``, and have the same timeouts and metrics as custom steps.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from mtaq.mime.extract import extracted_shared
 from mtaq.mime.sanitize import Level, sanitize_html
 from mtaq.model.codec import content_of, content_property
 
-#: Taking HTML apart takes a millisecond for about this much; more of it goes to a thread.
+#: Parsing this much HTML takes about a millisecond; larger messages use a thread.
 LARGE_BYTES = 16 * 1024
 
 
 class BuiltinStep(HookCode):
-    """A step that is a function of the message and returns the properties to change."""
+    """A pipeline step backed by a function that returns the properties to change."""
 
     needs_body = True
 
@@ -34,14 +33,14 @@ class BuiltinStep(HookCode):
         self._work = parsed if isinstance(step, ParseFull) else partial(sanitized, level=step.level)
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """Do the work, in a thread when there is much of it."""
+        """Run the step, in a thread for large messages."""
         work = partial(self._work, data)
         changes = await self._threads.run(work) if size_of(data) > LARGE_BYTES else work()
         return Said("accept", {"changes": changes} if changes else None)
 
 
 def sanitized(message: Mapping[str, Any], *, level: Level) -> dict[str, Any]:
-    """Return the content of *message* with harmless HTML; nothing when it was harmless."""
+    """Return the changes that sanitize the HTML in *message*; empty if none are needed."""
     content = content_of(message)
     clean = sanitize_html(content, level)
     if clean == content:
@@ -51,6 +50,6 @@ def sanitized(message: Mapping[str, Any], *, level: Level) -> dict[str, Any]:
 
 
 def parsed(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``extracted`` of *message*, its body included; what other steps put there stays."""
+    """Add the parsed body to ``extracted``, keeping values set by other steps."""
     found = extracted_shared(content_of(message), message["envelope"], full=True)
     return {"extracted": {**(message.get("extracted") or {}), **found}}

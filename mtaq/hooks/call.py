@@ -1,6 +1,6 @@
-"""One question to the operator's code, from asking to a decision: bounded in time, counted, and never an exception.
+"""Call a hook with a timeout, metrics and error handling.
 
-Whatever goes wrong refuses for now and is told in the log; the client learns no more than that.
+Any failure is logged and defers the mail; the client sees no details.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from mtaq.telemetry.vocabulary import HOOK_FAILED, MESSAGE_CHANGED, Fields
 
 CALLS = counter(
     "mtaq_hook_calls",
-    "Questions to hooks and steps of pipelines, by how they ended.",
+    "Hook and pipeline step calls, by outcome.",
     ("hook", "point", "outcome"),
 )
-SECONDS = histogram("mtaq_hook_seconds", "Seconds that hooks and steps took.", ("hook", "point"))
+SECONDS = histogram("mtaq_hook_seconds", "Duration of hook and pipeline step calls, in seconds.", ("hook", "point"))
 
 NOT_DECIDED = defer()
-"""What the client is told when there is no answer; never why."""
+"""The generic reply sent to the client when a hook fails."""
 
 
 class Call:
-    """Asks one piece of code, again and again."""
+    """Calls one hook and converts its responses to decisions."""
 
     def __init__(self, code: HookCode, *, events: EventLog, timeout_s: float) -> None:
-        """Ask *code*; *timeout_s* bounds each answer, waiting for a free place included."""
+        """Wrap *backend*. *timeout_s* applies to each call and includes waiting for a free slot."""
         self.code = code
         self._events = events
         self._timeout_s = timeout_s
 
     def asking(self, code: HookCode) -> Call:
-        """Return a call that asks *code* in place of its own."""
+        """Return a copy of this runner that calls *backend*."""
         return Call(code, events=self._events, timeout_s=self._timeout_s)
 
     async def __call__(self, point: Point, data: Mapping[str, Any]) -> Decision:
-        """Return the decision at *point*; an accept at once where the code has nothing to say."""
+        """Return the hook's decision at *point*, or accept if it does not handle that point."""
         if point not in self.code.points:
             return Decision("accept")
         began = time.perf_counter()
@@ -60,7 +60,7 @@ class Call:
             async with asyncio.timeout(self._timeout_s) as clock:
                 said = await self.code.ask(point, data)
                 decision = await aside(size_of(data), lambda: judge(said, point, data))
-        except Exception as error:  # the top of foreign code: whatever it raises, mail is kept by its sender
+        except Exception as error:  # user code can raise anything; the sender will retry
             failure = error
             if isinstance(error, TimeoutError) and clock.expired():
                 failure = HookFailure(f"no answer within {self._timeout_s:g} s")
@@ -93,4 +93,4 @@ def _outcome(decision: Decision) -> str:
 def _told(failure: Exception) -> Fields:
     if isinstance(failure, HookFailure):
         return {"reason": str(failure), "error": failure.detail}
-    return {"reason": "it raised an exception", **told_by(failure)}
+    return {"reason": "the hook raised an exception", **told_by(failure)}

@@ -1,7 +1,7 @@
-"""May the message become what the operator's code made of it?
+"""Validate a hook's changes to a message.
 
-Everything may change but the facts of reception, which are put back. What cannot be understood again, by the split by
-recipient or later by delivery, is ``HookFailure``: better a transient refusal than a message in the dead queue. Pure.
+Anything may change except the properties recorded by the SMTP server, which are restored. Changes that later stages
+could not parse raise ``HookFailure``: deferring the mail is better than dead-lettering it after accepting it.
 """
 
 from __future__ import annotations
@@ -28,16 +28,15 @@ from mtaq.model.outbox import decode_outbox
 from mtaq.smtp.data import normalise_line_ends
 from mtaq.smtp.grammar import parse_mailbox
 
-#: Recipients that a message may always have; more only when it came with more.
+#: The recipient limit, unless the original message had more.
 MOST_RECIPIENTS = 1000
 
-#: Put back as they were, there or not there: facts, and what later steps write.
+#: Always restored to their original state: connection metadata, and properties written by later stages.
 _RESTORED = (*FACTS, "hook", "recipient", "refused", "report", "results")
 
 
 def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
-    """
-    Return *original* with the properties of *changes* set; ``null`` takes one away.
+    """Return *original* with *changes* applied; ``null`` removes a property.
 
     Raises:
         HookFailure: *changes* is not an object.
@@ -48,15 +47,14 @@ def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
 
 
 def checked_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any] | None:
-    """
-    Return the message that *changed* is to be, or ``None`` when it is what it was.
+    """Validate and normalize a modified message; return ``None`` if nothing changed.
 
     Args:
-        changed: The whole JSON; without content it keeps its content.
-        original: The JSON that was given.
+        changed: The complete JSON from the hook. If it has no content, the original content is kept.
+        original: The JSON passed to the hook.
 
     Raises:
-        HookFailure: It is no message.
+        HookFailure: The modified message is invalid.
     """
     if changed == original:
         return None
@@ -75,11 +73,11 @@ def checked_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any]
 
 
 def _plain(properties: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy made of JSON alone: Python's code may have put anything there."""
+    """Round-trip through JSON, since a Python hook may have added arbitrary objects."""
     try:
         plain: dict[str, Any] = orjson.loads(orjson.dumps(properties))
     except (TypeError, ValueError, RecursionError) as error:
-        raise HookFailure(f"the changed message is no JSON: {error}") from error
+        raise HookFailure(f"the changed message is not JSON-serializable: {error}") from error
     return plain
 
 
@@ -92,7 +90,7 @@ def _envelope(text: Any, original: Mapping[str, Any], smtputf8: bool) -> str:
 def _recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool) -> list[str]:
     known = original["recipients"]
     if not isinstance(texts, list) or not 1 <= len(texts) <= max(MOST_RECIPIENTS, len(known)):
-        raise HookFailure("recipients is not an array of some addresses")
+        raise HookFailure("recipients must be a non-empty array of addresses within the recipient limit")
     kept = set(known)
     found = (
         text if isinstance(text, str) and text in kept else _address(text, "recipients", smtputf8) for text in texts
@@ -101,7 +99,7 @@ def _recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool) -> list
 
 
 def _address(text: Any, name: str, smtputf8: bool) -> str:
-    """A domain may be in U-labels whether or not SMTPUTF8 was asked for, because the JSON has them so."""
+    """Validate an address. U-label domains are allowed without SMTPUTF8, since the JSON stores them that way."""
     if not isinstance(text, str):
         raise HookFailure(f"{name}: an address is not a string")
     try:
@@ -109,25 +107,21 @@ def _address(text: Any, name: str, smtputf8: bool) -> str:
     except ValueError as error:
         raise HookFailure(f"{name}: {error}") from error
     if not smtputf8 and not address.local_part.isascii():
-        raise HookFailure(f"{name}: a local-part that is not ASCII, in a message without SMTPUTF8")
+        raise HookFailure(f"{name}: a non-ASCII local part requires a message with SMTPUTF8")
     return str(address)
 
 
 def _understood(properties: Mapping[str, Any]) -> dict[str, Any]:
-    """
-    Return *properties* in their published forms.
-
-    What delivery could not read would be refused there, long after the sender was told 250.
-    """
+    """Normalize *properties* with the outbox parser, so that errors surface before the client gets a 250."""
     try:
         message = decode_outbox(orjson.dumps({**properties, "recipient": properties["recipients"][0], "mime": ""}))
     except BadMessage as error:
-        raise HookFailure(f"the changed message cannot be understood: {error}") from error
+        raise HookFailure(f"the changed message is invalid: {error}") from error
     return {name: value for name, value in message.properties.items() if name != "recipient"}
 
 
 def _content(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
-    """Return the property that carries the content. Of two the one counts that is not as it was."""
+    """Return the content properties, preferring the one that the hook modified."""
     there = {name: changed[name] for name in content_names(original) if changed.get(name) is not None}
     new = {name: value for name, value in there.items() if value is not original.get(name)}
     new = {name: value for name, value in new.items() if value != original.get(name)}
@@ -136,9 +130,9 @@ def _content(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[st
     if set(new) <= set(HEADER_PROPERTIES):
         return _stored(new, original["key"])
     if not set(new) <= set(CONTENT_PROPERTIES):
-        raise HookFailure("key is not to be changed: set mime to send other content")
+        raise HookFailure("key is read-only: set mime to replace the content")
     if len(new) > 1:
-        raise HookFailure("both mime and mime-base64 are new: only one of them can be the content")
+        raise HookFailure("both mime and mime-base64 were changed: set only one of them")
     try:
         content = content_of(new)
     except (BadMessage, UnicodeEncodeError) as error:
@@ -150,11 +144,11 @@ def _content(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[st
 
 
 def _stored(new: Mapping[str, Any], key: str) -> dict[str, str]:
-    """Return the properties of content in the message store with another header section, which ends in its place."""
+    """Return the properties of stored content whose headers were replaced."""
     try:
         header = normalise_line_ends(stored_header_of(new) or b"")
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new header section cannot be used: {error}") from error
     if body_start(header) != len(header) or not header.endswith(b"\r\n\r\n"):
-        raise HookFailure("the new header section does not end in an empty line, or goes on behind one")
+        raise HookFailure("the new header section must end at its first empty line")
     return stored_properties(header, key)

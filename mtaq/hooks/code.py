@@ -1,4 +1,4 @@
-"""What each kind of hook offers, where it is asked, and what it may say."""
+"""The interface and types shared by all hook backends."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 Point = Literal["sender", "recipient", "message", "pipeline", "ehlo", "helo", "noop", "quit", "rset", "vrfy"]
-"""Where code is asked; the last six are commands, of which only handlers written for aiosmtpd want to know."""
+"""The stages at which hooks are called. The last six are SMTP commands, used only by aiosmtpd handlers."""
 
 Verdict = Literal["accept", "reject", "drop"]
 
 HOOK_POINTS: tuple[Point, ...] = ("sender", "recipient", "message")
 COMMAND_POINTS: tuple[Point, ...] = ("ehlo", "helo", "noop", "quit", "rset", "vrfy")
 CONTENT_POINTS: tuple[Point, ...] = ("message", "pipeline")
-"""Where there is a message that can be changed or dropped."""
+"""The points at which a message can be changed or dropped."""
 
 
 class HookFailure(Exception):
-    """The operator's code gave no usable answer; ``str()`` is the reason for the log.
+    """A hook gave no usable response. ``str()`` is the reason to log.
 
     Attributes:
-        detail: What it said beside, such as on its standard error; a few hundred characters at most.
+        detail: Extra output such as stderr, limited to a few hundred characters.
     """
 
     def __init__(self, reason: str, detail: str | None = None) -> None:
@@ -31,11 +31,11 @@ class HookFailure(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """What code said, not yet judged.
+    """A hook's unvalidated response.
 
     Attributes:
-        verdict: By exit status, HTTP status or return value alone.
-        value: Python's value, or the JSON's; ``None`` when there is none.
+        verdict: The result implied by the exit status, HTTP status or return value.
+        value: The returned Python or JSON value, if any.
     """
 
     verdict: Verdict
@@ -43,12 +43,12 @@ class Said:
 
 
 class HookCode:
-    """One piece of the operator's code, or a built-in step.
+    """Base class of hooks and pipeline steps.
 
     Attributes:
-        label: How logs and metrics call it.
-        points: Where it wants to be asked.
-        needs_body: It must get the whole message, even one that is large enough for the message store.
+        label: The name used in logs and metrics.
+        points: The points that the hook handles.
+        needs_body: Whether the hook needs the whole message, even one large enough for the message store.
     """
 
     label: str
@@ -56,21 +56,17 @@ class HookCode:
     needs_body = False
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """
-        Ask it; whoever calls bounds the wait by cancelling.
-
-        Args:
-            data: The JSON of the point; never changed.
+        """Call the hook with *data*, which must not be modified. The caller enforces the timeout by cancelling.
 
         Raises:
-            HookFailure: No usable answer.
-            Exception: Anything that the code itself raised.
+            HookFailure: The response is unusable.
+            Exception: Anything raised by the hook itself.
         """
         raise NotImplementedError
 
     def for_session(self) -> HookCode:
-        """Return what one SMTP session asks: code that remembers what the client did is another for each."""
+        """Return the backend for one SMTP session. Stateful backends return a new object."""
         return self
 
     async def close(self) -> None:
-        """The worker ends."""
+        """Release resources at worker shutdown."""

@@ -1,7 +1,7 @@
-"""``exec:///path``: a program of its own, JSON on standard input, asked by exit status.
+"""``exec:///path`` hooks: run a program, without a shell, with JSON on standard input.
 
-Status 0 accepts, 77 (``EX_NOPERM``) rejects, 99 drops; any other is no answer. JSON on standard output says more. The
-point stands in the first argument too, for scripts that do not read JSON. No shell is involved.
+Exit status 0 accepts, 77 (``EX_NOPERM``) rejects, 99 drops, and anything else is a failure. The program may add details
+as JSON on standard output. The hook point is also passed as the first argument.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ VERDICTS: dict[int, Verdict] = {0: "accept", 77: "reject", 99: "drop"}
 
 
 class ExecutableHook(HookCode):
-    """One program, started for every question."""
+    """A hook that starts a program for each call."""
 
     def __init__(self, target: Executable, *, pipeline: bool, threads: Threads) -> None:
         self.label = target.label
@@ -28,14 +28,14 @@ class ExecutableHook(HookCode):
         self._threads = threads
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """Run the program; it is killed, with all that it started, when nobody waits for it any more."""
+        """Run the program. On cancellation, its whole process group is killed."""
         given = await encoded(point, data)
         program = Program((self._path, point), given, max_output_bytes=longest_answer(point, given))
         del given
         try:
             ended = await self._threads.run(program.run, on_cancel=program.kill)
         except OSError as error:
-            raise HookFailure(f"it cannot be started: {error.strerror or error}") from error
+            raise HookFailure(f"the program cannot be started: {error.strerror or error}") from error
         verdict = VERDICTS.get(ended.status)
         if verdict is None:
             raise HookFailure(how_it_ended(ended.status), detail_of(ended))
@@ -46,10 +46,10 @@ class ExecutableHook(HookCode):
 
 
 def how_it_ended(status: int) -> str:
-    """Return an exit status in words."""
-    return f"ended by signal {-status}" if status < 0 else f"exit status {status}"
+    """Describe an exit status for the log."""
+    return f"killed by signal {-status}" if status < 0 else f"exit status {status}"
 
 
 def detail_of(ended: Ended) -> str | None:
-    """Return what the program wrote on its standard error, if anything."""
+    """Return the program's standard error output, if any."""
     return ended.errors.decode("utf-8", "replace").strip() or None

@@ -1,10 +1,10 @@
-"""A handler written for aiosmtpd, as ``smtp-hook``: asked as aiosmtpd's own server asks it, with its types.
+"""Run an aiosmtpd handler as ``smtp-hook``, with aiosmtpd's types and calling conventions.
 
-What it refuses is refused with its reply. What it leaves in the envelope of a message that it accepts is what goes on:
-reverse-path, recipients, content. What aiosmtpd leaves to it, such as ``rcpt_tos.append``, is done for it where it
-forgets; without a reply of it the client is to try again.
+The handler's rejections are sent to the client, and its changes to the envelope (sender, recipients, content) are
+applied. Bookkeeping that it omits, such as ``rcpt_tos.append``, is done for it. If it returns no reply, the mail is
+deferred.
 
-aiosmtpd runs such handlers in the event loop of a thread of their own, which they may block. So does this.
+As in aiosmtpd, the handler runs on an event loop in its own thread, so it may block.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ METHODS: dict[Point, str] = {
     "message": "handle_DATA",
     **{point: f"handle_{point.upper()}" for point in COMMAND_POINTS},
 }
-#: How aiosmtpd writes the null reverse-path.
+#: aiosmtpd's representation of the null sender.
 NULL_PATH = "<>"
 
 Answer = dict[str, Any]
-"""``code``, ``status`` and ``text``, as any hook may answer."""
+"""A hook response with ``code``, ``status`` and ``text``."""
 
 _LINE = re.compile(r"([2-5][0-9]{2})(?:[ -]|$)(?:([245]\.[0-9]{1,3}\.[0-9]{1,3})(?: |$))?(.*)", re.ASCII)
 
 
 class Handler(HookCode):
-    """The handler, for all sessions of a worker."""
+    """An aiosmtpd handler, shared by all sessions of a worker."""
 
     def __init__(self, label: str, handler: Any) -> None:
         self.label = label
@@ -47,12 +47,12 @@ class Handler(HookCode):
         self.methods: dict[Point, Callable[..., Any]] = {
             point: getattr(handler, name) for point, name in METHODS.items() if hasattr(handler, name)
         }
-        self.points = frozenset((*HOOK_POINTS, *self.methods))  # what has no method still makes the envelope
+        self.points = frozenset((*HOOK_POINTS, *self.methods))  # always needed to build the envelope
         self.needs_body = "message" in self.methods
         self.thread = LoopThread()
 
     def for_session(self) -> HandlerSession:
-        """Return what has a ``Session`` and an ``Envelope`` of its own."""
+        """Return a backend with its own ``Session`` and ``Envelope``."""
         return HandlerSession(self)
 
     async def close(self) -> None:
@@ -64,14 +64,14 @@ class Handler(HookCode):
 
 
 class HandlerSession(HookCode):
-    """A handler and one client. The handler gets this object as ``server``, with the attributes below.
+    """Per-client state, passed to the handler as its ``server`` argument.
 
     Attributes:
         event_handler: The handler.
-        hostname: Our name.
+        hostname: The server's hostname.
         loop: The event loop that the handler runs in.
         session: aiosmtpd's ``Session``.
-        envelope: aiosmtpd's ``Envelope``, a new one for each transaction.
+        envelope: aiosmtpd's ``Envelope``, replaced for each transaction.
     """
 
     def __init__(self, shared: Handler) -> None:
@@ -81,11 +81,11 @@ class HandlerSession(HookCode):
         self.loop = shared.thread.loop
         self._shared = shared
         self.session = Session(self.loop)
-        self._meet({"ip": "127.0.0.1", "port": 0, "secure": False})  # all that is known of a file's sender
+        self._meet({"ip": "127.0.0.1", "port": 0, "secure": False})  # placeholder client for spool files
         self._begin()
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """Call the handler's method for *point*; where it has none, do what aiosmtpd does then."""
+        """Call the handler's method for *point*, or apply aiosmtpd's default behavior."""
         self.hostname = data["hostname"]
         if point == "message":
             return await self._message(data)
@@ -98,7 +98,7 @@ class HandlerSession(HookCode):
         return Said("accept", await self._command(point, data["argument"]))
 
     def _meet(self, client: Mapping[str, Any]) -> None:
-        """Say in ``session`` who it is; TLS begins a new one (RFC 3207 §4.2)."""
+        """Copy the client's details into ``session``, starting a new one after STARTTLS (RFC 3207 §4.2)."""
         if client["secure"] is not bool(self.session.ssl):
             self.session = Session(self.loop)
             self.session.ssl = {"ssl_object": None}
@@ -110,11 +110,11 @@ class HandlerSession(HookCode):
     def _begin(self) -> None:
         """Begin a transaction."""
         self.envelope = Envelope()
-        self._offered: list[str] = []  # recipients accepted, as the client gave them
-        self._taken: list[str] = []  # the same, as the handler left them
+        self._offered: list[str] = []  # accepted recipients, as sent by the client
+        self._taken: list[str] = []  # accepted recipients, after the handler's changes
 
     async def _command(self, point: Point, argument: str) -> Answer | None:
-        """Answer another command. Only VRFY has a positive answer that says more than that it is one."""
+        """Handle a command other than MAIL, RCPT or DATA. Positive replies are passed on only for VRFY."""
         session = self.session
         arguments: list[Any] = [] if point in ("quit", "rset") else [argument or None]
         if point == "vrfy":
@@ -135,7 +135,7 @@ class HandlerSession(HookCode):
         if self.envelope.mail_from is not None:
             self._begin()
         if not helo and not self._shared.methods.keys().isdisjoint(("ehlo", "helo")):
-            return {"code": 503, "status": "5.5.1", "text": "send EHLO first"}  # it may have been refused
+            return {"code": 503, "status": "5.5.1", "text": "send EHLO first"}  # EHLO may have been rejected
         parameters, envelope = data.get("parameters", ()), self.envelope
         self.session.host_name = self.session.host_name or helo
         self.session.extended_smtp = data["client"]["esmtp"]
@@ -151,7 +151,7 @@ class HandlerSession(HookCode):
 
     async def _recipient(self, path: str, parameters: Sequence[str]) -> Answer | None:
         envelope = self.envelope
-        envelope.rcpt_tos = list(self._taken)  # what a call left there that refused, or came too late, does not count
+        envelope.rcpt_tos = list(self._taken)  # undo changes by rejected or timed-out calls
         answer = await self._ask("recipient", path, list(parameters))
         if _refuses(answer):
             return answer
@@ -163,7 +163,7 @@ class HandlerSession(HookCode):
         return None
 
     async def _message(self, data: Mapping[str, Any]) -> Said:
-        """Have it judged, and find out what the handler made of the envelope."""
+        """Call ``handle_DATA`` and convert its envelope modifications to message changes."""
         envelope, content = self.envelope, await aside(size_of(data), lambda: shown_content_of(data))
         path, recipients = data["envelope"] or NULL_PATH, data["recipients"]
         envelope.mail_from = envelope.mail_from or path
@@ -172,7 +172,7 @@ class HandlerSession(HookCode):
         try:
             answer = await self._ask("message")
         finally:
-            self._begin()  # a large content must not be held here until the next message
+            self._begin()  # release the content
         if _refuses(answer):
             return Said("accept", answer)
         changes: dict[str, Any] = {}
@@ -191,14 +191,14 @@ class HandlerSession(HookCode):
         return Said("accept", {"changes": changes} if changes else None)
 
     async def _ask(self, point: Point, *arguments: Any) -> Answer | None:
-        """Return the handler's reply; ``None`` where it has no method, or leaves the answer to the server."""
+        """Return the handler's reply, or ``None`` if it has no such method or defers to the server."""
         method = self._shared.methods.get(point)
         if method is None:
             return None
         try:
             status = await self._shared.thread.run(self._call(method, *arguments))
         except BaseException:
-            self.envelope = copy.copy(self.envelope)  # a call that is given up may go on, with the other one
+            self.envelope = copy.copy(self.envelope)  # an abandoned call may keep modifying the old envelope
             raise
         return None if status is MISSING else answer_in(status, METHODS[point])
 
@@ -225,11 +225,10 @@ def _refuses(answer: Answer | None) -> bool:
 
 
 def answer_in(status: Any, method: str) -> Answer:
-    """
-    Return what the reply *status* of *method* says: a string or bytes, one line or several, or a list of lines.
+    """Parse the SMTP reply returned by *method*: a string, bytes or a list of lines.
 
     Raises:
-        HookFailure: It is no reply.
+        HookFailure: *status* is not an SMTP reply.
     """
     if isinstance(status, list | tuple):
         status = "\n".join(map(str, status))

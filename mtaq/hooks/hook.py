@@ -1,4 +1,4 @@
-"""``smtp-hook``: one piece of the operator's code that decides at sender, recipient and message."""
+"""``smtp-hook``: user code that accepts or rejects senders, recipients and messages."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ _COMMANDS: dict[bytes, Point] = {point.upper().encode(): point for point in COMM
 
 
 class Hook:
-    """The hook of a port. Its answers never raise; no answer is a transient refusal."""
+    """A port's hook. Its methods never raise; a failure defers the mail."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
 
     @property
     def points(self) -> frozenset[Point]:
-        """Where it has something to say; elsewhere it accepts without being asked."""
+        """The points that the hook handles; all others are accepted without calling it."""
         return self._call.code.points
 
     @property
     def commands(self) -> frozenset[bytes]:
-        """Commands beyond MAIL, RCPT and DATA that it wants to answer."""
+        """The commands that the hook handles besides MAIL, RCPT and DATA."""
         return frozenset(verb for verb, point in _COMMANDS.items() if point in self.points)
 
     @property
@@ -34,26 +34,26 @@ class Hook:
         return self._call.code.needs_body
 
     def for_session(self) -> Hook:
-        """Return the hook as one SMTP session has it, which may remember what the client did."""
+        """Return the hook for one SMTP session, with its own state if needed."""
         code = self._call.code.for_session()
         return self if code is self._call.code else Hook(self._call.asking(code))
 
     async def command(self, verb: bytes, session: Mapping[str, Any]) -> Decision:
-        """Decide about one of ``commands``. *session* has ``client`` and ``argument``."""
+        """Check one of ``commands``. *session* has ``client`` and ``argument``."""
         return await self._call(_COMMANDS[verb], session)
 
     async def sender(self, session: Mapping[str, Any]) -> Decision:
-        """Decide about a reverse-path. *session* has ``client`` and ``envelope``; never a drop."""
+        """Check an envelope sender. *session* has ``client`` and ``envelope``. Never returns a drop."""
         return await self._call("sender", session)
 
     async def recipient(self, session: Mapping[str, Any]) -> Decision:
-        """Decide about one forward-path. *session* has ``recipient`` beside; never a drop."""
+        """Check a recipient. *session* also has ``recipient``. Never returns a drop."""
         return await self._call("recipient", session)
 
     async def message(self, message: Mapping[str, Any]) -> Decision:
-        """Decide about a message: the inbox JSON with ``recipients`` in place of ``recipient``."""
+        """Check a message, given as inbox JSON with ``recipients`` instead of ``recipient``."""
         return await self._call("message", message)
 
     async def close(self) -> None:
-        """The worker ends; ``mtaq.hooks.loading.Hooks.close`` does this for all."""
+        """Close the hook at worker shutdown. ``HookRegistry.close`` closes all hooks."""
         await self._call.code.close()

@@ -1,7 +1,7 @@
-"""From ``smtp-hook`` and ``smtp-pipeline`` to what answers; one object per worker.
+"""Create a worker's hooks and pipelines from ``smtp-hook`` and ``smtp-pipeline``.
 
-The same URL on several ports is one piece of code, so that an object keeps what it knows, also over a reload. How much
-of it may run at once is bounded for the whole worker; who waits for a place uses up ``smtp-hook-timeout``.
+Each URL is loaded once, so a hook keeps its state across ports and reloads. Concurrency is limited per worker, and
+waiting for a slot counts toward ``smtp-hook-timeout``.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from mtaq.hooks.web import WebHook
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.vocabulary import HOOK_FAILED
 
-#: Threads, programs and requests at once, of each kind, in a worker.
+#: Maximum concurrent calls per worker for each type of hook.
 AT_ONCE = 32
 
-#: For the ``close`` methods of the operator's objects.
+#: How long to wait for the hooks' ``close`` methods.
 CLOSING_S = 2.0
 
 
 class Hooks:
-    """Makes the hooks and pipelines of a worker's ports; needs a running event loop."""
+    """Creates and caches a worker's hooks and pipelines. Requires a running event loop."""
 
     def __init__(self, *, events: EventLog, at_once: int = AT_ONCE) -> None:
         self._events = events
@@ -42,25 +42,15 @@ class Hooks:
         self._known: dict[tuple[Step, bool], HookCode] = {}
 
     def hook(self, target: HookTarget | None, *, timeout_s: float) -> Hook | None:
-        """
-        Return the hook of ``smtp-hook``, or ``None`` where there is none.
-
-        Raises:
-            ConfigError: Python code that cannot be loaded.
-        """
+        """Return the hook for *target*, if any. Raises ``ConfigError`` if its Python code cannot be loaded."""
         return None if target is None else Hook(self._call(target, timeout_s, pipeline=False))
 
     def pipeline(self, steps: Sequence[Step], *, timeout_s: float) -> Pipeline | None:
-        """
-        Return the pipeline of ``smtp-pipeline``, or ``None`` where there is none.
-
-        Raises:
-            ConfigError: Python code that cannot be loaded.
-        """
+        """Return the pipeline for *steps*, if any. Raises ``ConfigError`` if a Python step cannot be loaded."""
         return Pipeline([self._call(step, timeout_s, pipeline=True) for step in steps]) if steps else None
 
     async def close(self) -> None:
-        """Tell all code that the worker ends, and wait for it a little."""
+        """Close all hooks, waiting at most ``CLOSE_TIMEOUT_S``."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSING_S):
                 endings = await asyncio.gather(*(code.close() for code in self._known.values()), return_exceptions=True)

@@ -1,7 +1,6 @@
-"""What a ``python://`` hook is handed: the JSON of the three points, with names.
+"""The objects passed to ``python://`` hooks.
 
-Made from our own JSON, so nothing here can fail. A ``Message`` is the hook's own copy: what it does with it after its
-time is over changes nothing.
+A ``Message`` is a private copy, so changes made after the hook has timed out have no effect.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from mtaq.model.codec import put_shown_content, shown_content_of
 
 @dataclass(frozen=True, slots=True)
 class HookClient:
-    """Who is talking to us.
+    """The SMTP client.
 
     Attributes:
-        ip: The client's address.
+        ip: The client's IP address.
         port: The client's port.
-        helo: The name it gave in EHLO or HELO.
-        secure: Whether the session is encrypted.
-        user: Who logged in, or ``None``.
-        esmtp: Whether it said EHLO.
+        helo: The name given in EHLO or HELO.
+        secure: Whether the session uses TLS.
+        user: The authenticated user, or ``None``.
+        esmtp: Whether the client used EHLO.
     """
 
     ip: str
@@ -39,7 +38,7 @@ class HookClient:
 
     @classmethod
     def of(cls, facts: Mapping[str, Any]) -> HookClient:
-        """Make one from ``client`` of the JSON."""
+        """Create an instance from the ``client`` JSON property."""
         return cls(
             facts["ip"], facts["port"], facts["helo"], facts["secure"], facts.get("user"), facts.get("esmtp", True)
         )
@@ -47,7 +46,7 @@ class HookClient:
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """MAIL was given: who wants to send, in whose name; *envelope* is the reverse-path, empty for the null one."""
+    """A MAIL command. *envelope* is the envelope sender, empty for the null sender."""
 
     client: HookClient
     envelope: str
@@ -55,13 +54,13 @@ class Sender:
 
     @classmethod
     def of(cls, session: Mapping[str, Any]) -> Sender:
-        """Make one from the JSON of the point."""
+        """Create an instance from the hook's JSON input."""
         return cls(HookClient.of(session["client"]), session["envelope"], tuple(session.get("parameters", ())))
 
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """RCPT was given: *recipient* is its forward-path."""
+    """A RCPT command for *recipient*."""
 
     client: HookClient
     envelope: str
@@ -70,27 +69,27 @@ class Recipient:
 
     @classmethod
     def of(cls, session: Mapping[str, Any]) -> Recipient:
-        """Make one from the JSON of the point."""
+        """Create an instance from the hook's JSON input."""
         client, parameters = HookClient.of(session["client"]), tuple(session.get("parameters", ()))
         return cls(client, session["envelope"], session["recipient"], parameters)
 
 
 class HookMessage(dict[str, Any]):
-    """A message with its content: the inbox JSON, ``recipients`` in place of ``recipient``. Changes to it count."""
+    """The inbox JSON with ``recipients`` instead of ``recipient``. Changes are applied to the message."""
 
     @classmethod
     def of(cls, properties: Mapping[str, Any]) -> HookMessage:
-        """Make a copy that shares nothing that can be changed."""
+        """Create a deep copy of *properties*."""
         return cls(copy.deepcopy(dict(properties)))
 
     @property
     def envelope(self) -> str:
-        """The reverse-path; empty for the null one."""
+        """The envelope sender; empty for the null sender."""
         return str(self["envelope"])
 
     @property
     def recipients(self) -> list[str]:
-        """The forward-paths."""
+        """The envelope recipients."""
         found: list[str] = self["recipients"]
         return found
 
@@ -100,8 +99,7 @@ class HookMessage(dict[str, Any]):
 
     @property
     def content(self) -> bytes:
-        """Header section and body, as received; assign to it to replace them. Of content in the message store it is
-        the header section, and the body stays."""
+        """The raw headers and body; assign to replace them. For content in the message store, only the headers."""
         return shown_content_of(self)
 
     @content.setter
@@ -109,5 +107,5 @@ class HookMessage(dict[str, Any]):
         put_shown_content(self, content)
 
     def email(self) -> EmailMessage:
-        """Return the content as Python's ``email`` sees it; what is done to that does not change the message."""
+        """Parse the content. Changes to the result do not affect the message."""
         return email.message_from_bytes(self.content, policy=email.policy.SMTP)

@@ -1,4 +1,4 @@
-"""``smtp-pipeline``: steps that run one after the other on an accepted message, before it is published."""
+"""``smtp-pipeline``: steps that run in order on an accepted message before it is queued."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ from mtaq.model.decision import Decision, accept
 
 
 class Pipeline:
-    """The steps of a port, in order. Each gets what the one before made of the message."""
+    """A port's pipeline. Each step receives the previous step's output."""
 
     def __init__(self, steps: Sequence[Call]) -> None:
         self._steps = steps
         self.needs_body = any(step.code.needs_body for step in steps)
 
     async def run(self, message: dict[str, Any]) -> Decision:
-        """
-        Run *message*, the inbox JSON with ``recipients``, through all steps; it is not changed itself.
+        """Run all steps on *message* (inbox JSON with ``recipients``), without modifying it.
 
         Returns:
-            Accept, with the message when a step changed it; or drop or defer, by the first step that says so.
+            The first drop or defer decision; otherwise an accept, with the new message if it changed.
         """
         current = message
         for step in self._steps:

@@ -1,8 +1,8 @@
-"""One run of the operator's program: JSON in, exit status and output out, everything bounded.
+"""Run a hook program in the calling thread, with limits on its output.
 
-Blocks; runs in a thread. ``subprocess`` is used and not the event loop's own processes, because those of uvloop leave
-our sockets open in the child. The program is the leader of a process group that is killed when the program ends or is
-given up on, before its id is given back to the kernel; so no child of it stays, and no stranger is ever hit.
+Uses ``subprocess`` because uvloop's subprocesses leak our sockets to the child. The program leads a process group,
+which is killed when it exits or times out. That happens before the PID is reaped, so no child survives and no unrelated
+process is hit.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from dataclasses import dataclass
 from mtaq.hooks.code import HookFailure
 from mtaq.net.descriptors import memory_file, process_descriptor
 
-#: Nothing of ours: no secrets, no library paths.
+#: A clean environment, without our secrets or library paths.
 ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 
-#: What is kept of the standard error, for the log.
+#: How much of stderr is kept for the log.
 KEPT_ERRORS_BYTES = 500
 
 _PIECE_BYTES = 65_536
 
-#: As much as a pipe holds when it was made as large as it can be (pipe(7)).
+#: The maximum capacity of a pipe (pipe(7)).
 _PIPE_BYTES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a program ended.
+    """The result of running a program.
 
     Attributes:
-        status: Exit status; negative: the signal that ended it.
-        output: Its standard output.
-        errors: The beginning of its standard error.
+        status: The exit status, or the negated signal number.
+        output: Standard output.
+        errors: The start of standard error.
     """
 
     status: int
@@ -47,10 +47,10 @@ class Ended:
 
 
 class Program:
-    """One run, which any thread may kill."""
+    """One execution of a program, which can be killed from any thread."""
 
     def __init__(self, arguments: Sequence[str], given: bytes, *, max_output_bytes: int) -> None:
-        """Prepare to start *arguments* with *given* on standard input."""
+        """Prepare to run *arguments* with *stdin* as its input."""
         self._arguments = arguments
         self._given = given
         self._max_output_bytes = max_output_bytes
@@ -61,12 +61,11 @@ class Program:
         self._errors = bytearray()
 
     def run(self) -> Ended:
-        """
-        Run it to its end.
+        """Run the program to completion.
 
         Raises:
-            HookFailure: It said too much, or was killed before it was started.
-            OSError: It cannot be started.
+            HookFailure: The output was too large, or the run was cancelled before it started.
+            OSError: The program cannot be started.
         """
         with contextlib.ExitStack() as stack:
             given = stack.enter_context(memory_file("mtaq-hook"))
@@ -81,7 +80,7 @@ class Program:
         return Ended(process.returncode, bytes(self._output), bytes(self._errors))
 
     def kill(self) -> None:
-        """Kill it and all that it started, now or as soon as it is started. Never blocks."""
+        """Kill the process group, now or as soon as it starts. Never blocks."""
         with self._lock:
             self._killed = True
             if self._process is not None and not self._over:
@@ -91,7 +90,7 @@ class Program:
         with self._lock:
             self._process = process
             if self._killed:
-                raise HookFailure("given up before it was started")
+                raise HookFailure("cancelled before the program started")
 
     def _start(self, given: int) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
@@ -105,7 +104,7 @@ class Program:
         )
 
     def _read(self, process: subprocess.Popen[bytes]) -> None:
-        """Collect what it writes until it ends; what its children write after that does not count."""
+        """Collect output until the program exits, ignoring later output from its children."""
         assert process.stdout is not None
         assert process.stderr is not None
         output, errors = process.stdout.fileno(), process.stderr.fileno()
@@ -126,7 +125,7 @@ class Program:
         self._take(errors, is_output=False)
 
     def _take(self, descriptor: int, *, is_output: bool) -> bool:
-        """Read what is there, a pipe full of it at most; ``False`` at the end of the stream."""
+        """Read the available data, up to one pipe's capacity; return ``False`` at EOF."""
         for _ in range(_PIPE_BYTES // _PIECE_BYTES):
             try:
                 data = os.read(descriptor, _PIECE_BYTES)
@@ -139,18 +138,18 @@ class Program:
                 continue
             self._output += data
             if len(self._output) > self._max_output_bytes:
-                raise HookFailure(f"it wrote more than {self._max_output_bytes} bytes")
+                raise HookFailure(f"the program wrote more than {self._max_output_bytes} bytes")
         return True
 
     def _end(self, process: subprocess.Popen[bytes]) -> None:
         with self._lock:
             self._over = True
             _kill_group(process.pid)
-        process.wait()  # from here on the kernel may give its id to somebody else
+        process.wait()  # after this, the PID may be reused
 
 
 def _kill_group(leader: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # gone; or a program that became another user
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # already exited, or setuid
         os.killpg(leader, signal.SIGKILL)
 
 

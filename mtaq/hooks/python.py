@@ -1,7 +1,6 @@
-"""``python://module:object``: code in our own process.
+"""``python://module:object`` hooks, imported into the worker at startup.
 
-Imported once, when the worker starts. A coroutine runs in the event loop, anything else in a thread, so that it may
-block; code of a coroutine that blocks, blocks everybody, which nothing here can prevent.
+Coroutines run on the event loop, where blocking stalls every session. Other callables run in a thread and may block.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ _OBJECTS: dict[Point, Callable[[Mapping[str, Any]], Any]] = {
 
 
 class PythonHook(HookCode):
-    """An object of the operator's code, and its function for each point."""
+    """A hook implemented by a Python object."""
 
     def __init__(self, label: str, found: Any, functions: Mapping[Point, Function], *, threads: Threads) -> None:
-        """Ask the object *found* by its *functions*."""
+        """Wrap *hook_object*; *functions* maps each point to its callable."""
         self.label = label
         self._threads = threads
         self._object = found
@@ -41,12 +40,12 @@ class PythonHook(HookCode):
         self.points = frozenset(self._functions)
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """Call the function of *point* with an object made of *data*."""
+        """Call the function for *point*, passing *data* as a hook object."""
         function = self._functions[point]
         handed = _OBJECTS[point](data)
         value = await self._call(partial(function, handed), is_async=_is_async(function))
         if point in CONTENT_POINTS and _leaves_it_at_that(value):
-            value = handed  # what was done to it counts
+            value = handed  # apply in-place changes
         return Said("accept", value)
 
     async def close(self) -> None:
@@ -61,41 +60,35 @@ class PythonHook(HookCode):
 
 
 def open_python(target: PythonCode, *, pipeline: bool, threads: Threads) -> HookCode:
-    """
-    Import the object and, where it is a class, instantiate it.
+    """Load a Python hook or aiosmtpd handler.
 
     Raises:
-        ConfigError: It cannot be imported, or is nothing that can be asked.
+        ConfigError: The object cannot be imported or is not a valid hook.
     """
     found = load(target)
     functions = functions_of(found, pipeline=pipeline)
     if functions:
         return PythonHook(target.label, found, functions, threads=threads)
     if not pipeline and any(name.startswith("handle_") for name in dir(found)):
-        from mtaq.hooks.handler import Handler  # aiosmtpd takes 70 ms, which few need
+        from mtaq.hooks.handler import Handler  # importing aiosmtpd takes 70 ms
 
         return Handler(target.label, found)
-    raise ConfigError(f"{target.label} is neither callable nor has it a method sender, recipient, message or handle_…")
+    raise ConfigError(f"{target.label} is not callable and has no sender, recipient, message or handle_… method")
 
 
 def load(target: PythonCode) -> Any:
-    """
-    Return the object; of a class, an instance.
-
-    Raises:
-        ConfigError: There is none; the text says why.
-    """
+    """Import the object, instantiating it if it is a class. Raises ``ConfigError`` on failure."""
     try:
         found: Any = importlib.import_module(target.module)
         for name in target.name.split("."):
             found = getattr(found, name)
         return found() if inspect.isclass(found) else found
-    except (Exception, SystemExit) as error:  # whatever the operator's code does while it is imported
+    except (Exception, SystemExit) as error:  # user code can raise anything on import
         raise ConfigError(f"{target.label} cannot be loaded: {type(error).__name__}: {error}") from error
 
 
 def functions_of(found: Any, *, pipeline: bool) -> dict[Point, Function]:
-    """Return what to call at each point: methods of its name, else the object itself."""
+    """Map each point to the method of the same name, or to the object itself if it is a plain callable."""
     if pipeline:
         function = getattr(found, "message", found)
         return {"pipeline": function} if callable(function) else {}
@@ -113,7 +106,7 @@ def _is_async(function: Any) -> bool:
 
 
 def _leaves_it_at_that(value: Any) -> bool:
-    """Does the answer accept, without a message of its own?"""
+    """Return whether *value* accepts without supplying a replacement message."""
     if isinstance(value, Decision):
         return value.action == "accept" and value.message is None
     return value is None or value is True or (isinstance(value, dict) and value in ({}, {"action": "accept"}))

@@ -1,7 +1,7 @@
-"""Work that would block the event loop, in threads that may be given up on.
+"""Run blocking hook code in threads that can be abandoned.
 
-A thread cannot be stopped. One that is given up on keeps its place until it ends, so code that hangs uses up its own
-kind's places and nothing else; and it is a daemon, so it does not keep a worker from ending.
+Threads cannot be killed, so an abandoned one keeps its slot until it finishes. A hanging hook can therefore exhaust
+only its own pool. The threads are daemons and do not block shutdown.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ T = TypeVar("T")
 
 
 class Threads:
-    """At most so many threads at once; one object per worker and kind of work."""
+    """Runs functions in a limited number of threads. Each worker has one per type of hook."""
 
     def __init__(self, limit: int) -> None:
         self._places = asyncio.Semaphore(limit)
 
     async def run(self, function: Callable[[], T], *, on_cancel: Callable[[], None] | None = None) -> T:
-        """Return what *function* returns, or raise what it raises; *on_cancel* is called when nobody waits for it."""
+        """Run *function* in a thread and return its result. *on_cancel* is called if the caller is cancelled."""
         await self._places.acquire()
         try:
             future = _start(function)
-        except BaseException:  # no thread was started, so nothing else gives the place back
+        except BaseException:  # no thread was started to release the slot
             self._places.release()
             raise
         future.add_done_callback(lambda _: self._places.release())
@@ -41,7 +41,7 @@ class Threads:
 
 
 async def finished(future: asyncio.Future[T]) -> T:
-    """Wait for *future*, which goes on when the wait is cancelled; its late failure is nobody's concern then."""
+    """Await *future* without cancelling it. An exception it raises after being abandoned is ignored."""
     future.add_done_callback(lambda done: done.cancelled() or done.exception())
     return await asyncio.shield(future)
 
@@ -55,9 +55,9 @@ def _start(function: Callable[[], T]) -> asyncio.Future[T]:
         settle: Callable[[Any], None] = future.set_result
         try:
             outcome = function()
-        except BaseException as error:  # also sys.exit(): it ends this thread's work, and is no answer
+        except BaseException as error:  # includes sys.exit()
             outcome, settle = harmless_error(error), future.set_exception
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the worker has ended
+        with contextlib.suppress(RuntimeError):  # the loop is already closed
             loop.call_soon_threadsafe(settle, outcome)
 
     threading.Thread(target=work, name="mtaq-hook", daemon=True).start()
@@ -82,11 +82,11 @@ async def guarded(work: Awaitable[T]) -> T:
 
 
 def harmless_error(error: BaseException) -> Exception:
-    """Return an exception that stops nothing but this call: ``SystemExit`` and its like would end the worker."""
+    """Convert exceptions such as ``SystemExit``, which would stop the worker, to ``HookFailure``."""
     ends_more: tuple[type[Any], ...] = (StopIteration, asyncio.CancelledError)
     if isinstance(error, Exception) and not isinstance(error, ends_more):
         return error
-    return HookFailure(f"it raised {type(error).__name__}")
+    return HookFailure(f"the hook raised {type(error).__name__}")
 
 
 class LoopThread:
@@ -101,9 +101,9 @@ class LoopThread:
         threading.Thread(target=self.loop.run_forever, name="mtaq-handler", daemon=True).start()
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return what *work* returns in that loop; it is cancelled there when the caller is, and not waited for."""
+        """Run *work* on the thread's loop. Cancelling the caller cancels it without waiting."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
 
     def stop(self) -> None:
-        """Have the thread end as soon as nothing blocks it."""
+        """Stop the loop as soon as it is no longer blocked."""
         self.loop.call_soon_threadsafe(self.loop.stop)

@@ -1,7 +1,7 @@
-"""``http://`` and ``https://``: a web service that gets the JSON by POST.
+"""``http(s)://`` hooks: POST the JSON to a web service.
 
-2xx takes what the JSON in its body says, or accepts when there is none; 403 rejects; any other status is no answer.
-Redirects are not followed: the operator named where mail is shown. A certificate must be valid.
+A 2xx response accepts, unless its JSON body says otherwise; 403 rejects; any other status is a failure. Certificates
+are verified, and redirects are not followed, so mail is only sent to the configured URL.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ HEADERS = {"Content-Type": "application/json", "Accept": "application/json"}
 
 
 class WebHook(HookCode):
-    """One URL, asked with a request of its own for every question."""
+    """A hook that makes one HTTP request per call."""
 
     def __init__(self, target: WebService, *, pipeline: bool, places: asyncio.Semaphore) -> None:
         self.label = target.label
@@ -28,7 +28,7 @@ class WebHook(HookCode):
         self._places = places
 
     async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
-        """Send the JSON and read the answer; whoever asks waits for ``smtp-hook-timeout`` and then cancels."""
+        """POST the JSON and parse the response. The caller cancels after ``smtp-hook-timeout``."""
         given = await encoded(point, data)
         async with self._places:
             try:
@@ -41,21 +41,20 @@ class WebHook(HookCode):
                     max_response_bytes=longest_answer(point, given),
                 )
             except (OSError, ValueError) as error:
-                raise HookFailure(f"no answer: {error}".replace(self._url, self.label)) from error
+                raise HookFailure(f"request failed: {error}".replace(self._url, self.label)) from error
         return await said_by(response)
 
 
 async def said_by(response: HttpResponse) -> Said:
-    """
-    Return what *response* says.
+    """Convert an HTTP response to a hook response.
 
     Raises:
-        HookFailure: Its status is neither 2xx nor 403, or its body is not JSON.
+        HookFailure: The status is neither 2xx nor 403, or the body is not JSON.
     """
     if 200 <= response.status <= 299:
         return Said("accept", await decoded(response.body))
     if response.status == 403:
-        # Many frameworks send a page of HTML with it, which means nothing here.
+        # Ignore the HTML error pages that many frameworks send.
         media_type = response.headers.get("content-type", "").partition(";")[0].strip().lower()
         return Said("reject", await decoded(response.body) if media_type == "application/json" else None)
     raise HookFailure(f"HTTP status {response.status}")

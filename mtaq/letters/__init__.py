@@ -1,4 +1,4 @@
-"""Messages made of data: templates filled in, structured mail turned into MIME, style sheets moved to the elements.
+"""Message templating: variable substitution, MIME composition from JSON, and CSS inlining.
 
-Knows nothing of queues and sockets. ``letter.write`` is the only call that delivery needs.
+The entry point for delivery is ``render.render_message``. This package does not use queues or sockets.
 """

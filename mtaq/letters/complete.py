@@ -1,7 +1,7 @@
-"""A complete message whose texts are templates: filled in, and all else left byte for byte.
+"""Render the templates in a raw MIME message, leaving everything else byte for byte.
 
-Templates are the plain and HTML texts that are no attachments, and all header fields but those about the body. Each
-text keeps its transfer encoding and charset where what was filled in allows it.
+Text and HTML bodies (not attachments) and all headers except ``Content-*`` are templates. Each part keeps its transfer
+encoding and charset if the result allows it.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _FIELD = re.compile(rb"^([!-9;-~]++)[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\
 _ADDRESSES = ("from", "sender", "reply-to", "to", "cc")
 _CHARSET = re.compile(rb"""(;\s*charset\s*=\s*)(?:"[^"]*"|[^\s;]+)""", re.IGNORECASE)
 _MIME_VERSION = re.compile(rb"^mime-version[ \t]*:", re.IGNORECASE | re.MULTILINE)
-#: Larger messages are taken apart each time.
+#: The structure of larger messages is not cached.
 _KEPT_BYTES = 200_000
 
 Edit = tuple[int, int, bytes]
 
 
 class _Text(NamedTuple):
-    """A text of a message: where it is, and what it says; ``codec`` is ``None`` when no known charset is named."""
+    """A decoded text part. ``codec`` is ``None`` if the charset is missing or unknown."""
 
     part: Entity
     text: str
@@ -41,11 +41,10 @@ class _Text(NamedTuple):
 
 
 def fill(content: bytes, filler: Filler, *, smtputf8: bool = False) -> bytes:
-    """
-    Return *content* with its templates filled in.
+    """Return *content* with its templates rendered.
 
     Raises:
-        BadMessage: One cannot be; the field or part is named.
+        BadMessage: Rendering failed; the error names the header or part.
     """
     edits = [*_field_edits(content, filler, smtputf8), *_text_edits(content, filler)]
     pieces, position = [], 0
@@ -83,7 +82,7 @@ def _text_edits(content: bytes, filler: Filler) -> Iterator[Edit]:
 
 
 def _put(content: bytes, found: _Text, text: str) -> Iterator[Edit]:
-    """Yield the edits that put *text* in the place of *found*."""
+    """Yield the edits that replace the body of *text_part* with *text*."""
     part, newline, encoding = found.part, found.newline, found.part.encoding
     try:
         octets = text.encode(found.codec or "ascii", "xmlcharrefreplace" if found.is_html and found.codec else "strict")

@@ -1,7 +1,7 @@
-"""``mime`` as an object, made into a message: its MIME by the standard library, its header fields by ``mime.edit``.
+"""Build a MIME message from a structured ``mime`` object.
 
-Names of properties are those of MailerQ; case, ``-`` and ``_`` make no difference, so ``replyTo`` is ``reply-to``. What
-is not known is passed over, but for what would leave a hole in the message.
+Property names follow MailerQ and ignore case, ``-`` and ``_``, so ``replyTo`` equals ``reply-to``. Unknown properties
+are ignored, unless that would leave the message incomplete.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from mtaq.model.errors import BadMessage
 Fetch = Callable[[str], bytes]
 
 _ADDRESSES = {"from": "From", "sender": "Sender", "replyto": "Reply-To", "to": "To", "cc": "Cc"}
-#: Other names of the same things, of which MailerQ's versions have had several.
+#: Alternative names used by various MailerQ versions.
 _SPELLINGS = {"textversion": "text", "content": "html", "htmlversion": "html", "extra": "headers"}
-#: Fields that only the message as a whole can have.
+#: Headers that ``mime.headers`` cannot set.
 _OURS = ("bcc", "mime-version", "message-id")
 _is_field_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
 _charset = re.compile(r""";\s*charset\s*=\s*"?([\w.-]+)""", re.IGNORECASE)
 _data_url = re.compile(r"data:([\w.+-]+/[\w.+-]+)?[^,]{0,200};base64,", re.IGNORECASE)
 
-#: Files larger than this together are encoded for each message.
+#: Attachments larger than this in total are re-encoded for each message.
 _KEPT_BYTES = 1_000_000
 _TEXT, _HTML = b"@text@", b"@html@"
 
 
 class File(NamedTuple):
-    """An attachment, or an image that the HTML shows by ``cid:``."""
+    """An attachment, or an inline image referenced with ``cid:``."""
 
     name: str
     media_type: str
@@ -60,30 +60,29 @@ def compose(
     smtputf8: bool = False,
     fetch: Fetch | None = None,
 ) -> bytes:
-    """
-    Return the message that *mime* describes.
+    """Build the message that *mime* describes.
 
     Args:
-        sender: Stands in ``From`` when *mime* has none.
-        recipient: Likewise in ``To``.
-        now: For ``Date``.
-        identity: For the left side of ``Message-ID``: the same for each attempt, and for no other message.
-        smtputf8: May header fields hold UTF-8?
-        fetch: Returns what the message store has under a key; ``None`` where there is no store.
+        sender: The default ``From`` address.
+        recipient: The default ``To`` address.
+        now: The value of ``Date``.
+        id_left: The left side of ``Message-ID``: unique per message and stable across attempts.
+        smtputf8: Whether headers may contain UTF-8.
+        fetch: Reads a key from the message store; ``None`` if there is no store.
 
     Raises:
-        BadMessage: Something is missing, or not understood; the property is named.
+        BadMessage: A property is missing or invalid; the error names it.
     """
     properties = _by_plain_names(mime)
     html, text = properties.get("html"), properties.get("text")
     for name, value in (("html", html), ("text", text)):
         if value is not None and not isinstance(value, str):
-            raise BadMessage(f"mime.{name}: a string is expected; blocks are not made into HTML here")
+            raise BadMessage(f"mime.{name}: a string is expected; layout blocks are not supported")
     if properties.get("dkim"):
-        raise BadMessage("mime.dkim: the message would not be signed; set dkim beside mime")
+        raise BadMessage("mime.dkim: not supported; set dkim at the top level of the message")
     files = tuple(_files(properties.get("attachments"), filler, fetch))
     if html is None and text is None and not files:
-        raise BadMessage("mime: neither text nor html")
+        raise BadMessage("mime: text or html is required")
     fields = list(_fields(properties, filler, sender=sender, recipient=recipient))
     domain = fields[0][1].rpartition("@")[2].rstrip("> ")
     fields += [("Date", date_text(now)), ("Message-ID", f"<{identity}@{domain}>")]
@@ -122,7 +121,7 @@ def _fields(properties: Mapping[str, Any], filler: Filler, *, sender: str, recip
         if _is_field_name(name) is None or plain in _OURS or plain.startswith("content-"):
             raise BadMessage(f"mime.headers: {name[:80]!r} cannot be set")
         if plain.replace("-", "") in (*_ADDRESSES, "subject", "date"):
-            raise BadMessage(f"mime.headers.{name}: set mime.{plain}, or `headers` beside mime")
+            raise BadMessage(f"mime.headers.{name}: set mime.{plain}, or use the top-level `headers` property")
         for value in values if isinstance(values, list) else [values]:
             if not isinstance(value, str | int | float):
                 raise BadMessage(f"mime.headers.{name}: a string is expected")
@@ -132,7 +131,7 @@ def _fields(properties: Mapping[str, Any], filler: Filler, *, sender: str, recip
 
 
 def _ways_out(value: Any, filler: Filler) -> Iterator[str]:
-    """Yield addresses and links as ``List-Unsubscribe`` has them (RFC 2369)."""
+    """Format addresses and URLs for ``List-Unsubscribe`` (RFC 2369)."""
     for way in value if isinstance(value, list) else [value]:
         if not isinstance(way, str):
             raise BadMessage("mime.unsubscribe: an address or a link is expected")
@@ -141,7 +140,7 @@ def _ways_out(value: Any, filler: Filler) -> Iterator[str]:
 
 
 def _mailboxes(value: Any, filler: Filler, where: str) -> list[str]:
-    """Return the mailboxes in *value*: texts, objects with ``name`` and ``address``, or an array of them."""
+    """Render a string, an object with ``name`` and ``address``, or an array of either, as mailboxes."""
     if isinstance(value, list):
         return [mailbox for item in value for mailbox in _mailboxes(item, filler, where)]
     if isinstance(value, Mapping):
@@ -191,17 +190,17 @@ def _octets(item: Mapping[str, Any], where: str, fetch: Fetch | None) -> bytes:
     if item.get("text") is not None:
         return _text(item, "text", where).encode("utf-8", "replace")
     if item.get("data") is None:
-        reason = "nothing is downloaded; put what is there into data" if "url" in item else "data or text is missing"
+        reason = "url is not supported; put the content in data" if "url" in item else "data or text is missing"
         raise BadMessage(f"{where}: {reason}")
     data = _data_url.sub("", _text(item, "data", where), count=1)
     try:
         return base64.b64decode("".join(data.split()), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise BadMessage(f"{where}.data: base64 is expected; text is for plain text") from error
+        raise BadMessage(f"{where}.data: base64 is expected; use text for plain text") from error
 
 
 def _body(text: str | None, html: str | None, files: tuple[File, ...]) -> bytes:
-    """Return the MIME fields and the body. Texts are put into a frame that is the same for a whole mailing."""
+    """Return the MIME headers and body. The texts are inserted into a skeleton shared by the whole mailing."""
     text = "" if text is None and html is None else text
     texts = {mark: encoded(part) for mark, part in ((_TEXT, text), (_HTML, html)) if part is not None}
     make = _kept_frame if sum(len(file.octets) for file in files) <= _KEPT_BYTES else _frame
@@ -213,7 +212,7 @@ def _body(text: str | None, html: str | None, files: tuple[File, ...]) -> bytes:
 
 
 def _frame(texts: tuple[tuple[bytes, str], ...], files: tuple[File, ...]) -> bytes:
-    """Return a message with marks in the place of its texts, each with its encoding."""
+    """Build the MIME structure, with placeholders for the text bodies."""
     message = EmailMessage(policy=SMTP.clone(cte_type="7bit"))
     part = message
     for mark, encoding in texts:

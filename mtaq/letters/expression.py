@@ -1,8 +1,8 @@
-"""Expressions of the template language, compiled to functions of a ``Run``: ``$a.b[4] * 2|number_format:2``.
+"""Compile template expressions, such as ``$a.b[4] * 2|number_format:2``, to functions of a ``RenderContext``.
 
-From the loosest to the tightest: ``or``, ``and``, ``not``, equality and ``=~``, order, ``+ -``, ``* / %``,
-``|modifier``, whose arguments are plain values. In a condition nothing is missing: it is empty text, or 0. Elsewhere a
-sum with something missing is missing, but for what the template itself assigns: that begins with 0.
+Precedence, lowest first: ``or``, ``and``, ``not``, equality and ``=~``, comparison, ``+ -``, ``* / %``, ``|modifier``
+(whose arguments are simple values). In conditions, a missing variable is empty or 0. Elsewhere, arithmetic on a missing
+value gives a missing value, except that variables assigned by the template start at 0.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _DEEPEST = 30
 
 
 class ExpressionParser:
-    """Reads one tag; ``assigned`` are the variables that the template gives values to."""
+    """Parses the expression in one tag. ``assigned`` holds the variables that the template assigns."""
 
     def __init__(self, source: str, assigned: set[str], *, is_condition: bool = False) -> None:
         self._tokens: list[tuple[str, str]] = []
@@ -53,7 +53,7 @@ class ExpressionParser:
         while position < len(source):
             match = _TOKEN.match(source, position)
             if match is None:
-                raise BadMessage(f"{source[position:].strip()[:20]!r} is not understood")
+                raise BadMessage(f"syntax error at {source[position:].strip()[:20]!r}")
             kind = str(match.lastgroup)
             word = match[kind]
             if kind in ("word", "sign") and _SPELLINGS.get(word.lower(), word.lower()) in _SIGNS:
@@ -66,7 +66,7 @@ class ExpressionParser:
         self._is_condition = is_condition
 
     def take(self, kind: str, *words: str) -> str | None:
-        """Return the next token and step over it if it is of that kind, and one of *words* if there are any."""
+        """Consume and return the next token if it matches *kind* and, if given, one of *choices*."""
         found, word = self._tokens[self._place]
         if found != kind or (words and word.lower() not in words):
             return None
@@ -74,7 +74,7 @@ class ExpressionParser:
         return word
 
     def need(self, kind: str, *words: str) -> str:
-        """Take a token that must be there."""
+        """Consume a required token."""
         word = self.take(kind, *words)
         if word is None:
             found = self._tokens[self._place][1]
@@ -82,12 +82,12 @@ class ExpressionParser:
         return word
 
     def finished(self, value: Value) -> Value:
-        """Return *value*; nothing may follow it."""
+        """Check that no tokens remain, and return *value*."""
         self.need("end")
         return value
 
     def value(self, level: int = 0) -> Value:
-        """Read an expression whose operators are at least as tight as *level*."""
+        """Parse an expression of precedence *level* or higher."""
         if level == len(_LEVELS):
             return self._piped()
         signs = _LEVELS[level]
@@ -124,14 +124,14 @@ class ExpressionParser:
                     return value
                 number = number_of(value)
                 if number is None and not is_condition:
-                    raise BadMessage(f"{sign} is for numbers, and one side is none")
+                    raise BadMessage(f"both operands of {sign} must be numbers")
                 numbers.append(number or 0)
             try:
                 computed = compute(*numbers)
             except (ZeroDivisionError, OverflowError) as error:
                 raise BadMessage(str(error)) from error
             if abs(computed) > 10**30:
-                raise BadMessage("a number grows too large")
+                raise BadMessage("the result is too large")
             return int(computed) if computed == int(computed) else computed
 
         return result
@@ -185,7 +185,7 @@ class ExpressionParser:
                 return value
 
     def _written(self, start: int) -> str:
-        """Return what was read since *start* as it stands in the template, for whoever looks for it."""
+        """Return the source text of the tokens since *start*, for error messages."""
         read = self._tokens[start : self._place]
         return "".join(f".{word}" if kind == "member" else word for kind, word in read)
 
@@ -218,7 +218,7 @@ def _inside(value: Value, key: Value, path: str) -> Value:
 
 
 def _member(run: Run, holder: Any, name: Any, path: str) -> Any:
-    """Return what *holder* has under *name*. ``null`` is nothing; dashes and blanks in names can be underscores."""
+    """Look up *name* in *container*. ``null`` counts as missing; underscores also match dashes and spaces."""
     found = None
     if isinstance(holder, list):
         place = number_of(name)

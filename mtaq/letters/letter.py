@@ -1,4 +1,4 @@
-"""A message of the outbox whose JSON says what its content is to be made of: the one call that delivery needs."""
+"""Render an outbox message from its template and data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mtaq.letters.texts import Filler
 from mtaq.letters.values import MOST_WORK, TakesLong
 from mtaq.model.message import OutboxMessage
 
-#: What is done at once, while everything else waits: some milliseconds at worst. All else is for a thread.
+#: Limits for rendering on the event loop (a few milliseconds at worst). Larger jobs use a thread.
 QUICK_BYTES = 65_536
 QUICK_WORK = 500_000
 
@@ -27,7 +27,7 @@ _ODD = re.compile(r"[^A-Za-z0-9_-]+")
 
 
 def stored_keys(template: bytes | Mapping[str, Any]) -> list[str]:
-    """Return the keys of what *template* attaches from the message store."""
+    """Return the message store keys of *template*'s attachments."""
     if isinstance(template, bytes):
         return []
     attachments = template.get("attachments")
@@ -38,13 +38,7 @@ def stored_keys(template: bytes | Mapping[str, Any]) -> list[str]:
 async def written(
     message: OutboxMessage, size_bytes: int, *, now: datetime, message_id: str, fetch: Fetch | None = None
 ) -> OutboxMessage:
-    """
-    Return *message* with its content, as ``write`` does, but without keeping the event loop.
-
-    Args:
-        size_bytes: Of its JSON.
-        fetch: See ``write``.
-    """
+    """Like ``render_message``, but without blocking the event loop. *size_bytes* is the size of the JSON."""
     if size_bytes <= QUICK_BYTES and not message.inline_css:
         try:
             return write(message, now=now, message_id=message_id, most_work=QUICK_WORK)
@@ -61,33 +55,32 @@ def write(
     fetch: Fetch | None = None,
     most_work: int = MOST_WORK,
 ) -> OutboxMessage:
-    """
-    Return *message* with the content that its template and data make.
+    """Return *message* with its content rendered from its template and data.
 
-    The template stays beside it, and is what goes back into the outbox: each attempt makes the content anew. So that
-    ``Message-ID`` is the same each time, a message without ``message-id`` gets one, which stays in its JSON.
+    A deferred message is requeued as a template and rendered again for each attempt. To keep ``Message-ID`` stable, a
+    message without ``message-id`` is assigned one, which is saved in its JSON.
 
     Args:
-        now: Moment for ``Date`` and ``{$smarty.now}``, if delivery sees the message for the first time.
-        message_id: For a message without one; empty for a random one.
-        fetch: Returns what the message store has under a key; ``None`` where there is none.
-        most_work: For each text, in characters written or looked at.
+        now: The time for ``Date`` and ``{$smarty.now}``, on the first attempt.
+        message_id: The ID for a message that has none; empty generates one.
+        fetch: Reads a key from the message store; ``None`` if there is no store.
+        max_work: The work budget per text, in characters processed.
 
     Raises:
-        BadMessage: Something is missing, or not understood; it is named.
+        BadMessage: The template or data is invalid or incomplete.
     """
     template, properties = message.template, dict(message.properties)
-    properties.pop("extracted", None)  # said what the template says
+    properties.pop("extracted", None)  # describes the unrendered template
     message_id = message.message_id or message_id or uuid.uuid4().hex
     properties["message-id"] = message_id
     variables, data = None, message.data
     if isinstance(template, Mapping) and isinstance(inner := template.get("data"), Mapping):
-        data = {**inner, **(data or {})}  # MailerQ takes them in either place
+        data = {**inner, **(data or {})}  # MailerQ accepts data in either place
     if data is not None:
         clock = {"now": int((message.seen_at or now).timestamp())}
         variables = {"envelope": message.envelope, "recipient": message.recipient, "smarty": clock, **data}
     filler = Filler(variables, message.inline_css, most_work)
-    paths = (message.envelope, message.recipient)  # one that is not ASCII needs SMTPUTF8 as well as its header field
+    paths = (message.envelope, message.recipient)  # a non-ASCII local part requires SMTPUTF8
     smtputf8 = message.smtputf8 or not all(path.rpartition("@")[0].isascii() for path in paths)
     if isinstance(template, Mapping):
         content = compose(
@@ -106,6 +99,6 @@ def write(
 
 
 def _identity(message_id: str, message: OutboxMessage) -> str:
-    """Return the left side of ``Message-ID``: scripts may give one ``message-id`` to a whole mailing."""
+    """Return a unique left side for ``Message-ID``; scripts may reuse one ``message-id`` for a whole mailing."""
     said = orjson.dumps([message_id, message.recipient, message.template, message.data])
     return f"{_ODD.sub('-', message_id)[:40].strip('-')}.{hashlib.sha256(said).hexdigest()[:16]}".lstrip(".")

@@ -1,8 +1,7 @@
-"""Address fields filled in from data, of which each value stays one word, one name or one address.
+"""Render address headers without letting template data inject addresses.
 
-A value goes into the template with its special characters disguised, the field is taken apart, and only then do they
-appear again. So a name such as ``Smith, Ann <sales>`` stays a name, and nobody gets a field with one address more than
-its template has.
+Special characters in values are escaped before the header is parsed, and restored afterwards. A name such as ``Smith,
+Ann <sales>`` therefore stays a single display name.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from mtaq.mime.words import decode_words
 from mtaq.model.errors import BadMessage
 from mtaq.smtp.grammar import a_label_domain, parse_mailbox
 
-#: What means something in an address field ↔ characters that nobody uses (RFC 5322 §3.2.3).
+#: The specials of RFC 5322 §3.2.3, which are mapped to private-use code points.
 _SPECIAL = '()<>[]:;@\\,"'
 _DISGUISE = {ord(sign): 0xF0000 + ord(sign) for sign in _SPECIAL}
 _REVEAL = {disguised: sign for sign, disguised in _DISGUISE.items()}
@@ -30,12 +29,12 @@ _is_plain_local_part = re.compile(r'[^\s"(),:;<>@\[\\\]]+').fullmatch
 
 
 def disguised(value: Any) -> str:
-    """Return the text of a value for an address field's template."""
+    """Escape a value for substitution into an address header."""
     return one_line(text_of(value)).translate(_DISGUISE)
 
 
 def without_encoded_words(value: str) -> str:
-    """Return the value of an address field as a template: what an encoded-word holds is no punctuation."""
+    """Decode the encoded-words in an address header, escaping any specials they contain."""
 
     def without_punctuation(match: re.Match[str]) -> str:
         pieces = _TAG_OR_TEXT.findall(decode_words(match[0]))
@@ -45,20 +44,19 @@ def without_encoded_words(value: str) -> str:
 
 
 def one_line(text: str) -> str:
-    """Return *text* as a header field can hold it: control characters and line ends become blanks."""
+    """Replace control characters and line breaks with spaces."""
     return _controls.sub(" ", text).strip()
 
 
 def mailboxes(text: str, where: str) -> list[str]:
-    """
-    Return the mailboxes of an address field, as ``name <address>`` or the address alone.
+    """Split an address header into mailboxes, each ``name <address>`` or a bare address.
 
     Args:
-        text: With ``disguised`` values; other text counts as it stands.
-        where: The field or property, for the error.
+        text: The header value, with substituted values escaped.
+        location: The header or property name, for error messages.
 
     Raises:
-        BadMessage: One is no mailbox.
+        BadMessage: A mailbox is invalid.
     """
     if _group(text):  # undisclosed-recipients:;
         return [text.strip()]
@@ -78,7 +76,7 @@ def mailboxes(text: str, where: str) -> list[str]:
 
 def _mailbox(piece: str, where: str) -> str:
     if not piece.endswith(">"):
-        piece = piece.translate(_REVEAL)  # all of it may be one value
+        piece = piece.translate(_REVEAL)  # the whole mailbox may come from one variable
     if not piece.endswith(">"):
         return _address(piece, where)
     name, _, address = piece[:-1].rpartition("<")
@@ -89,12 +87,7 @@ def _mailbox(piece: str, where: str) -> str:
 
 
 def named_mailbox(name: str, address: str, where: str) -> str:
-    """
-    Return a mailbox with a display name, quoted as it must be; without one if that is empty.
-
-    Raises:
-        BadMessage: The address is none.
-    """
+    """Format a mailbox, quoting the optional display name as needed. Raises ``BadMessage`` if invalid."""
     address, name = _address(address, where), one_line(name)
     if name and _is_plain_name(name) is None:
         name = '"' + re.sub(r'(["\\])', r"\\\1", name) + '"'

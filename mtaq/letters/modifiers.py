@@ -1,7 +1,7 @@
-"""The modifiers of the template language: ``{$name|tolower|ucfirst}``.
+"""Template modifiers, as in ``{$name|tolower|ucfirst}``.
 
-Each gets the value in front of it and its arguments. What is missing passes through all but ``default``, ``empty`` and
-those that count. Arrays pass through those that change text.
+Each modifier receives a value and its arguments. Missing values pass through all except ``default``, ``empty`` and the
+counting modifiers. Arrays pass through text modifiers unchanged.
 """
 
 from __future__ import annotations
@@ -27,18 +27,17 @@ Modifier = Callable[..., Any]
 
 #: Memory that RE2 may use for one pattern.
 _MOST_PATTERN_BYTES = 2**18
-#: RE2 looks at a character about so much more slowly than others copy it.
+#: The cost of searching one character with RE2, relative to copying it.
 _SEARCH_COST = 20
-#: What a match costs beside its text.
+#: The fixed cost of each match.
 _MATCH_COST = 200
 
 
 def apply(run: Run, name: str, value: Any, arguments: list[Any]) -> Any:
-    """
-    Return *value* as modifier *name* changes it; as it is when there is no such modifier.
+    """Apply modifier *name* to *value*. Unknown modifiers are ignored.
 
     Raises:
-        BadMessage: The arguments are wrong, or too much text would come out.
+        BadMessage: The arguments are invalid, or the output would be too large.
     """
     run.spend(len(value) if isinstance(value, str | list | dict) else 0)
     name = _SPELLINGS.get(name, name)
@@ -56,12 +55,12 @@ def apply(run: Run, name: str, value: Any, arguments: list[Any]) -> Any:
     except BadMessage:
         raise
     except (TypeError, ValueError) as error:
-        raise BadMessage(f"{name}: wrong arguments, or not for such a value") from error
+        raise BadMessage(f"{name}: invalid arguments or input value") from error
     return changed if name in _DECODERS else _kept(value, changed)
 
 
 def _kept(value: Any, changed: Any) -> Any:
-    """What was made of HTML is HTML."""
+    """Mark *result* as HTML if *value* was."""
     return Html(changed) if isinstance(value, Html) and isinstance(changed, str) else changed
 
 
@@ -71,7 +70,7 @@ def to_html(value: Any) -> Html:
 
 
 def matches(run: Run, text: str, pattern: str) -> bool:
-    """Does *pattern* match somewhere in *text* (``=~``)?"""
+    """Return whether *pattern* matches anywhere in *text* (``=~``)."""
     run.spend(len(text) * _SEARCH_COST)
     return _pattern(pattern).search(text) is not None
 
@@ -84,10 +83,10 @@ def _pattern(pattern: str) -> Any:
     try:
         return re2.compile(pattern, options)
     except re2.error as error:
-        raise BadMessage(f"{pattern[:80]!r} is not a regular expression of RE2") from error
+        raise BadMessage(f"{pattern[:80]!r} is not a valid RE2 regular expression") from error
 
 
-# Of any value, missing or not.
+# Modifiers for any value, including missing ones.
 
 
 def _default(value: Any, other: Any = "") -> Any:
@@ -124,7 +123,7 @@ def _hash(name: str) -> Modifier:
     return digest
 
 
-# Of text. What may come out much larger than what went in says so before.
+# Text modifiers. Those that can greatly expand their input charge the work budget first.
 
 
 def _indent(run: Run, value: Any, width: Any = 1, sign: Any = " ") -> str:
@@ -160,7 +159,7 @@ def _regex_replace(run: Run, value: Any, pattern: Any, new: Any) -> str:
     return str(_pattern(text_of(pattern)).sub(replacement, text))
 
 
-#: ``\1`` or ``$1``: what a group matched; ``$&``: all that matched.
+#: Backreferences: ``\1`` or ``$1`` for a group, ``$&`` for the whole match.
 _GROUP = re.compile(r"[\\$]([0-9]|(?<=\$)&)")
 
 
@@ -175,7 +174,7 @@ def _cat(run: Run, value: Any, *more: Any) -> str:
 
 
 def _date_format(run: Run, value: Any, form: Any = "%b %e, %Y") -> str:
-    """Times are UTC; what is no time stays as it is."""
+    """Format a time in UTC. Unparsable values are returned unchanged."""
     text, clock = text_of(value).strip(), run.variables.get("smarty")
     if text.lower() == "now" and isinstance(clock, dict):
         text = str(clock.get("now"))
@@ -245,7 +244,7 @@ def _number_format(text: str, decimals: Any = None, point: Any = ".", thousands:
 def _whole(value: Any) -> int:
     number = number_of(value)
     if number is None or abs(number) > 10**9:
-        raise BadMessage("a whole number is expected as argument")
+        raise BadMessage("the argument must be a whole number")
     return int(number)
 
 
@@ -292,17 +291,17 @@ _TEXT: dict[str, Modifier] = {
     "urldecode": unquote_plus,
 }
 _DECODERS = {"base64_decode", "urldecode"}
-"""What comes out of these is not HTML, whatever went in."""
+"""Modifiers whose output is never treated as safe HTML."""
 _SPELLINGS = {"lower": "tolower", "upper": "toupper"}
 
 
 def _most_arguments(modifier: Modifier, given: int) -> int | None:
-    """Return how many arguments *modifier* takes beside the *given* ones; ``None`` for any number."""
+    """Return the number of template arguments that *modifier* accepts; ``None`` if unlimited."""
     parameters = inspect.signature(modifier).parameters.values()
     return None if any(each.kind is each.VAR_POSITIONAL for each in parameters) else len(parameters) - given
 
 
-#: More are passed over.
+#: Extra arguments are ignored.
 _MOST_ARGUMENTS = {
     **{name: _most_arguments(modifier, 1) for name, modifier in {**_ANY, **_TEXT}.items() if modifier is not Html},
     **{name: _most_arguments(modifier, 2) for name, modifier in _GROWING.items()},

@@ -1,8 +1,8 @@
-"""The template language: ``{$name}``, ``{if}``, ``{foreach}``, ``{assign}``, ``{literal}``.
+"""The template language: ``{$name}``, ``{if}``, ``{foreach}``, ``{assign}`` and ``{literal}``.
 
-Braces that open no tag are text: style sheets, scripts and JSON need no ``{literal}``. What would be a tag elsewhere,
-such as ``{{name}}``, is refused: it would reach the reader as it stands. A template is compiled once and filled in
-often, and bounded in both, whoever wrote it.
+Braces that do not start a tag are plain text, so CSS, scripts and JSON need no ``{literal}``. Tags from other
+languages, such as ``{{name}}``, are rejected so that they do not reach the recipient unrendered. Compilation and
+rendering both have resource limits, so templates need not be trusted.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from mtaq.model.errors import BadMessage
 Writer = Callable[[Run, list[str]], None]
 Show = Callable[[Any], str]
 
-#: Larger templates are compiled each time, so that those that are kept have a bounded size together.
+#: Larger templates are not cached, which bounds the cache's size.
 _KEPT_CHARACTERS = 200_000
 _DEEPEST = 30
-#: Compiling one takes some 40 µs.
+#: Each tag takes about 40 µs to compile.
 _MOST_TAGS = 5_000
 
-#: What stands in a tag: braces in quotes alone.
+#: The body of a tag; braces are allowed only inside quotes.
 _INSIDE = r"""(?>(?:[^{}"']++|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+')*)"""
-#: The first character of a name; those of a customer's table may begin with an umlaut.
+#: The first character of a name, which may be non-ASCII.
 _LETTER = r"[^\W\d]"
-#: A text with a modifier: ``{'now'|date_format:'%Y'}``.
+#: A string literal with a modifier: ``{'now'|date_format:'%Y'}``.
 _CHANGED_TEXT = rf"""(?:'[^'{{}}]*+'|"[^"{{}}]*+")\s*+\|\s*+{_LETTER}"""
 _TAG = re.compile(
     rf"""\{{(?:
@@ -51,9 +51,9 @@ _TAG = re.compile(
     re.VERBOSE | re.DOTALL | re.IGNORECASE,
 )
 _block_name = re.compile(r"(else)?\s*(if|foreach|assign)", re.IGNORECASE).match
-#: What editors make of ``{$name}`` in a link.
+#: HTML editors percent-encode ``{$name}`` inside links.
 _TAG_IN_A_LINK = re.compile(r"""%7B((?:\$|%24)(?>(?:(?!%7[BD])[^\s"<>{}])+))%7D""", re.IGNORECASE)
-#: What editors and messengers put into words: hyphens for the end of a line, and signs without a width.
+#: Soft hyphens and zero-width characters inserted by editors and chat apps.
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
 _DELIMITERS = {"ldelim": "{", "rdelim": "}"}
 _assignment = re.compile(r"\$(\w+)\s*=(?![=~>])(.*)", re.DOTALL).fullmatch
@@ -66,12 +66,7 @@ class Template:
     """A compiled template."""
 
     def __init__(self, source: str, show: Show) -> None:
-        """
-        Compile *source*; *show* makes text of a value.
-
-        Raises:
-            BadMessage: It is no template.
-        """
+        """Compile *source*; *formatter* converts values to text. Raises ``BadMessage`` on a syntax error."""
         self._show = show
         self._assigned: set[str] = set()
         self._foreign: dict[str, str] = {}
@@ -79,36 +74,33 @@ class Template:
         self._write, _, _ = self._block(self._pieces(source), "")
 
     def fill(self, variables: Mapping[str, Any], most_work: int = MOST_WORK) -> str:
-        """
-        Return the text with *variables*.
-
-        Raises:
-            BadMessage: One is missing, or it would be too much.
-        """
+        """Render the template. Raises ``BadMessage`` if a variable is missing or the work budget is exceeded."""
         for name, tag in self._foreign.items():
             if name in variables:
-                raise BadMessage(f"{tag} would stay as it is: {{${name}}} is filled in, {{literal}} keeps braces")
+                raise BadMessage(
+                    f"{tag} would not be replaced: use {{${name}}} for a variable, or {{literal}} to keep the braces"
+                )
         written: list[str] = []
         self._write(Run(variables, most_work), written)
         return "".join(written)
 
     def _pieces(self, source: str) -> Iterator[tuple[str, str]]:
-        """Yield text and tags: a word that says what it is, and what stands there."""
+        """Yield ``(kind, body)`` for each tag and run of text."""
         source, position = _TAG_IN_A_LINK.sub(lambda link: f"{{{unquote(link[1])}}}", source), 0
         for number, match in enumerate(_TAG.finditer(source)):
             if number == _MOST_TAGS:
-                raise BadMessage(f"a template of more than {_MOST_TAGS} tags")
+                raise BadMessage(f"the template has more than {_MOST_TAGS} tags")
             if match.start() > position:
                 yield "text", source[position : match.start()]
             position = match.end()
             kind = str(match.lastgroup)
             inside = match[kind]
             if self._show is to_html and "&" in inside and kind in ("block", "shown", "maybe"):
-                inside = html.unescape(inside)  # editors of HTML write > and quotes so
+                inside = html.unescape(inside)  # HTML editors escape > and quotes
             if kind in ("block", "shown", "maybe") and not inside.isascii():
                 inside = inside.translate(_INVISIBLE)
             if kind == "open":
-                raise BadMessage(f"{source[match.start() :][:80]}: a tag that does not end")
+                raise BadMessage(f"{source[match.start() :][:80]}: unclosed tag")
             if kind == "block":
                 name = _block_name(inside)
                 assert name is not None
@@ -117,9 +109,9 @@ class Template:
                 word = inside.lower().replace("endif", "/if")
                 yield ("text", _DELIMITERS[word]) if word in _DELIMITERS else (word, "")
             elif kind == "torn":
-                raise BadMessage(f"{match[0][:80]}: HTML tags are inside the braces; type it anew, in one go")
+                raise BadMessage(f"{match[0][:80]}: HTML tags are inside the braces; retype the tag without formatting")
             elif kind == "unknown":
-                raise BadMessage(f"{match[0][:80]} is no tag here; {{literal}} keeps braces")
+                raise BadMessage(f"{match[0][:80]} is not a supported tag; use {{literal}} to keep the braces")
             elif kind == "foreign":
                 self._note_foreign(match[0])
                 yield "text", match[0]
@@ -134,7 +126,9 @@ class Template:
     def _note_foreign(self, tag: str) -> None:
         name = tag.strip("{} \t\r\n")
         if tag.startswith("{{"):
-            raise BadMessage(f"{tag[:80]} is no tag: {{${name}}} is filled in, {{literal}} keeps braces")
+            raise BadMessage(
+                f"{tag[:80]} is not a valid tag: use {{${name}}} for a variable, or {{literal}} to keep the braces"
+            )
         self._foreign[name] = tag
 
     def _is_expression(self, inside: str) -> bool:
@@ -152,7 +146,7 @@ class Template:
             raise BadMessage(f"{{{source.strip()[:80]}}}: {error}") from error
 
     def _block(self, pieces: Iterator[tuple[str, str]], *endings: str) -> tuple[Writer, str, str]:
-        """Read up to a tag of *endings*; return what writes it, and that tag. The end of the source is ``""``."""
+        """Compile up to one of *end_tags* (``""`` is the end of input); return the writer and that tag."""
         writers: list[Writer] = []
         self._depth += 1
         if self._depth > _DEEPEST:
@@ -178,7 +172,7 @@ class Template:
         if kind == "shown":
             match = _assignment(inside)
             return self._shown(inside) if match is None else self._assign(match[1], match[2])
-        raise BadMessage(f"{{{kind}{inside[:80]}}} is not expected there")
+        raise BadMessage(f"{{{kind}{inside[:80]}}} is not expected here")
 
     def _shown(self, source: str) -> Writer:
         value, show = self._expression(source), self._show
@@ -276,13 +270,12 @@ _kept = lru_cache(maxsize=64)(Template)
 
 
 def template(source: str, show: Show = text_of) -> Template:
-    """
-    Return *source* compiled; the same one again costs nothing.
+    """Compile *source*, with caching.
 
     Args:
-        show: Makes text of a value: ``text_of``, or ``to_html`` for HTML.
+        formatter: Converts values to text: ``to_text``, or ``to_html`` for HTML.
 
     Raises:
-        BadMessage: It is no template.
+        BadMessage: The template has a syntax error.
     """
     return (_kept if len(source) <= _KEPT_CHARACTERS else Template)(source, show)

@@ -1,4 +1,4 @@
-"""The texts of a message on their way into it: filled in, styles moved to the elements, encoded for transfer."""
+"""Render a message's texts: substitute variables, inline CSS and apply a transfer encoding."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from mtaq.letters.values import MOST_WORK, text_of
 from mtaq.mime.transfer import to_base64, to_quoted_printable
 from mtaq.model.errors import BadMessage
 
-#: HTML beyond these is not taken apart: the time it takes grows with the square of tags in tags, to some seconds here.
+#: Size limits for CSS inlining. Parse time is quadratic in nesting depth, and reaches a few seconds at these limits.
 CHARACTERS_LIMIT = 2_000_000
 TAGS_LIMIT = 20_000
 
 _STYLED_TAG = re.compile(r"""(<[a-z][^<>]*?\sstyle=")([^"]*!\s*important[^"]*)\"""", re.IGNORECASE)
 _IMPORTANT = re.compile(r"\s*!\s*important", re.IGNORECASE)
 _DOCTYPE = re.compile(r"\s*<!doctype[^<>]*>", re.IGNORECASE)
-#: ``<![if !mso]>`` and ``<![endif]>``, made into comments.
+#: ``<![if !mso]>`` and ``<![endif]>``, which the inliner turns into comments.
 _OUTLOOK_TAG = re.compile(r"<!--(\[(?:if\s[^\]<>]*|endif)\])-->", re.IGNORECASE)
-#: One declaration of a style; references such as ``&amp;``, texts and ``url(…)`` may hold a semicolon.
+#: One CSS declaration. Entities such as ``&amp;``, strings and ``url(…)`` may contain semicolons.
 _DECLARATION = re.compile(r"(?>(?:&#?\w+;|'(?:[^'\\]|\\.)*+'|\([^()]*\)|[^;&'(]++|[^;])+)")
 
 
 @dataclass(frozen=True, slots=True)
 class Filler:
-    """What is to be done to the texts of one message.
+    """Renders the texts of one message.
 
     Attributes:
-        variables: Values for its templates; ``None`` when its texts are not templates.
-        inline_css: Are styles to be moved to the elements?
-        most_work: For each text, in characters written or looked at.
+        variables: The template variables; ``None`` disables templating.
+        inline_css: Whether to inline CSS into ``style`` attributes.
+        max_work: The work budget per text, in characters processed.
     """
 
     variables: Mapping[str, Any] | None
@@ -43,24 +43,24 @@ class Filler:
     most_work: int = MOST_WORK
 
     def plain(self, text: str, where: str) -> str:
-        """Return plain text, filled in."""
+        """Render a plain-text template."""
         return self._filled(text, text_of, where)
 
     def html(self, text: str, where: str) -> str:
-        """Return HTML, filled in and with its styles where they are wanted."""
+        """Render an HTML template and inline its CSS if requested."""
         text = self._filled(text, to_html, where)
         if not self.inline_css or "<style" not in text.lower():
             return text
         if text.count("<") > TAGS_LIMIT or len(text) > CHARACTERS_LIMIT:
-            raise BadMessage(f"{where}: too large to have its styles moved to the elements")
+            raise BadMessage(f"{where}: too large for CSS inlining")
         return _as_before(text, _STYLED_TAG.sub(_without_important, _inliner().inline(text)))
 
     def line(self, text: str, where: str) -> str:
-        """Return the value of a header field, filled in; no value can end it."""
+        """Render a header value, removing line breaks from substituted values."""
         return self._filled(text, _in_line, where)
 
     def addresses(self, text: str, where: str) -> str:
-        """Return the value of an address field, filled in, for ``mailboxes``."""
+        """Render an address header, escaped for ``parse_mailboxes``."""
         return self._filled(text, disguised, where)
 
     def _filled(self, text: str, show: Show, where: str) -> str:
@@ -78,8 +78,8 @@ def _in_line(value: Any) -> str:
 
 @cache
 def _inliner() -> Any:
-    """Nothing is loaded from anywhere. Rules that no element can have, such as those of ``@media``, stay."""
-    import css_inline  # not everybody asks for it
+    """Return an inliner that loads no remote stylesheets and keeps rules it cannot inline, such as ``@media``."""
+    import css_inline  # imported only when needed
 
     return css_inline.CSSInliner(
         keep_style_tags=True, remove_inlined_selectors=True, keep_link_tags=True, load_remote_stylesheets=False
@@ -87,23 +87,23 @@ def _inliner() -> Any:
 
 
 def _without_important(tag: re.Match[str]) -> str:
-    """Outlook passes over what is important in an element's style, and ``@media`` could never change it.
+    """Remove ``!important`` from inline styles: Outlook ignores such declarations, and they defeat ``@media``.
 
-    What comes last counts as well: ``padding`` would undo a ``padding-left`` before it.
+    Those declarations are moved last, so that a ``padding`` cannot override an important ``padding-left``.
     """
     declarations = sorted(_DECLARATION.findall(tag[2]), key=lambda each: _IMPORTANT.search(each) is not None)
     return f'{tag[1]}{_IMPORTANT.sub("", ";".join(map(str.strip, declarations)))}"'
 
 
 def _as_before(source: str, styled: str) -> str:
-    """Return *styled* with what the inliner takes for slips: the kind of document, and tags for Outlook alone."""
+    """Restore the doctype and Outlook conditionals, which the inliner rewrites."""
     if (kind := _DOCTYPE.match(source)) is not None:
         styled = _DOCTYPE.sub(lambda _: kind[0], styled, count=1)
     return _OUTLOOK_TAG.sub(r"<!\1>", styled) if "<![" in source else styled
 
 
 def encoded(text: str) -> tuple[str, bytes]:
-    """Return the shorter content transfer encoding of *text*, and *text* in it, in UTF-8 with CRLF."""
+    """Encode *text* as UTF-8 with CRLF in the shorter transfer encoding; return its name and the result."""
     lines = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\n") + "\n"
     octets = lines.replace("\n", "\r\n").encode("utf-8", "replace")
     if len(octets) > 1.5 * len(lines) + lines.count("\n"):

@@ -1,6 +1,6 @@
-"""What the values of a template mean as text, as a number and as yes or no, and how much may be made of them.
+"""Type conversions for template values, and the rendering work budget.
 
-Values are those of JSON. Forms and CSV files make text of everything, so ``"33"`` is a number wherever one is wanted.
+Values come from JSON. Forms and CSV files produce only strings, so ``"33"`` is accepted wherever a number is expected.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from typing import Any
 
 from mtaq.model.errors import BadMessage
 
-#: Work for one message, in characters written or looked at; two seconds at worst.
+#: The default work budget, in characters processed; about two seconds at worst.
 MOST_WORK = 50_000_000
-#: What a step costs beside its characters: about as much time as copying so many.
+#: The fixed cost of one step, in character equivalents.
 STEP = 100
 
 _is_number = re.compile(r"\s*[+-]?[0-9]{1,18}(?:\.[0-9]{1,18})?\s*", re.ASCII).fullmatch
 
-#: As spreadsheets of many countries write prices: 12,5 and 1.234,50 and 1 234,50; 1,234.50 and 1,234,567.00. What can
-#: be either, such as 1,234, is none.
+#: Localized prices from spreadsheets: 12,5 or 1.234,50 or 1 234,50 or 1,234.50. Ambiguous ones such as 1,234 do not
+#: match.
 _is_price = re.compile(
     r"\s*[+-]?(?:(?:[0-9]{1,15}|[0-9]{1,3}(?:[.\s'’][0-9]{3}){1,4}),[0-9]{1,2}|[0-9]{1,3}(?:,[0-9]{3}){1,4}\.[0-9]{1,2})\s*"
 ).fullmatch
 
 
 class Missing:
-    """The value of a variable that has none; travels through an expression until something asks for its text."""
+    """An undefined variable. It propagates through expressions and raises an error when converted to text."""
 
     __slots__ = ("name",)
 
@@ -44,11 +44,11 @@ class Html(str):
 
 
 class TakesLong(BadMessage):
-    """More work than was allowed."""
+    """Rendering exceeded its work budget."""
 
 
 class Run:
-    """One text being filled in: its variables, and how much work is left."""
+    """The variables and remaining work budget while rendering one text."""
 
     __slots__ = ("left", "variables")
 
@@ -57,39 +57,29 @@ class Run:
         self.left = most_work
 
     def spend(self, characters: int) -> None:
-        """
-        Note that *characters* are about to be written or looked at.
-
-        Raises:
-            TakesLong: That is too much for one text.
-        """
+        """Charge the budget for processing *characters*. Raises ``WorkLimitExceeded`` if it runs out."""
         self.left -= characters + STEP
         if self.left < 0:
-            raise TakesLong("the template makes too much text, or takes too many steps")
+            raise TakesLong("the template produces too much text or takes too many steps")
 
 
 def text_of(value: Any) -> str:
-    """
-    Return *value* as its reader is to see it.
-
-    Raises:
-        BadMessage: It is missing, or an array or object.
-    """
+    """Convert *value* to text. Raises ``BadMessage`` for a missing value, an array or an object."""
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int):
         return str(value)
-    if isinstance(value, float):  # a price and no power: 59.97 for three times 19.99
+    if isinstance(value, float):  # no exponent or rounding noise: 3 * 19.99 is 59.97
         return f"{value:.10f}".rstrip("0").rstrip(".")
     if isinstance(value, Missing):
         raise BadMessage(f"data has no {value.name}")
-    raise BadMessage("an array or object is no text: name something in it, or use {foreach}")
+    raise BadMessage("cannot print an array or object: select a member, or use {foreach}")
 
 
 def number_of(value: Any) -> int | float | None:
-    """Return *value* as a number; ``None`` when it is not one. What is missing and empty text are 0."""
+    """Convert *value* to a number, or return ``None``. Missing and empty values are 0."""
     if isinstance(value, int | float):
         return value
     if isinstance(value, Missing) or value == "":
@@ -105,12 +95,12 @@ def number_of(value: Any) -> int | float | None:
 
 
 def is_true(value: Any) -> bool:
-    """Return what *value* is to ``{if}``: missing, empty and 0 are no, ``"0"`` as well."""
+    """Return the truth value for ``{if}``: missing, empty, 0 and ``"0"`` are false."""
     return bool(value) and value != "0"
 
 
 def compare(left: Any, right: Any) -> int:
-    """Return -1, 0 or 1: by number when both are numbers, else by text. What is missing is empty."""
+    """Return -1, 0 or 1, comparing numerically if possible and otherwise as text. Missing values are empty."""
     if isinstance(left, bool) or isinstance(right, bool):
         left, right = is_true(left), is_true(right)
     else:

@@ -1,1 +1,1 @@
-"""Header section and body as bytes."""
+"""Byte-level parsing and editing of message headers and MIME bodies."""

@@ -1,7 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The addresses in fields such as ``To`` (RFC 5322 §3.4): what a view of the message shows of them.
+"""Lenient extraction of addresses from headers such as ``To``, for display (RFC 5322 §3.4).
 
-Broken fields give odd values, not errors. For sending there is ``mime.recipients``, which passes over nothing.
+Malformed headers give best-effort results. For sending, use ``mime.recipients``, which skips nothing.
 """
 
 from __future__ import annotations
@@ -9,17 +9,17 @@ from __future__ import annotations
 import re
 from typing import Final
 
-#: Addresses taken from one field.
+#: Maximum addresses extracted from one header.
 ADDRESS_LIMIT: Final = 1_000
 
-#: An address field in pieces; every character belongs to one.
+#: Tokenizes an address header; every character belongs to a token.
 ADDRESS_TOKEN: Final = re.compile(
     r'(?P<quoted>"(?:[^"\\]++|\\.?)*+"?)|(?P<angle><[^<>]*>)|(?P<literal>\[[^\[\]]*\]?)'
     r'|(?P<open>\()|(?P<close>\))|(?P<end>[,;])|(?P<group>:)|(?P<text>[^"<\[(),;:\\]++|[<\\])',
     re.DOTALL,
 )
 _CHARACTERS: Final = r"""[^"<>\[\](),;:\\@\s]+"""
-#: What most fields are: one address, with or without a display name.
+#: Fast path for a single address, with or without a display name.
 _match_one: Final = re.compile(
     rf"""(?:[^"<>\[\](),;:\\@]*|"[^"\\]*"[ ]*)<({_CHARACTERS}@{_CHARACTERS})>|({_CHARACTERS}@{_CHARACTERS})"""
 ).fullmatch

@@ -1,8 +1,7 @@
-"""Octets to text by the name of a charset, whatever the name and whatever the octets.
+"""Lenient charset decoding that never fails.
 
-Names mean what browsers take them for (WHATWG's Encoding Standard, §4.2), because mail is written by them and by
-Outlook: ``iso-8859-1`` is Windows-1252, ``gb2312`` is GB 18030. Never fails. The text that comes out holds no lone
-surrogates, so that it always fits into JSON.
+Labels are interpreted as by browsers and Outlook (WHATWG Encoding Standard §4.2): ``iso-8859-1`` means Windows-1252,
+and ``gb2312`` means GB 18030. The result has no lone surrogates, so it is always valid in JSON.
 """
 
 from __future__ import annotations
@@ -11,10 +10,10 @@ import codecs
 import functools
 import re
 
-#: Codecs that are no charsets of mail; some of them take quadratic time.
+#: Python codecs that are not mail charsets; some take quadratic time.
 _NO_CHARSETS = {"idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined"}
 
-#: Python's name of a charset → that of the larger one that is meant by it.
+#: Python codec → the superset that senders actually use.
 _LARGER = {
     "iso8859-1": "cp1252",
     "iso8859-9": "cp1254",
@@ -27,7 +26,7 @@ _LARGER = {
     "shift-jis": "cp932",
 }
 
-#: Names that Python lacks, and that no rule of ``_spelled`` makes of those that it has.
+#: Labels unknown to Python that the patterns in ``_normalize_name`` do not cover.
 _NAMES = {
     "unicode-1-1-utf-8": "utf-8",
     "unicode11utf8": "utf-8",
@@ -66,7 +65,7 @@ _NAMES = {
 
 _LONGEST_NAME = 64
 
-#: Names that browsers refuse.
+#: Labels that browsers reject.
 _REFUSED = {"unicode-1-1-utf-7", "csunicode11utf7"}
 
 _code_page = re.compile(r"(?:cp|ibm|dos|ms|win|windows)[-_ ]?([0-9]{3,5})").fullmatch
@@ -74,7 +73,7 @@ _iso_8859 = re.compile(r"(?:cs)?iso[-_ ]?8859[-_ ]?([0-9]{1,2}?)(?:-?[ei])?").fu
 
 
 def codec_of(charset: str) -> str | None:
-    """Return Python's name of *charset* to the letter, or ``None`` when it is not known or not one of mail."""
+    """Return the exact Python codec for *charset*, or ``None`` if it is unknown or not a mail charset."""
     return _codec_of(charset.strip(" \t\r\n\f\"'").lower()) if len(charset) <= _LONGEST_NAME else None
 
 
@@ -87,7 +86,7 @@ def _codec_of(name: str) -> str | None:
 
 
 def _spelled(name: str) -> str:
-    """Return the name that Python may have for what others call *name*."""
+    """Translate a charset label to its likely Python name."""
     if (match := _code_page(name)) is not None:
         return f"cp{match[1]}"
     if (match := _iso_8859(name)) is not None:
@@ -104,9 +103,9 @@ def _python_name(name: str) -> str | None:
 
 
 def decode(octets: bytes, charset: str | None = None) -> str:
-    """Return *octets* as text: in *charset* if it is known, else UTF-8 if they are that, else Windows-1252."""
+    """Decode *data* with *charset* if known, falling back to UTF-8 and then Windows-1252."""
     codec = codec_of(charset) if charset else None
-    if codec in (None, "ascii"):  # labels of what is anything
+    if codec in (None, "ascii"):  # "ascii" content is often mislabeled
         try:
             return octets.decode("utf-8")
         except UnicodeDecodeError:

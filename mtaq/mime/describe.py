@@ -1,9 +1,7 @@
-"""What the body of a message holds: its texts, and a description of each attachment.
+"""Extract a message's text bodies and attachment metadata, for ``smtp-parse: full`` and ``parse-full``.
 
-The rest of ``extracted``, for ``smtp-parse: full`` and the step ``parse-full``. Bounded in parts, depth and text, and
-never fails: what is broken is described as what it can be read as. A view for people and scripts: nothing in it has
-been made harmless, unless the content was before. Takes as long as it takes to decode the content, so large content is
-a matter for a thread.
+Part count, depth and text size are limited, and malformed input gives best-effort results. The output is not sanitized.
+All content is decoded, so run large messages in a thread.
 """
 
 from __future__ import annotations
@@ -17,22 +15,21 @@ from mtaq.mime.entity import DEPTH_LIMIT, PARTS_LIMIT, Entity, entity_at, inner_
 from mtaq.mime.tnef import is_tnef, unpack
 from mtaq.mime.transfer import decoded
 
-#: Characters of all text bodies, and of all HTML bodies.
+#: Maximum total characters of the text bodies, and separately of the HTML bodies.
 TEXT_LIMIT = 262_144
 _NAME_MAX = 255
 
 DESCRIBED_NAMES = ("text", "html", "attachments", "truncated")
-"""The properties that are said here."""
+"""The properties that ``parse_full`` can return."""
 
 
 def parse_full(content: bytes) -> dict[str, Any]:
-    """
-    Return the properties that the body of *content* adds to ``extracted``.
+    """Return the body properties for ``extracted``.
 
-    ``text`` and ``html`` are there when the message has such a body: the parts that are neither attachments nor inside
-    of one, one after the other, decoded. ``attachments`` holds everything else, with ``type``, ``size`` and ``sha256``
-    of what it carries, and ``filename``, ``disposition`` and ``cid`` where it has them. What is found in a TNEF
-    container follows it, with the container's name in ``container``. ``truncated`` is true when something was left out.
+    ``text`` and ``html``, if present, are the decoded and concatenated parts that are not attachments. ``attachments``
+    lists all other parts with ``type``, ``size`` and ``sha256``, and optionally ``filename``, ``disposition`` and
+    ``cid``. Files inside a TNEF container follow it, with its name in ``container``. ``truncated`` is true if anything
+    was omitted.
     """
     view = _View()
     for entity in _leaves(content, view):
@@ -41,7 +38,7 @@ def parse_full(content: bytes) -> dict[str, Any]:
 
 
 def _leaves(content: bytes, view: _View) -> Iterator[Entity]:
-    """Yield the parts that hold no further parts, in order; messages that are attached count as such."""
+    """Yield the leaf parts in order. Attached messages count as leaves."""
     waiting = [(0, len(content), 0)]
     for _ in range(PARTS_LIMIT):
         if not waiting:
@@ -59,7 +56,7 @@ def _leaves(content: bytes, view: _View) -> Iterator[Entity]:
 
 
 class _View:
-    """What has been found so far."""
+    """Accumulates the text bodies and attachments of a message."""
 
     def __init__(self) -> None:
         self.truncated = False
@@ -104,7 +101,7 @@ class _View:
 
 
 def _disposition(entity: Entity) -> tuple[str, str]:
-    """Return the disposition (RFC 2183) and the file's name; each empty when there is none."""
+    """Return the disposition (RFC 2183) and filename, each empty if absent."""
     value = entity.text(b"content-disposition")
     word = value.partition(";")[0].strip().lower()
     name = parameters(value).get("filename") or parameters(entity.text(b"content-type")).get("name", "")

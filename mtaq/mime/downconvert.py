@@ -1,9 +1,9 @@
-"""Binary and 8-bit content for servers that do not take it: parts encoded, the rest as is (RFC 3030 §3, RFC 6152 §3).
+"""Re-encode binary and 8-bit content for servers that do not accept it (RFC 3030 §3, RFC 6152 §3).
 
-Bare LF in header sections and between the parts becomes CRLF, parts that cannot go in lines become base64, and
-the encodings that are named become those that hold. Parts that need no conversion stay byte for byte.
-Raises ``CannotConvert`` where a conversion would break something: what is signed or encrypted as it is (RFC 1847 §2.1),
-nesting that readers see differently, or too much of it.
+Bare LFs in headers and between parts become CRLF, binary parts become base64, and Content-Transfer-Encoding headers are
+corrected. Other parts are unchanged.
+
+Raises ``ConversionError`` for signed or encrypted parts (RFC 1847 §2.1), and for ambiguous or excessive nesting.
 """
 
 from __future__ import annotations
@@ -29,32 +29,31 @@ _LINE_MAX = 998
 _LINE_END = re.compile(rb"\r?\n")
 _find_unfit = re.compile(rb"\r(?!\n)|(?<!\r)\n|\0").search
 _find_long_line = re.compile(rb"[^\r\n]{%d}" % (_LINE_MAX + 1)).search
-#: Types whose parts are parts of the message (RFC 2046 §5.1, §5.2.1); they have no encoding of their own.
+#: Composite types, which cannot be encoded themselves (RFC 2046 §5.1, §5.2.1).
 _MESSAGES = ("message/rfc822", "message/global")
-#: Types that are signed or encrypted as they stand.
+#: Signed or encrypted types, which must not be modified.
 _SEALED = ("multipart/signed", "multipart/encrypted")
 
 
 class CannotConvert(Exception):
-    """The content must go as it is or not at all; the text is for people."""
+    """The content cannot be converted safely. The message is user-facing."""
 
 
 def without_binary(content: bytes, *, seven_bit: bool = False) -> bytes:
-    """
-    Return *content*, which may be binary, in lines that DATA can carry.
+    """Convert possibly binary *content* so that it can be sent with DATA.
 
     Args:
-        seven_bit: Encode also what says that it is 8-bit: text as quoted-printable. What says nothing of itself stays,
-            for nobody could know how to read it; so do header sections.
+        seven_bit: Also encode 8-bit parts (text as quoted-printable). Headers are left alone, as are parts
+            without MIME headers, which recipients could not decode.
 
     Raises:
-        CannotConvert: It cannot be converted without breaking it.
+        ConversionError: Conversion would damage the message.
     """
     return b"".join(_Converter(content, seven_bit=seven_bit).entity(0, len(content), 0))
 
 
 def with_crlf_header(content: bytes) -> bytes:
-    """Return *content* with CRLF in the place of LF in its header section, and everything else as it is."""
+    """Convert LF to CRLF in the headers only."""
     top = entity_at(content, 0, len(content))
     section = content[: top.body]
     mended = _LINE_END.sub(CRLF, section)
@@ -68,10 +67,10 @@ class _Converter:
         self._parts = 0
 
     def entity(self, start: int, end: int, depth: int) -> Iterator[bytes]:
-        """Yield the entity in pieces."""
+        """Yield the converted entity in chunks."""
         self._parts += 1
         if depth > DEPTH_LIMIT or self._parts > PARTS_LIMIT:
-            raise CannotConvert("its parts are too many, or nested too deep")
+            raise CannotConvert("the MIME parts are too many or nested too deeply")
         entity = entity_at(self._content, start, end)
         media_type = entity.media_type
         if media_type.startswith("multipart/") and entity.encoding in IDENTITIES:
@@ -100,26 +99,28 @@ class _Converter:
             yield from self._header(entity, None)
             yield to_base64(decoded(body, "base64"), CRLF) + self._end(entity)
         elif entity.encoding not in IDENTITIES:
-            raise CannotConvert(f"a part is encoded ({entity.encoding[:40]!r}), and still is not in lines")
+            raise CannotConvert(
+                f"a part declares the encoding {entity.encoding[:40]!r} but contains binary data or overlong lines"
+            )
         else:
             yield from self._header(entity, b"base64")
             yield to_base64(body, CRLF) + self._end(entity)
 
     def _end(self, entity: Entity) -> bytes:
-        """The line end before a delimiter is the delimiter's; the last line of all has its own."""
+        """Return CRLF at the end of the message only; elsewhere it belongs to the next delimiter."""
         return CRLF if entity.end == len(self._content) else b""
 
     def _multipart(self, entity: Entity, media_type: str, depth: int) -> Iterator[bytes]:
         values = entity.values(b"content-type")
         boundary = boundary_of(values[0]) if len(values) == 1 else None
         if boundary is None:
-            raise CannotConvert("where its parts end is not clear")
+            raise CannotConvert("the MIME boundaries are ambiguous")
         cuts = delimiters(self._content, boundary, entity.body, entity.end)
         if cuts.doubtful or not cuts.lines or len(cuts.lines) > PARTS_LIMIT:
-            raise CannotConvert("where its parts end is not clear")
+            raise CannotConvert("the MIME boundaries are ambiguous")
         body = self._content[entity.body : entity.end]
         if media_type in _SEALED and not (_fits(body) and (body.isascii() or not self._seven_bit)):
-            raise CannotConvert(f"it is {media_type} with content beyond ASCII, which holds only as it is")
+            raise CannotConvert(f"it contains non-ASCII {media_type} content, which must not be modified")
         yield from self._between(cuts, entity, boundary, depth)
 
     def _between(self, cuts: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:
@@ -140,7 +141,7 @@ class _Converter:
                 yield CRLF
 
     def _header(self, entity: Entity, encoding: bytes | None) -> Iterator[bytes]:
-        """Yield the header section and the empty line; with another *encoding* if it is given."""
+        """Yield the headers and the blank line, replacing the transfer encoding if *encoding* is given."""
         kept, position = [], entity.start
         if encoding is not None:
             for field in entity.fields:
@@ -151,7 +152,7 @@ class _Converter:
         if section and not section.endswith(CRLF):
             section += CRLF
         if not _fits(section):
-            raise CannotConvert(f"a header section has CR, NUL, or a line of more than {_LINE_MAX} octets")
+            raise CannotConvert(f"the headers contain a bare CR, a NUL, or a line of more than {_LINE_MAX} bytes")
         yield section
         if encoding is not None:
             yield b"Content-Transfer-Encoding: " + encoding + CRLF
@@ -159,19 +160,19 @@ class _Converter:
 
 
 def _fits(body: bytes) -> bool:
-    """Can DATA carry it?"""
+    """Return whether *body* can be sent with DATA."""
     return _find_unfit(body) is None and _find_long_line(body) is None
 
 
 def _says_what_it_is(entity: Entity) -> bool:
-    """Could readers make something of it, once it is encoded?"""
+    """Return whether the part has the MIME headers that a recipient needs to decode it."""
     return entity.encoding in ("8bit", "binary") or (
         entity.encoding in IDENTITIES and bool(entity.values(b"content-type"))
     )
 
 
 def _quoted(body: bytes) -> bytes:
-    """Return *body*, which is in lines, as quoted-printable; a last line without an end gets none."""
+    """Encode *body* as quoted-printable without adding a final line break."""
     if body.endswith(CRLF):
         return to_quoted_printable(body, CRLF)
     return to_quoted_printable(body + CRLF, CRLF).removesuffix(CRLF)

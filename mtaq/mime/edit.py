@@ -1,11 +1,10 @@
-"""The edits of the ``headers`` property, made on the content.
+"""Apply the edits in the ``headers`` property to a message.
 
-Operations are made in this order, whatever their order in the JSON: ``remove``, ``replace``, ``update``, ``prepend``,
-``append`` (``add`` is another name for it). So a field that is removed and prepended has moved to the top. Names match
-without regard to case. Fields that no edit names, and the body, stay byte for byte.
+Operations always run in the order ``remove``, ``replace``, ``update``, ``prepend``, ``append`` (alias ``add``). Names
+are case-insensitive. Other headers and the body are unchanged.
 
-Anything that could make one field into two, or a body, is refused with ``BadMessage`` that names the property; long
-values are folded, and values that are not ASCII become encoded-words unless the message may go out as SMTPUTF8.
+Values that would allow header injection raise ``BadMessage``. Long values are folded, and non-ASCII values become
+encoded-words unless the message uses SMTPUTF8.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from mtaq.mime.headers import header_end
 from mtaq.mime.words import encode_words
 from mtaq.model.errors import BadMessage
 
-#: RFC 5322 §2.1.1: octets of a line without CRLF: what must be, and what should be.
+#: RFC 5322 §2.1.1: the required and recommended line limits, excluding CRLF.
 LINE_MAX = 998
 LINE_FOLDED = 78
 
@@ -26,21 +25,21 @@ _OPERATIONS = ("remove", "replace", "update", "prepend", "append", "add")
 _RAW_FIELD = re.compile(rb"[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)")
 _RAW_NAME = re.compile(rb"([!-9;-~]++)[ \t]*+:")
 _is_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
-# A lone surrogate is no character, and has no UTF-8.
+# Includes lone surrogates, which cannot be encoded as UTF-8.
 _find_control = re.compile("[\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]").search
 _TOKEN = re.compile(rb"[ \t]*[^ \t]+")
 _BLANKS_OR_WORD = re.compile(r"[ \t]+|[^ \t]+")
-#: An address field in pieces: blanks, quoted string, address in brackets, word of a display name, anything else.
+#: Address header tokens: whitespace, quoted string, bracketed address, display name word, or any other character.
 _PHRASE_PIECE = re.compile(
     r'[ \t]+|"(?:[^"\\]++|\\.?)*+"?|<[^<>]*>|(?:[A-Za-z0-9!#$%&\'*+/=?^_`{|}~.-]|[^\x00-\x7f])+|.'
 )
 _find_encoded_address = re.compile(r"\?=@|@=\?").search
-#: Fields of addresses, in which only display names may be encoded (RFC 2047 §5).
+#: Address headers, in which only display names may be encoded (RFC 2047 §5).
 _ADDRESS_FIELDS = {"from", "sender", "reply-to", "to", "cc", "bcc"}
 
 
 class _Section:
-    """A header section taken apart: each field with its lower-case name, lines that are no field with an empty one."""
+    """Headers as (lowercase name, raw bytes) pairs. Malformed lines have an empty name."""
 
     def __init__(self, section: bytes) -> None:
         self.fields: list[tuple[bytes, bytes]] = []
@@ -57,7 +56,7 @@ class _Section:
         self.fields = [field for field in self.fields if field[0] != name]
 
     def replace(self, name: bytes, raw: bytes) -> bool:
-        """Put *raw* in the first such field's place and remove the others; ``False`` when there is none."""
+        """Replace the first *name* header with *raw* and remove the rest; return ``False`` if there is none."""
         index = next((index for index, field in enumerate(self.fields) if field[0] == name), None)
         if index is None:
             return False
@@ -67,18 +66,17 @@ class _Section:
 
 
 def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = False) -> bytes:
-    """
-    Make *edits* on the header section of *content*.
+    """Apply *edits* to the headers of *content*.
 
     Args:
-        content: Header section and body; line ends CRLF.
-        edits: The ``headers`` property: ``remove`` a name or an array of names; ``replace`` (the first such field is
-            set, the others go, appended when there is none) and ``update`` (likewise, but never appended) name →
-            value; ``prepend`` (at the top, the first one given topmost) and ``append`` name → value or array of values.
-        smtputf8: Values may stay UTF-8 (RFC 6532).
+        content: The message, with CRLF line endings.
+        edits: The ``headers`` property. ``remove`` takes a name or an array of names. ``replace`` and ``update``
+            map names to values, setting the first occurrence and removing others; only ``replace`` adds a missing
+            header. ``prepend`` and ``append`` map names to a value or an array, and keep the given order.
+        smtputf8: Whether values may stay UTF-8 (RFC 6532).
 
     Raises:
-        BadMessage: An edit of another form, a name or a value that no field can have.
+        BadMessage: An operation, name or value is invalid.
     """
     for operation in edits:
         if operation not in _OPERATIONS:
@@ -121,37 +119,36 @@ def _new_fields(
 
 def _checked_name(name: Any, where: str) -> str:
     if not isinstance(name, str):
-        raise BadMessage(f"{where}: the name of a header field is expected, or an array of them")
+        raise BadMessage(f"{where}: a header name or an array of names is expected")
     if not _is_name(name):
-        raise BadMessage(f"{where}: {name[:80]!r} cannot be the name of a header field")
+        raise BadMessage(f"{where}: {name[:80]!r} is not a valid header name")
     return name
 
 
 def make_field(name: str, value: Any, *, where: str, smtputf8: bool) -> bytes:
-    """
-    Return one header field, folded, with its line end.
+    """Return a folded header field, including its CRLF.
 
     Args:
-        name: Already checked.
-        where: The property it comes from, for the error.
+        name: A validated header name.
+        location: The source property, for error messages.
 
     Raises:
-        BadMessage: *value* is not text, holds a line end or another control character, or a word too long to fold.
+        BadMessage: *value* is not a string, or contains a control character or a word too long to fold.
     """
     if not isinstance(value, str):
         raise BadMessage(f"{where}: a string is expected")
     if _find_control(value):
-        raise BadMessage(f"{where}: a header field cannot hold line ends or control characters")
+        raise BadMessage(f"{where}: a header cannot contain line breaks or control characters")
     if not smtputf8 and not value.isascii():
         value = _encoded_value(name, value, where)
     lines = _folded(name.encode("ascii") + b":", value.strip(" \t").encode("utf-8"))
     if any(len(line) > LINE_MAX for line in lines):
-        raise BadMessage(f"{where}: a word of more than {LINE_MAX} octets does not fit into a line")
+        raise BadMessage(f"{where}: a word of more than {LINE_MAX} bytes cannot be folded")
     return b"\r\n".join(lines) + b"\r\n"
 
 
 def _folded(start: bytes, value: bytes) -> list[bytes]:
-    """Break before blanks, so that unfolding gives *value* back; never before the first word."""
+    """Fold before whitespace, so that unfolding restores *value*, but never before the first word."""
     lines = [start]
     for number, token in enumerate(_TOKEN.findall(b" " + value)):
         if number and len(lines[-1]) + len(token) > LINE_FOLDED:
@@ -166,19 +163,19 @@ def _encoded_value(name: str, value: str, where: str) -> str:
         return _encoded_runs(_BLANKS_OR_WORD.findall(value))
     encoded = _encoded_runs([_unquoted(piece) for piece in _PHRASE_PIECE.findall(value)])
     if not encoded.isascii() or _find_encoded_address(encoded):
-        raise BadMessage(f"{where}: an address that is not ASCII needs smtputf8")
+        raise BadMessage(f"{where}: a non-ASCII address needs smtputf8")
     return encoded
 
 
 def _unquoted(piece: str) -> str:
-    """Take the quotes off a display name that must be encoded: no encoded-word stands inside them (RFC 2047 §5)."""
+    """Unquote a non-ASCII display name, since encoded-words are not allowed inside quotes (RFC 2047 §5)."""
     if piece.isascii() or not piece.startswith('"'):
         return piece
     return re.sub(r"\\(.)", r"\1", piece[1:].removesuffix('"'))
 
 
 def _encoded_runs(pieces: list[str]) -> str:
-    """Encode pieces that are not ASCII; neighbours together, since blanks between encoded-words vanish."""
+    """Encode non-ASCII tokens, merging adjacent ones because whitespace between encoded-words is dropped."""
     out: list[str] = []
     run = blanks = ""
     for piece in [*pieces, ""]:

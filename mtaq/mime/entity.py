@@ -1,9 +1,7 @@
-"""The parts of a message as places in its octets (RFC 2045, RFC 2046).
+"""Locate MIME parts by byte offset (RFC 2045, RFC 2046), so that one can be edited without touching the others.
 
-Finds where a part's header section, body and end are, so that whoever changes one part leaves all others byte for byte.
-Decides nothing about what a part means for its reader. Never fails: any octets are a part with some header fields and
-some body. Names and values are read leniently; ``boundary_of`` alone is strict, because two readers that split the same
-octets at different places see two different messages.
+Parsing is lenient and never fails. Only ``parse_boundary`` is strict, because parsers that disagree about boundaries
+see different messages.
 """
 
 from __future__ import annotations
@@ -16,17 +14,17 @@ from mtaq.mime.charsets import decode
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_words, text_of
 
-#: Nesting of parts, and parts of one message: what is beyond is not looked into.
+#: Parts beyond these limits are not parsed.
 DEPTH_LIMIT = 50
 PARTS_LIMIT = 1_000
 
-#: A header field of a part that is longer is read up to here.
+#: Longer header values are truncated.
 _VALUE_LIMIT = 16_384
 _PARAMETERS_LIMIT = 100
 _BOUNDARY_MAX = 200  # RFC 2046 §5.1.1 says 70
 
 _EMPTY_LINE = re.compile(rb"\n\r?\n")
-# Blanks and folds before the colon are wrong; a reader may accept them all the same.
+# Whitespace and folding before the colon are invalid, but some clients accept them.
 _FIELD = re.compile(
     rb"^(content-(?:type|transfer-encoding|disposition|id|md5|length)|lines)(?>(?:[ \t]|\r?\n[ \t])*):"
     rb"([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)",
@@ -44,7 +42,7 @@ _PERCENT = re.compile(rb"%([0-9A-Fa-f]{2})")
 
 
 class ContentField(NamedTuple):
-    """A header field of a part: its name in lower case, its unfolded value, where its lines start and end."""
+    """A part's header field: lowercase name, unfolded value, and start and end offsets."""
 
     name: bytes
     value: bytes
@@ -53,14 +51,14 @@ class ContentField(NamedTuple):
 
 
 class Entity(NamedTuple):
-    """A message or a part of one.
+    """The byte offsets of a message or MIME part.
 
     Attributes:
-        start: Where its header section begins.
-        stop: Where its header section ends: the place of the empty line.
-        body: Where its body begins; the same as *end* when there is none.
-        end: Where it ends; the line end before a delimiter belongs to the delimiter (RFC 2046 §5.1.1).
-        fields: Those that say how to read the body.
+        start: The start of the headers.
+        stop: The end of the headers, at the blank line.
+        body: The start of the body; equal to *end* if there is none.
+        end: The end of the part, excluding the line break before the next delimiter (RFC 2046 §5.1.1).
+        fields: The headers that describe the body.
     """
 
     start: int
@@ -70,16 +68,16 @@ class Entity(NamedTuple):
     fields: tuple[ContentField, ...]
 
     def values(self, name: bytes) -> list[bytes]:
-        """Return the different values of the fields of this name, in order."""
+        """Return the distinct values of header *name*, in order."""
         return list(dict.fromkeys(field.value for field in self.fields if field.name == name))
 
     def text(self, name: bytes) -> str:
-        """Return the first value of this name as text, or nothing."""
+        """Return the first value of header *name* as text, or an empty string."""
         return next((text_of(value[:_VALUE_LIMIT]) for value in self.values(name)), "")
 
     @property
     def media_type(self) -> str:
-        """The first content type in lower case, without parameters; ``text/plain`` when there is none to speak of."""
+        """The first content type, lowercased and without parameters; ``text/plain`` if missing or invalid."""
         word = self.text(b"content-type").partition(";")[0].strip().lower()
         return word if re.fullmatch(r"[!-~]{1,80}/[!-~]{1,80}", word) else "text/plain"
 
@@ -90,11 +88,11 @@ class Entity(NamedTuple):
 
 
 class Delimiters(NamedTuple):
-    """Where a body is cut.
+    """The boundary delimiters of a multipart body.
 
     Attributes:
-        lines: Start, end and whether it is a closing one, of each delimiter line.
-        doubtful: Places that some readers, but not all, take for a delimiter.
+        lines: ``(start, end, is_closing)`` for each delimiter line.
+        ambiguous: Offsets of lines that only some clients treat as delimiters.
     """
 
     lines: list[tuple[int, int, bool]]
@@ -102,7 +100,7 @@ class Delimiters(NamedTuple):
 
 
 def entity_at(content: bytes | bytearray, start: int, end: int) -> Entity:
-    """Return the part that fills *content* from *start* to *end*."""
+    """Parse the part at ``content[start:end]``."""
     stop, body = _header_section(content, start, end)
     found = tuple(
         ContentField(match[1].lower(), unfold(match[2]), match.start(), match.end())
@@ -120,7 +118,7 @@ def _header_section(content: bytes | bytearray, start: int, end: int) -> tuple[i
 
 
 def boundary_of(value: bytes) -> bytes | None:
-    """Return the boundary in a content type; ``None`` unless every reader finds this one and no other."""
+    """Return the boundary of a Content-Type value, or ``None`` if it is missing or ambiguous."""
     match = _BOUNDARY.search(value[:_VALUE_LIMIT])
     if match is None or len(value) > _VALUE_LIMIT:
         return None
@@ -131,9 +129,9 @@ def boundary_of(value: bytes) -> bytes | None:
 
 
 def delimiters(content: bytes | bytearray, boundary: bytes, start: int, end: int) -> Delimiters:
-    """Find the delimiter lines of *boundary*; *start* is that of a line.
+    """Find the delimiter lines of *boundary*. *start* must be at the start of a line.
 
-    With more than ``PARTS_LIMIT`` lines, or doubtful places, the rest is not looked for: nobody looks at as many parts.
+    The search stops after more than ``MAX_PARTS`` delimiters or ambiguous lines.
     """
     found, dash_boundary = Delimiters([], []), b"--" + boundary
     position = content.find(dash_boundary, start, end)
@@ -151,14 +149,14 @@ def delimiters(content: bytes | bytearray, boundary: bytes, start: int, end: int
 
 
 def parts_between(content: bytes | bytearray, cuts: Delimiters, end: int) -> Iterator[tuple[int, int]]:
-    """Yield start and end of each part: what follows a delimiter that does not close."""
+    """Yield ``(start, end)`` of the part after each non-closing delimiter."""
     for start, stop, closes in _pieces(content, cuts, end):
         if not closes:
             yield start, stop
 
 
 def inner_places(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
-    """Yield start and end of each part that a multipart entity holds; none when it names no boundary."""
+    """Yield ``(start, end)`` of each child of a multipart entity; nothing if it has no boundary."""
     boundary = parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
     if boundary:
         cuts = delimiters(content, boundary.encode("utf-8", "replace"), entity.body, entity.end)
@@ -166,7 +164,7 @@ def inner_places(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[i
 
 
 def gaps_between(content: bytes | bytearray, cuts: Delimiters, entity: Entity) -> Iterator[tuple[int, int]]:
-    """Yield start and end of what is no part: before the first delimiter, and behind closing ones."""
+    """Yield ``(start, end)`` of the preamble and any epilogues."""
     if cuts.lines:
         yield entity.body, _before_line_end(content, entity.body, cuts.lines[0][0])
     else:
@@ -189,7 +187,7 @@ def _before_line_end(content: bytes | bytearray, start: int, end: int) -> int:
 
 
 def parameters(value: str) -> dict[str, str]:
-    """Return the parameters of a field by their names in lower case, decoded (RFC 2231, and RFC 2047 as many do)."""
+    """Return a header's parameters by lowercase name, decoding RFC 2231 and the common RFC 2047 form."""
     plain: dict[str, str] = {}
     pieces: dict[str, list[tuple[str, str]]] = {}
     for number, match in enumerate(_PARAMETER.finditer(value)):
@@ -206,7 +204,7 @@ def parameters(value: str) -> dict[str, str]:
 
 
 def _joined(sections: list[tuple[str, str]]) -> str:
-    """Put together what was cut and encoded (RFC 2231 §3, §4)."""
+    """Join and decode parameter continuations (RFC 2231 §3, §4)."""
     sections.sort(key=lambda piece: int(piece[0].strip("*") or 0))
     charset, octets = "", b""
     for number, (section, text) in enumerate(sections):

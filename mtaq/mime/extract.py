@@ -1,8 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What the JSON tells about a message's header section: the ``extracted`` property.
+"""Build the ``extracted`` property from a message's headers.
 
-Reads with regular expressions and never fails: hostile or broken fields give odd values, not errors. It is a view for
-people and scripts; nothing that decides about trust may rest on it.
+Malformed or hostile headers give best-effort values rather than errors. Do not base security decisions on the result.
 """
 
 from __future__ import annotations
@@ -18,31 +17,29 @@ from mtaq.model.address import address_parts
 EXTRACTED_NAMES: Final = frozenset(
     ("from", "to", "cc", "subject", "date", "message-id", "headers", "envelope", "recipient", *DESCRIBED_NAMES)
 )
-"""What ``extracted`` is made of; whatever else stands in it was put there by an operator's code."""
+"""The keys that mtaq sets in ``extracted``; any others come from user code."""
 
 _SHOWN: Final = frozenset(("from", "to", "cc", "subject", "date", "message-id"))
 
 
 def extracted(content: bytes, envelope: str, recipient: str, *, full: bool = False) -> dict[str, Any]:
-    """
-    Return the ``extracted`` property of *content*: what ``extracted_shared`` says, and the recipient's parts.
+    """Return the ``extracted`` property for one recipient; see ``extracted_shared``.
 
     Args:
-        envelope: Reverse-path, empty for the null one.
-        recipient: Forward-path.
-        full: Describe the body as well.
+        envelope: The envelope sender, empty for the null sender.
+        recipient: The envelope recipient.
+        full: Whether to parse the body too.
     """
     return extracted_shared(content, envelope, full=full) | {"recipient": address_parts(recipient)}
 
 
 def extracted_shared(content: bytes, envelope: str, *, full: bool = False) -> dict[str, Any]:
-    """
-    Return ``extracted`` as all recipients of a transaction share it: without ``recipient``.
+    """Return the part of ``extracted`` that all recipients share.
 
-    ``from``, ``subject``, ``date`` and ``message-id`` are there when the field is, each from the first such field;
-    ``from``, ``to`` and ``cc`` are addresses without display names; ``subject`` is decoded (RFC 2047). ``headers``
-    holds every field by its name in lower case, unfolded and not decoded; a name that occurs again has a list.
-    With *full*, what ``describe.parse_full`` says of the body; for large content that is a matter for a thread.
+    ``from``, ``subject``, ``date`` and ``message-id`` come from the first such header, if any. ``from``, ``to`` and
+    ``cc`` are bare addresses, and ``subject`` is decoded (RFC 2047). ``headers`` maps lowercase names to unfolded,
+    undecoded values, with a list for repeated headers. *full* adds the result of ``describe.parse_full``, which should
+    run in a thread for large messages.
     """
     headers = texts_by_name(content)
     found: dict[str, Any] = {"to": [], "cc": []}

@@ -1,11 +1,10 @@
-"""Long lines made to fit SMTP (RFC 5321 §4.5.3.1.6), so that they reach hosts that refuse more than 998 octets.
+"""Shorten lines over the SMTP limit of 998 bytes (RFC 5321 §4.5.3.1.6).
 
-Header lines are folded in front of a blank that is there, which readers and relaxed signatures undo (RFC 5322 §2.2.3).
-Parts of the body are encoded, so that nothing of them is lost. What can neither be folded nor encoded is cut, with a
-blank behind each line end, as Postfix does everywhere.
+Headers are folded at existing whitespace, which is transparent to clients and relaxed DKIM (RFC 5322 §2.2.3). Body
+parts are re-encoded losslessly. As a last resort, lines are split with CRLF and a space, as Postfix does.
 
-A body that somebody has signed or encrypted keeps its long lines: most hosts take them, and every host would find a
-broken signature. Whatever is signed here is signed afterwards.
+Signed or encrypted bodies are left alone: most servers accept long lines, but all would see a broken signature. Our own
+signing happens afterwards.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import re
 from mtaq.mime.downconvert import CannotConvert, without_binary
 from mtaq.mime.headers import header_end
 
-#: Octets, without the CRLF.
+#: Excluding the CRLF.
 LINE_MAX = 998
 
 _LONG_LINE = re.compile(rb"[^\r\n]{%d,}" % (LINE_MAX + 1))
@@ -25,7 +24,7 @@ _has_sealed_part = re.compile(rb"multipart/(?:signed|encrypted)", re.IGNORECASE)
 
 
 def fitted(content: bytes) -> bytes:
-    """Return *content*, which has CRLF line ends and a long line, in lines that fit; those of a sealed body stay."""
+    """Shorten the long lines of CRLF *content*, except in a signed or encrypted body."""
     end = header_end(content)
     header, body = content[:end], content[end:]
     is_sealed = _has_signature(header) is not None or _has_sealed_part(content) is not None
@@ -42,11 +41,11 @@ def fitted(content: bytes) -> bytes:
 
 
 def _folded(line: bytes, *, cut: bool) -> bytes:
-    """Return a header line in several; a word that is too long stays, unless it may be *cut*."""
+    """Fold a header line. An overlong word is split only if *force* is true."""
     pieces: list[bytes] = []
     while len(line) > LINE_MAX:
         place = max(line.rfind(b" ", 1, LINE_MAX + 1), line.rfind(b"\t", 1, LINE_MAX + 1))
-        # A line of blanks alone would end the field for some readers, and a name alone be a field without a value.
+        # Some clients end a header at a whitespace-only line, or treat a name alone on a line as having no value.
         if place < 0 or not line[:place].strip() or line.endswith(b":", 0, place):
             return b"\r\n".join((*pieces, _cut(line) if cut else line))
         pieces.append(line[:place])

@@ -1,8 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Where does the header section end, and which fields does it have (RFC 5322 §2.2)?
+"""Single-pass parsing of the header section (RFC 5322 §2.2).
 
-Bytes in, bytes out, never an exception: whatever the octets are, some fields are found and the rest is passed over.
-CRLF and bare LF both end a line here, since content that a script wrote may have either. Every scan is one pass.
+Malformed lines are skipped and nothing raises. Both CRLF and bare LF end a line, since scripts may produce either.
 """
 
 from __future__ import annotations
@@ -14,24 +13,24 @@ from typing import Final, NamedTuple
 
 from mtaq.mime.words import text_of
 
-#: More of a header section is not looked at when it is only described; what is sent or edited is read whole.
+#: Limits for informational parsing. Headers that affect sending or editing are parsed in full.
 HEADER_LIMIT_BYTES: Final = 262_144
 FIELD_LIMIT: Final = 1_000
-#: The same for trace fields, of which loops make many: they must be found before anything else is done.
+#: A higher limit for trace headers, so that mail loops are still detected.
 TRACE_LIMIT_BYTES: Final = 2**20
 
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
-#: A name is printable ASCII without colon (RFC 5322 §2.2); blanks before the colon are obsolete and common (§4.5).
+#: A name is printable ASCII except colon (RFC 5322 §2.2). Whitespace before the colon is obsolete but common (§4.5).
 _FIELD: Final = re.compile(rb"^([!-9;-~]++)[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)", re.MULTILINE)
 _FOLD: Final = re.compile(rb"\r?\n(?=[ \t])")
-# The same for text, which saves decoding each field on its own.
+# Text versions, to avoid decoding each field separately.
 _TEXT_FIELD: Final = re.compile(_FIELD.pattern.decode("ascii"), re.MULTILINE)
 _TEXT_FOLD: Final = re.compile(_FOLD.pattern.decode("ascii"))
-#: Of a section in lower case; beginning with a literal it is found five times as fast as at the beginning of a line.
+#: Matches lowercased headers. Starting with a literal newline is five times faster than ``^``.
 _NOTED: Final = re.compile(
     rb"\n(x-mq-|(?:received|date|message-id|dkim-signature|bcc|resent-bcc|content-length|return-path)(?=[ \t]*+:))"
 )
-#: Lenient readers pass over these within a name.
+#: Control characters that lenient parsers ignore inside a name.
 _CONTROLS: Final = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 
 
@@ -39,8 +38,8 @@ class Field(NamedTuple):
     """One header field.
 
     Attributes:
-        name: As written.
-        value: Unfolded, without the blanks around it; 8-bit octets as they are.
+        name: The name in its original case.
+        value: The raw value, unfolded and stripped.
     """
 
     name: bytes
@@ -48,10 +47,7 @@ class Field(NamedTuple):
 
 
 def header_end(content: bytes, limit_bytes: int | None = None) -> int:
-    """Return where the header section ends: the offset of the empty line, or the length when there is none.
-
-    With *limit_bytes* it ends there at the latest.
-    """
+    """Return the offset of the blank line after the headers, or the content length; at most *limit_bytes*."""
     limit_bytes = len(content) if limit_bytes is None else min(limit_bytes, len(content))
     if content.startswith((b"\r\n", b"\n")):
         return 0
@@ -60,17 +56,16 @@ def header_end(content: bytes, limit_bytes: int | None = None) -> int:
 
 
 def body_start(content: bytes) -> int:
-    """Return the offset behind the empty line that ends the header section, or the length when there is none."""
+    """Return the offset of the body, or the content length if there is none."""
     end = header_end(content)
     return end + (2 if content.startswith(b"\r\n", end) else content.startswith(b"\n", end))
 
 
 def fields(content: bytes, *, whole: bool = False) -> Iterator[Field]:
-    """
-    Yield the fields of the header section from the top.
+    """Yield the header fields in order.
 
     Args:
-        whole: All of them, for whoever decides by them what is sent and to whom; else within the limits above.
+        unlimited: Ignore the size and count limits. Required when the headers determine what is sent, or to whom.
     """
     end = header_end(content, None if whole else HEADER_LIMIT_BYTES)
     for match in islice(_FIELD.finditer(content, 0, end), None if whole else FIELD_LIMIT):
@@ -79,13 +74,11 @@ def fields(content: bytes, *, whole: bool = False) -> Iterator[Field]:
 
 
 def noted_names(content: bytes) -> list[bytes]:
-    """
-    Return the names of the fields that reception looks at, in lower case, each as often as it is there.
+    """Return the lowercase name of each header occurrence that the SMTP server acts on.
 
-    One search says whether any later step has something to do. ``x-mq-`` stands for every name that begins so, and for
-    lines that are no field; ``authentication-results`` is there when the name occurs anywhere, in whatever disguise.
-    Of more than ``TRACE_LIMIT_BYTES`` only the top is looked at, where each host puts its own fields; those two count
-    as found then.
+    This single scan lets later steps skip unnecessary work. ``x-mq-`` represents any line with that prefix, and
+    ``authentication-results`` is reported if the name appears anywhere, even obfuscated. Only the first
+    ``MAX_TRACE_BYTES`` are scanned; for larger headers, those two are always reported.
     """
     section = b"\n" + content[: header_end(content, TRACE_LIMIT_BYTES)].lower()
     names: list[bytes] = _NOTED.findall(section)
@@ -98,9 +91,9 @@ def noted_names(content: bytes) -> list[bytes]:
 
 
 def texts_by_name(content: bytes) -> dict[str, str | list[str]]:
-    """Return what ``fields`` does as text: UTF-8 (RFC 6532), else Latin-1, by name in lower case.
+    """Map lowercase header names to values, decoded as UTF-8 (RFC 6532) or else Latin-1.
 
-    A name that occurs again has a list.
+    Repeated headers map to a list.
     """
     section = content[: header_end(content, HEADER_LIMIT_BYTES)].decode("utf-8", "surrogateescape")
     texts: dict[str, str | list[str]] = {}
@@ -123,7 +116,7 @@ def texts_by_name(content: bytes) -> dict[str, str | list[str]]:
 
 
 def unfold(value: bytes) -> bytes:
-    """Return *value* on one line (RFC 5322 §2.2.3), without the blanks around it."""
+    """Unfold and strip *value* (RFC 5322 §2.2.3)."""
     if b"\n" in value:
         value = _FOLD.sub(b"", value)
     return value.strip(b" \t\r\n")

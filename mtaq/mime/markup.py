@@ -1,4 +1,4 @@
-"""What people read of HTML, as plain text. For strangers' HTML: one pass, whatever it is."""
+"""Convert HTML to plain text in a single pass; safe for untrusted input."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""The ``x-mq-*`` fields of a header section: found, and taken out.
+"""Find and remove ``x-mq-*`` headers; ``receive.properties`` interprets them.
 
-What a field means is ``receive.properties``'s work. Found is every line of the header section that begins with
-``x-mq-`` in any case, together with its folded lines and whether or not it is a well-formed field, so nothing that
-another reader might take for one stays behind. Fields of the parts inside the body are not looked at. All that remains
-stays byte for byte. Every scan is one pass, and content without such a field costs one search of its header section.
+Every top-level header line that starts with ``x-mq-`` (in any case) is removed with its continuation lines, even if
+malformed, so that no other parser can find one. Everything else is unchanged. A message without such headers costs a
+single search.
 """
 
 from __future__ import annotations
@@ -17,19 +16,18 @@ from mtaq.mime.headers import header_end, unfold
 PREFIX = "x-mq-"
 
 _starts_with_one = re.compile(rb"[xX]-[mM][qQ]-").match
-#: The end of the header section or the first of our fields, whichever comes first. That it begins with a plain
-#: character lets the engine leap from line to line.
+#: Finds the end of the headers or the first x-mq header. The leading literal makes the search fast.
 _find_end_or_field = re.compile(rb"\n(?:(\r?\n)|[xX]-[mM][qQ]-)").search
 _LINES = re.compile(rb"^[xX]-[mM][qQ]-[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)", re.MULTILINE)
 _split_field = re.compile(rb"([!-9;-~]++)[ \t]*+:(.*)\Z", re.DOTALL).match
 
 
 class MqField(NamedTuple):
-    """One field whose name begins with ``x-mq-``.
+    """One ``x-mq-*`` header.
 
     Attributes:
-        name: What follows the prefix, in lower case; ``None`` when the lines are no header field (RFC 5322 §2.2).
-        value: Unfolded, without the blanks around it; octets as they are.
+        name: The lowercase name without the prefix; ``None`` if the line is malformed (RFC 5322 §2.2).
+        value: The raw value, unfolded and stripped.
     """
 
     name: str | None
@@ -37,7 +35,7 @@ class MqField(NamedTuple):
 
 
 def has_mq_fields(content: bytes) -> bool:
-    """Is there one in the header section of *content*?"""
+    """Return whether *content* has any ``x-mq-*`` header."""
     if _starts_with_one(content):
         return True
     if content.startswith((b"\r\n", b"\n")):
@@ -47,11 +45,10 @@ def has_mq_fields(content: bytes) -> bool:
 
 
 def split_mq_fields(content: bytes, most: int | None = None) -> tuple[bytes, list[bytes]]:
-    """
-    Return *content* without these fields, and the lines of each field, from the top.
+    """Remove up to *max_fields* ``x-mq-*`` headers; return the content and the raw headers, in order.
 
-    The content is the same object when there is none. What the lines say is ``read_mq_field``'s work, so that whoever
-    bounds them need not have all of them read. With more than *most* of them, only so many are taken out.
+    The same content object is returned if there are none. The headers are left for ``parse_mq_field``, so that callers
+    can apply limits first.
     """
     if not has_mq_fields(content):
         return content, []
@@ -67,7 +64,7 @@ def split_mq_fields(content: bytes, most: int | None = None) -> tuple[bytes, lis
 
 
 def strip_mq_fields(content: bytes) -> bytes:
-    """Return *content* without these fields; the same object when there is none."""
+    """Remove all ``x-mq-*`` headers. Returns the same object if there are none."""
     if not has_mq_fields(content):
         return content
     end = header_end(content)
@@ -75,7 +72,7 @@ def strip_mq_fields(content: bytes) -> bytes:
 
 
 def read_mq_field(lines: bytes) -> MqField:
-    """Return what the *lines* of a field say."""
+    """Parse the raw *lines* of one header."""
     match = _split_field(lines)
     if match is None:
         return MqField(None, b"")

@@ -1,7 +1,7 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The fields that we write ourselves: Received, Return-Path (RFC 5321 §4.4), and Date and Message-ID where missing.
+"""Generate the Received and Return-Path headers (RFC 5321 §4.4), and missing Date and Message-ID headers.
 
-Parts of it are the client's own words; whatever they are, they cannot end a line, a comment or the field.
+Client-supplied values are sanitized so that they cannot end a line, a comment or the header.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from mtaq.mime.headers import header_end
 from mtaq.model.message import TlsFacts
 
 _NAME_MAX: Final = 255  #: RFC 1035 §2.3.4
-_PATH_MAX: Final = 900  #: in a line of at most 998 octets (RFC 5322 §2.1.1)
+_PATH_MAX: Final = 900  #: fits a 998-byte line (RFC 5322 §2.1.1)
 _UNSAFE: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
 _UNSAFE_PATH: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
 _SIGNATURES: Final = re.compile(rb"^dkim-signature[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE)
@@ -39,15 +39,14 @@ def received_field(
     recipient: str,
     now: datetime,
 ) -> bytes:
-    """
-    Return our ``Received`` field, folded, with its line end.
+    """Return a folded ``Received`` header, including its CRLF.
 
     Args:
-        helo: The client's name for itself.
-        hostname: Our name in the session.
-        recipient: Empty unless the transaction has exactly one: else each would be told of the others (RFC 5321 §7.2).
-            One that is not ASCII is left out without SMTPUTF8.
-        now: Timezone-aware; when the message was accepted.
+        helo: The client's EHLO name.
+        hostname: The server's hostname in this session.
+        recipient: Must be empty if there are several, to avoid disclosing them (RFC 5321 §7.2). A non-ASCII
+            address is omitted without SMTPUTF8.
+        now: The timezone-aware time of acceptance.
     """
     protocol = "SMTP"  # RFC 3848, RFC 6531 §4.3
     if esmtp:
@@ -65,7 +64,7 @@ def received_field(
 
 @lru_cache(maxsize=256)
 def _way(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
-    """Return the first two lines, which all mail of a session shares."""
+    """Return the first two lines, which are the same for every message in a session."""
     client = _UNSAFE.sub("?", helo[:_NAME_MAX]) or "unknown"
     version = f" ({_UNSAFE.sub('?', tls_version)})" if tls_version else ""
     return (
@@ -74,18 +73,18 @@ def _way(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: s
 
 
 def return_path_field(envelope: str) -> bytes:
-    """Return the ``Return-Path`` field of final delivery (RFC 5321 §4.4), with its line end; empty for the null one."""
+    """Return the ``Return-Path`` header with its CRLF (RFC 5321 §4.4). An empty *envelope* is the null sender."""
     return f"Return-Path: <{_UNSAFE_PATH.sub('?', envelope)}>\r\n".encode()
 
 
 def date_text(now: datetime) -> str:
-    """Return *now* (timezone-aware) as header fields have it (RFC 5322 §3.3)."""
+    """Format the timezone-aware *now* for a header (RFC 5322 §3.3)."""
     return _date_text(floor(now.timestamp()), now.tzinfo)
 
 
 @lru_cache(maxsize=4)
 def _date_text(seconds: int, zone: tzinfo | None) -> str:
-    # Busy servers write the same one hundreds of times.
+    # Cached because a busy server formats the same second hundreds of times.
     return format_datetime(datetime.fromtimestamp(seconds, zone))
 
 
@@ -98,13 +97,12 @@ def _literal(ip: str) -> str:
 
 
 def missing_fields(content: bytes, names: Collection[bytes], *, now: datetime, message_id: str) -> dict[str, bytes]:
-    """
-    Return the fields that *content* needs and does not have, ``date`` and ``message-id``, each with its line end.
+    """Return the ``date`` and ``message-id`` headers that *content* lacks, each with its CRLF.
 
-    One that a DKIM signature says is not there (RFC 6376 §5.4) is left out: it would break the signature.
+    A header whose absence is DKIM-signed (RFC 6376 §5.4) is omitted, since adding it would break the signature.
 
     Args:
-        names: Its ``noted_names``.
+        names: The result of ``find_special_headers``.
     """
     missing = {}
     if b"date" not in names:
@@ -118,7 +116,7 @@ def missing_fields(content: bytes, names: Collection[bytes], *, now: datetime, m
 
 
 def _signed_names(content: bytes) -> set[str]:
-    """Return the names of all fields that signatures are about, there or not, in lower case."""
+    """Return the lowercase header names in the ``h=`` tags of all DKIM signatures."""
     names: set[str] = set()
     for match in _SIGNATURES.finditer(content[: header_end(content)].lower()):
         found = _find_signed_names(b"".join(match[1].split()))

@@ -1,8 +1,7 @@
-"""Whom does a message name in ``To``, ``Cc`` and ``Bcc`` (RFC 5322 §3.6.3)? All of them, or an error.
+"""Strict extraction of recipients from ``To``, ``Cc`` and ``Bcc``, for sending (RFC 5322 §3.6.3).
 
-For sending; what only describes a message is ``mime.addresses``, which passes over what it does not understand. Nothing
-here is passed over, since whoever stands there would not get the message and nobody would know. Whether what is
-written is an address is left to the caller.
+Unlike ``mime.addresses``, this raises an error rather than skip anything, since a skipped recipient would silently lose
+mail. The caller validates the addresses.
 """
 
 from __future__ import annotations
@@ -22,13 +21,10 @@ _is_address_like = re.compile(r"[^\s@]+@[^\s@]+").fullmatch
 
 
 def recipients_of(content: bytes) -> list[str]:
-    """
-    Return everybody in ``To``, ``Cc`` and ``Bcc``, as written.
-
-    Of a message that is sent on with ``Resent-`` fields these count instead: who stands in the others has it already.
+    """Return all recipients in ``To``, ``Cc`` and ``Bcc``, or in the ``Resent-`` headers if there are any.
 
     Raises:
-        ValueError: It is unclear who is meant.
+        ValueError: A header is ambiguous.
     """
     found = list(fields(content, whole=True))
     again = [field for field in found if field.name.lower().startswith(_RESENT)]
@@ -36,11 +32,10 @@ def recipients_of(content: bytes) -> list[str]:
 
 
 def recipients_in(found: Iterable[Field]) -> list[str]:
-    """
-    Return the recipients among *found* as written, without display names, comments and names of groups.
+    """Return the recipients in *headers*, without display names, comments or group names.
 
     Raises:
-        ValueError: A quote or a comment is not closed, so that it is unclear who stands behind it.
+        ValueError: A quote or comment is not closed.
     """
     return [
         recipient
@@ -51,11 +46,10 @@ def recipients_in(found: Iterable[Field]) -> list[str]:
 
 
 def mailboxes_in(value: str) -> list[str]:
-    """
-    Return the mailboxes in a field such as ``To``; one without a domain too.
+    """Return the mailboxes in an address header, including those without a domain.
 
     Raises:
-        ValueError: As above.
+        ValueError: A quote or comment is not closed.
     """
     found: list[str] = []
     text, angles, depth = "", list[str](), 0
@@ -68,7 +62,7 @@ def mailboxes_in(value: str) -> list[str]:
         elif kind == "angle":
             angles.append(match[0][1:-1].strip())
         elif kind == "group":
-            if _is_address_like(text.strip()):  # a colon by mistake, and not the name of a group
+            if _is_address_like(text.strip()):  # a stray colon, not a group name
                 found.append(text.strip())
             text = ""
         elif kind == "end":

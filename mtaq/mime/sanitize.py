@@ -1,15 +1,16 @@
-"""Takes out of the HTML in a message what could act, follow or fetch; nothing else changes, byte for byte.
+"""Remove scripts, trackers and remote content from a message's HTML parts, leaving other bytes unchanged.
 
-What is HTML must be found in spite of whoever hides it, and readers of mail disagree about broken messages. So doubt is
-resolved towards harmlessness. A part that any of its fields calls HTML is taken for HTML, and comes out with one type,
-one charset and one encoding. A part whose structure two readers may see differently (two boundaries, none, two types)
-becomes plain text, with all its octets; so does one of more parts than anybody looks at. A part that holds what some
-readers, but not all, take for a delimiter is written in base64. HTML that is too large or too deep to be taken apart is
-shown as its own source. Nothing raises.
+Mail clients parse malformed messages differently and attackers exploit this, so ambiguity is resolved conservatively,
+without raising:
 
-Only HTML parts are looked at: files that a browser would open (SVG, XML, ``.html`` as ``application/octet-stream``) and
-what is inside of archives and TNEF containers stay. Signatures over what is changed break, by design. ``nh3`` knows
-HTML; for large content this is a matter for a thread.
+- A part that any header labels as HTML is sanitized, and ends up with one type, charset and encoding.
+- A part with ambiguous structure (conflicting or missing boundaries, conflicting types) or too many subparts
+  becomes plain text, with all its bytes.
+- A part containing a line that only some clients treat as a delimiter is base64-encoded.
+- HTML that is too large or complex to parse is shown as escaped source.
+
+Other attachments (SVG, XML, ``.html`` as ``application/octet-stream``, archives, TNEF) are not touched. Signatures over
+modified content break by design. ``nh3`` does the cleaning; run large messages in a thread.
 """
 
 from __future__ import annotations
@@ -38,28 +39,28 @@ from mtaq.mime.transfer import IDENTITIES, decoded, fits_unencoded, to_base64, t
 
 Level = Literal["strict", "basic", "relaxed"]
 
-#: HTML beyond these is not taken apart: time grows with the square of all but the first, to about a second here.
+#: Parsing limits. Time is quadratic in all but the first, and reaches about a second at these values.
 CHARACTERS_LIMIT = 2_000_000
 TAGS_LIMIT = 20_000
 REFERENCES_LIMIT = 50_000
-ATTRIBUTES_LIMIT = 500  # of one tag
+ATTRIBUTES_LIMIT = 500  # per tag
 
-#: Messages in name only: fields for programs.
+#: ``message/*`` types that hold machine-readable fields rather than a message.
 _REPORTS = (
     b"message/delivery-status", b"message/global-delivery-status", b"message/disposition-notification",
     b"message/global-disposition-notification", b"message/feedback-report",
 )  # fmt: skip
 
 _TYPE, _ENCODING = b"content-type", b"content-transfer-encoding"
-#: What ends a line, or vanishes, for some readers only.
+#: Bytes that only some clients treat as a line break, or ignore.
 _ODD_OCTET = re.compile(rb"\r(?!\n)|\0")
-#: A line that is no header field: some readers begin the body there.
+#: A line that is not a header; some clients start the body there.
 _JUNK = re.compile(rb"^(?![ \t]|[!-9;-~]++(?>(?:[ \t]|\r?\n[ \t])*):|\r?(?:\n|\Z))", re.MULTILINE)
 _MBOX_LINE = re.compile(rb">?From [^\n]*\n")
 _CHARSET_WORD = re.compile(rb"charset", re.IGNORECASE)
-#: Charsets in which every octet below 128 is ASCII wherever it stands; the others are written as UTF-8.
+#: Charsets in which bytes below 128 are always ASCII. Others are converted to UTF-8.
 _is_plain_codec = re.compile(r"utf-8|ascii|iso8859-\d+|cp125\d|koi8-[ru]").fullmatch
-# Wherever a tag may begin; how far it goes is HTML's own rule.
+# Follows HTML's tokenization rules from every possible tag start.
 _has_long_tag = re.compile(
     r"<[A-Za-z][^\t\n\f />]*+(?:[\t\n\f /]*+[^\t\n\f />][^\t\n\f />=]*+"
     r"(?>(?:[\t\n\f ]*+=[\t\n\f ]*+(?:\"[^\"]*+\"?|'[^']*+'?|[^\t\n\f >]*+))?))"
@@ -88,7 +89,7 @@ _STYLE_PROPERTIES = {
     "border-collapse", "border-spacing", "border-color", "border-style", "border-width", "border-radius",
     "list-style-type", "direction",
 }  # fmt: skip
-#: What goes with all it holds.
+#: Tags that are removed together with their content.
 _REMOVED = {
     "script", "style", "title", "template", "iframe", "object", "embed", "applet", "noembed", "noframes", "noscript",
     "svg", "math", "xmp", "plaintext", "textarea", "select",
@@ -96,14 +97,13 @@ _REMOVED = {
 
 
 def sanitize_html(content: bytes, level: Level = "basic") -> bytes:
-    """
-    Return *content* with harmless HTML parts; the same object when it has none.
+    """Sanitize the HTML parts of *content*. Returns the same object if there are none.
 
     Args:
-        content: A message; its line ends stay what they are.
-        level: ``strict`` keeps structure and emphasis. ``basic`` adds links (``http``, ``https``, ``mailto``, ``tel``)
-            and images that the message itself brings (``cid:``). ``relaxed`` adds images from elsewhere, colours, fonts
-            and a list of style properties. Scripts, forms, frames, comments and style sheets never stay.
+        content: The message; its line endings are preserved.
+        level: ``strict`` keeps structure and emphasis. ``basic`` adds links (``http``, ``https``, ``mailto``,
+            ``tel``) and embedded ``cid:`` images. ``relaxed`` adds remote images, colors, fonts and some style
+            properties. Scripts, forms, frames, comments and stylesheets are always removed.
     """
     return _Sanitizer(content, _cleaner(level), depth=0, parts=[0]).run()
 
@@ -140,7 +140,7 @@ def _without_remote_images(tag: str, attribute: str, value: str) -> str | None:
 
 
 class _Sanitizer:
-    """One pass over a message: notes what to put where, and puts it there in the end."""
+    """Walks a message once to collect edits, then applies them."""
 
     def __init__(self, content: bytes, cleaner: nh3.Cleaner, *, depth: int, parts: list[int]) -> None:
         self._original = content
@@ -162,7 +162,7 @@ class _Sanitizer:
             position = end
         return b"".join([*pieces, self._content[position:]])
 
-    # What a part is.
+    # Classifying parts
 
     def _walk(self, start: int, end: int, depth: int, doubtful: tuple[int, ...], *, in_digest: bool = False) -> None:
         entity = self._entity(start, end)
@@ -182,7 +182,7 @@ class _Sanitizer:
             self._make_text(entity, within)
 
     def _entity(self, start: int, end: int) -> Entity:
-        """Bare CR and NUL in a header section are blanks for all readers from here on."""
+        """Parse a part, replacing bare CR and NUL in its headers with spaces so that all clients agree."""
         entity = entity_at(self._content, start, end)
         if not _ODD_OCTET.search(self._content, start, entity.stop):
             return entity
@@ -190,7 +190,7 @@ class _Sanitizer:
         return entity_at(self._content, start, end)
 
     def _has_junk(self, entity: Entity) -> bool:
-        """May some readers begin the body before the empty line?"""
+        """Return whether some clients might start the body before the blank line."""
         start = entity.start
         if mbox := _MBOX_LINE.match(self._content, start, entity.stop):
             start = mbox.end()
@@ -221,12 +221,12 @@ class _Sanitizer:
         if len(cuts.lines) > PARTS_LIMIT or len(cuts.doubtful) > PARTS_LIMIT:
             self._make_text(entity, doubtful)
             return
-        if entity.encoding not in IDENTITIES:  # RFC 2045 §6.4 allows none; some readers decode all the same
+        if entity.encoding not in IDENTITIES:  # forbidden by RFC 2045 §6.4, but some clients decode it
             self._drop(entity, _ENCODING)
         doubtful += tuple(cuts.doubtful)
         for start, end in parts_between(self._content, cuts, entity.end):
             self._walk(start, end, depth + 1, doubtful, in_digest=in_digest)
-        for start, end in gaps_between(self._content, cuts, entity):  # shown to nobody, as a rule
+        for start, end in gaps_between(self._content, cuts, entity):  # preamble and epilogue, usually hidden
             self._walk(start, end, depth + 1, doubtful)
 
     def _walk_message(self, entity: Entity, depth: int, doubtful: tuple[int, ...]) -> None:
@@ -240,7 +240,7 @@ class _Sanitizer:
         else:
             self._make_text(entity, doubtful)
 
-    # What becomes of it.
+    # Rewriting parts
 
     def _clean(self, entity: Entity, types: list[bytes]) -> None:
         newline = self._newline(entity)
@@ -275,7 +275,7 @@ class _Sanitizer:
             self._edits.append((entity.body, entity.end, to_quoted_printable(octets, newline)))
 
     def _make_text(self, entity: Entity, doubtful: tuple[int, ...]) -> None:
-        """Have it shown as its own source: every reader sees one part of plain text."""
+        """Relabel the part as plain text, so that every client shows its source."""
         body = bytes(self._content[entity.body : entity.end])
         self._drop(entity, _TYPE, _ENCODING, b"content-md5")
         self._add(entity, b"Content-Type: text/plain; charset=utf-8")
@@ -285,7 +285,7 @@ class _Sanitizer:
             self._add(entity, b"Content-Transfer-Encoding: 8bit")
 
     def _make_base64(self, entity: Entity) -> None:
-        """Keep what it carries, in octets that nobody takes for a delimiter."""
+        """Re-encode the part as base64, which cannot be mistaken for a delimiter."""
         self._put_base64(entity, decoded(bytes(self._content[entity.body : entity.end]), entity.encoding))
 
     def _put_base64(self, entity: Entity, octets: bytes) -> None:
@@ -293,7 +293,7 @@ class _Sanitizer:
         self._add(entity, b"Content-Transfer-Encoding: base64")
         self._edits.append((entity.body, entity.end, to_base64(octets, self._newline(entity))))
 
-    # Header sections.
+    # Editing headers
 
     def _drop(self, entity: Entity, *names: bytes) -> None:
         self._edits += [(field.start, field.end, b"") for field in entity.fields if field.name in names]
@@ -308,12 +308,12 @@ class _Sanitizer:
 
 
 def _bare(word: bytes) -> bytes:
-    """Return a media type in lower case without what a reader may pass over."""
+    """Lowercase a media type and remove characters that clients may ignore."""
     return re.sub(rb"[\x00-\x20\"'()<>\\\x7f]", b"", word).lower()
 
 
 def _harmless(text: str, clean: Callable[[str], str]) -> str:
-    """Return harmless HTML with LF line ends; the source as text where taking it apart would take too long."""
+    """Return sanitized HTML with LF line endings, or the escaped source if parsing would take too long."""
     text = text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
     return clean(text).replace("\r", "") if _is_tractable(text) else f"<pre>{html.escape(text)}</pre>"
 

@@ -1,4 +1,4 @@
-"""Fields that no recipient is to read, and that careless programs send: they are taken out."""
+"""Remove headers that should not be relayed but that some programs send anyway."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 from mtaq.mime.headers import header_end
 
-#: Hidden recipients; the length of another encoding; and what only the last host writes (RFC 5321 §4.4).
+#: Bcc reveals recipients, Content-Length may be stale, and only the final server adds Return-Path (RFC 5321 §4.4).
 HIDDEN = frozenset((b"bcc", b"resent-bcc", b"content-length", b"return-path"))
 
 _HIDDEN_FIELDS = re.compile(
@@ -16,6 +16,6 @@ _HIDDEN_FIELDS = re.compile(
 
 
 def without_hidden(content: bytes) -> bytes:
-    """Return *content* without the fields in ``HIDDEN``."""
+    """Return *content* without the ``HIDDEN_HEADERS``."""
     end = header_end(content)
     return b"".join((_HIDDEN_FIELDS.sub(b"", content[:end]), memoryview(content)[end:]))

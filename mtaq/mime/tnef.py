@@ -1,8 +1,7 @@
-"""Attachments inside a TNEF container, Outlook's ``winmail.dat`` (MS-OXTNEF).
+"""Extract attachments from TNEF containers, Outlook's ``winmail.dat`` (MS-OXTNEF).
 
-``tnefparse`` reads the objects; it trusts the counts in them, so here is what bounds it: our own walk over the objects,
-octets that refuse to be read for ever, no embedded message opened by the library itself. Never fails; what cannot be
-understood is left out, and said to be.
+``tnefparse`` trusts the counts in its input, so this module walks the objects, limits reads and opens embedded messages
+itself. Malformed data is skipped and reported as incomplete rather than raised.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ _OBJECT_MIN = 12
 
 _is_media_type = re.compile("[!-.0-~]{1,80}/[!-.0-~]{1,80}").fullmatch
 
-# It tells of every oddity, and quotes the content doing so.
+# tnefparse logs every anomaly, including message content.
 logging.getLogger("tnefparse").setLevel(logging.CRITICAL + 1)
 
 
 class Unpacked(NamedTuple):
-    """An attachment: its file's name, its media type and what it holds."""
+    """An attachment's filename, media type and content."""
 
     name: str
     media_type: str
@@ -45,12 +44,12 @@ class Unpacked(NamedTuple):
 
 
 def is_tnef(media_type: str, octets: bytes) -> bool:
-    """Is this a container, by its type or its name for itself?"""
+    """Return whether a part is a TNEF container, based on its type and signature."""
     return octets.startswith(_SIGNATURE) and media_type.startswith("application/")
 
 
 def unpack(octets: bytes, depth: int = 0) -> tuple[list[Unpacked], bool]:
-    """Return the attachments of a container, those of embedded messages included, and whether that was all."""
+    """Return the attachments, including those of embedded messages, and whether the list is complete."""
     if len(octets) > SIZE_LIMIT or depth == DEPTH_LIMIT:
         return [], False
     codepage, raw, complete = "cp1252", list[dict[str, Any]](), True
@@ -62,7 +61,7 @@ def unpack(octets: bytes, depth: int = 0) -> tuple[list[Unpacked], bool]:
                 raw.append({})
             elif item.level == TNEF.LVL_ATTACHMENT and raw:
                 raw[-1] |= _said_by(item, codepage)
-    except Exception:  # the library's, for what is no TNEF after all
+    except Exception:  # tnefparse raises arbitrary errors on malformed input
         complete = False
     found: list[Unpacked] = []
     complete = complete and len(raw) <= ATTACHMENTS_LIMIT
@@ -74,7 +73,7 @@ def unpack(octets: bytes, depth: int = 0) -> tuple[list[Unpacked], bool]:
 
 
 class _Guarded(bytes):
-    """Octets that end a loop that reads on behind their end, or too often."""
+    """Bytes that raise an error when read past the end or too often, to stop runaway parser loops."""
 
     reads = 0
 
@@ -90,15 +89,15 @@ def _objects(octets: bytes) -> Iterator[TNEFObject]:
     for _ in range(_OBJECTS_LIMIT):
         if offset + _OBJECT_MIN > len(octets):
             return
-        # The library copies all that is left for each object.
+        # Slice first: the library copies all remaining data for each object.
         size = int.from_bytes(octets[offset + 5 : offset + _OBJECT_HEAD], "little") + _OBJECT_HEAD + 2
         yield TNEFObject(octets[offset : offset + size])
         offset += size
-    raise ValueError("more objects than any message has")
+    raise ValueError("too many TNEF objects")
 
 
 def _said_by(item: TNEFObject, codepage: str) -> dict[str, Any]:
-    """Return what one object of an attachment says about it."""
+    """Return the attachment properties stored in one TNEF object."""
     if item.name == TNEF.ATTATTACHTITLE:
         return {"title": decode(item.data, codepage)}
     if item.name == TNEF.ATTATTACHDATA:
@@ -106,12 +105,12 @@ def _said_by(item: TNEFObject, codepage: str) -> dict[str, Any]:
     if item.name != TNEF.ATTATTACHMENT:
         return {}
     if int.from_bytes(item.data[:4], "little") > _PROPERTIES_LIMIT:
-        raise ValueError("more properties than any attachment has")
+        raise ValueError("too many attachment properties")
     said: dict[str, Any] = {}
     for attribute in decode_mapi(_Guarded(item.data), codepage):
         if attribute.name in _WANTED:
             said[_WANTED[attribute.name]] = attribute.data
-        elif attribute.name == mapi.MAPI_ATTACH_DATA_OBJ:  # its ``data`` would lack the NULs at the end
+        elif attribute.name == mapi.MAPI_ATTACH_DATA_OBJ:  # ``data`` would strip trailing NULs
             said["octets"] = b"".join(attribute.raw_data)
     return said
 
@@ -124,7 +123,7 @@ _WANTED = {
 
 
 def _opened(said: dict[str, Any], depth: int) -> tuple[list[Unpacked], bool]:
-    """Return an attachment, and what is in it when it is an embedded message."""
+    """Return an attachment, plus its contents if it is an embedded message."""
     octets = said.get("octets", b"")
     name = _plain(said.get("long name")) or _plain(said.get("title"))
     if octets.startswith(IMESSAGE_SIG):
@@ -135,5 +134,5 @@ def _opened(said: dict[str, Any], depth: int) -> tuple[list[Unpacked], bool]:
 
 
 def _plain(text: Any) -> str:
-    """Return a name without what ends it; nothing for what is no text."""
+    """Strip trailing NULs from a name; return an empty string for non-text values."""
     return text.rstrip("\0").encode("utf-8", "replace").decode("utf-8")[:255] if isinstance(text, str) else ""

@@ -1,6 +1,6 @@
-"""Content transfer encodings (RFC 2045 §6): octets of a body to octets of what it carries, and back.
+"""Content transfer encodings (RFC 2045 §6).
 
-Decoding never fails: what cannot be understood is passed over, or stays as it is.
+Decoding never fails: invalid data is skipped or left unchanged.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _QP_LINE = 76
 
 
 def decoded(body: bytes, encoding: str) -> bytes:
-    """Return what *body* carries; an encoding that is not known is none."""
+    """Decode *body*. It is returned unchanged if the encoding is unknown."""
     if encoding == "base64":
         return _from_base64(body)
     if encoding == "quoted-printable":
@@ -28,7 +28,7 @@ def decoded(body: bytes, encoding: str) -> bytes:
 
 
 def _from_base64(body: bytes) -> bytes:
-    """Read on behind padding in the middle, as some readers do: what they see must not be missed."""
+    """Decode base64, continuing after embedded padding as some clients do, so that no content is missed."""
     octets = b""
     for piece in body.split(b"=") if b"=" in body.rstrip(b"=\r\n\t ") else [body]:
         letters = _NO_BASE64.sub(b"", piece)
@@ -38,21 +38,21 @@ def _from_base64(body: bytes) -> bytes:
 
 
 def to_base64(octets: bytes, newline: bytes) -> bytes:
-    """Return *octets* in base64, lines of 76 characters, without a line end at the end."""
+    """Encode *data* as base64 in 76-character lines, without a final line break."""
     return base64.encodebytes(octets).replace(b"\n", newline).removesuffix(newline)
 
 
 def to_quoted_printable(octets: bytes, newline: bytes) -> bytes:
-    """Return *octets*, whose line ends are *newline*, as quoted-printable; no line begins with two dashes."""
+    """Encode *data*, whose lines end in *newline*, as quoted-printable. No output line starts with ``--``."""
     encoded = binascii.b2a_qp(octets, istext=True)
     if not encoded.startswith(b"--") and b"\n--" not in encoded:
         return encoded
-    # One that did might be taken for a delimiter.
+    # Such a line could be mistaken for a MIME delimiter.
     return re.sub(rb"^--[^\r\n]*", lambda match: _without_dashes(match[0], newline), encoded, flags=re.MULTILINE)
 
 
 def _without_dashes(line: bytes, newline: bytes) -> bytes:
-    """Return an encoded line that does not begin with two dashes, in two lines where it would grow too long."""
+    """Escape a leading ``--``, adding a soft line break if the line becomes too long."""
     if not line.startswith(b"--"):
         return line
     if len(line) <= _QP_LINE - 2:
@@ -64,7 +64,7 @@ def _without_dashes(line: bytes, newline: bytes) -> bytes:
 
 
 def fits_unencoded(octets: bytes, *, eight_bit: bool) -> bool:
-    """Can *octets* stand in a body as they are, and be taken for nothing else?"""
+    """Return whether *data* can be used as a part body without a transfer encoding."""
     if not (eight_bit or octets.isascii()) or b"\0" in octets:
         return False
     return not any(len(line) > _LINE_MAX or line.startswith(b"--") for line in octets.splitlines())

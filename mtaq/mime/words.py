@@ -1,7 +1,7 @@
-"""Encoded-words (RFC 2047): text that is not ASCII in header fields.
+"""RFC 2047 encoded-words, for non-ASCII text in headers.
 
-Decoding never fails: what cannot be understood stays as it stands. The text that comes out holds no lone surrogates,
-so that it always fits into JSON.
+Decoding never fails: invalid words are left unchanged. The result has no lone surrogates, so it is always valid in
+JSON.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import re
 
 from mtaq.mime.charsets import codec_of, decode
 
-#: RFC 2047 §2: an encoded-word has at most 75 characters; ``=?utf-8?B?`` and ``?=`` take 12 of them, base64 a third.
+#: RFC 2047 §2 allows 75 characters per word. The delimiters take 12, and base64 adds a third.
 _BYTES_PER_WORD = 45
 
 _WORD = re.compile(r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([ !->@-~]{0,2000})\?=")
@@ -21,7 +21,7 @@ _Q_OCTET = re.compile(rb"=([0-9A-Fa-f]{2})")
 
 
 def text_of(value: bytes) -> str:
-    """Return a field's value as text: UTF-8 (RFC 6532), else Latin-1, encoded-words left as they are."""
+    """Decode a header value as UTF-8 (RFC 6532) or else Latin-1, leaving encoded-words alone."""
     try:
         return value.decode("utf-8")
     except UnicodeDecodeError:
@@ -29,11 +29,11 @@ def text_of(value: bytes) -> str:
 
 
 def decode_words(text: str) -> str:
-    """Return *text* with its encoded-words decoded (RFC 2047 §6); blanks between two of them vanish (§6.2)."""
+    """Decode the encoded-words in *text*, dropping whitespace between adjacent ones (RFC 2047 §6.2)."""
     if "=?" not in text:
         return text
     pieces: list[str] = []
-    pending: tuple[str, bytes] | None = None  # neighbours of one charset: a character may be cut in two between them
+    pending: tuple[str, bytes] | None = None  # merge adjacent words: a character may span two
     position = 0
     text = _GAP_BETWEEN_WORDS.sub(r"\1", text)
     for match in _WORD.finditer(text):
@@ -51,7 +51,7 @@ def decode_words(text: str) -> str:
 
 
 def encode_words(text: str) -> str:
-    """Return *text* as encoded-words of UTF-8, one or several with a blank between them."""
+    """Encode *text* as space-separated UTF-8 encoded-words."""
     words: list[str] = []
     octets = b""
     for character in text:

@@ -1,1 +1,1 @@
-"""Sockets: listeners, TLS contexts, source addresses."""
+"""Networking and IPC: listeners, connections, TLS contexts and shared counters."""

@@ -1,6 +1,6 @@
-"""Which addresses are this host's own, and which belong to nobody out there?
+"""Classify IP addresses as local to this host, loopback or private.
 
-Reads Linux's ``/proc/net``; where that is missing, an address is own when it can be bound.
+Local addresses are read from Linux's ``/proc/net``. Without it, an address is local if it can be bound.
 """
 
 from __future__ import annotations
@@ -17,28 +17,25 @@ _Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 _FIB_LOCAL = re.compile(r"\|-- ([\d.]+)((?:\n +/\d+ .*)+)")
 _FIB_LOCAL_PREFIX = re.compile(r"/(\d+) host LOCAL")
 _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
-#: All that was ever given to anybody (RFC 4291 §2.4); outside of it are more ways to write an IPv4 address (RFC 4291
-#: §2.5.5.1, RFC 8215).
+#: The only allocated range (RFC 4291 §2.4). Other ranges can embed IPv4 addresses (RFC 4291 §2.5.5.1, RFC 8215).
 _GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
 _LANS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 
 
 def own_addresses(proc_net: Path = Path("/proc/net")) -> tuple[Network, ...]:
-    """
-    Return every address of this host: single ones (/32, /128), and networks of which each address is local.
+    """Return this host's addresses (as /32 or /128) and fully local networks.
 
-    Read from ``fib_trie``, the kernel's table of IPv4 routes, where own addresses are of type LOCAL, and ``if_inet6``,
-    its list of IPv6 addresses. Empty when there is no such file.
+    They are read from the LOCAL routes in ``fib_trie`` and from ``if_inet6``; the result is empty if those files are
+    missing.
     """
     return tuple(sorted(_own_v4(proc_net), key=str)) + tuple(sorted(_own_v6(proc_net), key=str))
 
 
 def is_own(ip: str, networks: Sequence[Network] | None = None) -> bool:
-    """
-    Would a connection to *ip* end on this host?
+    """Return whether a connection to *ip* would reach this host.
 
     Args:
-        networks: From ``own_addresses``; asked for anew when ``None``.
+        networks: A cached result of ``local_networks``, or ``None`` to read it now.
     """
     address = _plain(ip)
     if address.is_loopback or address.is_unspecified:
@@ -49,7 +46,7 @@ def is_own(ip: str, networks: Sequence[Network] | None = None) -> bool:
 
 
 def is_loopback(ip: str) -> bool:
-    """Is *ip* in 127.0.0.0/8 or ::1?"""
+    """Return whether *ip* is in 127.0.0.0/8 or is ::1."""
     return _plain(ip).is_loopback
 
 
@@ -60,9 +57,9 @@ def is_internal(ip: str) -> bool:
 
 
 def is_private(ip: str) -> bool:
-    """Is *ip* one that cannot be reached on the Internet: loopback, private, link-local, shared, reserved, multicast?
+    """Return whether *ip* is loopback, private, link-local, shared, reserved or multicast.
 
-    Addresses that carry an IPv4 address (mapped, 6to4, NAT64) are judged by that.
+    IPv4-mapped, 6to4 and NAT64 addresses are classified by their embedded IPv4 address.
     """
     address = _plain(ip)
     if isinstance(address, ipaddress.IPv6Address) and address not in _GLOBAL_UNICAST:
@@ -71,7 +68,7 @@ def is_private(ip: str) -> bool:
 
 
 def can_bind(ip: str) -> bool:
-    """Could a connection leave from *ip* now?"""
+    """Return whether *ip* can currently be used as a source IP."""
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as sock:
@@ -111,6 +108,6 @@ def _plain(ip: str) -> _Ip:
 
 
 def host_ips(proc_net: Path = Path("/proc/net")) -> list[str]:
-    """Return the single addresses of this host that mail can leave from: neither loopback nor link-local ones."""
+    """Return this host's possible source IPs, excluding loopback and link-local addresses."""
     singles = [network[0] for network in own_addresses(proc_net) if network.num_addresses == 1]
     return [str(ip) for ip in singles if not ip.is_loopback and not ip.is_link_local]

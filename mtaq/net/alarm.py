@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""One timer for many deadlines, nearly all of which are met.
+"""A single timer for many deadlines that rarely expire.
 
-Making and cancelling a timer of the event loop costs more than most steps that it would bound. An alarm is not taken
-back when a deadline is met: its owner looks at what is overdue when it rings, and sets it again for the rest.
+Creating and cancelling an event loop timer costs more than most of the operations it would guard. An alarm therefore
+stays set when a deadline is met; when it fires, its owner checks for overdue work and sets it again.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 
 class Alarm:
-    """Calls *ring* with the loop's time, once, at the earliest of the times that it was set to."""
+    """Calls *callback* once, with the loop time, at the earliest deadline set."""
 
     def __init__(self, ring: Callable[[float], None]) -> None:
         self._ring = ring
@@ -20,18 +20,18 @@ class Alarm:
         self._timer: asyncio.TimerHandle | None = None
 
     def set(self, at: float) -> None:
-        """Ring no later than *at*, by the loop's clock."""
+        """Fire no later than *deadline*, in event loop time."""
         if self._timer is None or at < self._at:
             self.cancel()
             self._at = at
             self._timer = asyncio.get_running_loop().call_at(at, self._go_off)
 
     def cancel(self) -> None:
-        """Do not ring; until then the loop keeps the owner in memory."""
+        """Cancel the timer, releasing the loop's reference to the owner."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _go_off(self) -> None:
         self._timer = None
-        self._ring(max(self._at, asyncio.get_running_loop().time()))  # uvloop's timers may come a little early
+        self._ring(max(self._at, asyncio.get_running_loop().time()))  # uvloop timers can fire slightly early

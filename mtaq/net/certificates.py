@@ -1,14 +1,12 @@
-"""Certificates of our listeners that are read again when their files change, and what clients' certificates say.
+"""Server certificates with automatic reloading, and client certificate identities.
 
-The files are looked at when a context is asked for, at most once a second, so a renewal costs no signal and no
-restart. A renewal replaces several files one after the other: while they do not fit together, or cannot be read, the
-context that there was goes on, which is told once, and they are tried again every second. Paths are followed at each
-look, so links that are switched over, as certbot and Kubernetes do, count as a change.
+The files are checked on demand, at most once a second, so renewal needs no signal or restart. While they are unreadable
+or mismatched, as in the middle of a renewal, the old context stays in use and the error is logged once. Symlink swaps,
+as done by certbot and Kubernetes, count as changes.
 
-A client's certificate logs in under the first of these names that it has: an e-mail address among the subject's
-alternative names (RFC 5280 §4.2.1.6), the common name, a DNS name, and its serial number when all are missing. Which
-of the names the operator's authority vouches for is the operator's affair; names that hold control characters are
-passed over.
+A client certificate's username is the first available of: an email subjectAltName (RFC 5280 §4.2.1.6), the common name,
+a DNS name, or the serial number. The operator's CA is trusted for all of them. Names with control characters are
+skipped.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from mtaq.telemetry.vocabulary import CERTIFICATE_REFUSED, CERTIFICATE_RENEWED
 
 LOOK_EVERY_S = 1.0
 
-#: A longer name is none that anybody wants in logs and JSON.
+#: Longer names are skipped, to keep logs and JSON manageable.
 LONGEST_NAME = 255
 
 _SHORT_NAMES = {
@@ -39,19 +37,19 @@ _SHORT_NAMES = {
 }  # fmt: skip
 
 Signature = tuple[tuple[int, ...] | None, ...]
-"""What tells that one of some files is another one now; ``None`` for a file that cannot be looked at."""
+"""File metadata for change detection; ``None`` for a file that cannot be accessed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsOptions:
-    """What one port says about TLS; equal ones can share a ``ServerTls``.
+    """A port's TLS settings. Ports with equal settings can share a ``ServerTls``.
 
     Attributes:
-        certificate: PEM file of the certificate and its chain.
-        key: PEM file of its private key.
-        ciphers: OpenSSL cipher string for TLS 1.2; ``None`` for OpenSSL's own.
-        floor: Lowest version spoken.
-        client_authorities: PEM file; ``None`` asks clients for no certificate.
+        certificate: The PEM certificate chain.
+        key: The PEM private key.
+        ciphers: The OpenSSL cipher string for TLS 1.2; ``None`` for the default.
+        min_version: The minimum TLS version.
+        client_ca_file: The PEM CAs for client certificates; ``None`` to not request one.
     """
 
     certificate: Path
@@ -61,24 +59,19 @@ class TlsOptions:
     client_authorities: Path | None = None
 
     def load(self) -> ssl.SSLContext:
-        """
-        Return a context of the files as they are now.
-
-        Raises:
-            ConfigError: They cannot be used; names the file.
-        """
+        """Load the files into a new context. Raises ``ConfigError`` naming any unusable file."""
         return server_context(
             self.certificate, self.key, ciphers=self.ciphers, floor=self.floor,
             client_authorities=self.client_authorities,
         )  # fmt: skip
 
     def signature(self) -> Signature:
-        """Look at the files, links followed."""
+        """Return the files' current metadata, following symlinks."""
         return tuple(_seen(path) for path in (self.certificate, self.key, self.client_authorities) if path is not None)
 
 
 def tls_options(options: ReceiveOptions) -> TlsOptions | None:
-    """Return what *options* say about TLS; ``None`` for a port without a certificate."""
+    """Return a port's TLS settings, or ``None`` if it has no certificate."""
     if options.smtp_certificate is None or options.smtp_key is None:
         return None
     authorities = options.smtp_tls_client_ca
@@ -92,14 +85,14 @@ def tls_options(options: ReceiveOptions) -> TlsOptions | None:
 
 
 class ServerTls:
-    """TLS on some of our ports.
+    """A server TLS context that reloads when its files change.
 
     Args:
-        events: Told of renewals.
-        clock: Seconds, never going back.
+        events: The log for reload events.
+        clock: A monotonic clock, in seconds.
 
     Raises:
-        ConfigError: The files cannot be used as they are now; names the file.
+        ConfigError: The initial files are unusable.
     """
 
     def __init__(self, options: TlsOptions, *, events: EventLog, clock: Callable[[], float] = time.monotonic) -> None:
@@ -107,7 +100,7 @@ class ServerTls:
         self._events = events
         self._clock = clock
         self._looked_at = clock()
-        self._signature = options.signature()  # before reading: what changes meanwhile is seen at the next look
+        self._signature = options.signature()  # before loading, so that a concurrent change is noticed
         self._refused: Signature | None = None
         self._context = options.load()
 
@@ -121,13 +114,13 @@ class ServerTls:
         return self._context
 
     def facts(self, session: ssl.SSLObject) -> TlsFacts:
-        """Return what the JSON and the logs say of an established TLS *session*."""
+        """Describe an established TLS *session* for the message JSON and logs."""
         certificate = _certificate(session)
         client = None if certificate is None else ClientCertificate(subject=_subject_text(certificate), verified=True)
         return replace(tls_facts(session), client_cert=client)
 
     def peer_user(self, session: ssl.SSLObject) -> str | None:
-        """Return the name that the client's certificate logs in as (see the module); ``None`` when it showed none."""
+        """Return the username from the client's certificate, or ``None`` if it presented none."""
         certificate = _certificate(session)
         return None if certificate is None else next(_names(certificate))
 
@@ -148,10 +141,10 @@ class ServerTls:
 
 
 def _certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
-    """Return the client's certificate. Whoever shows one that does not verify has no session."""
+    """Return the client's certificate, if any. The handshake has already verified it."""
     try:
         return session.getpeercert() or None
-    except ValueError:  # text in it that is none
+    except ValueError:  # the certificate contains undecodable text
         return None
 
 
@@ -161,7 +154,7 @@ def _subject_text(certificate: dict[str, Any]) -> str:
 
 
 def _names(certificate: dict[str, Any]) -> Iterator[str]:
-    """Yield the names of a certificate, as ``getpeercert`` has them, the best one first."""
+    """Yield the names in a ``getpeercert`` result, in order of preference."""
     alternatives = certificate.get("subjectAltName", ())
     names = [value for kind, value in alternatives if kind == "email"]
     names += [value for name, value in _subject(certificate) if name == "commonName"]

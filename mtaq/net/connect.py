@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""One TCP connection to a peer, opened from a chosen source address: the streams that delivery works with.
+"""Outbound TCP streams for delivery, optionally bound to a source IP.
 
-Runs on asyncio's own loop and on uvloop. Bounded both ways: a peer that sends faster than it is read is held back, and
-``drain`` waits while a peer does not take what was written. Sets no timeouts (the caller bounds every wait by
-cancelling it) and raises ``OSError`` only.
+Works with both asyncio and uvloop, with flow control in both directions. Callers are responsible for timeouts. Only
+``OSError`` is raised.
 """
 
 from __future__ import annotations
@@ -19,25 +18,25 @@ from mtaq.model.errors import SourceUnusable
 from mtaq.model.ip import plain_address
 from mtaq.net.alarm import Alarm
 
-#: Bytes handed out by one read, and bytes held unread before the peer is made to wait.
+#: The maximum size of one read, and the buffer size at which reading pauses.
 READ_LIMIT: Final = 65_536
-#: Bytes held unsent before ``drain`` waits.
+#: The write buffer size at which ``drain`` blocks.
 WRITE_LIMIT: Final = 65_536
-#: Behind a time-out: enough for the event loop to fetch what has arrived.
+#: Extra time after a timeout for the event loop to process data that has already arrived.
 LAST_LOOK_S: Final = 0.05
-#: A handshake is bounded by the caller; this only keeps the loop's own, shorter limit out of the way.
+#: Effectively disables the event loop's handshake timeout; the caller sets its own.
 _HANDSHAKE_TIMEOUT_S: Final = 3_600.0
 #: ``linux/in.h``; Python 3.11 has no name for it.
 _IP_BIND_ADDRESS_NO_PORT: Final = 24
 
 
 class TcpStream(asyncio.Protocol):
-    """An open connection.
+    """An open TCP connection.
 
     Attributes:
-        local_ip: Our address.
-        remote_ip: The peer's address.
-        bytes_written: What it was given to send, as it was before encryption.
+        local_ip: The local IP address.
+        remote_ip: The peer's IP address.
+        bytes_written: The total bytes passed to ``write``, before encryption.
     """
 
     _transport: asyncio.Transport
@@ -52,26 +51,25 @@ class TcpStream(asyncio.Protocol):
         self._ended = False
         self._lost: OSError | None = None
         self._arrival: asyncio.Future[None] | None = None
-        self._until: float | None = None  # of the read that waits
+        self._until: float | None = None  # deadline of the pending read
         self._alarm = Alarm(self._time_out)
         self._writers: list[asyncio.Future[None]] = []
 
     @property
     def tls(self) -> ssl.SSLObject | None:
-        """The TLS session, or ``None`` in clear."""
+        """The TLS session, or ``None`` for plaintext."""
         return cast("ssl.SSLObject | None", self._transport.get_extra_info("ssl_object"))
 
     async def read(self, until: float | None = None) -> bytes:
-        """
-        Return what arrived next, at most 64 KB; empty at the end of the stream. One reader at a time.
+        """Read up to 64 KB; return empty bytes at EOF. Supports one reader at a time.
 
         Args:
-            until: The loop's time at which to give up. Cheaper than cancelling from outside, which works as well. What
-                arrived while this process stood still is returned though it is later.
+            deadline: The event loop time at which to give up; cheaper than cancellation, which also works. Data that
+                arrived while this process was stalled is returned even after the deadline.
 
         Raises:
-            TimeoutError: Nothing arrived until then.
-            OSError: The connection broke; what arrived before that was returned first.
+            TimeoutError: No data arrived before the deadline.
+            OSError: The connection failed, and all earlier data has been read.
         """
         while not self._buffer:
             if self._lost is not None:
@@ -96,11 +94,11 @@ class TcpStream(asyncio.Protocol):
             return
         if now < self._until:
             self._alarm.set(self._until)
-        else:  # if this process stood still, what is waited for may be here: an overlooked 250 is a mail sent twice
+        else:  # after a stall the reply may already be here, and missing a 250 would duplicate the mail
             self._loop.call_later(LAST_LOOK_S, _give_up, self._arrival)
 
     def arrival(self) -> asyncio.Future[None]:
-        """Return what is done as soon as ``read`` would not wait; or never, when a reader has given up."""
+        """Return a future that resolves when ``read`` would not block, unless a reader gives up first."""
         if self._arrival is None or self._arrival.done():
             self._arrival = self._loop.create_future()
             if self._buffer or self._ended or self._lost is not None:
@@ -108,7 +106,7 @@ class TcpStream(asyncio.Protocol):
         return self._arrival
 
     def write(self, data: bytes) -> None:
-        """Queue *data* for sending. On a broken connection it is lost; ``drain`` and ``read`` say so."""
+        """Queue *data* for sending. Connection errors are reported by ``drain`` and ``read``."""
         self.bytes_written += len(data)
         if self._lost is None:
             self._transport.write(data)
@@ -131,15 +129,14 @@ class TcpStream(asyncio.Protocol):
             raise self._lost
 
     async def start_tls(self, context: ssl.SSLContext, server_name: str) -> None:
-        """
-        Shake hands as a client.
+        """Perform a client TLS handshake.
 
         Args:
-            server_name: For SNI, and what the certificate must name when *context* checks that.
+            server_name: The name for SNI, and for hostname verification if *context* enables it.
 
         Raises:
-            OSError: The handshake failed, or bytes in clear followed the reply to STARTTLS (RFC 3207 §4.2): an
-                attacker may have put them there. The connection is aborted.
+            OSError: The handshake failed, or possibly injected plaintext followed the STARTTLS reply
+                (RFC 3207 §4.2). The connection is aborted.
         """
         try:
             await self._start_tls(context, server_name)
@@ -151,9 +148,9 @@ class TcpStream(asyncio.Protocol):
         if self._lost is not None:
             raise self._lost
         if self._buffer:
-            raise ConnectionAbortedError(errno.ECONNABORTED, "the peer sent bytes in clear after its reply to STARTTLS")
+            raise ConnectionAbortedError(errno.ECONNABORTED, "the peer sent plaintext after its reply to STARTTLS")
         if self._ended:
-            raise ConnectionResetError(errno.ECONNRESET, "the peer closed instead of a TLS handshake")
+            raise ConnectionResetError(errno.ECONNRESET, "the peer closed before the TLS handshake")
         try:
             transport = await asyncio.get_running_loop().start_tls(
                 self._transport,
@@ -174,19 +171,19 @@ class TcpStream(asyncio.Protocol):
     def abort(self) -> None:
         """Close now, without waiting. Never fails; may be called twice."""
         if self._lost is None:
-            self._lost = ConnectionAbortedError(errno.ECONNABORTED, "closed on this side")
+            self._lost = ConnectionAbortedError(errno.ECONNABORTED, "connection closed locally")
             self._wake_all()
         self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Called by the loop."""
+        """Record the transport and both IP addresses."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_LIMIT)
         self.local_ip = _ip_of(transport.get_extra_info("sockname"))
         self.remote_ip = _ip_of(transport.get_extra_info("peername"))
 
     def data_received(self, data: bytes) -> None:
-        """Called by the loop."""
+        """Buffer incoming data, pausing when the buffer is full."""
         self._buffer += data
         if len(self._buffer) >= READ_LIMIT and not self._reading_paused:
             self._reading_paused = True
@@ -194,13 +191,13 @@ class TcpStream(asyncio.Protocol):
         self._wake_reader()
 
     def eof_received(self) -> bool:
-        """Called by the loop. Half-closed connections are of no use to SMTP: what is unsent goes out, and it closes."""
+        """Flush and close on EOF; SMTP has no use for half-closed connections."""
         self._ended = True
         self._wake_reader()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Called by the loop."""
+        """Record the error, if any, and wake all waiters."""
         if self._lost is None and not (self._ended and exc is None):
             self._lost = exc if isinstance(exc, OSError) else ConnectionResetError(errno.ECONNRESET, _reason(exc))
         elif self._lost is None and self._writing_paused:
@@ -209,11 +206,11 @@ class TcpStream(asyncio.Protocol):
         self._wake_all()
 
     def pause_writing(self) -> None:
-        """Called by the loop."""
+        """Make ``drain`` block."""
         self._writing_paused = True
 
     def resume_writing(self) -> None:
-        """Called by the loop."""
+        """Unblock ``drain``."""
         self._writing_paused = False
         self._wake_writers()
 
@@ -233,14 +230,11 @@ class TcpStream(asyncio.Protocol):
 
 
 async def connect(address: str, port: int, *, source: str | None = None) -> TcpStream:
-    """
-    Connect to *address* (an IP address), from *source* or from where the kernel chooses.
-
-    The caller bounds the time.
+    """Connect to the IP *address*, from *source* if given. The caller sets the timeout.
 
     Raises:
-        SourceUnusable: *source* cannot be bound here.
-        OSError: Refused, unreachable, reset; or *source* is of the other family.
+        SourceUnusable: *source* cannot be bound.
+        OSError: The connection failed, or *source* is in a different address family.
     """
     loop = asyncio.get_running_loop()
     sock = _prepared_socket(address, source)
@@ -254,18 +248,15 @@ async def connect(address: str, port: int, *, source: str | None = None) -> TcpS
 
 
 async def connect_by_name(host: str, port: int) -> TcpStream:
-    """
-    Connect to the first address of *host* that answers; the system looks it up, so ``/etc/hosts`` counts.
-
-    The caller bounds the time.
+    """Connect to the first reachable address of *host*, using the system resolver. The caller sets the timeout.
 
     Raises:
-        OSError: It has no address, or none can be connected to; then the last one's reason.
+        OSError: The host has no address, or all connections failed (the last error is raised).
     """
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except ValueError as error:  # a label that is empty or too long
-        raise OSError(errno.EINVAL, f"{host!r} is not the name of a host") from error
+        raise OSError(errno.EINVAL, f"{host!r} is not a valid hostname") from error
     refused: OSError = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for address in dict.fromkeys(str(each[4][0]) for each in found):
         try:
@@ -278,7 +269,7 @@ async def connect_by_name(host: str, port: int) -> TcpStream:
 def _prepared_socket(address: str, source: str | None) -> socket.socket:
     family = _family(address)
     if source is not None and _family(source) != family:
-        raise OSError(errno.EAFNOSUPPORT, f"no way from {source} to {address}: other address family")
+        raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: different address family")
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)
@@ -293,8 +284,8 @@ def _prepared_socket(address: str, source: str | None) -> socket.socket:
 
 def _bind(sock: socket.socket, source: str) -> None:
     with contextlib.suppress(OSError):  # a kernel before 4.2, or not Linux
-        # Let the port be chosen at connect: it must then be free for this destination only, so that one source address
-        # is not limited to some 28,000 connections in all.
+        # Defer port selection until connect. The port then only has to be unique per destination, which avoids a limit
+        # of about 28,000 connections per source IP.
         sock.setsockopt(socket.SOL_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
     try:
         sock.bind((source, 0))
@@ -312,7 +303,7 @@ def _give_up(arrival: asyncio.Future[None]) -> None:
 
 
 def _ip_of(name: Any) -> str:
-    """Return the IP address of a socket name; empty when the peer was gone before it could be asked for."""
+    """Return the IP of a socket address; empty if the peer has already disconnected."""
     return str(plain_address(name[0])) if name else ""
 
 

@@ -1,7 +1,7 @@
-"""What supervisor and worker tell each other: one JSON object a line over a socket pair.
+"""The channel between the supervisor and a worker: JSON lines over a socket pair.
 
-The worker learns its settings here and not from its arguments, which everybody may read in the process list. When the
-line breaks, the other side is gone: a worker then stops as on SIGTERM.
+Settings are passed this way because command-line arguments are visible in the process list. If the channel closes, the
+worker shuts down as on SIGTERM.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ import os
 import socket
 from typing import Any
 
-#: Longest line; settings with many per-port values stay far below.
+#: Far larger than even settings with many per-port overrides.
 LINE_BYTES = 4 * 1024 * 1024
 
 
 class Control:
-    """One end of the line."""
+    """One end of the channel."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -25,13 +25,13 @@ class Control:
 
     @staticmethod
     def pair() -> tuple[int, int]:
-        """Return the descriptors of a new line's two ends."""
+        """Create a channel and return its two file descriptors."""
         ours, theirs = socket.socketpair()
         return ours.detach(), theirs.detach()
 
     @classmethod
     async def open(cls, fd: int) -> Control:
-        """Take over the descriptor *fd*, one end of a socket pair; no program that we start inherits it."""
+        """Take ownership of *fd*, one end of a socket pair, and make it non-inheritable."""
         sock = socket.socket(fileno=fd)
         sock.setblocking(False)
         os.set_inheritable(fd, False)
@@ -39,12 +39,12 @@ class Control:
         return cls(reader, writer)
 
     def send(self, **message: Any) -> None:
-        """Tell the other side; does nothing when it is gone."""
+        """Send a message; do nothing if the channel is closed."""
         if not self._writer.is_closing():
             self._writer.write(json.dumps(message).encode() + b"\n")
 
     async def receive(self) -> dict[str, Any] | None:
-        """Return what the other side says next, or ``None`` when it is gone."""
+        """Return the next message, or ``None`` if the channel is closed."""
         try:
             line = await self._reader.readline()
         except (OSError, ValueError):
@@ -55,5 +55,5 @@ class Control:
         return message
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the channel."""
         self._writer.close()

@@ -1,8 +1,7 @@
-"""The control socket of an instance: a question in JSON, one line, and its answer, one line; then it is over.
+"""An instance's control socket: one JSON request line and one response line per connection.
 
-A socket of the file system in ``run-directory``, for its owner (and root) alone. Whoever asks is bounded in size, time
-and number; what is asked is the answerer's to judge. A stale socket of a dead instance is replaced: the caller holds
-the instance's pid file.
+It is a Unix socket in ``run-directory``, accessible only to its owner and root. Requests are limited in size, duration
+and concurrency. A stale socket is replaced, which is safe because the caller holds the PID file.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-#: Longest question and answer.
 QUESTION_BYTES = 64 * 1024
 ANSWER_BYTES = 64 * 1024 * 1024
 TIMEOUT_S = 10.0
@@ -26,7 +24,7 @@ Answer = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 class ControlSocket:
-    """Answers questions until closed."""
+    """Serves control requests until closed."""
 
     def __init__(self, path: Path, answer: Answer) -> None:
         self._path = path
@@ -35,15 +33,11 @@ class ControlSocket:
         self._open = 0
 
     async def start(self) -> None:
-        """Listen.
-
-        Raises:
-            OSError: The socket cannot be made.
-        """
+        """Start listening. Raises ``OSError`` if the socket cannot be created."""
         self._server = await start_private_server(self._serve, self._path, limit=QUESTION_BYTES)
 
     async def close(self) -> None:
-        """Listen no more."""
+        """Stop listening and remove the socket."""
         if self._server is not None:
             self._server.close()
             self._path.unlink(missing_ok=True)
@@ -54,7 +48,7 @@ class ControlSocket:
             async with asyncio.timeout(TIMEOUT_S):
                 writer.write(await self._reply(reader) + b"\n")
                 await writer.drain()
-        except (OSError, TimeoutError):  # whoever asked is gone, or too slow
+        except (OSError, TimeoutError):  # the client disconnected or timed out
             pass
         finally:
             self._open -= 1
@@ -62,13 +56,13 @@ class ControlSocket:
 
     async def _reply(self, reader: asyncio.StreamReader) -> bytes:
         if self._open > MOST_AT_ONCE:
-            return _encode({"error": "too many questions at once"})
+            return _encode({"error": "too many concurrent requests"})
         try:
             question = json.loads(await reader.readline())
-        except ValueError:  # no JSON, or a line that is too long
-            return _encode({"error": "no question in JSON"})
+        except ValueError:  # invalid JSON or an overlong line
+            return _encode({"error": "the request is not a JSON object"})
         if not isinstance(question, dict):
-            return _encode({"error": "no question in JSON"})
+            return _encode({"error": "the request is not a JSON object"})
         return _encode(await self._answer(question))
 
 
@@ -89,7 +83,7 @@ async def start_private_server(
 
 @contextlib.contextmanager
 def short_path(path: Path) -> Iterator[str]:
-    """Name *path* in less than the 108 bytes that the address of a socket may have, however deep it lies."""
+    """Yield an alias for *path* that fits the 108-byte limit on Unix socket addresses."""
     folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{folder}/{path.name}"
@@ -102,11 +96,10 @@ def _encode(answer: dict[str, Any]) -> bytes:
 
 
 async def ask(path: Path, **question: Any) -> dict[str, Any]:
-    """
-    Ask the instance whose socket is *path*.
+    """Send a request to the control socket at *path* and return the response.
 
     Raises:
-        OSError: Nobody listens there, or gives no answer.
+        OSError: The instance is not running or gave no valid response.
     """
     try:
         async with asyncio.timeout(TIMEOUT_S):

@@ -1,13 +1,11 @@
-"""Rates and counts that all processes of an instance share, and that outlive any of them: tables in the run directory.
+"""Rate and count tables in the run directory, shared by all processes and surviving their restarts.
 
-A table holds 65,536 keys, whatever comes: in sets of eight, in which a new key takes the place of the one that was
-touched longest ago. A lock on the set keeps two processes from counting at once. One that is killed while it writes
-leaves an entry that is wrong for one key and for as long as it counts, nothing else; one that stands still there is
-waited for some milliseconds, then counted beside. What it forgets or miscounts lets somebody go early; it is for
-limits, not for accounts.
+Each table is an 8-way set-associative LRU with 65,536 entries and one lock per set. A process killed in mid-write
+corrupts at most one entry, and a stalled lock holder is bypassed after a few milliseconds. Errors only loosen a limit,
+so the tables suit rate limiting but not accounting.
 
-Time is ``uptime_s``: the same in every process, whatever is done to the wall clock. A table of an earlier boot is
-begun anew. One table per file in a process, see ``mtaq.net.shared_file``.
+Times come from ``uptime_s``, which is unaffected by wall clock changes. Tables from an earlier boot are reset. Open
+each file only once per process; see ``mtaq.net.shared_file``.
 """
 
 from __future__ import annotations
@@ -39,17 +37,17 @@ _PAYLOAD = _TAG_BYTES + _TOUCHED.size
 
 
 def uptime_s() -> float:
-    """Return the seconds since the host was started, suspension included."""
+    """Return the seconds since boot, including time suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def boot_id() -> bytes:
-    """Return a name of this boot of the host, 36 bytes."""
+    """Return the kernel's 36-byte boot ID."""
     return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
 
 
 class _Table:
-    """Keys and what is kept of each, *payload_bytes* that are zero at first."""
+    """A shared hash table of fixed-size payloads, which start as zeros."""
 
     def __init__(self, path: Path, kind: bytes, payload_bytes: int, boot: bytes) -> None:
         self._entry = _PAYLOAD + payload_bytes
@@ -60,10 +58,10 @@ class _Table:
         self._begin(_HEADER.pack(kind, boot), size)
 
     def change(self, key: bytes, now: float, work: Callable[[bytes], tuple[bytes, T]]) -> T:
-        """Let *work* make the new payload of *key*, and an answer, out of the old one."""
+        """Update *key* under lock. *transform* maps the old payload to the new payload and a return value."""
         number, tag = _place(key)
         start = _HEADER_BYTES + number * self._set
-        # Not granted when its holder stands still: one of two may then be lost.
+        # Fails if the holder is stalled; one of the two updates may then be lost.
         locked = self._file.lock(_HEADER_BYTES + number)
         try:
             found = self._file.memory[start : start + self._set]
@@ -86,11 +84,11 @@ class _Table:
         return self._empty if at is None else found[at + _PAYLOAD : at + self._entry]
 
     def close(self) -> None:
-        """Close the file; what it holds stays."""
+        """Close the file, keeping its contents."""
         self._file.close()
 
     def _begin(self, header: bytes, size: int) -> None:
-        """Empty a table of another kind, or of an earlier boot, before anybody of this one uses it."""
+        """Reset the table if it has a different type or is from an earlier boot."""
         locked = self._file.lock(0)
         try:
             if self._file.memory[: len(header)] != header:
@@ -113,13 +111,13 @@ class _Table:
 
 
 class RateTable:
-    """So many a minute for each key, see ``mtaq.limits.gcra``.
+    """Per-key rate limits; see ``mtaq.limits.gcra``.
 
     Args:
-        path: A file of its own in the run directory; made if missing.
+        path: A dedicated file in the run directory, created if missing.
 
     Raises:
-        OSError: It cannot be opened for writing, or there is no room for it.
+        OSError: The file is not writable, or the disk is full.
     """
 
     _DUE = struct.Struct("<Q")
@@ -128,16 +126,15 @@ class RateTable:
         self._table = _Table(path, b"rates\0\0\1", self._DUE.size, boot or boot_id())
 
     def take(self, key: bytes, *, per_minute: float, burst: int = 1, now: float) -> float:
-        """
-        Count one more for *key*, if it may go now.
+        """Count one event for *key* if the rate allows it.
 
         Args:
-            per_minute: Above 0.
-            burst: How many may go at once after a long silence.
-            now: ``uptime_s``.
+            per_minute: The rate, greater than 0.
+            burst: The number of events allowed at once after an idle period.
+            now: The current ``uptime_s``.
 
         Returns:
-            0 when it may; else the seconds until one may, and nothing was counted.
+            0 if the event was counted; otherwise the seconds to wait.
         """
 
         def work(old: bytes) -> tuple[bytes, int]:
@@ -147,22 +144,21 @@ class RateTable:
         return self._table.change(key, now, work) / 1e9
 
     def look(self, key: bytes, *, now: float) -> float:
-        """Return in how many seconds the line of *key* ends, or with a burst of 1 the next turn is; 0: at once."""
+        """Return the seconds until *key*'s backlog clears. With a burst of 1, this is the wait for the next slot."""
         due_ns: int = self._DUE.unpack(self._table.look_up(key))[0]
         return max(0.0, due_ns / 1e9 - now)
 
     def reserve(self, key: bytes, *, takes_s: float, not_before_s: float, within_s: float, now: float) -> float | None:
-        """
-        Reserve the next turn in the line of *key*, see ``mtaq.limits.gcra.next_place``.
+        """Reserve the next time slot for *key*; see ``mtaq.limits.gcra``.
 
         Args:
-            takes_s: How long its turn is.
-            not_before_s: Seconds from *now* before which it is of no use.
-            within_s: Seconds from *now* after which it is of no use either.
-            now: ``uptime_s``.
+            duration_s: The length of the slot.
+            not_before_s: The earliest acceptable start, relative to *now*.
+            within_s: The latest acceptable start, relative to *now*.
+            now: The current ``uptime_s``.
 
         Returns:
-            Seconds from *now* until it; ``None`` when there is none in time, and nothing was reserved.
+            The seconds until the slot, or ``None`` if none is available in time.
         """
 
         def work(old: bytes) -> tuple[bytes, float | None]:
@@ -180,18 +176,18 @@ class RateTable:
         return self._table.change(key, now, work)
 
     def close(self) -> None:
-        """Close the file; what it holds stays."""
+        """Close the file, keeping its contents."""
         self._table.close()
 
 
 class CountTable:
-    """How many in the last *window_s* seconds for each key, see ``mtaq.limits.window``.
+    """Per-key counts over a sliding window of *window_s* seconds; see ``mtaq.limits.window``.
 
     Args:
-        path: A file of its own in the run directory; made if missing. All users give it the same window.
+        path: A dedicated file in the run directory, created if missing. All processes must use the same window.
 
     Raises:
-        OSError: It cannot be opened for writing, or there is no room for it.
+        OSError: The file is not writable, or the disk is full.
     """
 
     _WINDOW = struct.Struct(f"<Q{PARTS}I")
@@ -202,11 +198,10 @@ class CountTable:
         self._table = _Table(path, kind, self._WINDOW.size, boot or boot_id())
 
     def take(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
-        """
-        Count *count* more for *key*, if that are no more than *limit* together, or if they are alone.
+        """Add *count* for *key* if the total stays within *limit* or the window is empty.
 
         Returns:
-            0 when they were counted; else the seconds until there is room, and nothing was counted.
+            0 if it was added; otherwise the seconds to wait.
         """
 
         def work(old: bytes) -> tuple[bytes, int]:
@@ -217,11 +212,11 @@ class CountTable:
         return self._seconds(self._table.change(key, now, work), now)
 
     def look(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
-        """Return what ``take`` would, and count nothing."""
+        """Like ``acquire``, but without counting."""
         return self._seconds(self._window(self._table.look_up(key), now).parts_until_room(limit, count), now)
 
     def add(self, key: bytes, *, now: float) -> int:
-        """Count one more for *key*; return how many there were with it."""
+        """Increment the count for *key* and return the new total."""
 
         def work(old: bytes) -> tuple[bytes, int]:
             window = self._window(old, now).with_more()
@@ -230,11 +225,11 @@ class CountTable:
         return self._table.change(key, now, work)
 
     def count(self, key: bytes, *, now: float) -> int:
-        """Return how many there were for *key*."""
+        """Return the count for *key* in the current window."""
         return self._window(self._table.look_up(key), now).total
 
     def close(self) -> None:
-        """Close the file; what it holds stays."""
+        """Close the file, keeping its contents."""
         self._table.close()
 
     def _seconds(self, parts: int, now: float) -> float:
@@ -271,7 +266,7 @@ class TallyTable:
         self._table = _Table(path, kind, self._COUNT.size, any_boot)
 
     def take(self, key: bytes, *, limit: int) -> bool:
-        """Count one more for *key*, if there were fewer than *limit*; were there?"""
+        """Increment the total for *key* if it is below *limit*; return whether it was incremented."""
 
         def work(old: bytes) -> tuple[bytes, bool]:
             count = self._COUNT.unpack(old)[0]
@@ -280,11 +275,11 @@ class TallyTable:
         return self._table.change(key, time.time(), work)  # by uptime, keys from before a reboot would look newest
 
     def count(self, key: bytes) -> int:
-        """Return how many there were."""
+        """Return the total for *key*."""
         return int(self._COUNT.unpack(self._table.look_up(key))[0])
 
     def close(self) -> None:
-        """Close the file; what it holds stays."""
+        """Close the file, keeping its contents."""
         self._table.close()
 
 

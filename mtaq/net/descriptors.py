@@ -1,4 +1,4 @@
-"""Descriptors that Linux has and not every Python can open: Conda builds its own for older systems."""
+"""``memfd_create`` and ``pidfd_open``, with fallbacks for Python builds that lack them, such as Conda's."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import ctypes
 import os
 from typing import BinaryIO
 
-#: The same number on every architecture; ``syscall(2)`` is asked because glibc has no name for it before 2.36.
+#: The syscall number on all architectures. glibc has no wrapper before 2.36.
 _PIDFD_OPEN = 434
 _CLOEXEC = 1
 
 
 def memory_file(name: str) -> BinaryIO:
-    """Return an empty file that is in memory alone, unbuffered; *name* is what ``/proc`` calls it."""
+    """Return an empty, unbuffered in-memory file. *name* appears in ``/proc``."""
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create(name)
     else:
@@ -21,7 +21,7 @@ def memory_file(name: str) -> BinaryIO:
 
 
 def process_descriptor(pid: int) -> int:
-    """Return what can be read from once the process has ended. Raises OSError when there is none."""
+    """Return a descriptor that becomes readable when the process exits. Raises OSError if it does not exist."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _checked(_c_library().syscall(_PIDFD_OPEN, pid, 0))

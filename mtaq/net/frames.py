@@ -1,6 +1,7 @@
-"""How numbers get from each process to the console: one JSON line a second over a socket in ``run-directory``.
+"""Stream live statistics from each process to the console: one JSON line per second over a Unix socket.
 
-The relay never waits. Without a console it neither counts nor connects; a console that reads too slowly loses frames.
+The relay never blocks on this. It counts nothing unless a console is connected, and drops frames if the console is
+slow.
 """
 
 from __future__ import annotations
@@ -21,20 +22,20 @@ from mtaq.telemetry.tally import Tally
 
 SOCKET = "console.sock"
 
-#: Longest frame that is read, and the most that waits for a console before frames are dropped.
+#: The maximum frame size, and the write buffer size beyond which frames are dropped.
 FRAME_BYTES = 4 << 20
 
 Frame = dict[str, Any]
-"""``node``, ``process``, ``pid``, ``at`` in seconds, what ``Tally.take`` returns, what the process says of itself."""
+"""``node``, ``process``, ``pid`` and ``at`` (seconds), plus ``Tally.drain`` and the process's status fields."""
 
 
 async def hand_on(events: EventLog, folder: Path, process: str, about: Callable[[], dict[str, Any]] = dict) -> None:
-    """Hand on what *events* count, for as long as this runs.
+    """Send the event counts to the console every second, until cancelled.
 
     Args:
-        folder: The ``run-directory``.
-        process: Its name in the instance, such as ``deliver 1``.
-        about: Asked for what else a frame says.
+        directory: The ``run-directory``.
+        process: The process name, such as ``deliver 1``.
+        get_status: Returns additional fields for each frame.
     """
     path = folder / SOCKET
     writer: asyncio.StreamWriter | None = None
@@ -64,32 +65,28 @@ async def _connected(path: Path) -> asyncio.StreamWriter | None:
                 reader, writer = await asyncio.open_unix_connection(short)
     except (OSError, TimeoutError):
         return None
-    reader.feed_eof()  # nothing is said to us
+    reader.feed_eof()  # the console never replies
     return writer
 
 
 class FrameServer:
-    """Takes the frames of all processes of an instance; one such server at a time."""
+    """Receives frames from all processes of an instance. Only one can run at a time."""
 
     def __init__(self, folder: Path, take: Callable[[Frame], None]) -> None:
-        """*take* gets each frame; *folder* is the ``run-directory``."""
+        """Pass each frame to *on_frame*. *directory* is the ``run-directory``."""
         self._path = folder / SOCKET
         self._take = take
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen.
-
-        Raises:
-            OSError: The socket cannot be made, or another console has it.
-        """
+        """Start listening. Raises ``OSError`` if the socket cannot be created or another console is using it."""
         if (other := await _connected(self._path)) is not None:
             other.close()
-            raise OSError(f"another console of this instance runs: it answers at {self._path}")
+            raise OSError(f"another console is already running for this instance, listening on {self._path}")
         self._server = await start_private_server(self._serve, self._path, limit=FRAME_BYTES)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Stop listening and remove the socket."""
         if self._server is not None:
             self._server.close()
             self._path.unlink(missing_ok=True)
@@ -97,11 +94,11 @@ class FrameServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while line := await reader.readline():
-                with contextlib.suppress(orjson.JSONDecodeError):  # cut, because the process died
+                with contextlib.suppress(orjson.JSONDecodeError):  # truncated because the process died
                     self._take(orjson.loads(line))
-        except (OSError, ValueError):  # gone, or a line that is too long
+        except (OSError, ValueError):  # disconnected, or an overlong line
             pass
-        except asyncio.CancelledError:  # the loop ends; the library would report that
+        except asyncio.CancelledError:  # shutting down; asyncio would log this as an error
             pass
         finally:
             writer.close()

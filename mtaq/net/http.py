@@ -1,8 +1,7 @@
-"""One HTTP/1.1 request to a server that the operator named, and its response (RFC 9112).
+"""A minimal HTTP/1.1 client based on h11 (RFC 9112).
 
-Small on purpose: a connection per request, no redirects, no cookies, no compression, no proxies. Whatever the server
-does is bounded in bytes and time; everything that goes wrong is an ``OSError``. What a status means is the caller's
-to decide. What is HTTP and what is not is decided by h11.
+It uses one connection per request, with no redirects, cookies, compression or proxies. Responses are limited in size
+and time, and all network failures raise ``OSError``.
 """
 
 from __future__ import annotations
@@ -26,18 +25,17 @@ _MAX_INTERIM_RESPONSES = 10
 
 
 class BadResponse(OSError):
-    """The server's response is not HTTP, or larger than wanted."""
+    """The response is malformed or too large."""
 
 
 @dataclass(frozen=True)
 class HttpResponse:
-    """
-    What the server answered.
+    """An HTTP response.
 
     Attributes:
-        status: Three digits, 200 or more.
-        headers: By lower-case name; of a repeated field the values are joined by ``, ``.
-        body: Decoded from chunks; not longer than was allowed.
+        status: The final status code, 200 or higher.
+        headers: Keyed by lowercase name; repeated headers are joined with ``, ``.
+        body: The body, with chunked encoding removed.
     """
 
     status: int
@@ -56,20 +54,19 @@ async def request(
     verify: bool | ssl.SSLContext = True,
     address: str | None = None,
 ) -> HttpResponse:
-    """
-    Send one request and read its response.
+    """Send one request and read its response.
 
     Args:
-        url: ``http://`` or ``https://``; a name and password in it become Basic credentials (RFC 7617).
-        headers: Beside those that every request has (Host, Content-Length, Connection, User-Agent, Accept-Encoding).
-        timeout_s: For all of it.
-        max_response_bytes: Longest body taken.
-        verify: Whether the certificate must be valid for the host; or a context that says so.
-        address: IP address to connect to instead of looking up the host.
+        url: An HTTP(S) URL. Credentials in it are sent with Basic authentication (RFC 7617).
+        headers: Added to Host, Content-Length, Connection, User-Agent and Accept-Encoding.
+        timeout_s: The total timeout.
+        max_response_bytes: The maximum body size.
+        verify: Whether to verify the certificate, or a TLS context to use.
+        address: An IP address to connect to instead of resolving the host.
 
     Raises:
-        OSError: No connection, no valid certificate, no response in time, or one that is not HTTP or too large.
-        ValueError: *url* or *headers* cannot be sent.
+        OSError: The connection or TLS failed, the request timed out, or the response is malformed or too large.
+        ValueError: *url* or *headers* is invalid.
     """
     parts = urlsplit(url)
     if parts.scheme not in _DEFAULT_PORTS or not parts.hostname:
@@ -109,7 +106,7 @@ def _message(http: h11.Connection, method: str, parts: SplitResult, headers: Map
         head = http.send(h11.Request(method=method, target=target, headers=lines))
         return (head or b"") + (http.send(h11.Data(data=body)) or b"") + (http.send(h11.EndOfMessage()) or b"")
     except (h11.LocalProtocolError, UnicodeEncodeError) as error:
-        raise ValueError(f"a URL or header field that cannot be sent: {error}") from error
+        raise ValueError(f"invalid URL or header: {error}") from error
 
 
 def basic(user: str, password: str) -> str:
@@ -118,12 +115,11 @@ def basic(user: str, password: str) -> str:
 
 
 async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, max_bytes: int) -> HttpResponse:
-    """
-    Read the response to what was sent by *http*; interim ones before it are skipped (RFC 9110 §15.2).
+    """Read the final response, skipping interim ones (RFC 9110 §15.2).
 
     Raises:
-        BadResponse: Not HTTP, cut off, or a body of more than *max_bytes*.
-        OSError: The connection broke.
+        BadResponse: The response is malformed, truncated or larger than *max_bytes*.
+        OSError: The connection failed.
     """
     head: h11.Response | None = None
     body = bytearray()
@@ -135,17 +131,17 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
                 http.receive_data(await reader.read(_MAX_HEADER_BYTES))
                 continue
         except h11.RemoteProtocolError as error:
-            raise BadResponse(f"not a response in HTTP/1.1: {error}") from error
+            raise BadResponse(f"invalid HTTP/1.1 response: {error}") from error
         if isinstance(event, h11.Response):
             head = event
         elif isinstance(event, h11.Data):
             body += event.data
             if len(body) > max_bytes:
-                raise BadResponse(f"a response of more than {max_bytes} bytes")
+                raise BadResponse(f"the response has more than {max_bytes} bytes")
         elif isinstance(event, h11.EndOfMessage) and head is not None:
             return HttpResponse(head.status_code, _joined(head), bytes(body))
         elif interim == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
-            raise BadResponse("no response that is the last")
+            raise BadResponse("no final HTTP response")
         else:
             interim += 1
 

@@ -1,7 +1,7 @@
-"""Listening sockets: bound once, before privileges are dropped, and handed down to the processes that accept.
+"""Listening sockets, bound before privileges are dropped and inherited by the workers.
 
-They listen only once somebody can serve: until then clients are refused, and go elsewhere or come again. Raises
-``OSError`` with a sentence for the operator; after an error nothing is left open.
+Listening starts only when a worker is ready; until then, clients are refused and retry or use another MX. Failures
+raise ``OSError`` with a message for the operator, and leave no sockets open.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-#: Where "all addresses" is: not a mistake but the default, who may connect is `smtp-range`'s business.
+#: Binding to all interfaces is the intended default; `smtp-range` controls access.
 ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - see above
 #: Connections the kernel holds until they are accepted; it caps this at ``net.core.somaxconn``.
 BACKLOG = 1024
 
 
 class _QuickSocket(socket.socket):
-    """Has family and type as numbers: ``socket`` makes an enumeration of them five times for each client."""
+    """A socket with integer family and type, which avoids five enum conversions per accepted connection."""
 
     family: Any = socket.SocketType.family
     type: Any = socket.SocketType.type
@@ -33,11 +33,11 @@ class _QuickSocket(socket.socket):
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """One socket to listen on.
+    """A listening socket.
 
     Attributes:
-        ip: Address it is bound to; ``0.0.0.0`` or ``::`` for all of a family.
-        implicit_tls: TLS from the first byte (RFC 8314 §3.3).
+        ip: The bound address; ``0.0.0.0`` or ``::`` for all interfaces.
+        implicit_tls: Whether connections start with a TLS handshake (RFC 8314 §3.3).
     """
 
     sock: socket.socket
@@ -47,12 +47,7 @@ class Listener:
 
     @classmethod
     def from_fd(cls, fd: int, *, implicit_tls: bool = False) -> Self:
-        """
-        Take over the inherited socket *fd*; no program that we start inherits it in turn.
-
-        Raises:
-            OSError: It is not a socket.
-        """
+        """Adopt the inherited socket *fd* and make it non-inheritable. Raises ``OSError`` if it is not a socket."""
         sock = _QuickSocket(fileno=fd)
         sock.set_inheritable(False)
         return cls._of(sock, implicit_tls)
@@ -64,11 +59,10 @@ class Listener:
         return cls(sock, name[0], name[1], implicit_tls)
 
     def listen(self) -> None:
-        """
-        Let clients connect; does nothing when another process that holds the socket has done so.
+        """Start listening; harmless if another process sharing the socket already has.
 
         Raises:
-            OSError: Somebody else listens there by now; says where.
+            OSError: Another program has taken the address.
         """
         try:
             self.sock.listen(BACKLOG)
@@ -80,12 +74,7 @@ class Listener:
 
 
 def listen(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False) -> list[Listener]:
-    """
-    As ``bind``, and listen at once.
-
-    Raises:
-        OSError: A port is in use or not ours to take; says which one.
-    """
+    """Like ``bind``, but start listening immediately."""
     listeners = bind(ips, ports, implicit_tls=implicit_tls)
     try:
         for listener in listeners:
@@ -98,14 +87,13 @@ def listen(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = Fal
 
 
 def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False) -> list[Listener]:
-    """
-    Take every one of *ports* of every one of *ips*; of all addresses when *ips* is empty.
+    """Bind each of *ports* on each of *ips*, or on all interfaces if *ips* is empty.
 
-    "All" is a socket for IPv4 and one for IPv6, each for its own family, so that an IPv4 client is never seen under a
-    mapped IPv6 address. A host without IPv6 gets the first alone.
+    IPv4 and IPv6 get separate sockets, so IPv4 clients never appear with mapped addresses. The IPv6 wildcard is skipped
+    on hosts without IPv6.
 
     Raises:
-        OSError: A port is in use or not ours to take; says which one.
+        OSError: A port is in use, or permission is denied.
     """
     listeners: list[Listener] = []
     try:

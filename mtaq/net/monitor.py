@@ -1,7 +1,7 @@
-"""``metrics-port``: a few pages over HTTP for those who watch: ``/metrics``, ``/live``, ``/ready``.
+"""The HTTP server on ``metrics-port``, for ``/metrics``, ``/live`` and ``/ready``.
 
-Answers from a thread of its own, so that a slow reader slows nothing else. Knows only GET and its pages. A visitor that
-goes away is no event; a page that cannot be made is answered 500.
+It runs in its own thread, so slow clients cannot delay anything else. Only GET is supported. Disconnects are ignored,
+and a failing page returns 500.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 
 class WebPage(NamedTuple):
-    """What a path answers."""
+    """An HTTP response."""
 
     status: int
     content_type: str
@@ -44,11 +44,11 @@ class Monitor:
 
     @property
     def port(self) -> int:
-        """The port; of use when 0 was asked for."""
+        """The bound port; useful after requesting port 0."""
         return int(self._server.server_address[1])
 
     def close(self) -> None:
-        """Stop answering."""
+        """Stop the server."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
@@ -58,11 +58,11 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def server_bind(self) -> None:
-        """Bind only: HTTPServer would ask DNS for a name that nobody needs."""
+        """Bind without HTTPServer's unnecessary reverse DNS lookup."""
         TCPServer.server_bind(self)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Say nothing of visitors that went away."""
+        """Ignore client disconnects."""
         if not isinstance(sys.exc_info()[1], OSError):
             super().handle_error(request, client_address)
 
@@ -73,7 +73,7 @@ class _Server6(_Server):
 
 class _Handler(BaseHTTPRequestHandler):
     pages: Mapping[str, Callable[[], WebPage]]
-    timeout = 10  # seconds a client may take to say what it wants
+    timeout = 10  # request timeout, in seconds
     server_version = "mtaq"
     sys_version = ""
 
@@ -81,7 +81,7 @@ class _Handler(BaseHTTPRequestHandler):
         page = self.pages.get(self.path.partition("?")[0], _no_such_page)
         try:
             answer = page()
-        except OSError:  # the numbers of a worker that just ended, taken away while they were read
+        except OSError:  # an exited worker's metrics file was removed during the read
             answer = WebPage(HTTPStatus.INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", b"try again\n")
         self.send_response(answer.status)
         self.send_header("Content-Type", answer.content_type)
@@ -90,8 +90,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(answer.body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Visits are not logged."""
+        """Disable access logging."""
 
 
 def _no_such_page() -> WebPage:
-    return WebPage(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"no such page\n")
+    return WebPage(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"not found\n")

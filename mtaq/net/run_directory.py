@@ -60,7 +60,7 @@ def register_supervisor(run_directory: Path, command: str) -> Iterator[str]:
         if descriptor is not None:
             break
         if command == "run":
-            raise OSError(errno.EAGAIN, f"another instance runs: it holds {path}")
+            raise OSError(errno.EAGAIN, f"another instance is running: it holds {path}")
     assert descriptor is not None
     try:
         os.ftruncate(descriptor, 0)

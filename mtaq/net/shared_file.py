@@ -1,12 +1,12 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""A small file that all processes of an instance map into memory, with locks on single bytes of it.
+"""A memory-mapped file shared by an instance's processes, with byte-range locks.
 
-What is written lives in the page cache, so it survives its writer and is never waited for. A lock is a POSIX record
-lock (fcntl(2)): the kernel frees it in the moment its process dies, whatever killed it. The byte that is locked need
-not exist. Space is reserved when the file is opened: a full file system is an error then, and not a crash later.
+Writes go to the page cache, so they never block and outlive the writer. The kernel releases the POSIX record locks
+(fcntl(2)) when a process dies. A locked byte need not exist. Space is preallocated, so a full disk causes an error on
+open rather than a crash later.
 
-POSIX locks belong to the process, with two consequences: they never conflict inside it; and closing *any* descriptor
-of the file gives all of them up, so a process opens a file once, and nothing else in it opens that file.
+POSIX locks are per process: they never conflict within one, and closing *any* descriptor of the file releases them all.
+Each process must therefore open the file only once.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-#: How long ``lock`` insists. Whoever holds a lock does so for microseconds; longer only if it was stopped meanwhile.
+#: Retry limits for ``lock``. Locks are held for microseconds unless the holder is suspended.
 LOCK_TRIES: Final = 50
 LOCK_PAUSE_S: Final = 0.0002
 
-#: ``struct flock`` as the 64-bit calls take it: type, whence, start, length, pid.
+#: The 64-bit ``struct flock``: type, whence, start, length, pid.
 _FLOCK: Final = struct.Struct("@hhqqi")
 
 
 class SharedFile:
-    """A file of *size* bytes, zero where nothing was written. For one thread.
+    """A zero-initialized shared file of *size* bytes. Not thread-safe.
 
     Args:
-        path: Made if missing, readable by its owner alone; never shrunk.
-        used: The parts that will be written, as offset and length.
+        path: Created with owner-only permissions if missing; never shrunk.
+        used_ranges: The ``(offset, length)`` ranges to preallocate.
 
     Attributes:
-        memory: The file's content.
+        memory: The mapped contents.
 
     Raises:
-        OSError: It cannot be opened for writing, or there is no room for it.
+        OSError: The file is not writable, or the disk is full.
     """
 
     def __init__(self, path: Path, size: int, *, used: Iterable[tuple[int, int]]) -> None:
@@ -55,7 +55,7 @@ class SharedFile:
             raise OSError(error.errno, error.strerror, str(path)) from error
 
     def try_lock(self, offset: int) -> bool:
-        """Lock the byte at *offset* unless another process has it. What this one holds it gets again."""
+        """Try to lock the byte at *offset*. Also succeeds if this process already holds it."""
         try:
             fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
         except (BlockingIOError, PermissionError):  # EAGAIN or EACCES: another process has it
@@ -63,24 +63,24 @@ class SharedFile:
         return True
 
     def lock(self, offset: int) -> bool:
-        """Lock the byte at *offset*, waiting some 10 ms at most for whoever has it; was it granted?"""
+        """Lock the byte at *offset*, waiting up to about 10 ms; return whether it was acquired."""
         for _ in range(LOCK_TRIES):
             if self.try_lock(offset):
                 return True
-            time.sleep(LOCK_PAUSE_S)  # of the event loop, too: its holder is about to let go
+            time.sleep(LOCK_PAUSE_S)  # blocks the event loop, but only briefly
         return False
 
     def unlock(self, offset: int) -> None:
-        """Free the byte at *offset*."""
+        """Unlock the byte at *offset*."""
         fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, offset)
 
     def is_locked(self, offset: int) -> bool:
-        """Does another process hold the byte at *offset*?"""
+        """Return whether another process has locked the byte at *offset*."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
         return bool(_FLOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, asked))[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
-        """Free all locks. May be called twice."""
+        """Close the file, releasing all locks. Idempotent."""
         if self.fd >= 0:
             self.memory.close()
             os.close(self.fd)

@@ -1,15 +1,14 @@
-"""Caps on connections that hold exactly across the processes of an instance, and survive the death of any of them.
+"""Exact, crash-safe connection limits shared by an instance's processes.
 
-There is a slot for each connection that the instance may have, reception and delivery together, and a process has it
-while it holds the lock on its byte: the kernel frees the slots of a process in the moment it dies. A side with a cap
-below the total takes one of its own slots as well. No server, and no counter that could be wrong after a crash.
+Each allowed connection, inbound or outbound, has a slot. A process holds a slot by locking its byte, so the kernel
+frees it when the process dies and no counter can drift. A direction with its own lower limit also needs a slot from its
+own pool.
 
-Locks decide; finding is helped by notes in the same file, so that a full table costs a look and not a system call for
-each slot. The note of a slot is the seat of its process, a lock that is held as long as the process lives: the slots
-of a dead process are found by its seat. A second note says which client has the slot, or whatever else has a cap of its
-own (a site, for delivery), to be counted for that.
+The locks are authoritative, but hints in the same file avoid a system call per slot. Each slot is marked with an owner
+ID, whose lock the process holds for life, so dead processes' slots can be found. Each slot is also tagged with its
+client or site, for per-client and per-site limits.
 
-One ``Slots`` per file in a process, see ``mtaq.net.shared_file``.
+Open the file only once per process; see ``mtaq.net.shared_file``.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ Side = Literal["in", "out"]
 #: The file in the run directory.
 SLOTS = "slots"
 
-#: Room for so many slots of a kind; places do not depend on the caps, so processes with other caps do no harm.
+#: The capacity of each pool. The layout is fixed, so processes with different limits can share the file.
 MOST = 1 << 20
 
 _TOTAL = 0
@@ -40,32 +39,32 @@ _CLIENTS = 4 * MOST
 _CLIENT_BYTES = 8
 _SIZE = _CLIENTS + _CLIENT_BYTES * MOST
 _NOBODY = bytes(_CLIENT_BYTES)
-#: No byte of a client's note is zero, nor like zero to the bloom filter of ``bytes.count`` (six bits): over a table
-#: that is mostly empty it is ten times as fast then.
+#: Keeps the low six bits of every tag byte nonzero. The bloom filter in ``bytes.count`` then scans a mostly empty table
+#: ten times faster.
 _NEVER_ZERO = int.from_bytes(b"\x01" * _CLIENT_BYTES, "big")
 
-#: Locks on bytes that do not exist: seats, and what serializes the claims of a client.
+#: Lock offsets beyond the end of the file, for owner IDs and for serializing a client's claims.
 _SEATS = 1 << 40
 _CLAIMS = 1 << 41
 _CLAIM_LOCKS = 1021
 
 _FREE = 0
 _FREE_MARK = bytes((_FREE,))
-#: The seat of all who come when the others are taken; nothing is known of them, and each of their slots is tried.
+#: Shared by processes that find all IDs taken. Their slots have to be probed individually.
 _CROWD = 255
 
 
 class Slots:
-    """One side's view of the slots.
+    """The connection slots, as used by one direction.
 
     Args:
-        path: A file of its own in the run directory; created when missing.
-        total: Connections of both sides, 1 to 1,000,000; the same in every process.
-        side: Whose connections these are.
-        cap: Of this side; ``None`` when it may use all.
+        path: A dedicated file in the run directory, created if missing.
+        total: The limit for both directions, 1 to 1,000,000; the same in every process.
+        side: Inbound or outbound.
+        cap: The limit for this direction; ``None`` to allow the total.
 
     Raises:
-        OSError: The file cannot be opened for writing, or there is no room for it.
+        OSError: The file is not writable, or the disk is full.
     """
 
     def __init__(self, path: Path, total: int, *, side: Side = "in", cap: int | None = None) -> None:
@@ -81,11 +80,11 @@ class Slots:
 
     @property
     def taken(self) -> int:
-        """Slots that this process holds."""
+        """The number of slots that this process holds."""
         return len(self._all.held)
 
     def take(self) -> int | None:
-        """Take a slot; ``None`` when the total or the side's cap is reached."""
+        """Acquire a slot; return ``None`` if a limit has been reached."""
         if self._side is None:
             return self._all.take()
         of_side = self._side.take()
@@ -99,7 +98,7 @@ class Slots:
         return slot
 
     def release(self, slot: int) -> None:
-        """Give *slot* back. A slot that this process does not hold is left alone."""
+        """Release *slot*, if this process holds it."""
         if slot not in self._all.held:
             return
         self._note(slot, _NOBODY)
@@ -108,40 +107,35 @@ class Slots:
             self._side.release(self._of_side.pop(slot))
 
     def claim(self, slot: int, client_ip: str, cap: int) -> bool:
-        """
-        Note that *slot*, which this process holds, is for a client, unless the client then had more than *cap*.
+        """Assign a held *slot* to a client, unless that exceeds the client's limit.
 
         Args:
             client_ip: An IPv6 /64 is one client; IPv4-mapped IPv6 counts as IPv4.
-            cap: Slots that it may have, over all processes.
+            cap: The client's limit across all processes.
 
         Returns:
-            False when it has as many already; *slot* does not count for it then, and is still held.
+            False if the client is at its limit. The slot is then still held, but unassigned.
         """
         return self._claim(slot, _note_of(client_key(client_ip)), cap)
 
     def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
-        """Note that *slot*, which this process holds, is for *counter*, unless that then had more than *cap*.
-
-        Args:
-            counter: Not 8 bytes, which would be a client.
-        """
+        """Like ``claim``, for an arbitrary *counter* key. It must not be 8 bytes long, which denotes a client."""
         return self._claim(slot, _note_of(counter), cap)
 
     def _claim(self, slot: int, key: bytes, cap: int) -> bool:
         assert slot in self._all.held
-        # Of some who come at once the last to write its note counts them all: those who find room are never too many.
-        # (Between note and count lie hundreds of stores: no processor still keeps the note to itself.)
+        # Tag first, then count: the last concurrent writer sees all tags, so the limit is never exceeded. Hundreds of
+        # stores separate the two steps, so the tag has left the CPU's store buffer.
         self._note(slot, key)
         marks = self._all.marks()
-        if len(marks) - marks.count(_FREE) <= cap:  # all clients together have no more
+        if len(marks) - marks.count(_FREE) <= cap:  # fast path: even the total is within the limit
             return True
         return self._clients().count(key) <= cap or self._claim_in_turn(slot, key, cap)
 
     def _claim_in_turn(self, slot: int, key: bytes, cap: int) -> bool:
-        """Decide on a *slot* that is noted and seems one too many; one after the other, lest all be refused."""
+        """Recheck an apparently excess claim under a lock, so that concurrent claims are not all rejected."""
         lock = _CLAIMS + int.from_bytes(key, "big") % _CLAIM_LOCKS
-        # Not granted only when its holder stands still: then two who come at once may both be refused, never admitted.
+        # Fails only if the holder is stalled. Concurrent claims may then both be rejected, but never both admitted.
         locked = self._file.lock(lock)
         try:
             within = self._clients().count(key) <= cap or self._count(key) <= cap
@@ -153,11 +147,11 @@ class Slots:
                 self._file.unlock(lock)
 
     def claimed(self, counter: bytes) -> int:
-        """Return how many slots are for *counter*, over all processes."""
+        """Return the number of slots assigned to *counter* across all processes."""
         return self._count(_note_of(counter))
 
     def in_use(self, side: Side | None = None) -> int:
-        """Return how many slots are taken, over all processes; those of a *side* are counted when it has a cap."""
+        """Return the number of slots in use across all processes. A *side* is tracked only if it has its own limit."""
         base = _TOTAL if side is None else _SIDES[side]
         row = _Row(self._file, self._seats, base, (self._clients_end - _CLIENTS) // _CLIENT_BYTES)
         marks = row.marks()
@@ -165,7 +159,7 @@ class Slots:
         return sum(map(marks.count, self._seats.living(marks))) + sum(map(row.is_taken, uncertain))
 
     def close(self) -> None:
-        """Give all slots back."""
+        """Release all slots and close the file."""
         for slot in list(self._all.held):
             self.release(slot)
         self._file.close()
@@ -178,7 +172,7 @@ class Slots:
         self._file.memory[at : at + _CLIENT_BYTES] = key
 
     def _count(self, key: bytes) -> int:
-        """Count the slots of a client without what killed processes left; two neighbours' halves are no key."""
+        """Count a client's slots exactly, ignoring dead processes and matches that span two tags."""
         clients, marks = self._clients(), self._all.marks()
         living = self._seats.living(marks)
         found, at = 0, clients.find(key)
@@ -190,10 +184,10 @@ class Slots:
 
 
 class _Seats:
-    """Which processes live: each holds the lock of a seat, and marks what it takes with the seat's number.
+    """Tracks live processes. Each one locks an owner ID and marks its slots with it.
 
     Attributes:
-        mine: This process's seat.
+        own_id: This process's owner ID.
     """
 
     def __init__(self, file: SharedFile) -> None:
@@ -204,7 +198,7 @@ class _Seats:
             self._tidy_up()
 
     def living(self, marks: bytes) -> set[int]:
-        """Return the seats in *marks* whose process lives for sure, one system call each."""
+        """Return the owner IDs in *marks* that are definitely alive, at one system call each."""
         self._known = {seat for seat in self._known if self._lives(seat)}
         for seat in self._others(marks):
             if self._lives(seat):
@@ -212,7 +206,7 @@ class _Seats:
         return self._known
 
     def uncertain(self, marks: bytes) -> list[int]:
-        """Return the seats in *marks* of which that cannot be said."""
+        """Return the owner IDs in *marks* that are not known to be alive."""
         self.living(marks)
         return list(self._others(marks))
 
@@ -226,21 +220,21 @@ class _Seats:
         return seat != _CROWD and (seat == self.mine or self._file.is_locked(_SEATS + seat))
 
     def _tidy_up(self) -> None:
-        """Take away the marks of whoever had the seat before."""
+        """Clear the marks left by the previous holder of this owner ID."""
         memory, marks = self._file.memory, os.pread(self._file.fd, _MARKS_END, 0)
         at = marks.find(self.mine)
         while at >= 0:
-            if self._file.try_lock(at):  # else somebody is just taking it
+            if self._file.try_lock(at):  # otherwise another process is acquiring it
                 memory[at] = _FREE
                 self._file.unlock(at)
             at = marks.find(self.mine, at + 1)
 
 
 class _Row:
-    """Slots of one kind.
+    """A pool of slots: total, inbound or outbound.
 
     Attributes:
-        held: Those of this process.
+        held: The slots held by this process.
     """
 
     def __init__(self, file: SharedFile, seats: _Seats, base: int, count: int) -> None:
@@ -253,15 +247,15 @@ class _Row:
         self._next = os.getpid() * 0x9E3779B1 % count if count else 0
 
     def marks(self) -> bytes:
-        """Return the seat of each slot's process, 0 for a free one."""
+        """Return each slot's owner ID, or 0 if it is free."""
         return self._file.memory[self._base : self._base + self._count]
 
     def is_taken(self, slot: int) -> bool:
-        """Does a living process hold *slot*?"""
+        """Return whether a live process holds *slot*."""
         return slot in self.held or self._file.is_locked(self._base + slot)
 
     def take(self) -> int | None:
-        """Take a free one, or one whose process is gone."""
+        """Acquire a slot that is free or whose owner has died."""
         end = self._base + self._count
         likely = self._file.memory.find(_FREE_MARK, self._base + self._next, end) - self._base
         if likely >= 0 and self._take(likely):
@@ -269,14 +263,14 @@ class _Row:
         return next((slot for slot in self._candidates(self.marks()) if self._take(slot)), None)
 
     def _take(self, slot: int) -> bool:
-        # A process gets its own lock again.
+        # try_lock also succeeds for this process's own locks.
         if slot in self.held or not self._file.try_lock(self._base + slot):
             return False
         self._mark(slot)
         return True
 
     def release(self, slot: int) -> None:
-        """Give back one that is held."""
+        """Release a held slot."""
         self.held.discard(slot)
         self._file.memory[self._base + slot] = _FREE
         self._file.unlock(self._base + slot)
@@ -284,7 +278,7 @@ class _Row:
 
     def _mark(self, slot: int) -> None:
         memory = self._file.memory
-        if self._base == _TOTAL:  # a dead process's client must not seem to be this one's
+        if self._base == _TOTAL:  # clear any tag left by a dead process
             memory[_CLIENTS + _CLIENT_BYTES * slot : _CLIENTS + _CLIENT_BYTES * (slot + 1)] = _NOBODY
         memory[self._base + slot] = self._seats.mine
         self.held.add(slot)
@@ -311,7 +305,7 @@ def _find_all(marks: bytes, mark: int, start: int, end: int) -> Iterator[int]:
 
 
 def slots_for(settings: Settings, side: Side) -> Slots:
-    """Return the connection slots of one side of the instance. A process opens them once."""
+    """Open the instance's connection slots for one direction. Call once per process."""
     listen = settings.listen
     cap = listen.smtp_connections_in if side == "in" else listen.smtp_connections_out
     return Slots(Path(settings.process.run_directory) / SLOTS, listen.smtp_connections, side=side, cap=cap)

@@ -1,8 +1,7 @@
-"""Connections to servers that the operator named: a TCP or TLS stream, and a question and its answer over UDP.
+"""TCP, TLS and UDP clients for authentication backends and hooks. Mail delivery uses ``mtaq.net.connect``.
 
-For back ends of logins and hooks; mail goes through ``mtaq.net.connect``. Names are looked up by the system, so
-``/etc/hosts`` counts. Every wait is bounded by the caller's ``timeout_s``; failures are ``OSError`` (``TimeoutError``
-is one), whatever the library below raised.
+Names are resolved by the system, including ``/etc/hosts``. Every operation has a timeout, and all failures raise
+``OSError`` (which includes ``TimeoutError``).
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from functools import cache
 from mtaq.model.errors import ConfigError
 from mtaq.net.tls import client_context
 
-#: Longest line, and bytes held unread before the peer is made to wait.
+#: The maximum line length, and the buffer size at which reading pauses.
 READ_LIMIT = 65_536
 _LARGEST_DATAGRAM = 65_535
 
@@ -27,24 +26,23 @@ _LARGEST_DATAGRAM = 65_535
 async def connected(
     host: str, port: int, *, tls: bool | ssl.SSLContext, timeout_s: float, address: str | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    """
-    Connect, hand out reader and writer, and close when the block ends.
+    """Yield a connected reader and writer, and close them when the block ends.
 
     Args:
-        host: Name or IP address; with TLS the certificate must name it.
-        tls: ``True`` verifies against the system's authorities; a context does what it says; ``False`` is in clear.
-        timeout_s: For all of it: look-up, connection, handshake and the block.
-        address: IP address to connect to instead of looking up *host*.
+        host: A hostname or IP address, also used for certificate verification.
+        tls: ``True`` to verify against the system CAs, ``False`` for plaintext, or a context to use.
+        timeout_s: The total timeout for the lookup, connection, handshake and block.
+        address: An IP address to connect to instead of resolving *host*.
 
     Raises:
-        OSError: No connection, no valid certificate, or the block took too long.
+        OSError: The connection or TLS failed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
         reader, writer = await _open(host, port, await _context_of(tls), address or host)
         try:
             yield reader, writer
         finally:
-            writer.transport.abort()  # closing politely would wait for the peer once more
+            writer.transport.abort()  # a graceful close would wait for the peer
 
 
 async def _open(
@@ -58,8 +56,8 @@ async def _open(
 
 
 def _no_name(host: str, error: ValueError) -> OSError:
-    """Return what a failed certificate was already (it is both), and what to say of a text that is no host's name."""
-    return error if isinstance(error, OSError) else OSError(errno.EINVAL, f"{host!r} is not the name of a host")
+    """Convert an invalid-hostname error to ``OSError``. Certificate errors are already both types."""
+    return error if isinstance(error, OSError) else OSError(errno.EINVAL, f"{host!r} is not a valid hostname")
 
 
 async def _context_of(tls: bool | ssl.SSLContext) -> ssl.SSLContext | None:
@@ -70,11 +68,10 @@ async def _context_of(tls: bool | ssl.SSLContext) -> ssl.SSLContext | None:
 
 @cache
 def system_context(*, verified: bool) -> ssl.SSLContext:
-    """
-    Return the context that trusts whom the system trusts (``SSL_CERT_FILE`` counts), or everybody; made once.
+    """Return a cached context that uses the system CAs (honoring ``SSL_CERT_FILE``) or skips verification.
 
     Raises:
-        OSError: The authorities cannot be read.
+        OSError: The CA certificates cannot be read.
     """
     try:
         return client_context(verified=verified)
@@ -91,15 +88,14 @@ async def exchange(
     again_after_s: float,
     timeout_s: float,
 ) -> bytes:
-    """
-    Send *datagram* over UDP, again and again, until an answer comes.
+    """Send *datagram* over UDP, retransmitting until a valid response arrives.
 
     Args:
-        is_answer: Is this the answer? What it says no to is dropped: anybody can send it.
-        again_after_s: How long to wait before the datagram is repeated.
+        is_answer: Validates a response. Other datagrams are dropped, since they may be spoofed.
+        again_after_s: The retransmission interval.
 
     Raises:
-        OSError: Nobody listens there, or no answer came in time.
+        OSError: The port is closed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
         with await _socket_to(host, port) as sock:
@@ -111,7 +107,7 @@ async def exchange(
 
 
 async def _socket_to(host: str, port: int) -> socket.socket:
-    """Return a socket that hears only *host*. It is ours to close: uvloop loses one whose making is interrupted."""
+    """Return a plain UDP socket connected to *host*. uvloop leaks its own sockets if cancelled during setup."""
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except ValueError as error:
@@ -122,7 +118,7 @@ async def _socket_to(host: str, port: int) -> socket.socket:
         try:
             sock.setblocking(False)
             sock.connect(address)
-        except OSError as error:  # no way there in this family
+        except OSError as error:  # no route for this address family
             sock.close()
             failure = error
         else:

@@ -1,7 +1,6 @@
-"""TLS contexts. TLS 1.2 is the floor everywhere (RFC 8996); renegotiation and compression are off.
+"""Create TLS contexts, with TLS 1.2 as the minimum (RFC 8996) and without renegotiation or compression.
 
-Which certificate and what must be verified is decided elsewhere. What cannot be loaded is a ``ConfigError`` that
-names the file.
+A file that cannot be loaded raises ``ConfigError`` with its name.
 """
 
 from __future__ import annotations
@@ -21,16 +20,15 @@ _FLOORS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 
 
 def client_context(*, verified: bool, authorities: Path | None = None) -> ssl.SSLContext:
-    """
-    Return a context for connections to other mail hosts. Costly (the authorities are read): make it once.
+    """Create a context for outbound connections. Loading the CAs is slow, so reuse it.
 
     Args:
-        verified: The certificate must be valid for the server's name. Else any is taken (opportunistic security,
-            RFC 7435), and weak keys too: weak encryption keeps out more than none would.
-        authorities: PEM file of certificate authorities; the system's when ``None``.
+        verified: Whether to verify the certificate and hostname. If false, weak keys are accepted too, since
+            any encryption is better than none (opportunistic security, RFC 7435).
+        ca_file: A PEM file of CAs; ``None`` for the system's.
 
     Raises:
-        ConfigError: *authorities* cannot be read.
+        ConfigError: *ca_file* cannot be read.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _harden(context, "1.2")
@@ -57,31 +55,29 @@ def server_context(
     floor: Floor = "1.2",
     client_authorities: Path | None = None,
 ) -> ssl.SSLContext:
-    """
-    Return a context for our own listeners.
+    """Create a context for a listener.
 
     Args:
-        certificate: PEM file: the certificate, and those between it and the authority.
-        key: PEM file of its private key, without a passphrase; ``None`` when it stands in *certificate*.
-        ciphers: OpenSSL cipher string for TLS 1.2; ``None`` for OpenSSL's default.
-        floor: Lowest version spoken.
-        client_authorities: PEM file of authorities: clients are asked for a certificate signed by one of them, and
-            may have none; one that does not verify ends the handshake.
+        certificate: A PEM file with the certificate and its intermediates.
+        key: The unencrypted PEM private key; ``None`` if it is in *certificate*.
+        ciphers: The OpenSSL cipher string for TLS 1.2; ``None`` for the default.
+        min_version: The minimum TLS version.
+        client_ca_file: PEM CAs for optional client certificates. An invalid certificate fails the handshake.
 
     Raises:
-        ConfigError: A file cannot be read, the two do not belong together, or *ciphers* selects nothing.
+        ConfigError: A file is unreadable, the key does not match, or *ciphers* selects nothing.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _harden(context, floor)
     for path in (certificate, key, client_authorities):
         _check_readable(path)
     try:
-        context.load_cert_chain(certificate, key, password=lambda: "")  # never ask at the terminal
+        context.load_cert_chain(certificate, key, password=lambda: "")  # never prompt for a passphrase
     except (OSError, ValueError) as error:
         files = f"{certificate} and {key}" if key else f"{certificate}"
-        raise ConfigError(f"no usable certificate with its key in {files}: {_words(error)}") from error
+        raise ConfigError(f"no usable certificate and key in {files}: {_words(error)}") from error
     try:
-        # Python's own list leaves out what old mail servers have; they would fall back to no TLS at all.
+        # Python's default list omits ciphers that old mail servers need, which would make them fall back to plaintext.
         context.set_ciphers("DEFAULT" if ciphers is None else ciphers)
     except ssl.SSLError as error:
         raise ConfigError(f"no cipher is selected by {ciphers!r}") from error
@@ -97,7 +93,7 @@ def server_context(
 def tls_facts(session: ssl.SSLObject) -> TlsFacts:
     """Return version and cipher of an established TLS *session*."""
     cipher = session.cipher()
-    from mtaq.model.message import TlsFacts  # heavy: `mtaq send` does without
+    from mtaq.model.message import TlsFacts  # slow import that `mtaq send` does not need
 
     return TlsFacts(version=session.version() or "", cipher=cipher[0] if cipher else "")
 
@@ -108,7 +104,7 @@ def _harden(context: ssl.SSLContext, floor: Floor) -> None:
 
 
 def _check_readable(path: Path | None) -> None:
-    """Say which of the files it is; OpenSSL does not."""
+    """Raise an error that names the unreadable file, since OpenSSL's errors do not."""
     if path is None:
         return
     try:

@@ -1,1 +1,1 @@
-"""RFC 5321 without I/O, both sides."""
+"""Sans-I/O SMTP client and server (RFC 5321)."""

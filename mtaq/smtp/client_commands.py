@@ -1,10 +1,10 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What a server announced, and the MAIL and RCPT that it therefore gets.
+"""Parse a server's EHLO extensions and build the matching MAIL, RCPT and AUTH commands.
 
-SIZE (RFC 1870), 8BITMIME (RFC 6152), SMTPUTF8 (RFC 6531), BINARYMIME (RFC 3030), REQUIRETLS (RFC 8689), DSN (RFC 3461:
-what the sender asked for is passed on as it was asked, and nothing is asked in the sender's place). Content is
-never converted here: ``Transaction.variant_for`` has done that. Without SMTPUTF8 domains become A-labels, and what has
-no such form is an ``objection``. Pure; the order of things is ``mtaq.smtp.client_session``'s.
+Supports SIZE (RFC 1870), 8BITMIME (RFC 6152), SMTPUTF8 (RFC 6531), BINARYMIME (RFC 3030), REQUIRETLS (RFC 8689) and DSN
+(RFC 3461). DSN parameters are relayed unchanged and never added. Without SMTPUTF8, domains become A-labels;
+``find_incompatibility`` reports addresses with no ASCII form. Content conversion happens earlier, in
+``Transaction.prepare_for_peer``.
 """
 
 from __future__ import annotations
@@ -25,32 +25,32 @@ if TYPE_CHECKING:
 
 _NOTHING_ASKED: Final = RecipientDsn()
 
-#: Why a server cannot be given a message that demands REQUIRETLS.
-NO_REQUIRETLS: Final = reply(550, "5.7.30", "the mail host does not promise TLS on the rest of the way (REQUIRETLS)")
+#: The result for a REQUIRETLS message when the server lacks the extension.
+NO_REQUIRETLS: Final = reply(550, "5.7.30", "the remote server does not support REQUIRETLS")
 
-#: RFC 4954 §4: with AUTH in front of it a command line still has 512 octets at most.
+#: RFC 4954 §4: the whole AUTH command line is limited to 512 octets.
 MAX_INITIAL_RESPONSE: Final = 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transaction:
-    """One mail transaction to be made.
+    """An outbound mail transaction.
 
     Attributes:
-        reverse_path: ``None`` for the null one.
-        forward_paths: At least one; each is answered by itself.
-        content: Without dot-stuffing; CRLF line ends unless *body* is ``binarymime``.
-        stored: What follows it, and is fetched while it is sent; ``None`` when *content* is all.
-        stored_bytes: Its size.
-        body: Declared body type, or ``None``: then the content itself says whether it is 8-bit.
-        smtputf8: It was submitted with SMTPUTF8.
-        requiretls: It may only go to servers that promise TLS on the rest of its way (RFC 8689).
-        variant_for: Makes of this the transaction that a server gets, a signed one; ``None`` when that is this one.
-        extra_bytes: How many more octets that has, about.
-        on_content: Called before the first octet of the content goes out.
-        ret: RET, or ``None`` when the sender asked nothing; so the next two.
-        envid: ENVID, decoded.
-        dsn: NOTIFY and ORCPT of each forward-path; may be shorter than those.
+        reverse_path: ``None`` for the null reverse-path.
+        forward_paths: One or more recipients, each of which gets its own reply.
+        content: Not dot-stuffed; has CRLF line endings unless *body* is ``binarymime``.
+        stored: The rest of the content, streamed from the message store; ``None`` if *content* is complete.
+        stored_bytes: The size of *stored*.
+        body: The declared body type, or ``None`` to detect 8-bit content.
+        smtputf8: Whether the message was submitted with SMTPUTF8.
+        requiretls: Whether every hop must use TLS (RFC 8689).
+        prepare_for_peer: Converts and signs the message for a specific server; ``None`` if it is ready to send.
+        extra_bytes: The estimated number of octets that preparation adds.
+        on_content: Called before the first octet of content is sent.
+        ret: The sender's RET parameter, if any.
+        envid: The sender's decoded ENVID parameter, if any.
+        dsn: NOTIFY and ORCPT per recipient; may be shorter than *forward_paths*.
     """
 
     reverse_path: Address | None
@@ -72,20 +72,20 @@ class Transaction:
 
     @property
     def size_bytes(self) -> int:
-        """Octets of the content as a server gets it, about."""
+        """The estimated size of the content as sent."""
         return len(self.content) + self.stored_bytes + self.extra_bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerExtensions:
-    """What the server announced.
+    """The extensions that a server advertised.
 
     Attributes:
-        size_bytes: Largest content; ``None`` when it named no limit (RFC 1870 §4).
-        size: SIZE was announced, with or without a limit.
-        auth: SASL mechanisms for logging in (RFC 4954), in capitals.
-        most_recipients: In one transaction (RFC 9422 RCPTMAX); ``None`` when it named no limit, as the next.
-        most_transactions: On one connection (MAILMAX).
+        size_bytes: The maximum message size, or ``None`` for no limit (RFC 1870 §4).
+        size: Whether SIZE was advertised, with or without a limit.
+        auth: SASL mechanisms, in upper case (RFC 4954).
+        max_recipients: The limit per transaction (RFC 9422 RCPTMAX), if any.
+        max_transactions: The limit per connection (MAILMAX), if any.
     """
 
     pipelining: bool = False
@@ -104,7 +104,7 @@ class PeerExtensions:
 
 
 def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
-    """Understand the lines of a reply to EHLO that follow the first (RFC 5321 §4.1.1.1); what is unknown is ignored."""
+    """Parse the extension lines of an EHLO reply, ignoring unknown keywords (RFC 5321 §4.1.1.1)."""
     keywords = {}
     for line in lines:
         keyword, _, parameters = line.partition(" ")
@@ -131,19 +131,19 @@ def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
 
 
 def _limit(text: str) -> int | None:
-    """Return the number that a server named; ``None`` for none, for 0 and for what is not a number."""
+    """Parse an advertised limit; return ``None`` if it is missing, zero or not a number."""
     return (int(text) or None) if text.isascii() and text.isdigit() and len(text) <= 20 else None
 
 
 class LoginScript(NamedTuple):
-    """A login to be made: its mechanism, and its lines, of which each waits for the answer to the one before."""
+    """A SASL mechanism and the lines to send for it, one per server reply."""
 
     mechanism: str
     lines: tuple[bytes, ...]
 
 
 def login_script(user: str, password: str, peer: PeerExtensions) -> LoginScript | None:
-    """Return how to log in by PLAIN (RFC 4616) or else LOGIN; ``None`` when the server has neither."""
+    """Build the commands for PLAIN (RFC 4616), falling back to LOGIN; ``None`` if the server offers neither."""
     if "PLAIN" in peer.auth:
         response = b64encode(f"\0{user}\0{password}".encode())
         if len(response) <= MAX_INITIAL_RESPONSE:
@@ -156,20 +156,20 @@ def login_script(user: str, password: str, peer: PeerExtensions) -> LoginScript 
 
 
 def objection(transaction: Transaction, peer: PeerExtensions) -> Reply | None:
-    """Return why *peer* cannot be given *transaction*, in the words of a reply; ``None`` when it can."""
+    """Return a synthetic rejection if *peer* cannot accept *transaction*, otherwise ``None``."""
     if transaction.requiretls and not peer.requiretls:
         return NO_REQUIRETLS
     if transaction.body == "binarymime" and not (peer.chunking and peer.binarymime):
-        return reply(554, "5.6.1", "the mail host does not take binary content (BINARYMIME)")
+        return reply(554, "5.6.1", "the remote server does not accept binary content (BINARYMIME)")
     if peer.size_bytes is not None and len(transaction.content) + transaction.stored_bytes > peer.size_bytes:
-        return reply(552, "5.3.4", f"the mail host takes no more than {peer.size_bytes} bytes")
+        return reply(552, "5.3.4", f"the message exceeds the remote server's size limit of {peer.size_bytes} bytes")
     if not peer.smtputf8 and not all(_has_ascii_form(path) for path in _paths(transaction)):
-        return reply(553, "5.6.7", "the address is not ASCII, and the mail host does not know SMTPUTF8")
+        return reply(553, "5.6.7", "the address is not ASCII, and the remote server does not support SMTPUTF8")
     return None
 
 
 def goes_in_chunks(transaction: Transaction, peer: PeerExtensions) -> bool:
-    """Is the content sent by BDAT? Binary content is, and content that does not end in the CRLF that DATA would add."""
+    """Return whether to use BDAT: for binary content, or content lacking the final CRLF that DATA would add."""
     if transaction.body == "binarymime":
         return True
     content = transaction.content
@@ -177,7 +177,7 @@ def goes_in_chunks(transaction: Transaction, peer: PeerExtensions) -> bool:
 
 
 def envelope_commands(transaction: Transaction, peer: PeerExtensions) -> tuple[bytes, list[bytes]]:
-    """Return MAIL and the RCPTs for *transaction*, to which there is no ``objection``."""
+    """Build the MAIL and RCPT commands for a transaction that passed ``find_incompatibility``."""
     utf8 = peer.smtputf8 and _needs_smtputf8(transaction)
     asked = iter(transaction.dsn if peer.dsn else ())
     recipients = [
@@ -188,7 +188,7 @@ def envelope_commands(transaction: Transaction, peer: PeerExtensions) -> tuple[b
 
 
 def _rcpt_dsn(dsn: RecipientDsn) -> bytes:
-    """RFC 3461 §5.2.1: what was asked is passed on."""
+    """Format the sender's NOTIFY and ORCPT for relaying (RFC 3461 §5.2.1)."""
     notify = b"" if dsn.notify is None else b" NOTIFY=%b" % ",".join(dsn.notify).encode("ascii")
     return notify + (b"" if dsn.orcpt is None else b" ORCPT=%b" % encode_orcpt(dsn.orcpt))
 
@@ -222,7 +222,7 @@ def _paths(transaction: Transaction) -> tuple[Address, ...]:
 
 
 def _needs_smtputf8(transaction: Transaction) -> bool:
-    """Would something be lost without SMTPUTF8? A domain would not: it has its A-labels."""
+    """Return whether SMTPUTF8 is required. A non-ASCII domain alone can be sent as A-labels."""
     for path in _paths(transaction):
         if not path.local_part.isascii():
             return True
@@ -246,5 +246,5 @@ def _wire(path: Address, utf8: bool) -> bytes:
     domain = path.domain if utf8 else a_label_domain(path.domain)
     text = f"{path.local_part}@{domain}" if domain else path.local_part
     if "\r" in text or "\n" in text:
-        raise LocalProtocolError("an address with a line end was not validated")
+        raise LocalProtocolError("unvalidated address contains a line break")
     return text.encode("utf-8")

@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""A server's replies out of whatever bytes come (RFC 5321 §4.2), bounded and cleaned.
+"""An incremental SMTP reply parser with size limits (RFC 5321 §4.2).
 
-Lenient where it is harmless: a line may end in a bare LF, the last line's code counts when the lines disagree, and an
-enhanced status code is understood whether or not the server announced it. Anything else that is not a reply raises
-``RemoteProtocolError``; after that the bytes that follow mean nothing.
+Harmless deviations are tolerated: bare LF line endings, inconsistent codes (the last line wins) and enhanced status
+codes that were not advertised. Anything else raises ``RemoteProtocolError``, after which the stream is unusable.
 """
 
 from __future__ import annotations
@@ -16,21 +15,21 @@ from typing import Final, NamedTuple
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
 
-#: RFC 5321 §4.5.3.1.5 allows 512 octets; real servers pass it with long explanations.
+#: RFC 5321 §4.5.3.1.5 allows 512 octets, but real servers exceed that.
 MAX_LINE_BYTES: Final = 4096
-#: Nothing honest comes near; keeps a server that never finishes its reply from filling the memory.
+#: Bounds memory use if a server never finishes its reply.
 MAX_LINES: Final = 100
 
 _TOO_LONG: Final = f"a reply line is longer than {MAX_LINE_BYTES} octets"
 
 _match_line: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ -])(.*))?", re.DOTALL).fullmatch
 _match_status: Final = re.compile(r"([245])\.[0-9]{1,3}\.[0-9]{1,3}(?= |$)").match
-# C0, DEL, C1: nothing that could move a terminal's cursor or end a log line.
+# C0, DEL and C1, which could inject terminal escapes or log lines.
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]+")
 
 
 class ReplyParser:
-    """Takes bytes, gives replies."""
+    """Parses a byte stream into SMTP replies."""
 
     __slots__ = ("_lines", "_rest", "_status")
 
@@ -41,15 +40,14 @@ class ReplyParser:
 
     @property
     def has_surplus(self) -> bool:
-        """Did more come than the replies returned so far?"""
+        """Whether an incomplete reply is buffered."""
         return bool(self._lines or self._rest)
 
     def feed(self, data: bytes) -> Iterator[Reply]:
-        """
-        Return the replies that *data* completes. All of them must be taken.
+        """Yield the replies completed by *data*. The caller must exhaust the iterator.
 
         Raises:
-            RemoteProtocolError: What follows is not a reply, or too much of one.
+            RemoteProtocolError: A reply is malformed or too long.
         """
         *lines, self._rest = (self._rest + data).split(b"\n")
         for raw in lines:
@@ -58,7 +56,7 @@ class ReplyParser:
             line = _read_line(raw.rstrip(b"\r"))
             if not self._lines:
                 self._status = line.status
-            # A status code that is not the first line's is text.
+            # A status code that differs from the first line's is kept as text.
             self._lines.append(line.rest if line.status == self._status else line.text)
             if not line.more_follows:
                 reply = Reply(line.code, self._status, tuple(self._lines))
@@ -66,7 +64,7 @@ class ReplyParser:
                 yield reply
             elif len(self._lines) >= MAX_LINES:
                 raise RemoteProtocolError(f"a reply has more than {MAX_LINES} lines")
-        if len(self._rest) > MAX_LINE_BYTES + 1:  # its CR may have come
+        if len(self._rest) > MAX_LINE_BYTES + 1:  # + 1 for a pending CR
             raise RemoteProtocolError(_TOO_LONG)
 
 
@@ -74,9 +72,9 @@ class _Line(NamedTuple):
     """One line of a reply.
 
     Attributes:
-        text: Behind the code, cleaned.
-        status: The enhanced status code with which *text* begins; it must be of the code's class (RFC 2034 §3).
-        rest: *text* without it.
+        text: The sanitized text after the reply code.
+        status: The leading enhanced status code, if its class matches the reply code (RFC 2034 §3).
+        rest: *text* without the status code.
     """
 
     code: int
@@ -86,7 +84,7 @@ class _Line(NamedTuple):
     rest: str
 
 
-@lru_cache(maxsize=256)  # servers say the same few things to every client
+@lru_cache(maxsize=256)  # most reply lines repeat
 def _read_line(raw: bytes) -> _Line:
     match = _match_line(raw)
     if match is None:
@@ -100,5 +98,5 @@ def _read_line(raw: bytes) -> _Line:
 
 
 def clean(text: bytes) -> str:
-    """Return *text* fit for logs and JSON: UTF-8 with replacements, control characters made blanks."""
+    """Decode *text* for logs and JSON, replacing invalid UTF-8 and control characters."""
     return _CONTROL.sub(" ", text.decode("utf-8", "replace")).strip()

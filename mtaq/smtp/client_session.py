@@ -1,15 +1,14 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The client's side of SMTP without I/O: what to send next, and what each reply means for each forward-path.
+"""The sans-I/O SMTP client state machine.
 
-Send ``data_to_send()``; while there are ``awaited`` replies, give what arrives to ``receive_data``; and again, until
-there is neither. ``step`` names the time-out to keep meanwhile. Refusals are values (``replies``, ``refusal``,
-``tls_reply``); only a server that leaves the protocol raises ``RemoteProtocolError``, and what it replied before that
-still stands. After any error, a 421 (RFC 5321 §3.8) or a refusal ``closing`` is true and the session takes no further
-transaction.
+Write ``data_to_send()``, and pass incoming bytes to ``receive_data`` while commands are ``pending``; repeat until both
+are empty. ``step`` selects the current timeout. Rejections are values (``replies``, ``rejection``, ``tls_reply``). Only
+protocol violations raise ``RemoteProtocolError``, and earlier replies remain valid. After an error, a 421 (RFC 5321
+§3.8) or a session rejection, ``closing`` is true and no new transaction can start.
 
-RFC 5321 with PIPELINING (RFC 2920), CHUNKING (RFC 3030), STARTTLS (RFC 3207) and AUTH (RFC 4954). Which host to call,
-and whether TLS is needed, for a password above all, is decided in ``mtaq.deliver``; the words of MAIL, RCPT and AUTH
-are in ``mtaq.smtp.client_commands``.
+Implements RFC 5321 with PIPELINING (RFC 2920), CHUNKING (RFC 3030), STARTTLS (RFC 3207) and AUTH (RFC 4954).
+``mtaq.deliver`` chooses the host and enforces TLS, including before AUTH. ``mtaq.smtp.client_commands`` formats the
+commands.
 """
 
 from __future__ import annotations
@@ -35,21 +34,21 @@ from mtaq.smtp.data import DotStuffer, stuff_dots
 if TYPE_CHECKING:
     from mtaq.model.outcome import State
 
-#: Names of the time-outs in ``delivery-timeouts``, but for ``connect``.
+#: The phases of ``delivery-timeouts``, except ``connect``.
 Phase = Literal["banner", "ehlo", "tls", "auth", "mail", "rcpt", "data", "block", "dot"]
 
-#: Content goes out in pieces of this size, so that an early refusal stops the rest.
+#: Content is sent in blocks of this size, so that an early rejection stops the transfer.
 BLOCK_BYTES: Final = 262_144
-#: Commands sent before their replies are waited for. A server that wants no more recipients hears of few beyond that:
-#: some close the connection on clients that go on.
+#: Maximum commands per pipelined batch. Some servers disconnect clients that keep sending RCPT past their recipient
+#: limit.
 MOST_PIPELINED: Final = 100
 
 
 class HostReply(NamedTuple):
-    """What a server replied to one forward-path, or to the opening of the session.
+    """A server's reply for one recipient, or for the session as a whole.
 
     Attributes:
-        state: Where; ``message`` is the reply to the complete content.
+        state: The SMTP stage; ``message`` is the reply to the end of the content.
     """
 
     state: State
@@ -57,33 +56,33 @@ class HostReply(NamedTuple):
 
     @property
     def accepted(self) -> bool:
-        """Has the server taken responsibility (RFC 5321 §4.2.5)?"""
+        """Whether the server has accepted responsibility for the message (RFC 5321 §4.2.5)."""
         return self.state == "message" and self.reply.code < 300
 
 
 def wants_fewer(reply: Reply) -> bool:
-    """Does a server say, anywhere in a transaction, that it has too many recipients?"""
+    """Return whether *reply*, at any stage of a transaction, reports too many recipients."""
     if reply.status is not None and reply.status.endswith(".5.3"):  # RFC 3463 §3.6
         return True
     return reply.code in (452, 552) and "too many recipients" in reply.text.lower()
 
 
 def wants_no_more(reply: Reply) -> bool:
-    """Does an answer to RCPT, behind one that was accepted, mean that the transaction is full?
+    """Return whether a RCPT reply that follows an accepted recipient signals the recipient limit.
 
-    RFC 5321 §4.5.3.1.10: 452, or 552 from old servers. A full mailbox has these codes too, and where nothing tells them
-    apart, its turn as the first of the next transaction does.
+    RFC 5321 §4.5.3.1.10 specifies 452, or 552 from old servers. A full mailbox uses the same codes; ambiguous cases are
+    resolved by retrying the recipient first in the next transaction.
     """
     return wants_fewer(reply) or (reply.code in (452, 552) and reply.status is None)
 
 
 class Awaited(NamedTuple):
-    """What a reply is awaited to.
+    """A command that is waiting for its reply.
 
     Attributes:
-        command: What was sent.
-        phase: The time-out that holds.
-        state: Where the session is, for the result of what fails now.
+        command: The name used in error messages.
+        phase: The timeout that applies.
+        state: The SMTP stage to report on failure.
     """
 
     command: str
@@ -106,24 +105,24 @@ _QUIT: Final = Awaited("QUIT", "mail", "message")
 
 
 class ClientSession:
-    """One session; see the module.
+    """One SMTP client session; see the module docstring for usage.
 
     Attributes:
-        extensions: From the last EHLO; nothing before it and after HELO.
-        banner_name: What the server calls itself in its greeting.
-        refusal: Why the session did not open: the reply to the connection or to EHLO; ``None`` while it may.
-        tls_reply: The reply to STARTTLS; ``None`` until it came.
-        login_reply: The reply that ended the login; ``None`` until it came.
-        mechanism: By which the login is made, or was; empty without one.
-        replies: One per forward-path of the current transaction; ``None`` where none came. When the server
-            ``wants_no_more``, those that were not named to it have the same reply.
-        awaited: What the server has still to reply to.
-        step: The first of those, or the last one that there was.
-        sending_content: Some of the content is still to be handed out.
-        lacks_content: Its next block is to be given by ``add_content``.
-        content_bytes: Size of the content as it is on the wire, once it is sent; about, if it comes in blocks.
-        content_bytes_sent: How much of that has been handed out.
-        closing: Good for nothing more but ``quit``, if even that.
+        extensions: From the last EHLO reply; empty before EHLO and after HELO.
+        banner_name: The hostname in the server's greeting.
+        rejection: The negative greeting or EHLO reply, if any.
+        tls_reply: The reply to STARTTLS, once received.
+        login_reply: The final reply to AUTH, once received.
+        mechanism: The SASL mechanism used; empty without AUTH.
+        replies: One per recipient of the current transaction, ``None`` until known. Recipients skipped because
+            of the server's recipient limit get the reply that reported the limit.
+        pending: The commands waiting for a reply.
+        step: The first pending command, or the most recent one if none is pending.
+        sending_content: Whether content remains to be sent.
+        needs_content: Whether the caller must supply the next block with ``add_content``.
+        content_bytes: The wire size of the content; an estimate for streamed content.
+        content_bytes_sent: The content bytes returned by ``data_to_send`` so far.
+        closing: Whether the session is unusable for anything but ``quit``.
     """
 
     def __init__(self, ehlo_name: str) -> None:
@@ -152,27 +151,27 @@ class ClientSession:
         self._in_chunks = False
         self._needs_reset = False
         self._content = b""
-        self._position = 0  # of the next block in it
+        self._position = 0  # offset of the next block in _content
         self._more_follows = False
         self._stuffer: DotStuffer | None = None
 
     @property
     def ready(self) -> bool:
-        """May a transaction begin?"""
+        """Whether a transaction can begin."""
         return self._greeted and not (self.closing or self.awaited or self._script)
 
-    # What is to be said.
+    # Sending commands
 
     def begin(self, transaction: Transaction) -> None:
-        """Start *transaction*, to which there is no ``client_commands.objection``.
+        """Start *transaction*, which must have passed ``find_incompatibility``.
 
         Raises:
-            LocalProtocolError: The session is not ``ready``, or the transaction is not yet what a server gets.
+            LocalProtocolError: The session is not ``ready``, or the transaction has not been prepared for this server.
         """
         if not self.ready:
             raise LocalProtocolError("a transaction cannot begin now")
         if transaction.variant_for is not None:
-            raise LocalProtocolError("a transaction is to be signed before it begins")
+            raise LocalProtocolError("a transaction must be signed before it begins")
         self._transaction = transaction
         self.replies = [None] * len(transaction.forward_paths)
         self._recipients_answered = self._recipients_taken = 0
@@ -190,17 +189,17 @@ class ClientSession:
             self._script.append((_DATA, b"DATA\r\n"))
 
     def start_tls(self) -> None:
-        """Ask for TLS; ``tls_reply`` is the answer. After the handshake call ``tls_started``."""
+        """Queue STARTTLS. Check ``tls_reply``, and call ``tls_started`` after the handshake."""
         self._script.append((_STARTTLS, b"STARTTLS\r\n"))
 
     def tls_started(self) -> None:
-        """Begin anew inside TLS; what the server announced in clear is forgotten (RFC 3207 §4.2)."""
+        """Restart the session over TLS, discarding the extensions advertised in plaintext (RFC 3207 §4.2)."""
         self._parser = ReplyParser()
         self._greeted = False
         self._say_hello()
 
     def log_in(self, user: str, password: str) -> bool:
-        """Begin to log in, by a mechanism that the server announced, if there is one; see ``login_reply``."""
+        """Queue AUTH, or return ``False`` if no mechanism is supported. The result is ``login_reply``."""
         script = login_script(user, password, self.extensions)
         if script is None:
             return False
@@ -210,15 +209,15 @@ class ClientSession:
         return True
 
     def quit(self) -> None:
-        """Take leave."""
+        """Queue QUIT."""
         self.closing = True
         self._script.append((_QUIT, b"QUIT\r\n"))
 
     def data_to_send(self) -> bytes:
-        """Return what is to be written now; empty when it is the server's turn.
+        """Return the bytes to write next; empty while waiting for the server.
 
-        With PIPELINING that is all up to DATA, ``MOST_PIPELINED`` commands at a time; content comes in blocks: ask
-        again until ``sending_content`` is false.
+        With PIPELINING, commands up to DATA are batched, ``MAX_PIPELINED`` at a time. Content is returned in blocks:
+        keep calling until ``sending_content`` is false.
         """
         if self.sending_content:
             block = self._content[self._position : self._position + BLOCK_BYTES]
@@ -243,7 +242,7 @@ class ClientSession:
         return b"".join(commands)
 
     def add_content(self, block: bytes | None) -> None:
-        """Give the next block of ``Transaction.stored``; ``None`` ends it."""
+        """Supply the next block of ``Transaction.stored``, or ``None`` at the end."""
         self.lacks_content, self._position = False, 0
         if block is None:
             self._more_follows = False
@@ -251,14 +250,13 @@ class ClientSession:
         else:
             self._content = block if self._stuffer is None else self._stuffer.feed(block)
 
-    # What the server says.
+    # Handling replies
 
     def receive_data(self, data: bytes) -> bool:
-        """
-        Take what came from the server; return whether a reply is complete.
+        """Process bytes from the server; return whether they completed a reply.
 
         Raises:
-            RemoteProtocolError: It is not SMTP, or answers what was not asked.
+            RemoteProtocolError: A reply is malformed or unsolicited.
         """
         has_replied = False
         try:
@@ -271,7 +269,7 @@ class ClientSession:
                     continue
                 step = self.awaited.popleft()
                 if 300 <= reply.code < 400 and step is not _DATA and step is not _AUTH:
-                    raise RemoteProtocolError(f"{reply.code} in answer to {step.command}")
+                    raise RemoteProtocolError(f"unexpected {reply.code} reply to {step.command}")
                 _TAKE[step](self, reply)
                 if self.awaited:
                     self.step = self.awaited[0]
@@ -283,7 +281,7 @@ class ClientSession:
         return has_replied
 
     def _service_closes(self, reply: Reply) -> None:
-        """421 answers everything that is outstanding, whatever it came after (RFC 5321 §3.8)."""
+        """Apply a 421 reply to all outstanding commands (RFC 5321 §3.8)."""
         if self.step is _STARTTLS:
             self.tls_reply = reply
         elif self.step is _AUTH:
@@ -308,7 +306,7 @@ class ClientSession:
             self._greeted = True
             self.extensions = parse_extensions(reply.lines[1:])
         elif reply.is_permanent:
-            # RFC 5321 §3.2: a server may know only HELO.
+            # RFC 5321 §3.2: fall back to HELO.
             self._script.append((_HELO, b"HELO %b\r\n" % self._name.encode("ascii")))
         else:
             self._refuse("ehlo", reply)
@@ -334,7 +332,7 @@ class ClientSession:
         if reply.code == 334 and self._login_lines:
             self._script.append((_AUTH, self._login_lines.popleft()))
         elif 300 <= reply.code < 400:
-            raise RemoteProtocolError(f"{reply.code} in answer to AUTH")
+            raise RemoteProtocolError(f"unexpected {reply.code} reply to AUTH")
         else:
             self._login_lines.clear()
             self.login_reply = reply
@@ -343,7 +341,7 @@ class ClientSession:
         self.closing = True
 
     def _on_rset(self, reply: Reply) -> None:
-        """Nothing follows from it: a server that could not reset refuses the MAIL behind it."""
+        """Ignore the reply: if RSET failed, the server rejects the following MAIL."""
 
     def _on_mail(self, reply: Reply) -> None:
         if reply.code >= 400:
@@ -370,7 +368,7 @@ class ClientSession:
             self._send_content(b"BDAT %d LAST\r\n" % size_bytes + content)
 
     def _name_no_more(self, reply: Reply) -> None:
-        """Leave out the recipients that the server has not heard of; those it took get the message."""
+        """Drop the unsent RCPT commands and continue with the accepted recipients."""
         kept = [entry for entry in self._script if entry[0] is not _RCPT]
         unnamed = len(self._script) - len(kept)
         if unnamed:
@@ -382,7 +380,7 @@ class ClientSession:
         if reply.code >= 400:
             self._reply_to_open("data", reply)
         elif reply.code < 300:
-            raise RemoteProtocolError(f"{reply.code} in answer to DATA")
+            raise RemoteProtocolError(f"unexpected {reply.code} reply to DATA")
         elif None in self.replies and (transaction := self._transaction) is not None:
             if transaction.stored is None:
                 self._send_content(stuff_dots(transaction.content))
@@ -390,7 +388,7 @@ class ClientSession:
                 self._more_follows, self._stuffer = True, DotStuffer()
                 self._send_content(self._stuffer.feed(transaction.content))
         else:
-            # RFC 2920 §3.1: DATA was sent before all recipients turned out to be refused.
+            # RFC 2920 §3.1: DATA was pipelined, but every recipient was rejected.
             self._send_content(b".\r\n")
 
     def _send_content(self, wire: bytes) -> None:
@@ -399,9 +397,9 @@ class ClientSession:
         self.awaited.append(_BLOCK)
 
     def _on_block(self, reply: Reply) -> None:
-        """A reply in the middle of the content: a refusal holds, but the server still waits for the end."""
+        """Handle a reply during content transfer. A rejection counts, but the connection cannot be reused."""
         if reply.code < 400:
-            raise RemoteProtocolError("the mail host accepted content before it was complete")
+            raise RemoteProtocolError("the remote server accepted content before it was complete")
         self.sending_content = False
         self.closing = True
         self._reply_to_open("data", reply)
@@ -411,12 +409,12 @@ class ClientSession:
         self._reply_to_open("message", reply)
 
     def _reply_to_open(self, state: State, reply: Reply) -> None:
-        """Note *reply* for every forward-path that has none."""
+        """Record *reply* for every recipient that has no reply yet."""
         heard = HostReply(state, reply)
         self.replies = [heard if known is None else known for known in self.replies]
 
 
-_NOT_ASKED: Final = "the mail host answered what it was not asked"
+_NOT_ASKED: Final = "the remote server sent an unsolicited reply"
 _TAKE: Final[dict[Awaited, Callable[[ClientSession, Reply], None]]] = {
     _BANNER: ClientSession._on_banner,
     _EHLO: ClientSession._on_ehlo,

@@ -1,7 +1,7 @@
-"""Content that is too large to be held: made of what comes on the wire, a piece at a time.
+"""Incrementally decode and validate content that is too large to hold in memory.
 
-Does what ``DataContent.take`` and ``examined`` do for whole contents, by the same functions, on whole lines. Nothing
-raises; what is wrong is ``fault``, and the rest is forgotten then.
+This is the streaming equivalent of ``DataContent.take`` and ``validate_content``. Invalid content sets ``rejection``
+instead of raising, and the rest is discarded.
 """
 
 from __future__ import annotations
@@ -11,28 +11,27 @@ from collections.abc import Collection
 from mtaq.model.reply import Reply
 from mtaq.smtp.data import examined
 
-#: A line that is not at its end by then is looked at in pieces.
+#: An unterminated line longer than this is processed in pieces.
 _LONGEST = 65_536
-#: In front of what follows the header section, so that nobody looks for one in there.
+#: Prepended to later blocks so that they are not mistaken for headers.
 _NO_HEADER = b"\r\n\r\n"
 
 
 class ContentLines:
-    """One content on its way.
+    """A streaming decoder for one message.
 
     Attributes:
-        fault: Why it is refused; ``None`` while it is not.
-        repaired: What of it was repaired, as ``smtp-repair`` names it.
+        rejection: The reply to reject the message with, or ``None``.
+        repaired: The ``smtp-repair`` repairs applied.
     """
 
     def __init__(self, repairs: Collection[str], *, dotted: bool, binary: bool) -> None:
-        """
-        Begin with nothing.
+        """Create a decoder.
 
         Args:
-            repairs: What may be repaired.
-            dotted: It comes by DATA.
-            binary: It has no lines (RFC 3030 §3).
+            repairs: The allowed repairs.
+            dot_stuffed: Whether the content arrives through DATA.
+            binary: Whether the content is BINARYMIME, which has no line structure (RFC 3030 §3).
         """
         self.fault: Reply | None = None
         self.repaired: tuple[str, ...] = ()
@@ -43,7 +42,7 @@ class ContentLines:
         self._is_first = self._begins_line = True
 
     def feed(self, octets: bytes) -> bytes:
-        """Take what came; return what it means, as far as that is known."""
+        """Consume *octets* and return the content decoded so far."""
         if self._binary or self.fault is not None:
             return octets if self.fault is None else b""
         joined = self._rest + octets
@@ -54,7 +53,7 @@ class ContentLines:
         return self._examined(joined[:end])
 
     def finish(self, octets: bytes) -> bytes:
-        """Take the last octets, without the final dot, and return the rest."""
+        """Consume the last octets, excluding the final dot, and return the remaining content."""
         if self._binary:
             return octets
         last, self._rest = self._rest + octets, b""

@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Content on the wire: where it ends, its dots, its lines (RFC 5321 §4.5.2, §2.3.8; RFC 3030).
+"""Message content framing, dot-stuffing and line validation (RFC 5321 §4.5.2, §2.3.8; RFC 3030).
 
-Content comes by DATA up to its final dot, or in BDAT chunks. Both are fed what comes and say when they are finished:
-only CRLF.CRLF ends DATA, whoever sends, and only its size a chunk. Content beyond the limit is forgotten while it comes
-in. All works on whole contents or whole blocks, never line by line. Nothing raises.
+Only CRLF.CRLF ends DATA, even for trusted clients, and only its declared size ends a BDAT chunk. Oversized content is
+discarded as it arrives. The functions work on whole blocks rather than lines, and never raise.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from mtaq.smtp import codes
 
 #: RFC 5321 §4.5.3.1.6: 1000 octets with CRLF, a dot added for transparency not counted.
 LINE_MAX: Final = 998
-#: Where longer lines are taken, what one of the header section may have; Postfix keeps as much of a field.
+#: The header line limit when long lines are allowed; the same as Postfix's header size limit.
 HEADER_LINE_MAX: Final = 102_400
 
-#: As numbers: ``in`` with bytes on its left raises and catches an exception first.
+#: Integers, because ``bytes in bytes`` raises and catches an exception internally.
 _CR: Final = 13
 _LF: Final = 10
 _NUL: Final = 0
 _END: Final = b"\r\n.\r\n"
 _FINAL_DOT_BYTES: Final = 3
-#: So much, and the rest of its last line, is copied at once where a copy is searched.
+#: Block size for scans that need a copy; each block is extended to the end of its line.
 _BLOCK_BYTES: Final = 64 * 1024
 
 _BARE_LF_AND_DOT: Final = re.compile(rb"(?<!\r)\n\.")
@@ -35,8 +34,8 @@ _CRS_AND_LF: Final = re.compile(rb"\r+\n")
 
 
 def has_bare_cr_or_lf(content: bytes) -> bool:
-    """Is there a CR or LF that is not part of a CRLF (RFC 5321 §2.3.8)?"""
-    # Overwriting every CRLF and looking at the rest takes half as long as taking them away, a quarter of counting them.
+    """Return whether *content* has a CR or LF outside a CRLF (RFC 5321 §2.3.8)."""
+    # Overwriting the CRLFs is twice as fast as removing them, and four times as fast as counting them.
     start = 0
     while start < len(content):
         end = content.find(b"\n", start + _BLOCK_BYTES) + 1 or len(content)
@@ -48,10 +47,10 @@ def has_bare_cr_or_lf(content: bytes) -> bool:
 
 
 def has_long_line(content: bytes) -> bool:
-    """Is a line longer than 998 octets, its CRLF not counted (RFC 5321 §4.5.3.1.6)?"""
+    """Return whether any line exceeds 998 octets, excluding CRLF (RFC 5321 §4.5.3.1.6)."""
     start = 0
     while len(content) - start > LINE_MAX:
-        # All lines that end inside this window are short enough, so the last of them is a safe place to go on from.
+        # Every line that ends in this window is short enough, so skip to the last one.
         line_end = content.rfind(b"\r\n", start, start + LINE_MAX + 2)
         if line_end < 0:
             return True
@@ -60,21 +59,20 @@ def has_long_line(content: bytes) -> bool:
 
 
 def normalise_line_ends(content: bytes) -> bytes:
-    """Return *content* with every lone CR or LF made CRLF; the same object when there is none."""
+    """Convert bare CR and LF to CRLF. Returns the same object if there are none."""
     if not has_bare_cr_or_lf(content):
         return content
     return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
 
 
 def mend_line_ends(content: bytes, *, dotted: bool) -> bytes:
-    """
-    Return *content* of a client that ends lines otherwise than with CRLF, as it was meant.
+    """Convert a client's nonstandard line endings to CRLF.
 
-    LF ends a line, however many CRs are in front of it. A lone CR ends one in the body, as in the output of programs
-    that show their progress; in the header section it is a blank, so that no value becomes a field.
+    An LF preceded by any number of CRs ends a line. A bare CR ends a line in the body (as in progress output), but
+    becomes a space in the headers to prevent header injection.
 
     Args:
-        dotted: It came by DATA, so a dot at the start of a line was added (RFC 5321 §4.5.2).
+        dot_stuffed: Whether the content arrived through DATA (RFC 5321 §4.5.2).
     """
     if dotted:
         content = _BARE_LF_AND_DOT.sub(b"\n", content)
@@ -83,54 +81,53 @@ def mend_line_ends(content: bytes, *, dotted: bool) -> bytes:
 
 
 def has_long_header_line(content: bytes) -> bool:
-    """Is a line of the header section longer than ``HEADER_LINE_MAX``?"""
+    """Return whether any header line exceeds ``MAX_HEADER_LINE_BYTES``."""
     header = content.partition(b"\r\n\r\n")[0]
     return len(header) > HEADER_LINE_MAX and max(map(len, header.split(b"\r\n"))) > HEADER_LINE_MAX
 
 
 def stuff_dots(content: bytes) -> bytes:
-    """
-    Return what DATA sends for *content*: dots doubled, a final CRLF ensured, CRLF.CRLF at the end.
+    """Dot-stuff *content* for DATA and terminate it with CRLF.CRLF.
 
     Args:
-        content: With CRLF line ends only; see ``normalise_line_ends``.
+        content: Must have CRLF line endings; see ``normalise_line_ends``.
     """
     stuffed = content.replace(b"\r\n.", b"\r\n..")
     first_dot = b"." if content.startswith(b".") else b""
-    # An empty content is just the final dot: it stands at a line's start already (RFC 5321 §4.1.1.4).
+    # Empty content is just the final dot, which is already at the start of a line (RFC 5321 §4.1.1.4).
     end = b".\r\n" if not content or content.endswith(b"\r\n") else b"\r\n.\r\n"
     return b"".join((first_dot, stuffed, end))
 
 
 class DotStuffer:
-    """Does what ``stuff_dots`` does for content that comes in blocks."""
+    """The streaming version of ``stuff_dots``."""
 
     def __init__(self) -> None:
-        self._tail = b"\r\n"  # the last octets before the next block: content begins a line
+        self._tail = b"\r\n"  # end of the previous block; content starts on a new line
 
     def feed(self, block: bytes) -> bytes:
-        """Return what DATA sends for the next *block*."""
+        """Return *block*, dot-stuffed."""
         known = len(self._tail)
         joined = self._tail + block
         self._tail = joined[-2:]
         return joined.replace(b"\r\n.", b"\r\n..")[known:]
 
     def finish(self) -> bytes:
-        """Return what ends the content."""
+        """Return the end-of-data marker."""
         return b".\r\n" if self._tail == b"\r\n" else b"\r\n.\r\n"
 
 
 class IncomingContent:
-    """Octets of one content as they come in, up to a limit; memory is about once their size.
+    """A size-limited buffer that holds a single copy of incoming content.
 
     Attributes:
-        size_bytes: Octets held.
-        drained_bytes: Octets handed over before the end.
-        finished: The end has come, of DATA or of a chunk; nothing after it was taken.
-        dropped: Everything is forgotten: more came than the limit, or nobody wants it.
+        size_bytes: The number of octets buffered.
+        drained_bytes: The number of octets already returned by ``drain``.
+        finished: Whether the end of DATA or of the current chunk was reached.
+        dropped: Whether the content was discarded as oversized or rejected.
     """
 
-    #: The last octets may be part of the end.
+    #: Trailing octets that ``drain`` keeps because they may belong to the terminator.
     _KEPT_BYTES: ClassVar[int] = 0
 
     def __init__(self, limit_bytes: int) -> None:
@@ -142,17 +139,20 @@ class IncomingContent:
         self._buffer = BytesIO()
 
     def feed(self, data: bytes, start: int = 0) -> int:
-        """Take *data* from offset *start* on, up to the end of the content; return the offset behind what was taken."""
+        """Consume *data* from *start* up to the end of the content; return the first unconsumed offset."""
         raise NotImplementedError
 
     def drop(self) -> None:
-        """Forget the content; its end is still looked for."""
+        """Discard the content, but keep scanning for its end."""
         self.dropped = True
         self.size_bytes = 0
         self._buffer = BytesIO()
 
     def drain(self) -> bytes:
-        """Hand over what has come of it, as it came; ``take`` returns the rest so, too. The limit holds for all."""
+        """Remove and return the raw buffered octets, which still count toward the size limit.
+
+        After a drain, ``take`` also returns raw octets.
+        """
         octets = self._buffer.getvalue()
         end = max(len(octets) - self._KEPT_BYTES, 0)
         self._buffer = BytesIO()
@@ -162,7 +162,7 @@ class IncomingContent:
         return octets[:end]
 
     def take(self) -> bytes | None:
-        """Hand over the content, without a copy; ``None`` when it was dropped."""
+        """Return the content without copying it, or ``None`` if it was dropped."""
         return None if self.dropped else self._buffer.getvalue()
 
     def _append(self, data: memoryview) -> None:
@@ -173,19 +173,19 @@ class IncomingContent:
 
 
 class DataContent(IncomingContent):
-    """What follows DATA, without the dots that were added to it."""
+    """Content received through DATA, with dot-stuffing removed."""
 
     _KEPT_BYTES: ClassVar[int] = len(_END) - 1
 
     def __init__(self, max_size_bytes: int) -> None:
-        # Undotted content is at least 3/4 of what came (a line ``..`` CRLF is the worst): beyond this it is too big
-        # however the octets were cut into blocks.
+        # Unstuffed content is at least 3/4 of the wire size (the worst case is a ``..`` line), so anything beyond this
+        # is certainly too big.
         super().__init__(max_size_bytes * 4 // 3 + len(_END))
         self._max_size_bytes = max_size_bytes
-        # The last octets seen. The CRLF of the DATA command counts: a dot right after it ends an empty content.
+        # The last octets seen. Starts with the DATA command's CRLF, so that an immediate dot ends an empty message.
         self._tail = b"\r\n"
-        self._whole = b""  # what came in one block, as most messages do
-        self._dotted = False  # a line may begin with an added dot
+        self._whole = b""  # fast path: most messages arrive in one block
+        self._dotted = False  # whether any line may start with a stuffed dot
 
     def feed(self, data: bytes, start: int = 0) -> int:
         """See ``IncomingContent``."""
@@ -208,7 +208,7 @@ class DataContent(IncomingContent):
         return stop
 
     def _find_stop(self, data: bytes, start: int) -> int:
-        """Return the offset behind the first CRLF.CRLF, or -1; most contents have no other dot at a line's start."""
+        """Return the offset after the first CRLF.CRLF, or -1. Usually that is the first line starting with a dot."""
         dot = data.find(b"\r\n.", start)
         if dot < 0:
             return -1
@@ -227,18 +227,18 @@ class DataContent(IncomingContent):
             self._buffer = BytesIO()
         if self._dotted and not self.drained_bytes:
             if content.startswith(b"."):
-                content = content[1:]  # apart from the next line, so that no third copy exists
+                content = content[1:]  # a separate statement, to avoid holding a third copy
             content = content.replace(b"\r\n.", b"\r\n")
         return content if len(content) <= self._max_size_bytes else None
 
 
 class ChunkedContent(IncomingContent):
-    """What the BDAT chunks of one transaction bring."""
+    """Content received as BDAT chunks."""
 
     _left_bytes = 0
 
     def begin_chunk(self, size_bytes: int) -> None:
-        """Take so many octets more."""
+        """Expect a chunk of *size_bytes* octets."""
         self._left_bytes = size_bytes
         self.finished = not size_bytes
 
@@ -252,15 +252,14 @@ class ChunkedContent(IncomingContent):
 
 
 def examined(content: bytes, repairs: Collection[str], *, dotted: bool) -> tuple[bytes, tuple[str, ...], Reply | None]:
-    """
-    Look at the lines of *content* (RFC 5321 §2.3.8, §4.5.3.1.6).
+    """Validate and repair the lines of *content* (RFC 5321 §2.3.8, §4.5.3.1.6).
 
     Args:
-        repairs: What may be repaired, as ``smtp-repair`` names it.
-        dotted: It came by DATA.
+        repairs: The allowed ``smtp-repair`` repairs.
+        dot_stuffed: Whether the content arrived through DATA.
 
     Returns:
-        The content, what of it was repaired, and why it is refused all the same, or ``None``.
+        The content, the repairs applied, and a rejection reply or ``None``.
     """
     repaired: tuple[str, ...] = ()
     if has_bare_cr_or_lf(content):
@@ -269,7 +268,7 @@ def examined(content: bytes, repairs: Collection[str], *, dotted: bool) -> tuple
         content = mend_line_ends(content, dotted=dotted)
         repaired = ("line-ends",)
     if _NUL in content:
-        return content, repaired, codes.NUL_IN_CONTENT  # RFC 2045 §2.7, §2.8: neither 7bit nor 8bit data hold it
+        return content, repaired, codes.NUL_IN_CONTENT  # RFC 2045 §2.7, §2.8: not allowed in 7bit or 8bit data
     if has_long_line(content):
         if "long-lines" not in repairs or has_long_header_line(content):
             return content, repaired, codes.LONG_CONTENT_LINE

@@ -1,8 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What EHLO announces, and what the parameters of MAIL and RCPT mean.
+"""Build the EHLO reply and parse the ESMTP parameters of MAIL and RCPT.
 
-Every keyword announced here is kept by ``mtaq.smtp.server_session``; nothing is announced that is not. A parameter
-that is malformed, unknown or repeated raises ``BadParameter`` with the reply to give.
+``mtaq.smtp.server_session`` implements every extension advertised here. A malformed, unknown or repeated parameter
+raises ``BadParameter``.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ _is_size: Final = re.compile(rb"[0-9]{1,20}").fullmatch  # RFC 1870 §6.1
 
 
 class BadParameter(RemoteProtocolError):
-    """A parameter that cannot be honoured; ``reply`` is always there."""
+    """An invalid or unsupported ESMTP parameter. ``reply`` is always set."""
 
     reply: Reply
 
 
 class MailParameters(NamedTuple):
-    """What followed the path in MAIL.
+    """The ESMTP parameters of a MAIL command; optional values are ``None`` if absent.
 
     Attributes:
-        size_bytes: SIZE, the content's declared length (RFC 1870); ``None`` when not given.
-        body: BODY; ``7bit`` when not given.
-        smtputf8: SMTPUTF8 was given (RFC 6531 §3.4).
-        ret: RET, ``FULL`` or ``HDRS`` (RFC 3461 §4.3); ``None`` when not given.
-        envid: ENVID, decoded (RFC 3461 §4.4); ``None`` when not given.
-        requiretls: REQUIRETLS was given (RFC 8689 §2).
+        size_bytes: The declared SIZE (RFC 1870).
+        body: BODY; defaults to ``7bit``.
+        smtputf8: Whether SMTPUTF8 was given (RFC 6531 §3.4).
+        ret: RET, ``FULL`` or ``HDRS`` (RFC 3461 §4.3).
+        envid: The decoded ENVID (RFC 3461 §4.4).
+        requiretls: Whether REQUIRETLS was given (RFC 8689 §2).
     """
 
     size_bytes: int | None = None
@@ -84,18 +84,16 @@ def ehlo_reply(options: SessionOptions, *, secure: bool) -> Reply:
 
 
 def parse_mail_parameters(text: bytes, options: SessionOptions, *, secure: bool) -> MailParameters:
-    """
-    Parse what follows the path in MAIL.
+    """Parse the parameters of MAIL.
 
     Raises:
-        BadParameter: With 501 5.5.4 or 555 5.5.4 (RFC 5321 §4.1.1.11), or 530 5.7.0 for REQUIRETLS in clear.
+        BadParameter: With 501 5.5.4 or 555 5.5.4 (RFC 5321 §4.1.1.11), or 530 5.7.0 for REQUIRETLS without TLS.
     """
     return MailParameters(**_parse(text, _MAIL, options, secure)) if text else _NO_PARAMETERS
 
 
 def parse_rcpt_parameters(text: bytes, options: SessionOptions) -> RecipientDsn:
-    """
-    Parse what follows the path in RCPT.
+    """Parse the parameters of RCPT.
 
     Raises:
         BadParameter: With 501 5.5.4 or 555 5.5.4 (RFC 5321 §4.1.1.11).
@@ -113,9 +111,9 @@ def _parse(text: bytes, known: dict[bytes, _Parameter], options: SessionOptions,
             values[parameter.name] = parameter.parse(value)
         except ValueError as error:
             raise _malformed() from error
-    values.pop("auth", None)  # RFC 4954 §5: who submitted it to the client; we trust no client so far
+    values.pop("auth", None)  # RFC 4954 §5: no client is trusted to assert the original submitter
     if values.get("requiretls") and not secure:
-        raise BadParameter("REQUIRETLS in clear", codes.NEED_TLS)  # RFC 8689 §2
+        raise BadParameter("REQUIRETLS without TLS", codes.NEED_TLS)  # RFC 8689 §2
     return values
 
 
@@ -135,37 +133,37 @@ def _malformed() -> BadParameter:
 
 def _size(value: bytes | None) -> int:
     if value is None or not _is_size(value):
-        raise ValueError("SIZE wants up to 20 digits")
+        raise ValueError("SIZE must be 1 to 20 digits")
     return int(value)
 
 
 def _body(value: bytes | None) -> Body:
     body = _BODIES.get((value or b"").upper())
     if body is None:
-        raise ValueError("no known BODY")
+        raise ValueError("unknown BODY type")
     return body
 
 
 def _flag(value: bytes | None) -> bool:
     if value is not None:
-        raise ValueError("no value is wanted")
+        raise ValueError("this parameter takes no value")
     return True
 
 
 def _auth(value: bytes | None) -> str:
     """RFC 4954 §5: ``<>``, or a mailbox in xtext."""
     if not value:
-        raise ValueError("AUTH wants a value")
+        raise ValueError("AUTH requires a value")
     return "" if value == b"<>" else decode_xtext(value).decode("utf-8")
 
 
 class _Parameter(NamedTuple):
-    """A parameter of MAIL or RCPT.
+    """The definition of a MAIL or RCPT parameter.
 
     Attributes:
-        name: In ``MailParameters`` or ``RecipientDsn``.
-        parse: What makes its value, or raises ``ValueError``.
-        offered: Is it known, given the options and whether the session is secure? ``None``: always.
+        name: The field of ``MailParameters`` or ``RecipientDsn``.
+        parse: Parses the value, or raises ``ValueError``.
+        is_offered: Tests availability, given the options and TLS state; ``None`` means always available.
     """
 
     name: str

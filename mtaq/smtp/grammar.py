@@ -1,10 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Which octets are a path, a mailbox, a domain (RFC 5321 §4.1.2, RFC 6531 §3.3)?
+"""Parse SMTP paths, mailboxes and domains (RFC 5321 §4.1.2, RFC 6531 §3.3).
 
-Strict is that grammar. Loose takes any local-part in front of a valid domain, and a path without angle brackets, as
-most servers do. Refused in both: control characters, line ends, ``<`` and ``>`` inside an address, which no
-later line or log can then be broken by. Whether a domain exists or a mailbox is wanted is somebody else's question.
-What does not fit raises ``ValueError`` with a reason fit for the sender of the address.
+Strict mode follows the RFC grammar. Loose mode, like most servers, accepts any local-part with a valid domain, and
+paths without angle brackets. Both reject control characters, line breaks, ``<`` and ``>`` inside an address, to prevent
+injection into commands and logs. Invalid input raises ``ValueError`` with a message suitable for an SMTP reply.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from mtaq.model.address import Address
 LOCAL_PART_MAX: Final = 64
 #: Loose: long enough for every VERP scheme seen, and a Return-Path field with it still fits a line of 998 octets.
 LOOSE_LOCAL_PART_MAX: Final = 512
-#: RFC 5321 §4.5.3.1.2 says 255 octets; on the wire of DNS that is a name of 253 (RFC 1035 §2.3.4).
+#: RFC 5321 §4.5.3.1.2 allows 255 octets, which in DNS wire format is a 253-character name (RFC 1035 §2.3.4).
 DOMAIN_MAX: Final = 253
 #: RFC 5321 §4.5.3.1.3: 256 octets for the path, of which two are the angle brackets.
 MAILBOX_MAX: Final = 254
 
 _ATEXT: Final = string.ascii_letters + string.digits + "!#$%&'*+/=?^_`{|}~-"
 _ATEXT_AND_DOT: Final = _ATEXT + "."
-# With the underscore, which names in DNS have, and so hosts and reverse-paths.
+# Underscores are allowed because they occur in real hostnames and sender addresses.
 _LABEL: Final = r"(?![^.]{64})[A-Za-z0-9_]+(?:-+[A-Za-z0-9_]+)*"
 _LDH_DOMAIN: Final = rf"{_LABEL}(?:\.{_LABEL})*"
 
@@ -38,17 +37,17 @@ _is_ldh_domain: Final = re.compile(_LDH_DOMAIN).fullmatch
 
 _UTF8_ATOM: Final = rf"[\x80-\U0010ffff{_ATEXT}]+"
 _is_utf8_dot_string: Final = re.compile(rf"{_UTF8_ATOM}(?:\.{_UTF8_ATOM})*").fullmatch
-# QcontentSMTP, of which angle brackets and control characters have been refused before.
+# QcontentSMTP; angle brackets and control characters were rejected earlier.
 _is_quoted_string: Final = re.compile(r'"(?:[^"\\]|\\[ -~])*"').fullmatch
-# C0, DEL, C1, the line and paragraph separators (line ends to much software), lone surrogates, angle brackets.
+# C0, DEL, C1, Unicode line and paragraph separators, lone surrogates and angle brackets.
 _find_forbidden: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]").search
 
 _match_ipv6_literal: Final = re.compile(r"\[ipv6:([0-9a-f:.]+)\]", re.IGNORECASE).fullmatch
 _match_ipv4_literal: Final = re.compile(r"\[([0-9.]+)\]").fullmatch
 _match_source_route: Final = re.compile(r"@[^\s@,:]+(?:,@[^\s@,:]+)*:").match
 
-# ``FROM:`` or ``TO:``, the path, parameters. Blanks after the colon are wrong and common. Without angle brackets
-# (group 2) a path ends at a blank outside quotes.
+# ``FROM:`` or ``TO:``, the path, then parameters. Spaces after the colon are invalid but common. A path without angle
+# brackets (group 2) ends at the first unquoted space.
 _PATH: Final = rb"(?i:%s): *(?:<([^<>]*)>|((?>(?:\"(?:[^\"\\<>]|\\[^<>])*+\"|[^ \"<>]++)+)))(?: +(.*))?"
 _match_from: Final = re.compile(_PATH % b"from").fullmatch
 _match_to: Final = re.compile(_PATH % b"to").fullmatch
@@ -84,33 +83,27 @@ def _parts(match: re.Match[bytes] | None, strict: bool) -> tuple[bytes, bytes]:
     path, bare, parameters = match.groups()
     if path is None:
         if strict:
-            raise ValueError("the path must stand in angle brackets")
+            raise ValueError("the path must be enclosed in angle brackets")
         path = bare
     return path, parameters or b""
 
 
 def parse_reverse_path(path: bytes, *, strict: bool, smtputf8: bool, bare: bool = False) -> Address | None:
-    """
-    Parse what stood in MAIL's angle brackets; ``None`` is the null reverse-path.
-
-    With *bare* a local-part alone is a path as well.
+    """Parse the address in MAIL; return ``None`` for the null reverse-path.
 
     Raises:
-        NeedsSmtputf8: It is not ASCII and *smtputf8* is false.
-        ValueError: It is not a path.
+        NeedsSmtputf8: The address is not ASCII and *smtputf8* is false.
+        ValueError: The address is invalid, or has no domain and *allow_unqualified* is false.
     """
     return _parse_path(path, strict, smtputf8, bare) if path else None
 
 
 def parse_forward_path(path: bytes, *, strict: bool, smtputf8: bool, bare: bool = False) -> Address:
-    """
-    Parse what stood in RCPT's angle brackets, the bare ``postmaster`` included (RFC 5321 §4.1.1.3).
-
-    With *bare* any local-part alone is a path as well.
+    """Parse the address in RCPT. A bare ``postmaster`` is always accepted (RFC 5321 §4.1.1.3).
 
     Raises:
-        NeedsSmtputf8: It is not ASCII and *smtputf8* is false.
-        ValueError: It is not a path.
+        NeedsSmtputf8: The address is not ASCII and *smtputf8* is false.
+        ValueError: The address is invalid, or has no domain and *allow_unqualified* is false.
     """
     if path.lower() == b"postmaster":
         return Address(path.decode("ascii"), "")
@@ -130,17 +123,16 @@ def _parse_path(path: bytes, strict: bool, smtputf8: bool, bare: bool) -> Addres
 
 
 def parse_mailbox(text: str, *, strict: bool, smtputf8: bool) -> Address:
-    """
-    Parse ``local-part@domain`` (RFC 5321 §4.1.2, RFC 6531 §3.3).
+    """Parse ``local-part@domain`` (RFC 5321 §4.1.2, RFC 6531 §3.3).
 
     Args:
         text: The mailbox, without angle brackets or source route.
-        strict: ``False`` takes any local-part; see the module.
-        smtputf8: May it hold more than ASCII?
+        strict: If false, accept any local-part.
+        smtputf8: Whether non-ASCII characters are allowed.
 
     Raises:
-        NeedsSmtputf8: It is not ASCII and *smtputf8* is false.
-        ValueError: It is no mailbox; the text says why.
+        NeedsSmtputf8: The mailbox is not ASCII and *smtputf8* is false.
+        ValueError: The mailbox is invalid.
     """
     local_part, _, domain = text.rpartition("@")
     is_short = len(text) <= MAILBOX_MAX and len(local_part) <= LOCAL_PART_MAX
@@ -155,19 +147,19 @@ def _is_dot_string(text: str) -> bool:
 
 @lru_cache(maxsize=1024)  # most mail is from and to a few domains
 def _plain_domain(text: str) -> str:
-    """Return a domain of ASCII without A-labels in lower case; empty for anything else."""
+    """Lowercase a valid ASCII domain that has no A-labels; return an empty string for anything else."""
     domain = text.lower()
     return domain if _is_ldh_domain(text) and "xn--" not in domain else ""
 
 
 def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
     if _find_forbidden(text):
-        raise ValueError("the address holds a control character or an angle bracket")
+        raise ValueError("the address contains a control character or an angle bracket")
     if not smtputf8 and not text.isascii():
         raise NeedsSmtputf8("the address is not ASCII, and SMTPUTF8 was not given")
     local_part, at, domain = text.rpartition("@")
     if not at or not local_part:
-        raise ValueError("an address is local-part@domain")
+        raise ValueError("the address must have the form local-part@domain")
     if strict:
         if domain.endswith("."):
             raise ValueError("the domain ends in a dot")
@@ -194,15 +186,12 @@ def _check_loose_local_part(local_part: str) -> None:
 
 
 def parse_domain(text: str) -> str:
-    """
-    Parse a domain name and return it in lower case with U-labels, without checking that it exists.
+    """Normalize a domain name to lowercase U-labels without a trailing dot.
 
-    The dot that ends it where it is copied from DNS is left out.
-
-    An A-label that IDNA 2008 does not know (emoji, bidi faults) stays as it is: it is a valid LDH name.
+    A-labels that IDNA 2008 rejects (emoji, bidi errors) are kept unchanged, since they are valid LDH names.
 
     Raises:
-        ValueError: It is no domain name (RFC 5321 §2.3.5, RFC 5890 §2.3).
+        ValueError: The domain name is invalid (RFC 5321 §2.3.5, RFC 5890 §2.3).
     """
     text = text.removesuffix(".")
     if text.isascii():
@@ -216,10 +205,10 @@ def parse_domain(text: str) -> str:
 def _to_a_labels(text: str) -> str:
     if len(text) > DOMAIN_MAX:
         raise ValueError("the domain is not valid")
-    # UTS 46 folds upper case and full-width forms, as every browser does, before IDNA 2008 judges.
+    # Like browsers, apply UTS 46 case and width folding before IDNA 2008 validation.
     try:
         return idna.encode(text, uts46=True, std3_rules=True).decode("ascii")
-    except UnicodeError as error:  # its text quotes the peer, at any length
+    except UnicodeError as error:  # its message contains unbounded peer input
         raise ValueError("the domain is not valid") from error
 
 
@@ -227,16 +216,15 @@ def _with_u_labels(domain: str) -> str:
     try:
         u_labels = idna.decode(domain)
         return u_labels if a_label_domain(u_labels) == domain else domain
-    except ValueError:  # idna.IDNAError is one
+    except ValueError:  # includes idna.IDNAError
         return domain
 
 
 def a_label_domain(domain: str) -> str:
-    """
-    Return *domain* as a peer without SMTPUTF8 must be told it: with A-labels (RFC 5890 §2.3.2.1).
+    """Convert *domain* to A-labels, for a peer without SMTPUTF8 (RFC 5890 §2.3.2.1).
 
     Raises:
-        ValueError: It has no such form.
+        ValueError: The domain has no ASCII form.
     """
     if domain.isascii():
         return domain
@@ -247,11 +235,10 @@ def a_label_domain(domain: str) -> str:
 
 
 def parse_address_literal(text: str) -> str:
-    """
-    Parse ``[192.0.2.1]`` or ``[IPv6:2001:db8::1]`` and return it in RFC 5952's spelling, brackets included.
+    """Normalize ``[192.0.2.1]`` or ``[IPv6:2001:db8::1]`` (RFC 5952), keeping the brackets.
 
     Raises:
-        ValueError: It is neither; general address literals are not known (RFC 5321 §4.1.3).
+        ValueError: The literal is invalid. General address literals (RFC 5321 §4.1.3) are not supported.
     """
     try:
         if match := _match_ipv4_literal(text):
@@ -264,6 +251,6 @@ def parse_address_literal(text: str) -> str:
 
 
 def _is_well_compressed(text: str) -> bool:
-    """Does ``::``, if there, stand for two groups at least (RFC 5321 §4.1.3)?"""
+    """Return whether ``::``, if present, replaces at least two groups (RFC 5321 §4.1.3)."""
     groups = sum(2 if "." in group else 1 for group in text.split(":") if group)
     return "::" not in text or groups <= 6

@@ -1,20 +1,19 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Octets received and not yet looked at, and the command lines among them.
+"""The SMTP server's input buffer.
 
-Holds at most what it is given plus one line: of a line that gets too long only the beginning is kept, so an endless
-one costs nothing. Nothing raises.
+Only the start of an overlong line is kept, so an endless line cannot exhaust memory.
 """
 
 from __future__ import annotations
 
 
 class InputBuffer:
-    """Input of a session: append at one end, take command lines or content at the other.
+    """Buffers a session's input and splits it into command lines.
 
     Attributes:
-        data: What is held, looked at up to ``position``; empty when all of it was taken.
-        position: Offset of the first octet not yet taken.
-        max_line_bytes: Longest line, CRLF included. May be changed between two lines.
+        data: The buffered bytes; empty once all are consumed.
+        position: The offset of the first unconsumed octet.
+        max_line_bytes: The maximum line length including CRLF. May be changed between lines.
     """
 
     def __init__(self, max_line_bytes: int) -> None:
@@ -24,30 +23,28 @@ class InputBuffer:
         self.position = 0
 
     def append(self, data: bytes | memoryview) -> None:
-        """Add what came from the peer."""
+        """Append data received from the peer."""
         rest = self.data[self.position :]
         self.data = rest + data if rest else bytes(data)
         self.position = 0
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Discard all buffered input."""
         self.data = b""
         self.position = 0
         self._head = None
 
     def skip_to(self, position: int) -> None:
-        """All octets in front of *position* were taken. An idle session does not hold the block that brought them."""
+        """Consume the input up to *position*, releasing an exhausted buffer so that idle sessions stay small."""
         if position == len(self.data):
             self.data, position = b"", 0
         self.position = position
 
     def take_line(self) -> bytes | None:
-        """
-        Take the next line, without its CRLF; nothing else ends one (RFC 5321 §2.3.8).
+        """Remove and return the next line without its CRLF, the only valid terminator (RFC 5321 §2.3.8).
 
         Returns:
-            ``None`` when there is no whole line yet. A line longer than the limit may come without its end, but is
-            still longer than the limit.
+            ``None`` if no line is complete. An overlong line may be truncated, but still exceeds the limit.
         """
         end = self.data.find(b"\r\n", self.position)
         if end < 0:
@@ -62,7 +59,7 @@ class InputBuffer:
         return line
 
     def _bound_line(self) -> None:
-        """Drop what belongs to a line that can no longer end in time; a final CR may be half of its CRLF."""
+        """Discard the excess of an overlong line, keeping a final CR that may start its CRLF."""
         if self._head is None:
             if len(self.data) - self.position < self.max_line_bytes:
                 self.data = self.data[self.position :]

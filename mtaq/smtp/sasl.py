@@ -1,9 +1,8 @@
-"""The SASL mechanisms that a client may log in by: PLAIN (RFC 4616), LOGIN, SCRAM-SHA-256 (RFC 5802, RFC 7677).
+"""Server-side SASL mechanisms: PLAIN (RFC 4616), LOGIN and SCRAM-SHA-256 (RFC 5802, RFC 7677).
 
-Decides what a response means; whether user and password are right is asked with an event, and how exchanges are
-carried is ``mtaq.smtp.server_auth``'s. A client may act for itself only: another authorization identity than the user
-is refused. User names and passwords are UTF-8 text without control characters, so that no log, file or program that is
-handed one can be led astray. Octets that do not fit raise ``FailedExchange`` with the reply to give.
+Credentials are returned as events for the caller to verify; ``mtaq.smtp.server_auth`` handles the SMTP framing. An
+authorization identity other than the user is rejected. Usernames and passwords must be UTF-8 without control
+characters, to prevent injection into logs and backends. Invalid responses raise ``SaslError``.
 """
 
 from __future__ import annotations
@@ -17,36 +16,35 @@ from mtaq.model.reply import Reply
 from mtaq.smtp import codes, scram
 from mtaq.smtp.server_events import LoginProved, PasswordLogin, ScramKeysWanted
 
-#: RFC 4616 §2 asks for 255 octets; nothing longer goes into logs.
+#: RFC 4616 §2 requires support for 255 octets; longer names are kept out of the logs.
 USER_MAX = 255
 
 # C0, DEL, C1, the line and paragraph separators.
 _find_control = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]").search
 
-#: What follows a response: a challenge to send, or a question for the carrier.
+#: The result of a client response: a challenge to send, or an event for the caller.
 Next = bytes | PasswordLogin | ScramKeysWanted | LoginProved
 
 
 class FailedExchange(RemoteProtocolError):
-    """A response that the mechanism does not understand, or not allow; ``reply`` is always there."""
+    """A malformed or disallowed SASL response. ``reply`` is always set."""
 
     reply: Reply
 
 
 class Mechanism(Protocol):
-    """One exchange by one mechanism."""
+    """The state of one SASL exchange."""
 
     def respond(self, response: bytes | None) -> Next:
-        """
-        Take the client's response; ``None`` at the beginning when there was no initial one.
+        """Process a client response; ``None`` starts an exchange with no initial response.
 
         Raises:
-            FailedExchange: The exchange has failed.
+            SaslError: The exchange failed.
         """
 
 
 class Plain:
-    """Authorization identity, user and password at once (RFC 4616)."""
+    """PLAIN: authorization identity, username and password in one response (RFC 4616)."""
 
     def respond(self, response: bytes | None) -> Next:
         """See ``Mechanism``."""
@@ -57,12 +55,12 @@ class Plain:
             raise _malformed()
         authorization, user, password = parts
         if authorization not in (b"", user):
-            raise FailedExchange("one user cannot act for another", codes.LOGIN_FAILED)
+            raise FailedExchange("authorization identity differs from the username", codes.LOGIN_FAILED)
         return _login("PLAIN", user, password)
 
 
 class UserThenPassword:
-    """LOGIN: no standard, but spoken by many. The user may come as initial response."""
+    """LOGIN: nonstandard but widely used. The username may be sent as the initial response."""
 
     def __init__(self) -> None:
         self._user: bytes | None = None
@@ -78,7 +76,7 @@ class UserThenPassword:
 
 
 class ScramSha256:
-    """The password is proved and never sent; see ``mtaq.smtp.scram``."""
+    """SCRAM-SHA-256 challenge-response authentication; see ``mtaq.smtp.scram``."""
 
     def __init__(self) -> None:
         self._exchange: scram.ServerExchange | None = None
@@ -96,7 +94,7 @@ class ScramSha256:
             raise _malformed() from error
 
     def give_keys(self, keys: scram.ScramKeys, *, nonce: str) -> bytes:
-        """Return the challenge that follows ``ScramKeysWanted``."""
+        """Supply the keys for a ``ScramKeysRequest`` and return the next challenge."""
         assert self._exchange is not None
         return self._exchange.server_first(keys, nonce=nonce)
 
@@ -118,7 +116,7 @@ class ScramSha256:
         return signature
 
 
-#: By the names that EHLO announces.
+#: Keyed by the name advertised in EHLO.
 MECHANISMS: dict[str, Callable[[], Mechanism]] = {
     "PLAIN": Plain,
     "LOGIN": UserThenPassword,
@@ -135,8 +133,8 @@ def _login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
         raise _malformed()
     _check_user(login.user)
     if not password:
-        # Some directories take an empty password for "nobody in particular", and say yes (RFC 4513 §5.1.2).
-        raise FailedExchange("an empty password", codes.LOGIN_FAILED)
+        # Some LDAP servers treat an empty password as a successful anonymous bind (RFC 4513 §5.1.2).
+        raise FailedExchange("empty password", codes.LOGIN_FAILED)
     return login
 
 
@@ -144,8 +142,8 @@ def _check_user(user: str) -> None:
     if _find_control(user):
         raise _malformed()
     if not user or len(user.encode()) > USER_MAX:
-        raise FailedExchange("an empty user name, or a very long one", codes.LOGIN_FAILED)
+        raise FailedExchange("username is empty or too long", codes.LOGIN_FAILED)
 
 
 def _malformed() -> FailedExchange:
-    return FailedExchange("not a response of this mechanism", codes.BAD_RESPONSE)
+    return FailedExchange("malformed SASL response", codes.BAD_RESPONSE)

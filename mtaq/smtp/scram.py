@@ -1,9 +1,8 @@
-"""SCRAM-SHA-256 on the server's side (RFC 5802, RFC 7677): the password is proved and never sent.
+"""Server-side SCRAM-SHA-256 (RFC 5802, RFC 7677).
 
-Decides what a message means and whether the proof holds. Who has which keys is asked of others, and the nonce is
-given in. Channel binding is not offered: a client that could but sees none announced (``y``) is served, one that
-insists on it (``p``) is not. A user that does not exist is led through the same steps with keys that nothing fits.
-Octets that are no message raise ``ValueError``; a wrong proof is an answer, ``None``.
+The caller supplies the keys and nonce. Channel binding is not offered: clients that merely support it (``y``) are
+accepted, and clients that require it (``p``) are rejected. Unknown users go through the same exchange with fake keys.
+Malformed messages raise ``ValueError``; a wrong proof returns ``None``.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from mtaq.smtp.saslprep import saslprep
 
 MECHANISM = "SCRAM-SHA-256"
 
-#: RFC 7677 §4 wants 4096 at least. More would only slow down who reads along inside TLS: the passwords that we derive
-#: keys from are known to us as they are.
+#: The RFC 7677 §4 minimum. More would gain little: the exchange runs over TLS, and we hold these passwords in
+#: plaintext.
 ITERATIONS = 4096
 
 _SALT_BYTES = 16
 _KEY_BYTES = 32
 
-# gs2-header, user name, nonce; an ``m=`` before the user name asks for an extension, and there is none.
+# gs2-header, username and nonce. Mandatory extensions (``m=``) are not supported.
 _match_first = re.compile(
     rb"((n|y|p=[A-Za-z0-9.-]+),(?:a=([^,]+))?,)(n=([^,]+),r=([!-+\--~]+)(?:,.*)?)", re.DOTALL
 ).fullmatch
@@ -36,18 +35,18 @@ _find_bad_escape = re.compile(r"=(?!2C|3D)").search
 
 
 class ChannelBindingWanted(ValueError):
-    """The client insists on a channel binding (RFC 5802 §6)."""
+    """The client requires channel binding (RFC 5802 §6)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScramKeys:
-    """What a server keeps of a password (RFC 5802 §3); enough to log clients in, not to log in elsewhere.
+    """The server-side password verifier (RFC 5802 §3). It cannot be used to log in elsewhere.
 
     Attributes:
-        salt: Any octets, always the same for the same user.
-        iterations: Of the key derivation; 4096 at least.
+        salt: Arbitrary octets, constant per user.
+        iterations: The key derivation iteration count, at least 4096.
         stored_key: ``H(ClientKey)``.
-        server_key: With it the server proves that it knows the user.
+        server_key: The key that authenticates the server to the client.
     """
 
     salt: bytes
@@ -57,11 +56,10 @@ class ScramKeys:
 
 
 def derive_keys(password: str, *, salt: bytes, iterations: int = ITERATIONS) -> ScramKeys:
-    """
-    Derive the keys of a password; takes milliseconds (RFC 5802 §3).
+    """Derive the SCRAM keys for a password (RFC 5802 §3). Takes a few milliseconds.
 
     Raises:
-        ValueError: The password cannot be prepared (``saslprep``), so that no client can prove it.
+        ValueError: SASLprep rejects the password.
     """
     salted = hashlib.pbkdf2_hmac("sha256", saslprep(password).encode(), salt, iterations)
     stored_key = hashlib.sha256(_hmac(salted, b"Client Key")).digest()
@@ -69,12 +67,12 @@ def derive_keys(password: str, *, salt: bytes, iterations: int = ITERATIONS) -> 
 
 
 def salt_for(user: str, *, secret: bytes) -> bytes:
-    """Return the salt of a user of whom no keys are stored; always the same, and unguessable without *secret*."""
+    """Derive a stable salt for a user without stored keys. It is unpredictable without *secret*."""
     return _hmac(secret, b"salt\0" + user.encode())[:_SALT_BYTES]
 
 
 def fake_keys(user: str, *, secret: bytes) -> ScramKeys:
-    """Return keys for a user that does not exist, believable and always the same; no password fits them."""
+    """Return stable, plausible keys for an unknown user. No password matches them."""
     stored_key, server_key = (_hmac(secret, label + user.encode()) for label in (b"stored\0", b"server\0"))
     return ScramKeys(salt_for(user, secret=secret), ITERATIONS, stored_key, server_key)
 
@@ -85,21 +83,20 @@ def new_nonce() -> str:
 
 
 class ServerExchange:
-    """One login, from the client's first message.
+    """One SCRAM exchange.
 
     Attributes:
-        user: Prepared by SASLprep.
+        user: The username, normalized with SASLprep.
     """
 
     __slots__ = ("_auth_message", "_bare_first", "_gs2_header", "_keys", "_nonce", "user")
 
     def __init__(self, client_first: bytes) -> None:
-        """
-        Understand the client's first message (RFC 5802 §7).
+        """Parse the client-first-message (RFC 5802 §7).
 
         Raises:
-            ChannelBindingWanted: It insists on a channel binding.
-            ValueError: It is none.
+            ChannelBindingRequired: The client requires channel binding.
+            ValueError: The message is malformed.
         """
         match = _match_first(client_first)
         if match is None:
@@ -108,7 +105,7 @@ class ServerExchange:
         if flag.startswith(b"p"):
             raise ChannelBindingWanted("channel binding is not offered")
         if authzid is not None and authzid != name:
-            raise ValueError("one user cannot act for another")
+            raise ValueError("authorization identity differs from the username")
         self.user = _user(name)
         self._auth_message = b""
         self._keys: ScramKeys | None = None
@@ -122,15 +119,13 @@ class ServerExchange:
         return message
 
     def server_final(self, client_final: bytes) -> bytes | None:
-        """
-        Judge the client's final message.
+        """Verify the client-final-message.
 
         Returns:
-            The server's final message, or ``None`` when the client has proved nothing: it has another password, or
-            what it saw of the exchange is not what we saw.
+            The server-final-message, or ``None`` if the password is wrong or the exchange was tampered with.
 
         Raises:
-            ValueError: It is no such message.
+            ValueError: The message is malformed.
         """
         match = _match_final(client_final)
         if match is None:
@@ -155,10 +150,10 @@ def _user(name: bytes) -> str:
     """Decode a saslname (RFC 5802 §5.1)."""
     text = name.decode("utf-8")  # UnicodeDecodeError is a ValueError
     if _find_bad_escape(text):
-        raise ValueError("a lone = in the user name")
+        raise ValueError("unescaped = in the username")
     user = saslprep(text.replace("=2C", ",").replace("=3D", "="))
     if not user:
-        raise ValueError("an empty user name")
+        raise ValueError("empty username")
     return user
 
 
@@ -173,5 +168,5 @@ def _base64(data: bytes) -> bytes:
 def _unbase64(text: bytes) -> bytes:
     try:
         return a2b_base64(text, strict_mode=True)
-    except Base64Error:  # is a ValueError, but one that quotes the peer
+    except Base64Error:  # already a ValueError, but its message contains peer input
         raise ValueError("not base64") from None

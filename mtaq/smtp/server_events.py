@@ -1,8 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What a server session asks its carrier, and the transaction both speak about.
-
-Holds only; ``mtaq.smtp.server_session`` fills and reads it.
-"""
+"""The events that ``ServerSession`` emits for its caller to answer, and the mail transaction state."""
 
 from __future__ import annotations
 
@@ -16,22 +13,22 @@ from mtaq.smtp.extensions import Body
 
 @dataclass(slots=True)
 class MailTransaction:
-    """A mail transaction (RFC 5321 §3.3), from an accepted MAIL to the answer to its content.
+    """A mail transaction, from an accepted MAIL to the final reply (RFC 5321 §3.3).
 
     Attributes:
-        reverse_path: ``None`` for the null one.
-        size_bytes: Declared by SIZE; ``None`` when not.
-        body: Declared by BODY; ``7bit`` when not.
-        smtputf8: SMTPUTF8 was given.
-        ret: RET, ``FULL`` or ``HDRS`` (RFC 3461 §4.3); ``None`` when not given.
-        envid: ENVID, decoded (RFC 3461 §4.4); ``None`` when not given.
-        requiretls: REQUIRETLS was given (RFC 8689).
-        forward_paths: Those accepted, in order.
-        dsn: What was asked of notices, by the index of the forward-path; those of which nothing was asked are not in.
-        refusal: What its content is answered with, decided beforehand by the carrier; ``None`` while it is welcome.
-        rcpt_seen: A RCPT has come, accepted or not.
-        started: The first BDAT chunk has been accepted.
-        repaired: What was repaired, as ``smtp-repair`` names it.
+        reverse_path: ``None`` for the null reverse-path.
+        size_bytes: The declared SIZE, if any.
+        body: The declared BODY; defaults to ``7bit``.
+        smtputf8: Whether SMTPUTF8 was given.
+        ret: RET, ``FULL`` or ``HDRS``, if given (RFC 3461 §4.3).
+        envid: The decoded ENVID, if given (RFC 3461 §4.4).
+        requiretls: Whether REQUIRETLS was given (RFC 8689).
+        forward_paths: The accepted recipients, in order.
+        dsn: DSN parameters by recipient index, for recipients that have any.
+        rejection: A reply set in advance by the caller to reject the content.
+        rcpt_seen: Whether any RCPT was received, accepted or not.
+        started: Whether a BDAT chunk has been accepted.
+        repaired: The ``smtp-repair`` repairs applied.
     """
 
     reverse_path: Address | None
@@ -51,16 +48,9 @@ class MailTransaction:
 
 @dataclass(slots=True)
 class Mail:
-    """May this transaction begin? A positive answer begins it.
+    """A MAIL command. A positive reply starts the transaction.
 
-    Attributes:
-        reverse_path: ``None`` for the null one.
-        size: Octets declared by SIZE, within the limit; ``None`` when not declared.
-        body: BODY; ``7bit`` when not given.
-        smtputf8: SMTPUTF8 was given.
-        ret: See ``MailTransaction``; as are the following.
-        envid: As there.
-        requiretls: As there.
+    See ``MailTransaction`` for the fields. *size* has already been checked against the size limit.
     """
 
     reverse_path: Address | None
@@ -72,7 +62,7 @@ class Mail:
     requiretls: bool = False
 
     def begin(self) -> MailTransaction:
-        """Return the transaction that it asks for."""
+        """Create the transaction for this command."""
         return MailTransaction(
             self.reverse_path, self.size, self.body, self.smtputf8, self.ret, self.envid, self.requiretls
         )
@@ -80,13 +70,7 @@ class Mail:
 
 @dataclass(slots=True)
 class Rcpt:
-    """May this forward-path have the message? A positive answer adds it to the transaction.
-
-    Attributes:
-        forward_path: Never null.
-        notify: See ``RecipientDsn``.
-        orcpt: As there.
-    """
+    """A RCPT command. A positive reply adds the recipient. See ``RecipientDsn`` for *notify* and *orcpt*."""
 
     forward_path: Address
     notify: tuple[str, ...] | None = None
@@ -95,11 +79,11 @@ class Rcpt:
 
 @dataclass(slots=True)
 class Command:
-    """Shall this command be obeyed? ``codes.OK`` has it obeyed; any other answer is said instead.
+    """An intercepted command. Answer ``codes.OK`` to execute it; any other reply is sent instead.
 
     Attributes:
-        verb: In capitals.
-        argument: What stands behind it; empty where there may be none.
+        verb: The command name, in upper case.
+        argument: The rest of the line; may be empty.
     """
 
     verb: bytes
@@ -108,17 +92,15 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class StartTls:
-    """Start TLS? A positive answer promises that ``reset_for_tls`` follows once it has been written."""
+    """A STARTTLS command. After writing a positive reply, the caller must call ``reset_for_tls``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PasswordLogin:
-    """Is this the password of this user? A positive answer logs the client in, as *user*.
+    """A request to verify a password. A positive reply authenticates the client as *user*.
 
-    Attributes:
-        mechanism: ``PLAIN`` or ``LOGIN``.
-        user: UTF-8 text without control characters, as the client gave it; not empty.
-        password: The same.
+    *mechanism* is ``PLAIN`` or ``LOGIN``. *user* and *password* are non-empty, not normalized, and free of control
+    characters.
     """
 
     mechanism: str
@@ -128,11 +110,9 @@ class PasswordLogin:
 
 @dataclass(frozen=True, slots=True)
 class ScramKeysWanted:
-    """What keys are kept for this user? Goes to ``give_scram_keys``, or to ``answer`` with a refusal (454, 421).
+    """A request for the SCRAM keys of *user*, which is non-empty and normalized with SASLprep.
 
-    Attributes:
-        mechanism: ``SCRAM-SHA-256``.
-        user: Prepared by SASLprep; not empty.
+    Respond with ``provide_scram_keys``, or pass a rejection (454, 421) to ``answer``.
     """
 
     mechanism: str
@@ -141,12 +121,10 @@ class ScramKeysWanted:
 
 @dataclass(frozen=True, slots=True)
 class LoginProved:
-    """A SCRAM exchange is over: may the client log in? A positive answer, possible only when *ok*, does it.
+    """The end of a SCRAM exchange. A positive reply authenticates the client as *user*.
 
     Attributes:
-        mechanism: ``SCRAM-SHA-256``.
-        user: As in ``ScramKeysWanted``.
-        ok: The client has proved that it knows the password. If not, the answer is a refusal (535).
+        ok: Whether the client's proof was valid. If not, the reply must be a rejection (535).
     """
 
     mechanism: str
@@ -156,18 +134,18 @@ class LoginProved:
 
 @dataclass(slots=True)
 class MessageComplete:
-    """The content has come whole and well-formed. Any answer ends the transaction.
+    """A complete, well-formed message was received. Any reply ends the transaction.
 
     Attributes:
-        transaction: With at least one forward-path.
-        content: As sent, dots removed. Of a content that the carrier has drained, the rest as it came.
+        transaction: The transaction, which has at least one recipient.
+        content: The content without dot-stuffing or, if the caller has been draining it, the raw remainder.
     """
 
     transaction: MailTransaction
     content: bytes
 
     def take_content(self) -> bytes:
-        """Hand the content over: a large one must not be held here while its JSON is published."""
+        """Return the content and drop this reference, so that it can be freed during publishing."""
         content, self.content = self.content, b""
         return content
 

@@ -1,22 +1,21 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""An SMTP session seen from the server: octets in, replies and events out (RFC 5321 §3, §4).
+"""The sans-I/O SMTP server state machine: bytes in, replies and events out (RFC 5321 §3, §4).
 
-Decides what is a command, whether it is in order (the table ``_VERBS``), and every answer that needs no policy. Whether
-a reverse-path, a forward-path, a message, a login or TLS is wanted is asked of the carrier, one event at a time: it
-calls ``answer``. Where content ends is ``mtaq.smtp.data``'s, what the lines of a login mean
-``mtaq.smtp.server_auth``'s. No I/O and no clock: time-outs, and what a refusal costs a client, are the carrier's.
+The session parses commands, enforces their sequence (``_COMMANDS``) and sends every reply that needs no policy.
+Decisions about senders, recipients, messages, AUTH and TLS are emitted as events, one at a time, which the caller
+resolves with ``answer``. The caller also handles timeouts and client penalties.
 
-Any octets lead to replies and events, never to an exception. ``LocalProtocolError`` means the carrier is wrong.
+Client input never raises an exception; ``LocalProtocolError`` indicates a bug in the caller.
 
-Choices where the standards leave one (docs/reference/standards.md):
+Choices that the standards leave open (see docs/reference/standards.md):
 
-- Commands end in CRLF only. One that holds another control character is refused as a whole.
-- Content with a bare CR or LF, a NUL, or a line beyond 998 octets is read to its true end and refused, but for what
-  the options have repaired; BODY=BINARYMIME is free of all three.
-- Octets sent behind STARTTLS are forgotten with everything else.
-- A BDAT whose size cannot be read ends the session: the chunk behind it would be taken for commands.
-- Malformed addresses and refused recipients are not errors of the session; mailing lists have them.
-- Nobody logs in where others could read along: without TLS, AUTH is neither announced nor obeyed.
+- Only CRLF ends a command. A command containing other control characters is rejected.
+- Content with a bare CR or LF, a NUL, or a line over 998 octets is read to its end and then rejected, unless
+  repaired. BODY=BINARYMIME is exempt.
+- Data pipelined after STARTTLS is discarded.
+- A BDAT with an unparsable size ends the session, since its chunk would be read as commands.
+- Malformed addresses and rejected recipients do not count toward the error limit; mailing lists contain them.
+- AUTH is neither advertised nor accepted without TLS.
 """
 
 from __future__ import annotations
@@ -48,25 +47,24 @@ from mtaq.smtp.server_events import (
 )
 from mtaq.smtp.server_options import SessionOptions
 
-#: Replies that may wait to be sent. A client that sends EHLO after EHLO and reads nothing gets twenty octets for one of
-#: its own, so their number is what bounds memory.
+#: Bounds memory use: a client that repeats EHLO without reading produces twenty times more output than input.
 MAX_QUEUED_REPLIES: Final = 500
 
-#: Commands that are remembered because they were refused.
+#: The number of recently rejected commands to remember.
 MOST_REFUSED: Final = 10
 
-#: What the next octets are. Before the greeting they are kept, from STARTTLS to the handshake and at the end dropped.
+#: How input is interpreted. It is buffered before the greeting, and dropped after STARTTLS and once finished.
 State = Literal["greeting", "command", "login", "content", "tls", "finished"]
 
-#: How far the session and its transaction have come (RFC 5321 §4.1.4).
+#: The position in the command sequence (RFC 5321 §4.1.4).
 Step = Literal["opened", "introduced", "transaction", "chunks"]
 
-#: Changes the control characters of a line, and nothing else.
+#: A translation table used to detect control characters.
 _BLANK_CONTROLS: Final = bytes.maketrans(bytes((*range(32), 127)), b" " * 33)
 _match_chunk_size: Final = re.compile(rb"([0-9]{1,20})(?: +(?i:(LAST)))?").fullmatch
-# A Domain or an address literal at its loosest: it goes into Received fields, so nothing that ends a comment there.
+# A loose Domain or address literal. It goes into the Received header, so it must not be able to end a comment.
 _is_helo_name: Final = re.compile(rb"[A-Za-z0-9_\[][A-Za-z0-9._:\]\[/+-]{0,254}").fullmatch
-#: Characters kept of another name.
+#: Invalid names are truncated to this length.
 _HELO_MAX: Final = 255
 
 
@@ -74,18 +72,18 @@ class ServerSession:
     """One SMTP session, from the greeting to QUIT.
 
     Attributes:
-        options: As given, or as given to ``reconfigure``.
-        state: What the next octets are; once ``finished`` the carrier sends what is left and closes.
-        question: The event that awaits its answer; ``None`` when there is none.
-        must_send: So many replies wait that nothing more is looked at before ``data_to_send``.
-        helo: The name the client gave; empty before EHLO or HELO.
-        esmtp: It was EHLO.
-        secure: TLS is on.
-        user: As whom the client has logged in; ``None`` before.
-        transaction: The open one, or ``None``.
-        content: What has come of its content; ``None`` before and behind it.
-        farewell: The reply that ended the session; ``None`` as long as it goes on.
-        refused: MAIL and RCPT that were refused here, for their spelling, and never became an event: the last ones.
+        options: The current options; see ``reconfigure``.
+        state: The input state. Once ``finished``, the caller flushes the replies and closes the connection.
+        pending_event: The event waiting for ``answer``, if any.
+        must_send: Whether processing is paused until ``data_to_send`` drains the reply queue.
+        helo: The client's EHLO or HELO name; initially empty.
+        esmtp: Whether the client used EHLO.
+        secure: Whether TLS is active.
+        user: The authenticated user, if any.
+        transaction: The open transaction, if any.
+        content: The content being received, if any.
+        final_reply: The reply that ended the session, once finished.
+        rejected_commands: Recent MAIL and RCPT commands that were rejected without emitting an event.
     """
 
     def __init__(self, options: SessionOptions, *, secure: bool = False) -> None:
@@ -104,36 +102,35 @@ class ServerSession:
         self._input = InputBuffer(options.max_line_bytes)
         self._replies: list[bytes] = []
         self._errors = 0
-        self._forgiving = False  # a refusal may have commands pipelined behind it that are now out of order
-        self._careless_name = False  # what EHLO said was no name of a host
-        self._careless_mail = False  # MAIL was taken although it, or what came before it, is not as it should be
-        self._auth: AuthExchange | None = None  # while it is under way
-        self._chunk: _Chunk | None = None  # while it comes in
+        self._forgiving = False  # commands pipelined after a rejection are not errors
+        self._careless_name = False  # the EHLO name was not a valid hostname
+        self._careless_mail = False  # MAIL was accepted only because of lenient mode
+        self._auth: AuthExchange | None = None  # the exchange in progress
+        self._chunk: _Chunk | None = None  # the BDAT chunk being received
 
-    # What the carrier calls
+    # Public interface
 
     def greet(self) -> None:
-        """Queue the 220 and begin to listen. What was received before waits until now."""
+        """Queue the 220 greeting and start processing input, including any received earlier."""
         if self.state == "greeting":
             self._say(codes.greeting(self.options.hostname))
             self.state = "command"
 
     def reconfigure(self, options: SessionOptions) -> None:
-        """Let other options hold from the next command on, after a login for instance."""
+        """Apply new options from the next command on, for example after AUTH."""
         self.options = options
 
     def receive_data(self, data: bytes | memoryview) -> None:
-        """Add what came from the peer; ``next_event`` looks at it. While a question is open it only piles up."""
+        """Buffer data from the client for ``next_event`` to process."""
         if self.state != "finished" and self.state != "tls":
             self._input.append(data)
 
     def next_event(self) -> Event | None:
-        """
-        Work through the input up to the next question for the carrier.
+        """Process input up to the next event.
 
         Returns:
-            ``None`` when the input is used up, the session is finished, the last question is open, or replies must be
-            sent first (``must_send``).
+            ``None`` if the input is exhausted, the session is finished, an event is still pending, or replies must
+            be sent first (``must_send``).
         """
         received = self._input
         following: Event | Reply | None
@@ -148,7 +145,7 @@ class ServerSession:
                 return None
             elif (line := received.take_line()) is not None:
                 following = self._obey(line) if self._auth is None else self._go_on(self._auth.respond(line))
-            elif self.options.lenient and received.data.endswith(b"\n"):  # whose sender takes it for a line, and waits
+            elif self.options.lenient and received.data.endswith(b"\n"):  # the client expects a reply
                 received.clear()
                 following = self._error(codes.LF_ALONE) if self._auth is None else self._go_on(codes.LF_ALONE)
             else:
@@ -157,21 +154,20 @@ class ServerSession:
                 self._say(following)
             elif following is not None:
                 self.question = following
-                if isinstance(following, MessageComplete):  # its content is the carrier's; held here too, it would stay
+                if isinstance(following, MessageComplete):  # don't keep a reference to the content
                     self.question = MessageComplete(following.transaction, b"")
                 return following
         return None
 
     def answer(self, answer: Reply) -> None:
-        """
-        Answer the last event. 421 also finishes the session (RFC 5321 §3.8).
+        """Reply to the pending event. A 421 also ends the session (RFC 5321 §3.8).
 
         Raises:
-            LocalProtocolError: There is none, or it is one that this answer does not fit.
+            LocalProtocolError: No event is pending, or the reply is invalid for it.
         """
         event, accepted = self.question, answer.code < 400
         if event is None:
-            raise LocalProtocolError("an answer without an event")
+            raise LocalProtocolError("no event is pending")
         if answer.code == 421:
             self.refuse(answer)
         elif self._auth is not None:
@@ -180,7 +176,7 @@ class ServerSession:
         elif isinstance(event, Command):
             self.question = None
             obeyed = _VERBS[event.verb].run(self, event.argument) if answer == codes.OK else answer
-            assert isinstance(obeyed, Reply)  # none of those that may be asked about asks more
+            assert isinstance(obeyed, Reply)  # intercepted commands emit no further events
             self._say(obeyed)
         else:
             self.question = None
@@ -200,34 +196,33 @@ class ServerSession:
                 self._input.clear()  # RFC 3207 §4.2, and CVE-2011-0411
 
     def give_scram_keys(self, keys: scram.ScramKeys | None, *, nonce: str | None = None) -> None:
-        """
-        Answer ``ScramKeysWanted``.
+        """Answer a ``ScramKeysRequest``.
 
         Args:
-            keys: What is stored for the user; ``None`` when there is no such user, or none who can log in this way.
-                The exchange then goes on as if there were, and fails.
-            nonce: Our part of the nonce, printable ASCII without a comma; ``None`` draws one.
+            keys: The user's keys, or ``None`` if the user is unknown or cannot use SCRAM. The exchange then
+                continues with fake keys and fails.
+            nonce: The server nonce, printable ASCII without commas; ``None`` generates one.
 
         Raises:
-            LocalProtocolError: It was not asked.
+            LocalProtocolError: No keys were requested.
         """
         event = self.question
         if not isinstance(event, ScramKeysWanted) or self._auth is None:
-            raise LocalProtocolError("keys that nobody asked for")
-        fake = scram.fake_keys(event.user, secret=self.options.scram_secret)  # also in vain: it takes time
+            raise LocalProtocolError("SCRAM keys were not requested")
+        fake = scram.fake_keys(event.user, secret=self.options.scram_secret)  # always, to equalize timing
         self._say(self._auth.give_keys(keys or fake, nonce=nonce))
         self.question = None
 
     def refuse(self, answer: Reply) -> None:
-        """Queue *answer* (421, 554) and finish: instead of ``greet``, or at any later time.
+        """Queue *answer* (421, 554) and end the session, instead of ``greet`` or at any later time.
 
-        A question that is open is forgotten and must not be answered any more.
+        A pending event is discarded and must not be answered.
         """
         if self.state != "finished":
             self._say(self._finish(answer))
 
     def abandon_content(self, answer: Reply) -> None:
-        """Forget the content that is coming in, or would, and answer it with *answer*, a refusal."""
+        """Discard the transaction's content and reject it with *answer*."""
         if self.transaction is not None:
             self.transaction.refusal = answer
         if self.content is not None:
@@ -236,14 +231,14 @@ class ServerSession:
             self._chunk = self._chunk._replace(refusal=answer)
 
     def data_to_send(self) -> bytes:
-        """Return all queued replies, for one write (RFC 2920 §3.2), and forget them."""
+        """Remove and return all queued replies, for a single write (RFC 2920 §3.2)."""
         data = b"".join(self._replies)
         self._replies.clear()
         self.must_send = False
         return data
 
     def reset_for_tls(self) -> None:
-        """Begin anew inside TLS, everything said before forgotten (RFC 3207 §4.2); EHLO is needed again."""
+        """Reset the session after the TLS handshake (RFC 3207 §4.2). The client must repeat EHLO."""
         self.secure = True
         self.helo = ""
         self.esmtp = False
@@ -254,12 +249,12 @@ class ServerSession:
 
     @property
     def has_replies(self) -> bool:
-        """Is there ``data_to_send``?"""
+        """Whether replies are waiting to be sent."""
         return bool(self._replies)
 
     @property
     def buffered_bytes(self) -> int:
-        """Octets received and not looked at: pause reading when they grow."""
+        """The amount of unprocessed input, for flow control."""
         return len(self._input.data) - self._input.position
 
     # Replies
@@ -268,12 +263,12 @@ class ServerSession:
         self._replies.append(answer.wire)
 
     def _error(self, answer: Reply) -> Reply:
-        """Return what a bad command is answered: *answer*, unless it is one too many."""
+        """Count a bad command and return *answer*, or end the session if the error limit is exceeded."""
         self._errors += 1
         return answer if self._errors <= self.options.max_errors else self._finish(codes.TOO_MANY_ERRORS)
 
     def _finish(self, answer: Reply) -> Reply:
-        """Take nothing more; *answer* is the last word."""
+        """End the session with *answer* as its final reply."""
         self.farewell = answer
         self.state = "finished"
         self.question = self._auth = self._chunk = None
@@ -281,21 +276,21 @@ class ServerSession:
         self._end_transaction()
         return answer
 
-    # Commands. Each returns its reply, or what the carrier is asked; None when a chunk is still to come.
+    # Command handlers. Each returns a reply or an event, or None while waiting for a chunk.
 
     def _obey(self, line: bytes) -> Event | Reply | None:
-        """Obey a command, if it is one and in order."""
+        """Validate and dispatch one command line."""
         fault = codes.LINE_TOO_LONG if len(line) + 2 > self._input.max_line_bytes else None
         if fault is None and line.translate(_BLANK_CONTROLS) != line:
             line = line.rstrip(b" \t")  # RFC 5321 §4.1.1: white space before CRLF is tolerated
             fault = codes.BAD_OCTETS if line.translate(_BLANK_CONTROLS) != line else None
         if fault is not None:
-            # What follows a spoilt BDAT is its chunk, and no command.
+            # The chunk after a malformed BDAT must not be read as commands.
             return self._finish(codes.BAD_CHUNK_SIZE) if line[:4].upper() == b"BDAT" else self._error(fault)
         verb, _, argument = line.partition(b" ")
         row = _VERBS.get(verb) or _VERBS.get(verb.upper())
         if row is None:
-            # A browser was lured to this port; what follows is not its user's mail.
+            # An HTTP request may be a cross-protocol attack through a browser, so disconnect.
             return self._finish(codes.NOT_HTTP) if verb in _HTTP else self._error(codes.UNKNOWN_COMMAND)
         step: Step = "introduced" if self.helo else "opened"
         if self.transaction is not None:
@@ -322,7 +317,7 @@ class ServerSession:
         return self._introduce(name, codes.introduction(self.options.hostname), esmtp=False)
 
     def _introduce(self, name: bytes, welcome: Reply, *, esmtp: bool) -> Reply:
-        """Take the client's name; a second one resets the transaction (RFC 5321 §4.1.4)."""
+        """Record the client's name and reset any open transaction (RFC 5321 §4.1.4)."""
         is_careless = not _is_helo_name(name)
         if is_careless and not self.options.lenient:
             return self._error(codes.BAD_HELO)
@@ -360,7 +355,7 @@ class ServerSession:
         return None if mechanism in self.options.auth_mechanisms else codes.UNKNOWN_MECHANISM
 
     def _go_on(self, following: Following) -> Following:
-        """Go on with a login, or end it with its refusal."""
+        """Continue the AUTH exchange, or end it on a rejection."""
         if isinstance(following, Reply) and not following.is_positive:
             self._leave_login()
             return self._error(following)
@@ -369,7 +364,7 @@ class ServerSession:
     def _end_login(self, event: PasswordLogin | ScramKeysWanted | LoginProved, answer: Reply) -> None:
         may_log_in = isinstance(event, PasswordLogin) or (isinstance(event, LoginProved) and event.ok)
         if answer.is_positive and not may_log_in:
-            raise LocalProtocolError("a login that is not proved")
+            raise LocalProtocolError("cannot accept an unverified login")
         self.question = None
         self._leave_login()
         if answer.is_positive:
@@ -384,7 +379,7 @@ class ServerSession:
     # The envelope: MAIL, RCPT
 
     def _mail(self, argument: bytes) -> Mail | Reply:
-        self._forgiving = True  # until it is accepted
+        self._forgiving = True  # until MAIL is accepted
         options = self.options
         try:
             path, text = grammar.split_reverse_path(argument, strict=options.strict_addresses or options.need_brackets)
@@ -393,7 +388,7 @@ class ServerSession:
         if text and not self.esmtp and not options.lenient:
             return self._error(codes.UNKNOWN_PARAMETER)
         self._careless_mail = self._careless_name or not self.helo or (bool(text) and not self.esmtp)
-        if options.lenient and path.endswith(b"."):  # as names are written in DNS
+        if options.lenient and path.endswith(b"."):  # DNS-style trailing dot
             path = path[:-1]
             self._careless_mail = True
         try:
@@ -452,7 +447,7 @@ class ServerSession:
         assert transaction is not None
         if transaction.body == "binarymime":
             return self._error(codes.NEED_BDAT)  # RFC 3030 §3
-        if not transaction.forward_paths:  # RFC 5321 §3.3: after a RCPT it was pipelined in good faith
+        if not transaction.forward_paths:  # RFC 5321 §3.3: not a client error if pipelined after RCPT
             return codes.NO_RECIPIENTS if transaction.rcpt_seen else self._error(codes.NEED_RECIPIENT)
         if transaction.refusal is not None:
             self._end_transaction()
@@ -462,7 +457,7 @@ class ServerSession:
         return codes.START_INPUT
 
     def _bdat(self, argument: bytes) -> Event | Reply | None:
-        """Let the chunk come in, wanted or not: it must be read either way (RFC 3030 §2)."""
+        """Start receiving a chunk. Even a rejected chunk must be read (RFC 3030 §2)."""
         match = _match_chunk_size(argument)
         if match is None:
             return self._finish(codes.BAD_CHUNK_SIZE)
@@ -479,7 +474,7 @@ class ServerSession:
         return self._end_content() if content.finished else None
 
     def _judge_chunk(self, size_bytes: int) -> Reply | None:
-        """Return the refusal of a chunk, or ``None`` for one that is welcome."""
+        """Return the rejection for a chunk, or ``None`` to accept it."""
         transaction = self.transaction
         if transaction is None:
             return codes.NEED_MAIL if self.helo else codes.NEED_HELO
@@ -494,7 +489,7 @@ class ServerSession:
         return None
 
     def _end_content(self) -> MessageComplete | Reply:
-        """DATA or a chunk is over: return what is answered, or the whole content."""
+        """Finish DATA or a BDAT chunk, returning a reply or the complete message."""
         chunk, transaction, content = self._chunk, self.transaction, self.content
         self.state = "command"
         self._chunk = None
@@ -529,7 +524,7 @@ class ServerSession:
         self.content = None
         self.transaction = None
 
-    # Commands at any time
+    # Commands allowed at any time
 
     def _rset(self, _argument: bytes) -> Reply:
         self._end_transaction()
@@ -552,13 +547,13 @@ class ServerSession:
 
 
 def _shown(name: bytes) -> str:
-    """Return what a computer calls itself, whatever that is, as text that no log and no field can be broken by."""
+    """Make an arbitrary EHLO name safe for logs and headers."""
     text = name.decode("utf-8", "replace")[:_HELO_MAX]
     return text if text.isprintable() else "".join(each if each.isprintable() else "?" for each in text)
 
 
 class _Chunk(NamedTuple):
-    """A BDAT chunk on its way; *refusal* is given once it has gone by."""
+    """A BDAT chunk being received. Any *rejection* is sent after the chunk has been read."""
 
     size_bytes: int
     is_last: bool
@@ -567,15 +562,15 @@ class _Chunk(NamedTuple):
 
 @dataclass(slots=True)
 class _Verb:
-    """A row of the table of commands.
+    """The definition of an SMTP command.
 
     Attributes:
-        run: What obeys it.
-        steps: When it is in order.
-        argument: Must there be one? ``None``: as it likes.
-        syntax: The answer when ``argument`` is not kept.
-        may_be_pipelined: Clients send it before they know how MAIL was answered (RFC 2920 §3.1).
-        without_name: Where the options are lenient, it needs no EHLO before it.
+        run: The handler.
+        steps: The steps in which the command is allowed.
+        argument: Whether an argument is required or forbidden; ``None`` if optional.
+        syntax_error: The reply for a missing or unexpected argument.
+        may_be_pipelined: Whether clients may send it before seeing the reply to MAIL (RFC 2920 §3.1).
+        helo_optional: Whether lenient mode allows it before EHLO.
     """
 
     run: Callable[[ServerSession, bytes], Event | Reply | None]
@@ -588,7 +583,7 @@ class _Verb:
 
 _ANY: Final[tuple[Step, ...]] = ("opened", "introduced", "transaction", "chunks")
 
-#: RFC 5321 §4.1.4: which command is in order when. BDAT is always taken, because its chunk must be read.
+#: The command sequence of RFC 5321 §4.1.4. BDAT is always dispatched, because its chunk must be read.
 _VERBS: Final[dict[bytes, _Verb]] = {
     b"EHLO": _Verb(ServerSession._ehlo, _ANY, argument=True, syntax=codes.BAD_HELO),
     b"HELO": _Verb(ServerSession._helo, _ANY, argument=True, syntax=codes.BAD_HELO),

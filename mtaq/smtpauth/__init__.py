@@ -1,1 +1,1 @@
-"""Who may log in: hardcoded passwords, a file, a program, HTTP, LDAP, RADIUS, system accounts."""
+"""SMTP AUTH backends: hardcoded passwords, password files, programs, HTTP, LDAP, RADIUS and PAM."""

@@ -1,8 +1,8 @@
-"""May this user log in? Asks the forms of one ``smtp-auth`` in order.
+"""Authenticate users against the ``smtp-auth`` backends, in order.
 
-The first that accepts decides; one that refuses or cannot be asked leaves it to the next. When nobody accepts and
-somebody could not be asked, nobody knows. Each form is bounded in time and in how many are asked at once; whatever
-goes wrong in one is told to ``on_unavailable`` and never raised. Delaying and counting failures is the session's work.
+The first backend to accept wins. If none accepts and at least one was unavailable, the result is a temporary failure.
+Each backend has a timeout and a concurrency limit, and its errors go to ``on_unavailable`` instead of being raised. The
+session delays and counts failed logins.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mtaq.smtpauth.backend import TIMEOUT_S, Backend
 from mtaq.smtpauth.hardcoded import Hardcoded
 from mtaq.smtpauth.recent import RecentlyAccepted
 
-#: Seconds an accepted login is remembered: a password that was changed keeps working that long.
+#: How long successful logins are cached. An old password keeps working for this long after a change.
 REMEMBER_S = 60.0
 _MOST_REMEMBERED = 10_000
 _MAX_USER_BYTES = 255
@@ -25,11 +25,11 @@ _MAX_PASSWORD_BYTES = 1024
 
 
 class FormAnswer(NamedTuple):
-    """What one form said.
+    """The result from one backend.
 
     Attributes:
-        verdict: Yes, no, or nobody knows.
-        reason: Why nobody knows; empty otherwise. Fit for the log.
+        verdict: Accepted, rejected or unavailable.
+        reason: Why the backend was unavailable, safe to log; otherwise empty.
     """
 
     verdict: LoginVerdict
@@ -37,10 +37,10 @@ class FormAnswer(NamedTuple):
 
 
 class Form:
-    """One back end, bounded.
+    """A backend with a timeout and a concurrency limit.
 
     Attributes:
-        name: The form as it may be printed.
+        name: The backend URL without secrets.
     """
 
     def __init__(self, backend: Backend, *, timeout_s: float = TIMEOUT_S) -> None:
@@ -50,19 +50,19 @@ class Form:
         self._timeout_s = timeout_s
 
     async def ask(self, user: str, password: str, client_ip: str) -> FormAnswer:
-        """Ask for a login that ``may_be_asked``; waits for a turn at most as long as for an answer. Never raises."""
+        """Check a well-formed login. The timeout includes waiting for a slot. Never raises."""
         try:
             async with asyncio.timeout(self._timeout_s) as limit, self._room:
                 return FormAnswer(await self.backend.check(user, password, client_ip))
         except OSError as error:
             silent = isinstance(error, TimeoutError) and (limit.expired() or not str(error))
             return FormAnswer(LoginVerdict.UNAVAILABLE, "no answer in time" if silent else str(error))
-        except Exception as error:  # its text may quote what must not be logged
-            return FormAnswer(LoginVerdict.UNAVAILABLE, f"a bug: {type(error).__name__}")
+        except Exception as error:  # the exception text may contain credentials
+            return FormAnswer(LoginVerdict.UNAVAILABLE, f"internal error: {type(error).__name__}")
 
 
 class Authenticator:
-    """The logins of a port."""
+    """Authenticates the users of one port."""
 
     def __init__(
         self,
@@ -73,14 +73,13 @@ class Authenticator:
         timeout_s: float = TIMEOUT_S,
         remember_s: float = REMEMBER_S,
     ) -> None:
-        """
-        Ask *backends* in order.
+        """Use *backends* in order.
 
         Args:
-            clock: Monotonic seconds.
-            on_unavailable: Told the form and the reason when one could not be asked.
-            timeout_s: Longest wait for each.
-            remember_s: How long a successful login is cached.
+            clock: A monotonic clock, in seconds.
+            on_unavailable: Called with the backend name and reason when a backend fails.
+            timeout_s: The timeout for each backend.
+            cache_ttl_s: How long a successful login is cached.
         """
         self.forms = tuple(Form(backend, timeout_s=timeout_s) for backend in backends)
         self._hardcoded = [backend for backend in backends if isinstance(backend, Hardcoded)]
@@ -90,16 +89,15 @@ class Authenticator:
 
     @property
     def knows_passwords(self) -> bool:
-        """
-        Can every user log in by SCRAM?
+        """Whether every backend supports SCRAM.
 
-        False as soon as one form does not know its passwords: clients take the strongest mechanism announced and do
-        not try another, so its users could not log in any more.
+        Clients pick the strongest advertised mechanism and do not fall back, so partial support would lock out the
+        other backends' users.
         """
         return len(self._hardcoded) == len(self.forms) > 0
 
     async def check(self, user: str, password: str, *, client_ip: str) -> LoginVerdict:
-        """Judge a login. Never raises; refuses what no back end may be asked."""
+        """Verify credentials, rejecting malformed ones without calling a backend. Never raises."""
         if not may_be_asked(user, password):
             return LoginVerdict.REFUSED
         key = self._recent.key_of(user, password, client_ip)
@@ -117,18 +115,18 @@ class Authenticator:
         return verdict
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
-        """Return the keys of *user* (prepared by SASLprep), or ``None`` when no form knows that password."""
-        found = [await backend.scram_keys(user) for backend in self._hardcoded]  # all, so that nobody is found sooner
+        """Return the SCRAM keys for the SASLprep-normalized *user*, or ``None`` if unknown."""
+        found = [await backend.scram_keys(user) for backend in self._hardcoded]  # query all, to equalize timing
         return next((keys for keys in found if keys is not None), None)
 
     async def close(self) -> None:
-        """Give back what the back ends hold; nothing may be asked any more."""
+        """Close all backends."""
         for form in self.forms:
             await form.backend.close()
 
 
 def may_be_asked(user: str, password: str) -> bool:
-    """Is this a login that a back end may see: of bounded length, not empty, nothing in it that ends a line?"""
+    """Return whether both values are non-empty, within the length limits, and free of NUL, CR and LF."""
     return _is_plain(user, _MAX_USER_BYTES) and _is_plain(password, _MAX_PASSWORD_BYTES)
 
 

@@ -1,4 +1,4 @@
-"""What every back end of logins offers."""
+"""The interface of authentication backends."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from typing import Protocol
 from mtaq.model.login import LoginVerdict
 
 TIMEOUT_S = 10.0
-"""Longest wait for any back end's answer, waiting for its turn included."""
+"""The timeout for a backend, including waiting for a slot."""
 
 
 class Backend(Protocol):
-    """One form of ``smtp-auth``."""
+    """An ``smtp-auth`` backend."""
 
     @property
     def name(self) -> str:
-        """The form as it may be printed: no password, no secret."""
+        """The backend URL without secrets."""
 
     @property
     def at_once(self) -> int:
-        """How many may be asked at once; others wait."""
+        """The maximum number of concurrent checks."""
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """
-        Judge a login.
+        """Verify credentials.
 
         Args:
-            user: At most 255 bytes in UTF-8, not empty, without NUL, CR and LF.
-            password: Likewise, at most 1024 bytes.
+            user: 1 to 255 bytes of UTF-8, without NUL, CR or LF.
+            password: The same, but up to 1024 bytes.
 
         Raises:
-            OSError: Nobody could say; never quotes the password. Anything else is a bug and counts the same.
+            OSError: The backend is unavailable. The message must not contain the password. Any other exception is
+                a bug and is handled the same way.
         """
 
     async def close(self) -> None:
-        """Give back what is held."""
+        """Release the backend's resources."""

@@ -1,4 +1,4 @@
-"""From the forms of ``smtp-auth`` to who is asked."""
+"""Create an authenticator from the ``smtp-auth`` configuration."""
 
 from __future__ import annotations
 
@@ -36,17 +36,16 @@ def authenticator_for(
     remember_s: float = REMEMBER_S,
     trust: bool | ssl.SSLContext = True,
 ) -> Authenticator:
-    """
-    Return who is asked for the logins of a port. Opens nothing; files and servers are looked at when asked.
+    """Create a port's authenticator. Files and servers are not accessed until the first login.
 
     Args:
-        logins: The port's ``smtp-auth``.
-        clock: Monotonic seconds.
-        on_unavailable: Told the form (without secrets) and the reason each time one could not be asked.
-        scram_secret: What the sessions disguise unknown users with, so that known ones look the same.
-        timeout_s: Longest wait for the answer of each.
-        remember_s: How long a successful login is cached.
-        trust: Whose certificates are valid over HTTPS and LDAPS; ``True`` for those that the system trusts.
+        configs: The port's ``smtp-auth`` backends.
+        clock: A monotonic clock, in seconds.
+        on_unavailable: Called with the backend name and reason whenever a backend fails.
+        scram_secret: The sessions' seed for SCRAM salts, so that known and unknown users look alike.
+        timeout_s: The timeout for each backend.
+        cache_ttl_s: How long a successful login is cached.
+        verify: The TLS context for HTTPS and LDAPS; ``True`` uses the system CAs.
     """
     backends = [_backend(login, scram_secret, trust) for login in logins]
     return Authenticator(

@@ -1,7 +1,7 @@
-"""Does a password fit a hash of crypt(3)? Asks the C library, which knows every scheme of the system's own accounts.
+"""Verify passwords against crypt(3) hashes, using the system's C library.
 
-Takes milliseconds and gives the interpreter to others meanwhile: call it in a thread. Schemes that are no longer safe
-(DES, ``$1$``) count as fitting nothing.
+Verification takes milliseconds and releases the GIL, so call it in a thread. Insecure schemes (DES, ``$1$``) never
+match.
 """
 
 from __future__ import annotations
@@ -13,49 +13,47 @@ import secrets
 from collections.abc import Callable
 from functools import cache
 
-#: SHA-256, SHA-512, yescrypt, bcrypt (2a and 2y are what some tools write for 2b). One cut short fits no password.
+#: Complete SHA-256, SHA-512, yescrypt and bcrypt hashes (some tools write 2a or 2y for 2b).
 _match_usable = re.compile(
     r"\$(?:(?:5|y)\$[!-~]*\$[./\w]{43}|6\$[!-~]*\$[./\w]{86}|2[aby]\$\d\d\$[./\w]{53})", re.ASCII
 ).fullmatch
-_MD5 = "MD5, which is not safe any more; make one with htpasswd -B or openssl passwd -6"
-#: What the beginning of a hash says about its kind. Nothing else of it may be shown: it may be a password.
+_MD5 = "MD5, which is insecure; create a new one with htpasswd -B or openssl passwd -6"
+#: Explanations by hash prefix. The value itself is never shown, since it may be a plaintext password.
 _UNUSABLE = (
     (r"\$apr1\$|\$1\$|\{MD5", _MD5),
     (r"\$argon2|\{ARGON2", "Argon2, which is not supported"),
     (r"\$7\$|\$scrypt\$", "scrypt, which is not supported"),
-    (r"\{S?SHA\d*[.}]", "a plain digest, which is not safe; make one with openssl passwd -6"),
-    (r"\{PLAIN|\{CLEAR", "a password in clear; make a hash with openssl passwd -6"),
-    (r"\$(?:5|6|y|2[aby])\$", "cut short or damaged"),
+    (r"\{S?SHA\d*[.}]", "a plain digest, which is insecure; create a new one with openssl passwd -6"),
+    (r"\{PLAIN|\{CLEAR", "a plaintext password; hash it with openssl passwd -6"),
+    (r"\$(?:5|6|y|2[aby])\$", "truncated or corrupt"),
     (r"[!*]", "locked"),
     (r"$", "missing"),
 )
-#: ``struct crypt_data`` of glibc before libxcrypt, the largest of them; the others need less.
+#: The largest known ``struct crypt_data`` (glibc before libxcrypt).
 _DATA_BYTES = 131_232
-#: The second is the name under which libxcrypt comes without the old interface; ``None`` is musl, whose libc has it.
+#: ``.so.2`` is libxcrypt without the legacy ABI; ``None`` is musl, which has crypt in libc.
 _LIBRARIES = ("libcrypt.so.1", "libcrypt.so.2", None)
 
 
 def is_usable(hash_text: str) -> bool:
-    """Is this a hash of a scheme that is taken?"""
+    """Return whether *hash_text* uses a supported scheme."""
     return _match_usable(hash_text) is not None
 
 
 def unusable_because(hash_text: str) -> str:
-    """Say of which unusable kind a hash is, without showing it; empty for a usable one."""
+    """Explain why a hash is unusable without revealing it; return an empty string if it is usable."""
     if is_usable(hash_text):
         return ""
-    return next((words for start, words in _UNUSABLE if re.match(start, hash_text, re.IGNORECASE)), "of no known kind")
+    return next(
+        (words for start, words in _UNUSABLE if re.match(start, hash_text, re.IGNORECASE)), "in an unknown format"
+    )
 
 
 def fits(password: str, hash_text: str) -> bool:
-    """
-    Compare in constant time.
-
-    Args:
-        password: Without NUL.
+    """Check *password*, which must not contain NUL, against the hash in constant time.
 
     Raises:
-        OSError: This system has no crypt(3).
+        OSError: crypt(3) is not available.
     """
     if not is_usable(hash_text):
         return False

@@ -1,8 +1,7 @@
-"""``hardcoded://``: users and passwords that stand in the configuration.
+"""The ``hardcoded://`` backend: users and passwords listed in the configuration.
 
-The only form that knows the passwords, and so the only one that can serve SCRAM. Neither what it answers nor how long
-that takes tells which users exist: salts come from the secret that salts of unknown users are made of too, and the keys
-of all users are derived at once, when anybody asks for the first time.
+This is the only backend with plaintext passwords, and so the only one that supports SCRAM. Neither responses nor timing
+reveal which users exist: salts are derived as for unknown users, and all keys are derived together on first use.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from mtaq.smtp.scram import ScramKeys, derive_keys, salt_for
 
 
 class Hardcoded:
-    """A few users."""
+    """Authenticates against a fixed set of passwords."""
 
     at_once = 1000
 
     def __init__(self, passwords: Mapping[str, str], *, scram_secret: bytes) -> None:
-        """Know *passwords* by user; *scram_secret* is what ``mtaq.smtp.scram.fake_keys`` is given for the others."""
+        """Store *passwords* by user. *scram_secret* must be the one passed to ``mtaq.smtp.scram.fake_keys``."""
         self._secret = secrets.token_bytes(32)
         self._scram_secret = scram_secret
         self._digests = {user: self._digest(password) for user, password in passwords.items()}
@@ -33,11 +32,11 @@ class Hardcoded:
 
     @property
     def name(self) -> str:
-        """The form without users and passwords."""
+        """The backend URL without credentials."""
         return "hardcoded://"
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Compare; takes as long for a user that does not exist."""
+        """Verify the password, taking the same time for unknown users."""
         wanted = self._digests.get(user, self._secret)
         same = hmac.compare_digest(self._digest(password), wanted)
         return LoginVerdict.ACCEPTED if same else LoginVerdict.REFUSED
@@ -46,14 +45,14 @@ class Hardcoded:
         """Return the keys of *user* (prepared by SASLprep), or ``None``."""
         if self._deriving is None:
             self._deriving = asyncio.create_task(asyncio.to_thread(self._derive))
-        keys = await asyncio.shield(self._deriving)  # a client that goes away leaves it to the next
+        keys = await asyncio.shield(self._deriving)  # keep deriving if this client disconnects
         return keys.get(user)
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing; there are no resources to release."""
 
     def _derive(self) -> dict[str, ScramKeys]:
-        """Return the keys of all users whose password a client can prove; some milliseconds for each."""
+        """Derive keys for every user whose password passes SASLprep. Each takes a few milliseconds."""
         found = {}
         for user, password in self._prepared.items():
             with contextlib.suppress(ValueError):
@@ -65,7 +64,7 @@ class Hardcoded:
 
 
 def _prepared(user: str) -> str:
-    """Return the name as a client would prepare it; empty when it cannot be."""
+    """Apply SASLprep to *user*; return an empty string if it is invalid."""
     try:
         return saslprep(user)
     except ValueError:

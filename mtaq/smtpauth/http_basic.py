@@ -1,7 +1,7 @@
-"""``http(s)://``: a web server that takes Basic credentials decides (RFC 7617).
+"""The ``http(s)://`` backend: HTTP Basic authentication (RFC 7617).
 
-Any 2xx accepts, 401 and 403 refuse. Everything else is nobody's no, redirects included: following one would hand the
-password to somebody whom the operator did not name.
+Any 2xx accepts, and 401 or 403 rejects. Anything else is a temporary failure, including redirects, which could leak the
+password to another server.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MAX_RESPONSE_BYTES = 1024 * 1024
 
 
 class HttpBasic:
-    """One URL."""
+    """Authenticates against a URL."""
 
     at_once = 32
 
@@ -27,12 +27,12 @@ class HttpBasic:
 
     @property
     def name(self) -> str:
-        """The form without its query, which may hold a key."""
+        """The URL without its query string, which may contain a secret."""
         return self._url.partition("?")[0]
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Ask with GET."""
-        if ":" in user:  # RFC 7617 §2: it would be read as a shorter name and a longer password
+        """Send a GET request with the credentials."""
+        if ":" in user:  # RFC 7617 §2: a colon would end the username
             return LoginVerdict.REFUSED
         credentials = base64.b64encode(f"{user}:{password}".encode()).decode()
         response = await request(
@@ -50,4 +50,4 @@ class HttpBasic:
         raise OSError(f"the server answered {response.status}")
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing; there are no resources to release."""

@@ -1,8 +1,7 @@
-"""``ldap(s)://``: a simple bind as ``uid=<user>,base_dn`` (RFC 4513 §5.1.3).
+"""The ``ldap(s)://`` backend: a simple bind as ``uid=<user>,base_dn`` (RFC 4513 §5.1.3).
 
-One connection per login: a bind request, its response, an unbind. The messages are few enough to be written and read
-here, in BER as RFC 4511 §5.1 restricts it. An empty password never gets this far, and is refused here all the same:
-servers answer it with success (RFC 4513 §5.1.2).
+Each login uses one connection for a bind and an unbind, BER-encoded here (RFC 4511 §5.1). Empty passwords are rejected
+again as a precaution, since servers report success for them (RFC 4513 §5.1.2).
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _escape_bytes = re.compile(rb"[^A-Za-z0-9@._-]").sub
 
 
 class LdapBind:
-    """One directory."""
+    """Authenticates against an LDAP server."""
 
     at_once = 32
 
@@ -54,12 +53,12 @@ class LdapBind:
 
     @property
     def name(self) -> str:
-        """The form."""
+        """The backend URL."""
         host = f"[{self._host}]" if ":" in self._host else self._host
         return f"{'ldaps' if self._tls else 'ldap'}://{host}:{self._port}/{self._base_dn}"
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Bind."""
+        """Attempt a bind with the credentials."""
         if not password:
             return LoginVerdict.REFUSED
         request = bind_request(f"uid={escaped(user)},{self._base_dn}", password)
@@ -72,14 +71,14 @@ class LdapBind:
             return LoginVerdict.ACCEPTED
         if code in _REFUSALS:
             return LoginVerdict.REFUSED
-        raise OSError(f"the directory answered the bind with result code {code}")
+        raise OSError(f"the LDAP bind failed with result code {code}")
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing; there are no resources to release."""
 
 
 def escaped(value: str) -> str:
-    """Return *value* as it may stand in a DN (RFC 4514 §2.4): whatever might mean something as ``\\XX``."""
+    """Hex-escape the special characters in a DN attribute value (RFC 4514 §2.4)."""
     return _escape_bytes(lambda match: b"\\%02x" % match[0][0], value.encode()).decode()
 
 
@@ -90,11 +89,10 @@ def bind_request(dn: str, password: str) -> bytes:
 
 
 def bind_result(message: bytes) -> int:
-    """
-    Return the result code of a bind response (RFC 4511 §4.2.2); *message* is what stands inside of the LDAPMessage.
+    """Return the result code from the contents of a bind response LDAPMessage (RFC 4511 §4.2.2).
 
     Raises:
-        OSError: It is none, or not the response to our request.
+        OSError: The response is malformed or does not match the request.
     """
     number, rest = _take(message, _INTEGER)
     response, rest = _take(rest, _BIND_RESPONSE)
@@ -121,7 +119,7 @@ async def _read_message(reader: asyncio.StreamReader) -> bytes:
             raise _not_ldap()
         return await reader.readexactly(length)
     except asyncio.IncompleteReadError:
-        raise OSError(errno.ECONNRESET, "the directory closed the connection") from None
+        raise OSError(errno.ECONNRESET, "the LDAP server closed the connection") from None
 
 
 def _take(data: bytes, tag: int) -> tuple[bytes, bytes]:
@@ -140,7 +138,7 @@ def _take(data: bytes, tag: int) -> tuple[bytes, bytes]:
 
 
 def _expect_only(data: bytes, *tags: int) -> None:
-    """Nothing but elements with these tags may follow."""
+    """Check that all remaining elements have one of *tags*."""
     while data:
         if data[0] not in tags:
             raise _not_ldap()
@@ -160,7 +158,7 @@ def _message(operation: bytes) -> bytes:
 
 
 def _not_ldap() -> OSError:
-    return OSError(errno.EPROTO, "the directory's answer is no response to a bind")
+    return OSError(errno.EPROTO, "invalid LDAP bind response")
 
 
 _UNBIND = _tlv(_SEQUENCE, _tlv(_INTEGER, bytes((_MESSAGE_ID + 1,))) + _tlv(_UNBIND_REQUEST, b""))

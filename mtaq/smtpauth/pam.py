@@ -1,8 +1,7 @@
-"""``users://``: accounts of this system, through PAM.
+"""The ``users://`` backend: system accounts, through PAM.
 
-The service is called ``mtaq``; where /etc/pam.d has no file of that name, PAM itself takes ``other``. Asks for
-authentication and for the account (expired, locked), not for a session. PAM blocks, so it is asked in threads of its
-own; its delay after a failure is switched off, because a session delays failures itself and the threads are few.
+The PAM service is ``mtaq``, falling back to ``other``. The auth and account phases run, but no session is opened. PAM
+blocks, so it runs in a small thread pool. Its failure delay is disabled, because the SMTP session adds its own.
 """
 
 from __future__ import annotations
@@ -54,9 +53,9 @@ class _Conversation(ctypes.Structure):
 
 
 class SystemUsers:
-    """The accounts whose names match."""
+    """Authenticates the system accounts that match the configured patterns."""
 
-    at_once = 1000  # the threads are the bound
+    at_once = 1000  # the thread pool is the real limit
 
     def __init__(self, patterns: Sequence[str]) -> None:
         self._patterns = tuple(patterns)
@@ -64,11 +63,11 @@ class SystemUsers:
 
     @property
     def name(self) -> str:
-        """The form."""
+        """The backend URL."""
         return "users://" + ",".join(self._patterns)
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Ask PAM in a thread. One that hangs there keeps it; when all do, nobody can be asked."""
+        """Call PAM in a thread. A hanging call keeps its thread; if all hang, the backend is unavailable."""
         if not any(fnmatchcase(user, pattern) for pattern in self._patterns):
             return LoginVerdict.REFUSED
         loop = asyncio.get_running_loop()
@@ -80,7 +79,7 @@ class SystemUsers:
         raise OSError(f"PAM: {_pam().pam_strerror(None, status).decode()} ({status})")
 
     async def close(self) -> None:
-        """Let the threads end."""
+        """Shut down the thread pool."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
@@ -110,13 +109,13 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
 
 
 def _answering(password: bytes) -> Any:
-    """Return a conversation that answers with *password* where the answer is not shown, else with nothing."""
+    """Return a PAM conversation function that answers only hidden prompts, with *password*."""
 
     def converse(count: int, messages: Any, responses: Any, _data: Any) -> int:
         if not 0 < count <= _MAX_MESSAGES:
             return _CONV_ERR
         libc = _libc()
-        array = libc.calloc(count, ctypes.sizeof(_Response))  # PAM frees it, and what is in it
+        array = libc.calloc(count, ctypes.sizeof(_Response))  # PAM frees the array and its strings
         if not array:
             return _CONV_ERR
         answers = ctypes.cast(array, ctypes.POINTER(_Response))

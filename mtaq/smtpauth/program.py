@@ -1,12 +1,10 @@
-"""``exec://``: the operator's own program decides.
+"""The ``exec://`` backend: an external program verifies the credentials.
 
-It gets user and password as two lines on standard input, and ``MTAQ_USER`` and ``MTAQ_CLIENT_IP`` in an environment
-that has nothing else of ours. It answers by its exit status: 0 accepts, 1 to 125 refuse; anything else (not found, not
-executable, a signal) is nobody's no and raises ``OSError``. What it prints goes nowhere. When its time is up, it and
-what it started are killed.
+The program gets the username and password as two lines on standard input, and ``MTAQ_USER`` and ``MTAQ_CLIENT_IP`` in a
+clean environment. Exit status 0 accepts and 1 to 125 rejects; anything else raises ``OSError``. Output is discarded. On
+timeout, the whole process group is killed.
 
-``subprocess`` is used and not the event loop's own processes, because those of uvloop leave sockets open in the child:
-ours, and the standard input of programs that judge other logins at the same time.
+Uses ``subprocess`` because uvloop's subprocesses leak descriptors to the child, including other logins' standard input.
 """
 
 from __future__ import annotations
@@ -21,11 +19,11 @@ from mtaq.model.login import LoginVerdict
 from mtaq.net.descriptors import memory_file, process_descriptor
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_LAST_REFUSAL = 125  # 126 and 127 are a shell's for what could not be run
+_LAST_REFUSAL = 125  # shells use 126 and 127 for "cannot execute"
 
 
 class LoginProgram:
-    """One program."""
+    """Authenticates by running a program."""
 
     at_once = 16
 
@@ -34,11 +32,11 @@ class LoginProgram:
 
     @property
     def name(self) -> str:
-        """The form."""
+        """The backend URL."""
         return f"exec://{self._path}"
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Run it; the caller bounds the time."""
+        """Run the program. The caller sets the timeout."""
         starting = asyncio.ensure_future(asyncio.to_thread(self._start, user, password, client_ip))
         try:
             process = await asyncio.shield(starting)
@@ -53,7 +51,7 @@ class LoginProgram:
         return _verdict(process.wait())
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing; there are no resources to release."""
 
     def _start(self, user: str, password: str, client_ip: str) -> subprocess.Popen[bytes]:
         with memory_file("mtaq-login") as given:
@@ -71,7 +69,7 @@ class LoginProgram:
 
 
 async def _end_of(process: subprocess.Popen[bytes]) -> None:
-    """Wait until it has ended, and leave its status to whoever asks for it."""
+    """Wait for the process to exit, without reaping it."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     descriptor = process_descriptor(process.pid)
     loop.add_reader(descriptor, ended.set)
@@ -83,14 +81,14 @@ async def _end_of(process: subprocess.Popen[bytes]) -> None:
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """End it and what it started; its id is its own until it was waited for."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # gone; or a program that became another user
+    """Kill the process group before reaping, while the PID cannot yet be reused."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # already exited, or setuid
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
 
 
 def _kill_what_started(starting: asyncio.Future[subprocess.Popen[bytes]]) -> None:
-    """Nobody waits for this program any more."""
+    """Kill a program whose check was cancelled while it was starting."""
     if not starting.cancelled() and starting.exception() is None:
         _kill(starting.result())
 
@@ -100,4 +98,4 @@ def _verdict(status: int) -> LoginVerdict:
         return LoginVerdict.ACCEPTED
     if 1 <= status <= _LAST_REFUSAL:
         return LoginVerdict.REFUSED
-    raise OSError(f"the program ended with status {status}")
+    raise OSError(f"the program exited with status {status}")

@@ -1,8 +1,8 @@
-"""``radius://``: an Access-Request with the password hidden as PAP does (RFC 2865).
+"""The ``radius://`` backend: a PAP Access-Request (RFC 2865).
 
-Requests carry a Message-Authenticator as their first attribute, and replies without a valid one are dropped as forged
-(RFC 3579 §3.2): the authenticator of RFC 2865 alone can be forged within minutes (CVE-2024-3596). Whoever listens in
-and knows the secret reads the passwords; RADIUS belongs on networks that are trusted.
+Requests start with a Message-Authenticator, and replies without a valid one are dropped (RFC 3579 §3.2), because the
+RFC 2865 authenticator alone can be forged within minutes (CVE-2024-3596). An eavesdropper with the shared secret can
+read passwords, so use a trusted network.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _MAX_PACKET_BYTES = 4096
 _MAX_VALUE_BYTES = 253
 _MAX_PASSWORD_BYTES = 128  # RFC 2865 §5.2
 _AGAIN_AFTER_S = 2.5
-_ANSWER_S = TIMEOUT_S - 1  # so that there is time left to say why there was no answer
+_ANSWER_S = TIMEOUT_S - 1  # leaves time to report the cause of a timeout
 
 
 class Radius:
-    """One server."""
+    """Authenticates against a RADIUS server."""
 
     at_once = 32
 
@@ -52,14 +52,14 @@ class Radius:
 
     @property
     def name(self) -> str:
-        """The form without the secret."""
+        """The backend URL without the secret."""
         host = f"[{self._host}]" if ":" in self._host else self._host
         return f"radius://{self._identifier}@{host}:{self._port}"
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Ask, again and again while there is no answer."""
+        """Send an Access-Request, retransmitting until a reply arrives."""
         if len(user.encode()) > _MAX_VALUE_BYTES or len(password.encode()) > _MAX_PASSWORD_BYTES:
-            return LoginVerdict.REFUSED  # no such user can be asked for
+            return LoginVerdict.REFUSED  # too long for RADIUS
         request = AccessRequest(user, password, self._secret, identifier=self._identifier, client_ip=client_ip)
         try:
             reply = await self._exchange(
@@ -71,15 +71,14 @@ class Radius:
         return LoginVerdict.ACCEPTED if reply[0] == _ACCESS_ACCEPT else LoginVerdict.REFUSED
 
     async def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing; there are no resources to release."""
 
 
 class AccessRequest:
-    """
-    One request and what counts as its reply.
+    """An Access-Request and the validation of its reply.
 
     Attributes:
-        packet: To send, as often as needed.
+        packet: The encoded request.
     """
 
     def __init__(self, user: str, password: str, secret: bytes, *, identifier: str, client_ip: str) -> None:
@@ -101,7 +100,7 @@ class AccessRequest:
         self.packet = unsigned[:start] + hmac.digest(secret, unsigned, "md5") + unsigned[start + 16 :]
 
     def is_answered_by(self, datagram: bytes) -> bool:
-        """Is this a whole, authentic reply to this request? Challenges count: they are a no to who cannot answer."""
+        """Return whether *datagram* is a complete, authentic reply. An Access-Challenge counts, as a rejection."""
         if len(datagram) < _HEAD.size:
             return False
         code, number, length, authenticator = _HEAD.unpack_from(datagram)
@@ -115,10 +114,10 @@ class AccessRequest:
         return True
 
     def explained(self, error: TimeoutError) -> OSError:
-        """Return why there was no answer in time; *error* when it is just that."""
+        """Return a more specific error than the timeout if invalid replies were received."""
         if not self._forged:
             return error
-        return OSError("the server's replies have no valid Message-Authenticator, or another secret")
+        return OSError("the server's replies lack a valid Message-Authenticator; check the shared secret")
 
     def _is_authentic(self, reply: bytes, authenticator: bytes) -> bool:
         head, body = reply[:4], reply[_HEAD.size :]
@@ -134,7 +133,7 @@ class AccessRequest:
 
 
 def hidden(password: bytes, secret: bytes, authenticator: bytes) -> bytes:
-    """Hide a password of 1 to 128 octets (RFC 2865 §5.2)."""
+    """Obfuscate a password of 1 to 128 bytes (RFC 2865 §5.2)."""
     padded = password + bytes(-len(password) % 16)
     result, previous = b"", authenticator
     for start in range(0, len(padded), 16):
@@ -145,7 +144,7 @@ def hidden(password: bytes, secret: bytes, authenticator: bytes) -> bytes:
 
 
 def _attributes(body: bytes) -> Iterator[tuple[int, int, int]]:
-    """Yield kind, start and end of each attribute's value; nothing when they do not fill *body* exactly."""
+    """Yield the type, start and end of each attribute value; nothing if *body* is malformed."""
     found, position = [], 0
     while position < len(body):
         length = body[position + 1] if position + 1 < len(body) else 0

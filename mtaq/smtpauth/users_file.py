@@ -1,8 +1,7 @@
-"""``file://``: lines of ``user:hash`` in a file, read again when it changed.
+"""The ``file://`` backend: a file of ``user:hash`` lines, reloaded when it changes.
 
-Fields behind the hash do not count, so that files in the form of /etc/shadow and those of Dovecot work as they are;
-neither do empty lines and lines that start with ``#``. Of two lines for a user the first counts. A file that cannot be
-read is nobody's no: it raises ``OSError``.
+Fields after the hash are ignored, so /etc/shadow-style and Dovecot files work unchanged. Blank lines and ``#`` comments
+are skipped, and a user's first line wins. An unreadable file raises ``OSError``, a temporary failure.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ from mtaq.model.table import decode
 from mtaq.smtpauth.crypt import fits, is_usable, unusable_because
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024
-#: Compared against for users that do not exist where no user exists; nobody knows the password.
+#: Used to equalize timing when the file has no usable hash. No password matches it.
 _NOBODY = "$6$mtaq$" + "." * 86
-#: How Dovecot names the schemes of crypt(3) in front of a hash.
+#: Dovecot's scheme prefixes for crypt(3) hashes.
 _match_scheme = re.compile(r"\{(?:SHA512-CRYPT|SHA256-CRYPT|BLF-CRYPT|CRYPT)\}", re.IGNORECASE).match
 
 
@@ -34,9 +33,9 @@ class _Stamp(NamedTuple):
 
 
 class UsersFile:
-    """The users of one file."""
+    """Authenticates against a password file."""
 
-    at_once = 1000  # the threads are the bound
+    at_once = 1000  # the thread pool is the real limit
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -46,37 +45,37 @@ class UsersFile:
 
     @property
     def name(self) -> str:
-        """The form."""
+        """The backend URL."""
         return f"file://{self._path}"
 
     async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
-        """Look up and compare in a thread, because a hash is made to be slow."""
+        """Verify the password in a thread, since hashing is deliberately slow."""
         accepted = await asyncio.get_running_loop().run_in_executor(self._threads, self._accepts, user, password)
         return LoginVerdict.ACCEPTED if accepted else LoginVerdict.REFUSED
 
     async def close(self) -> None:
-        """Let the threads end."""
+        """Shut down the thread pool."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _accepts(self, user: str, password: str) -> bool:
         hashes = self.read_hashes()
         if is_usable(hashes.get(user, "")):
             return fits(password, hashes[user])
-        # As slow as for a user that can log in, so that time does not tell who can.
+        # Hash anyway, so that timing does not reveal which users exist.
         fits(password, next(filter(is_usable, hashes.values()), _NOBODY))
         return False
 
     def why_refused(self, user: str) -> str:
-        """Say to the operator, and to nobody else, why a login was refused that ``check`` has just refused.
+        """Explain why ``check`` rejected *user*. For the operator only; never send this to a client.
 
         Raises:
-            OSError: The file cannot be read any more.
+            OSError: The file cannot be read.
         """
         hashes = self.read_hashes()
         if user not in hashes:
             return "no such user"
         reason = unusable_because(hashes[user])
-        return f"the hash of this user is {reason}" if reason else "wrong password"
+        return f"this user's hash is {reason}" if reason else "wrong password"
 
     def read_hashes(self) -> dict[str, str]:
         """Return the password hashes by user, parsing the file again only if it has changed."""
@@ -96,7 +95,7 @@ def _read(file: BinaryIO, path: str) -> bytes:
 
 
 def parse(content: bytes) -> dict[str, str]:
-    """Return the hash of each user; what is no such line is left out."""
+    """Return the hash for each user, skipping malformed lines."""
     found: dict[str, str] = {}
     for _, user, hash_text in _lines(content):
         if user:
@@ -105,7 +104,7 @@ def parse(content: bytes) -> dict[str, str]:
 
 
 def _lines(content: bytes) -> Iterator[tuple[int, str, str]]:
-    """Give out number, user and hash of each line; no user where a line has none."""
+    """Yield the line number, user and hash of each entry. The user is empty for malformed lines."""
     for number, line in enumerate(re.split("\r\n|\r|\n", decode(content)), 1):
         user, colon, rest = line.strip().partition(":")
         if user and not user.startswith("#"):
@@ -115,11 +114,11 @@ def _lines(content: bytes) -> Iterator[tuple[int, str, str]]:
 
 
 class Examined(NamedTuple):
-    """What an operator should know of a file.
+    """The result of checking a password file.
 
     Attributes:
-        usable: How many users can log in.
-        unusable: Line number and reason of what lets nobody in; without names and hashes.
+        usable: The number of users who can log in.
+        unusable: The line number and reason for each invalid entry, without names or hashes.
     """
 
     usable: int
@@ -127,11 +126,7 @@ class Examined(NamedTuple):
 
 
 def examine(path: str) -> Examined:
-    """Look for lines that let nobody in.
-
-    Raises:
-        OSError: The file cannot be read.
-    """
+    """Find the invalid entries in a password file. Raises ``OSError`` if it cannot be read."""
     with open(path, "rb") as file:
         content = _read(file, path)
     usable: set[str] = set()
@@ -141,7 +136,7 @@ def examine(path: str) -> Examined:
         if not user:
             unusable.append((number, "expected user:hash"))
         elif user in seen:
-            unusable.append((number, "this user stands above already, and the first line counts"))
+            unusable.append((number, "duplicate user; only the first line is used"))
         elif reason := unusable_because(hash_text):
             unusable.append((number, f"the hash is {reason}"))
         else:

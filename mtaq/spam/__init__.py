@@ -1,1 +1,1 @@
-"""Spam filters that are asked over the network: SpamAssassin's spamd, and Rspamd."""
+"""Clients for the SpamAssassin (spamd) and Rspamd spam filters."""

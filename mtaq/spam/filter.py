@@ -1,8 +1,7 @@
-"""Is it spam? Asks one filter, within bounds, and never fails.
+"""Scan messages with a spam filter, with time and concurrency limits.
 
-A filter that is silent, away or talks nonsense is ``temperror``, and somebody is told. Content larger than the filter
-is shown is ``none``. Only so many messages are with it at once, large ones fewer; who waits for a turn does so within
-the same time.
+A filter failure is reported and gives ``temperror``; an oversized message gives ``none``. Large messages have a lower
+concurrency limit, and waiting for a slot counts toward the timeout.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from mtaq.model.message import StoredBody
 from mtaq.spam.rspamd import Rspamd
 from mtaq.spam.spamassassin import SpamAssassin
 
-#: Less than what all checks of a message have together, so that the reason is the filter's.
+#: Shorter than the timeout for all checks, so that a timeout is attributed to the filter.
 TIMEOUT_S = 18.0
 AT_ONCE = 32
 LARGE_BYTES = 512 * 1024
@@ -27,37 +26,31 @@ LARGE_AT_ONCE = 2
 
 
 class Engine(Protocol):
-    """One kind of filter."""
+    """A spam filter client."""
 
     @property
     def name(self) -> str:
-        """What ``engine`` says in the JSON."""
+        """The value of ``engine`` in the JSON."""
 
     @property
     def max_bytes(self) -> int:
-        """Larger content is not shown to it."""
+        """The size of the largest message to scan."""
 
     async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
-        """
-        Ask what it says of *content*.
-
-        Raises:
-            OSError: It could not be asked, or its answer not understood.
-        """
+        """Scan *content*. Raises ``OSError`` if the filter is unavailable or its response is invalid."""
 
 
 class SpamFilter:
-    """One filter, asked by all sessions of a process."""
+    """A spam filter, shared by all sessions of a process."""
 
     def __init__(
         self, engine: Engine, *, on_unavailable: Callable[[str, str], None], timeout_s: float = TIMEOUT_S
     ) -> None:
-        """
-        Ask *engine*.
+        """Wrap *engine*.
 
         Args:
-            on_unavailable: Told the engine and the reason each time it did not answer.
-            timeout_s: Longest wait, for a turn and for the answer.
+            on_unavailable: Called with the engine name and reason whenever a scan fails.
+            timeout_s: The scan timeout, including waiting for a slot.
         """
         self._engine = engine
         self._on_unavailable = on_unavailable
@@ -66,7 +59,7 @@ class SpamFilter:
         self._large_room = asyncio.Semaphore(LARGE_AT_ONCE)
 
     async def judge_stored(self, header: bytes, body: StoredBody, origin: Origin) -> SpamResult:
-        """As ``judge``, for content whose *body* is in the message store; in memory it is when the filter wants it."""
+        """Like ``scan``, for a *body* in the message store. It is loaded only if it is small enough to scan."""
         name, most_bytes = self._engine.name, self._engine.max_bytes
         if len(header) + body.size_bytes > most_bytes:
             return SpamResult("none", name, reason=f"larger than {most_bytes} bytes")
@@ -77,7 +70,7 @@ class SpamFilter:
         return await self.judge(content, origin)
 
     async def judge(self, content: bytes, origin: Origin) -> SpamResult:
-        """Return what the filter says of *content*. Never raises."""
+        """Scan *content*. Never raises."""
         name = self._engine.name
         if len(content) > self._engine.max_bytes:
             return SpamResult("none", name, reason=f"larger than {self._engine.max_bytes} bytes")
@@ -88,14 +81,14 @@ class SpamFilter:
         except OSError as error:
             silent = isinstance(error, TimeoutError) and (limit.expired() or not str(error))
             reason = "no answer in time" if silent else str(error)
-        except Exception as error:  # a bug in asking must not cost a message; its text may quote the content
-            reason = f"a bug: {type(error).__name__}"
+        except Exception as error:  # a bug must not lose mail; the exception text may contain content
+            reason = f"internal error: {type(error).__name__}"
         self._on_unavailable(name, reason)
         return SpamResult("temperror", name, reason="the filter did not answer")
 
 
 def spam_filter_for(options: ReceiveOptions, on_unavailable: Callable[[str, str], None]) -> SpamFilter:
-    """Return the spam filter of *options*; *on_unavailable* gets engine and reason when it gives no answer."""
+    """Create the configured spam filter. *on_unavailable* receives the engine name and reason on failure."""
     engine = (
         Rspamd(options.rspamd_address)
         if options.rspamd_address

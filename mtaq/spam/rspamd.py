@@ -1,7 +1,7 @@
-"""Rspamd: one message by HTTP to ``/checkv2``, and its score, symbols and action back.
+"""An Rspamd client, using the ``/checkv2`` HTTP API.
 
-Rspamd decides what is to be done; the score alone does not. ``spam`` is what it would refuse; mail that it would only
-mark, or have come later, is ``ham`` with that ``action`` in the JSON.
+The result follows Rspamd's action rather than the score. Only ``reject`` counts as ``spam``; mail that it would tag or
+greylist is ``ham``, with the ``action`` in the JSON.
 """
 
 from __future__ import annotations
@@ -17,32 +17,27 @@ from mtaq.model.address import address_text
 from mtaq.net.http import request
 
 MAX_BYTES = 16 * 1024 * 1024
-#: Symbols, their options, and whatever else modules add.
+#: Allows for symbols, their options and module output.
 _MAX_ANSWER_BYTES = 1024 * 1024
-#: Recipients are named to Rspamd as far as they fit.
+#: The Rcpt header is truncated to this size.
 _MAX_RECIPIENTS_BYTES = 16 * 1024
 
-#: Its own actions, such as ``add header``, and those that the operator invented.
+#: Built-in actions, such as ``add header``, and custom ones.
 _ACTION = re.compile(r"[A-Za-z0-9_-]+(?: [A-Za-z0-9_-]+){0,4}")
 
 
 class Rspamd:
-    """One Rspamd."""
+    """A client for one Rspamd server."""
 
     name = "rspamd"
     max_bytes = MAX_BYTES
 
     def __init__(self, url: str) -> None:
-        """Ask the Rspamd at *url*, ``http(s)://host:port`` without path."""
+        """Use the server at *url*, ``http(s)://host:port``."""
         self._url = url.rstrip("/") + "/checkv2"
 
     async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
-        """
-        Ask what its rules say.
-
-        Raises:
-            OSError: No answer, or not one of Rspamd.
-        """
+        """Scan *content*. Raises ``OSError`` if the request fails or the response is invalid."""
         response = await request(
             "POST",
             self._url,
@@ -57,7 +52,7 @@ class Rspamd:
 
 
 def headers_of(origin: Origin) -> dict[str, str]:
-    """Return what Rspamd is told of the envelope; what cannot stand in a header field of HTTP is left out."""
+    """Return the envelope as Rspamd request headers, omitting values that are invalid in HTTP."""
     said = {
         "IP": origin.client_ip,
         "Helo": origin.helo if origin.client_ip else None,
@@ -86,24 +81,19 @@ def _is_plain(text: str) -> bool:
 
 
 def read_answer(body: bytes) -> SpamResult:
-    """
-    Return what Rspamd said; *body* is its JSON.
-
-    Raises:
-        OSError: It is not an answer of Rspamd.
-    """
+    """Parse Rspamd's JSON response. Raises ``OSError`` if it is invalid."""
     try:
         return _judgement(json.loads(body))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError) as error:
-        raise OSError("an answer that is none of Rspamd") from error
+        raise OSError("invalid response from Rspamd") from error
 
 
 def _judgement(said: Mapping[str, Any]) -> SpamResult:
     action, symbols = said["action"], said.get("symbols") or {}
     if len(action) > 40 or not _ACTION.fullmatch(action) or not isinstance(symbols, Mapping):
-        raise ValueError("a value of the wrong form")
+        raise ValueError("invalid action or symbols")
     if said.get("is_skipped") is True and action != "reject":
-        return SpamResult("none", "rspamd", action=action, reason="Rspamd was told to skip it")
+        return SpamResult("none", "rspamd", action=action, reason="skipped by Rspamd's settings")
     return SpamResult.scored(
         "spam" if action == "reject" else "ham",
         "rspamd",

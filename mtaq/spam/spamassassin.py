@@ -1,7 +1,6 @@
-"""SpamAssassin: one message to spamd, and its score, threshold and rules back.
+"""A SpamAssassin client, using version 1.5 of the spamd protocol (``spamd/PROTOCOL``).
 
-The protocol is spamd's own (``spamd/PROTOCOL`` of SpamAssassin), version 1.5. spamd sees a message as a mail host
-would have delivered it, with Return-Path and our Received in front, because its rules about the client read these.
+Return-Path and our Received header are prepended, because spamd's rules read the client's details from them.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from mtaq.mime.received import received_field, return_path_field
 from mtaq.model.address import address_text
 from mtaq.net.streams import connected
 
-#: What spamc sends at most unless told otherwise is 500 KB; larger mail takes spamd many seconds.
+#: About spamc's default limit of 500 KB; larger messages take spamd many seconds.
 MAX_BYTES = 512 * 1024
 _MAX_ANSWER_BYTES = 64 * 1024
 
@@ -26,36 +25,31 @@ _SPAM = re.compile(rf"spam[ \t]*:[ \t]*(true|yes|false|no)[ \t]*;[ \t]*{_NUMBER}
 
 
 class SpamAssassin:
-    """One spamd."""
+    """A client for one spamd server."""
 
     name = "spamassassin"
     max_bytes = MAX_BYTES
 
     def __init__(self, host: str, port: int) -> None:
-        """Ask the spamd at *host* and *port*."""
+        """Use the server at *host* and *port*."""
         self._host = host
         self._port = port
 
     async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
-        """
-        Ask what its rules say.
-
-        Raises:
-            OSError: No answer, or not one of spamd.
-        """
+        """Scan *content*. Raises ``OSError`` if the request fails or the response is invalid."""
         message = trace_fields(origin) + content
         head = f"SYMBOLS SPAMC/1.5\r\nContent-length: {len(message)}\r\n\r\n".encode("ascii")
         async with connected(self._host, self._port, tls=False, timeout_s=timeout_s) as (reader, writer):
             writer.write(head)
             writer.write(message)
-            writer.write_eof()  # spamd reads lines, and waits for the end of the last one
-            with contextlib.suppress(ConnectionError):  # it may say why it does not want it, and close
+            writer.write_eof()  # otherwise spamd waits for the last line to end
+            with contextlib.suppress(ConnectionError):  # spamd may send an error and close early
                 await writer.drain()
             return read_answer(await _read_to_end(reader))
 
 
 def trace_fields(origin: Origin) -> bytes:
-    """Return what stands in front of a message that was delivered (RFC 5321 §4.4)."""
+    """Return the trace headers that final delivery would prepend (RFC 5321 §4.4)."""
     fields = return_path_field(address_text(origin.envelope))
     if origin.client_ip is None:
         return fields
@@ -79,27 +73,22 @@ async def _read_to_end(reader: asyncio.StreamReader) -> bytes:
     while piece := await reader.read(_MAX_ANSWER_BYTES):
         answer += piece
         if len(answer) > _MAX_ANSWER_BYTES:
-            raise OSError("an answer that is too long for spamd")
+            raise OSError("the response from spamd is too long")
     return bytes(answer)
 
 
 def read_answer(answer: bytes) -> SpamResult:
-    """
-    Return what spamd said; *answer* is everything it sent.
-
-    Raises:
-        OSError: It is not an answer to SYMBOLS.
-    """
+    """Parse spamd's complete response to SYMBOLS. Raises ``OSError`` if it is invalid."""
     head, _, body = answer.decode("latin-1").partition("\r\n\r\n")
     status_line, *fields = head.split("\r\n")
     status = _STATUS.fullmatch(status_line)
     if status is None:
-        raise OSError("an answer that is none of spamd")
+        raise OSError("invalid response from spamd")
     if int(status[1]) != 0:
         raise OSError(f"spamd answered {status[1]}")  # EX_… of sysexits.h
     found = next((match for field in fields if (match := _SPAM.fullmatch(field.strip()))), None)
     if found is None:
-        raise OSError("an answer of spamd without a score")
+        raise OSError("the response from spamd has no score")
     is_spam = found[1].lower() in ("true", "yes")
     rules = (rule.strip() for rule in body.split(","))
     return SpamResult.scored(

@@ -1,1 +1,1 @@
-"""What happened, in words and numbers: the event vocabulary, log sinks, metrics."""
+"""Logging, message history, metrics and tracing."""

@@ -1,9 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What was said on a connection to a mail host, for people: raw pieces while it goes on, lines once it is over.
+"""SMTP transcripts of outbound connections.
 
-Whoever speaks appends a ``Piece`` to a list and makes nothing of it, so that a message pays next to nothing; the lines
-are made where the history is written. Logins and content are never handed in. Neither a long nor an odd dialogue gives
-more than ``MOST_LINES`` lines, and no character that a terminal would obey is in them.
+The connection only appends raw chunks to a list, which costs almost nothing; the history writer turns them into lines.
+Credentials and message content are never recorded. Output is limited to ``MAX_LINES`` lines and has no control
+characters.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ OURS: Final = ">"
 THEIRS: Final = "<"
 NOTE: Final = "="
 Mark = Literal[">", "<", "="]
-"""Who says it: we, their host; or a remark about the connection."""
+"""Sent, received, or a note about the connection."""
 
 
 class Reused(NamedTuple):
-    """The first piece of a message that goes over a connection on which others went before.
+    """The first chunk for a message sent on a reused connection.
 
     Attributes:
-        number: Which message it is, from 1.
-        opening: How the connection was opened.
+        number: The message's position on the connection, starting at 1.
+        opening: The transcript of the connection setup.
     """
 
     number: int
@@ -32,12 +32,12 @@ class Reused(NamedTuple):
 
 
 Piece = tuple[float, Mark, "bytes | str | Reused"]
-"""The loop's time in seconds, who, and what."""
+"""Event loop time in seconds, direction and data."""
 
 Line = tuple[int, Mark, str]
-"""Milliseconds since the first line, who, and what, without its line end."""
+"""Milliseconds since the first line, direction, and text without the line ending."""
 
-#: Most pieces that are kept of one dialogue, and the bytes of each: a host may say one byte at a time.
+#: Limits per transcript. The chunk count matters because a server may send one byte at a time.
 MOST_PIECES: Final = 100
 MOST_PIECE_BYTES: Final = 4096
 MOST_LINES: Final = 120
@@ -47,15 +47,14 @@ _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e
 
 
 def lines_of(pieces: Sequence[Piece], *, whole: bool) -> list[Line]:
-    """
-    Return what was said, line by line.
+    """Convert raw chunks to lines.
 
     Args:
-        whole: Begin with the opening of the connection, also when earlier messages went over it.
+        include_opening: Include the connection setup even if the connection was reused.
     """
     lines: list[Line] = []
     began: float | None = None
-    is_open = False  # the last line has not ended
+    is_open = False
     for at, mark, said in _unfolded(pieces, whole=whole):
         began = at if began is None else began
         if isinstance(said, bytes):
@@ -70,13 +69,13 @@ def lines_of(pieces: Sequence[Piece], *, whole: bool) -> list[Line]:
         is_open = bool(rest)
     if len(lines) > MOST_LINES:
         half, left_out = MOST_LINES // 2, len(lines) - MOST_LINES + 1
-        middle: Line = (lines[half][0], NOTE, f"{left_out} lines are left out")
+        middle: Line = (lines[half][0], NOTE, f"{left_out} lines omitted")
         lines = [*lines[:half], middle, *lines[half + left_out :]]
     return lines
 
 
 def packed(pieces: Sequence[Piece]) -> list[tuple[float, Mark, str]]:
-    """Return the pieces of one message as JSON has them: most dialogues are never read, and need no lines."""
+    """Convert chunks to JSON values without splitting lines, since most transcripts are never read."""
     return [
         (at, mark, said if isinstance(said, str) else said.decode("latin-1"))
         for at, mark, said in _unfolded(pieces, whole=False)
@@ -84,7 +83,7 @@ def packed(pieces: Sequence[Piece]) -> list[tuple[float, Mark, str]]:
 
 
 def unpacked(kept: Sequence[Sequence[Any]]) -> list[Piece]:
-    """Return what was ``packed``."""
+    """Reverse ``pack_transcript``."""
     return [(at, mark, said if mark == NOTE else said.encode("latin-1", "replace")) for at, mark, said in kept]
 
 
@@ -99,5 +98,5 @@ def _unfolded(pieces: Sequence[Piece], *, whole: bool) -> Iterator[tuple[float, 
 
 
 def _plain(text: str) -> str:
-    """Return *text* on one line, without what a terminal or a page would obey."""
+    """Truncate *text* and replace control and bidirectional formatting characters."""
     return _CONTROL.sub(" ", text[: MOST_CHARACTERS + 1]).rstrip()[:MOST_CHARACTERS]

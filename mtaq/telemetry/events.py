@@ -1,10 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The only place where log lines are made and written, each about one of the events in ``telemetry.vocabulary``.
+"""Format and write the application log. The events are defined in ``telemetry.event_types``.
 
-A line is one JSON object for machines, or a readable form for terminals. What peers sent stands in these lines, so
-neither form lets a value end the line or steer a terminal. A line is written with one system call, so lines of several
-processes do not mix; one that cannot be written is dropped and counted. Nothing here ever raises into the caller: mail
-does not stop because a log cannot be written. Credentials and content are never passed here.
+Lines are JSON or human-readable. Both formats escape untrusted values, to prevent log and terminal injection. Each line
+is written with one system call, so that processes do not interleave. Logging never raises: an unwritable line is
+dropped and counted. Never pass credentials or message content.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ from mtaq.telemetry.tally import Tally
 from mtaq.telemetry.vocabulary import BUG, DEBUG, ERROR, INFO, LEVEL_NAMES, LEVELS, WARNING, Event, Fields
 
 Record = dict[str, Any]
-"""One line before it is formatted."""
+"""An unformatted log record."""
 
 _LONGEST: Final = 8000
 
 
 class Sink(Protocol):
-    """Where lines go."""
+    """A log destination."""
 
     def write(self, level: int, record: Record) -> None:
         """Format and write one line; never raises."""
@@ -41,8 +40,8 @@ class EventLog:
 
     Attributes:
         node: The ``server-id``.
-        tally: Counts every event, whatever its level; ``None`` while nobody wants numbers.
-        history: Takes ``(share, record, detail)`` of events that are part of a message's story; ``None`` for none.
+        tally: Counts events of all levels; ``None`` unless a console is connected.
+        history: Receives ``(share, record, detail)`` for message events; ``None`` if the history is disabled.
     """
 
     def __init__(self, sink: Sink, *, node: str, clock: Callable[[], datetime], level: str = "info") -> None:
@@ -55,11 +54,11 @@ class EventLog:
         self._lowest = LEVELS[level]
 
     def set_level(self, level: str) -> None:
-        """Log from this level on: ``debug``, ``info``, ``warning`` or ``error``."""
+        """Set the minimum level: ``debug``, ``info``, ``warning`` or ``error``."""
         self._lowest = LEVELS[level]
 
     def write(self, event: Event, detail: Any = None, /, **fields: Unpack[Fields]) -> None:
-        """Write a line about *event*, if its level is wanted. ``None`` is left out; *detail* is the history's."""
+        """Log *event* if its level is enabled, omitting ``None`` fields. *detail* goes only to the history."""
         if self.tally is not None:
             self.tally.add(event, fields)
         history = self.history if event.share else None
@@ -80,29 +79,29 @@ class EventLog:
             self._sink.write(event.level, record)
 
     def bug(self, exception: BaseException | None = None, **fields: Unpack[Fields]) -> None:
-        """Something happened that should be impossible; *exception* adds its text and where it happened."""
+        """Log an internal error, with the message and traceback of *exception* if given."""
         if exception is not None:
             fields = {**told_by(exception), **fields}
         self.write(BUG, **fields)
 
 
 def told_by(exception: BaseException) -> Fields:
-    """Return ``error`` and ``traceback`` of an exception, neither longer than 8000 characters."""
+    """Return the ``error`` and ``traceback`` log fields for an exception, each up to 8000 characters."""
     lines = traceback.format_exception(exception)
     return {"error": lines[-1].strip()[:_LONGEST], "traceback": "".join(lines)[-_LONGEST:]}
 
 
-# Lines.
+# Formatters
 
 Format = Callable[[Record], bytes]
-"""Turns a record into one line, its end included. Any record gives a line."""
+"""Formats any record as one line, including the newline."""
 
 _OPTIONS: Final = orjson.OPT_APPEND_NEWLINE | orjson.OPT_UTC_Z
 _HEAD: Final = ("at", "level", "event", "node")
 
 
 def json_line(record: dict[str, Any]) -> bytes:
-    """One JSON object; control characters are escaped (RFC 8259 §7). Times are RFC 3339, in UTC as the clock's are."""
+    """Format *record* as a JSON line, with escaped control characters (RFC 8259 §7) and RFC 3339 times."""
     try:
         return orjson.dumps(record, str, _OPTIONS)
     except (TypeError, ValueError):
@@ -110,11 +109,11 @@ def json_line(record: dict[str, Any]) -> bytes:
 
 
 def _unusual_json_line(record: dict[Any, Any]) -> bytes:
-    options = _OPTIONS | orjson.OPT_NON_STR_KEYS  # which takes three times as long
+    options = _OPTIONS | orjson.OPT_NON_STR_KEYS  # three times slower
     try:
         return orjson.dumps(record, str, options)
     except (TypeError, ValueError):
-        # Not UTF-8 after all, or an integer beyond 64 bits.
+        # Invalid UTF-8, or an integer over 64 bits.
         return orjson.dumps({key: _harmless(value) for key, value in record.items()}, option=options)
 
 
@@ -123,7 +122,7 @@ def _harmless(value: object) -> str:
 
 
 def console_line(record: dict[str, Any]) -> bytes:
-    """``time level event key=value …``; whatever is not printable is escaped, so a terminal only ever shows it."""
+    """Format *record* as ``time level event key=value …``, escaping unprintable characters."""
     at = record.get("at")
     time = f"{at:%H:%M:%S}" if isinstance(at, datetime) else str(at)
     values = " ".join(f"{key}={_visible(value)}" for key, value in record.items() if key not in _HEAD)
@@ -146,7 +145,7 @@ def _escaped(character: str) -> str:
     return character.encode("unicode_escape").decode("ascii")
 
 
-# Where lines go: standard output and error, files, syslog.
+# Sinks: standard streams, files and syslog
 
 _STANDARD: Final = {"stdout": 1, "stderr": 2}
 _PRIORITIES: Final = {
@@ -165,13 +164,12 @@ def open_sink(
     log_format: Literal["auto", "json", "console"] = "auto",
     monotonic: Callable[[], float] = time.monotonic,
 ) -> Sink:
-    """
-    Open the logs named.
+    """Open the log destinations.
 
     Args:
-        targets: ``stdout``, ``stderr``, ``syslog`` or paths of files; none at all logs nothing.
-        log_format: ``auto`` writes for reading on a terminal and JSON anywhere else.
-        monotonic: Seconds from a clock that never steps; files are looked at once a second.
+        targets: ``stdout``, ``stderr``, ``syslog`` or file paths; empty disables logging.
+        log_format: ``auto`` is human-readable on a terminal and JSON elsewhere.
+        monotonic: A monotonic clock, used to check for log rotation once a second.
 
     Raises:
         OSError: A file cannot be opened.
@@ -189,7 +187,7 @@ def _open(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
 
 
 def choose_format(log_format: str, descriptor: int) -> Format:
-    """Return the form for a descriptor: ``auto`` looks whether it is a terminal."""
+    """Return the formatter for *descriptor*; ``auto`` depends on whether it is a terminal."""
     readable = log_format == "console" or (log_format == "auto" and os.isatty(descriptor))
     return console_line if readable else json_line
 
@@ -227,13 +225,13 @@ class DescriptorSink:
             while written < len(line):
                 written += os.write(self._descriptor, line[written:] if written else line)
             self._torn = b""
-        except Exception:  # a log must not stop the mail, whatever is wrong with it
+        except Exception:  # logging failures must not stop mail
             self._torn = b"\n" if written else self._torn
             self.dropped += 1
 
 
 class FileSink(DescriptorSink):
-    """Appends to a file, and opens it anew when it was moved away or removed, as logrotate does."""
+    """Appends to a file, reopening it after it is rotated or deleted."""
 
     def __init__(self, path: str, line: Format, monotonic: Callable[[], float]) -> None:
         super().__init__(_open_for_append(path), line)
@@ -260,7 +258,7 @@ class FileSink(DescriptorSink):
         try:
             descriptor = _open_for_append(self._path)
         except OSError:
-            return  # the moved file still takes lines; the next look tries again
+            return  # keep writing to the old file, and retry at the next check
         os.close(self._descriptor)
         self._descriptor = descriptor
 
@@ -285,5 +283,5 @@ class SyslogSink:
         """Write one line, or count it as dropped."""
         try:
             syslog.syslog(_PRIORITIES[level], self._line(record).decode().rstrip("\n"))
-        except Exception:  # a log must not stop the mail, whatever is wrong with it
+        except Exception:  # logging failures must not stop mail
             self.dropped += 1

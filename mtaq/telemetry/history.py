@@ -1,11 +1,12 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""The history of messages on disk: what ``mtaq trace``, ``mtaq tail`` and the console tell stories from.
+"""Write the on-disk message history used by ``mtaq trace``, ``mtaq tail`` and the console.
 
-Every process appends to files of its own in ``data-directory/history``, at least once a second and from a thread,
-whatever the application log is. Mail never waits for it: what cannot be written is dropped. Refusals, which strangers
-cause, have a share of their own, and so have the dialogues of delivered messages, which are kept for some hours only.
+Each process appends to its own files in ``data-directory/history`` from a background thread, at least once a second and
+independently of the application log. Mail never waits: unwritable events are dropped. The disk budget is split into
+shares, with separate ones for rejections (which untrusted clients can cause) and for the short-lived transcripts of
+delivered messages.
 
-Files are JSON lines, ``<share>.<time of the first line>.<process>.jsonl``; ``telemetry.history_files`` reads them.
+Files are JSON lines named ``<share>.<start time>.<process>.jsonl``; ``telemetry.history_files`` reads them.
 """
 
 from __future__ import annotations
@@ -27,36 +28,36 @@ from mtaq.telemetry.shape import field_names, shape_of
 
 Share = Literal["mail", "refused", "dialogues"]
 SHARES: Final[Mapping[Share, float]] = {"mail": 0.7, "refused": 0.1, "dialogues": 0.2}
-"""Parts of ``history-size``."""
+"""Each share's fraction of ``history-size``."""
 
-#: Most events that wait to be written; a disk that stands still costs the oldest of them, and no more memory than this.
+#: Maximum buffered events. If the disk stalls, the oldest are dropped.
 MOST_WAITING: Final = 10_000
 WRITE_EVERY_S: Final = 1.0
-#: The same under load, which is so many events at a time: mail waits while they become lines.
+#: Under load (``BUSY_EVENTS`` or more per batch), write more often, since formatting a batch holds up mail.
 BUSY_EVERY_S: Final = 0.1
 BUSY_EVENTS: Final = 50
 MOST_SUBJECT: Final = 300
-#: Files are removed whole, so each is a small part of its share, and of the time that it is kept for.
+#: Files are deleted whole, so each covers only a small part of its share's size and retention period.
 FILES_OF_A_SHARE: Final = 16
 CLEAN_EVERY: Final = timedelta(minutes=5)
-#: The history leaves this part of the free disk to the mail, at least.
+#: The fraction of free disk space that the history must leave for mail.
 _LEFT_TO_MAIL: Final = 3 / 4
 _MODE: Final = 0o640
 
 
 @dataclass(slots=True)
 class Detail:
-    """What the history has beyond the line of the log.
+    """Event data that is stored in the history but not in the log.
 
     Attributes:
-        headers: AMQP headers.
-        properties: The message as JSON without its content, where a script takes it or has returned it.
-        size_bytes: Size of that content.
-        top: Its beginning, see ``shape.top_of``.
-        fields: Names of its header fields, where they are known.
-        dialogue: What was said on the connection.
-        subject: That of the message; hooks and scripts may have put anything in its place.
-        counts: Numbers by domain, of a report.
+        headers: The AMQP headers.
+        properties: The message JSON without content, before or after the consumer script.
+        size_bytes: The content size.
+        top: The start of the content; see ``shape.header_prefix``.
+        fields: The header names, if known.
+        dialogue: The SMTP transcript.
+        subject: The subject; hooks and scripts may have set it to any type.
+        counts: A report's counts per domain.
     """
 
     headers: Mapping[str, str | int | bool] = field(default_factory=dict)
@@ -70,13 +71,13 @@ class Detail:
 
 
 class HistoryLimits(NamedTuple):
-    """How much is kept.
+    """Retention limits for the history.
 
     Attributes:
-        size_bytes: Of all processes together; 0 keeps nothing.
-        age: Of messages and refusals.
-        dialogues_age: Of the dialogues of delivered messages; zero keeps none.
-        subjects: Whether those of messages are kept.
+        size_bytes: The total size for all processes; 0 disables the history.
+        age: The retention period for messages and rejections.
+        dialogues_age: The retention period for delivered messages' transcripts; zero disables them.
+        subjects: Whether to record subjects.
     """
 
     size_bytes: int
@@ -86,15 +87,15 @@ class HistoryLimits(NamedTuple):
 
 
 class History:
-    """What one process adds to the history.
+    """Writes one process's history files.
 
     Attributes:
-        waiting: Append here; the rest is done by itself.
-        listeners: Called with all that was written at a time, from the thread.
+        pending: Events to write; callers append to it.
+        listeners: Called with each written batch, from the writer thread.
     """
 
     def __init__(self, folder: Path, process: str, limits: HistoryLimits, clock: Callable[[], datetime]) -> None:
-        """Prepare to write as *process*, a name that no other process of the host has."""
+        """Create a writer. The *process* name must be unique on this host."""
         self.waiting: deque[tuple[Share, Record, Detail | None]] = deque(maxlen=MOST_WAITING)
         self.listeners: list[Callable[[Sequence[Record]], None]] = []
         self._folder = folder
@@ -107,13 +108,13 @@ class History:
         self._writer = threading.Thread(target=self._run, name="history", daemon=True)
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start the writer thread."""
         self._writer.start()
 
     def close(self) -> None:
-        """Write what is left."""
+        """Flush pending events and stop the thread."""
         self._ending.set()
-        self._writer.join(timeout=2 * WRITE_EVERY_S)  # a disk that stands still must not keep the process
+        self._writer.join(timeout=2 * WRITE_EVERY_S)  # a stalled disk must not block shutdown
 
     def _run(self) -> None:
         wait_s = WRITE_EVERY_S
@@ -123,8 +124,8 @@ class History:
         self.write()
 
     def write(self) -> None:
-        """Write what waits; never raises."""
-        lines = {share: BytesIO() for share in SHARES}  # no lists: a line of orjson holds kilobytes, however short
+        """Write all pending events. Never raises."""
+        lines = {share: BytesIO() for share in SHARES}  # not lists: orjson allocates kilobytes per result
         entries = []
         while self.waiting:
             share, record, detail = self.waiting.popleft()
@@ -148,7 +149,7 @@ class History:
                 self._clean_at = now + CLEAN_EVERY
                 self._clean(now)
         except OSError:
-            pass  # a full disk, say; mail goes on
+            pass  # for example a full disk; mail flow continues
         for listen in self.listeners if entries else ():
             listen(entries)
 
@@ -177,7 +178,7 @@ class History:
         return self._limits.dialogues_age if share == "dialogues" else self._limits.age
 
     def _clean(self, now: datetime) -> None:
-        """Remove the oldest files, of whichever process: those too old, and those that there is no room for."""
+        """Delete any process's files that exceed the age or size limit, oldest first."""
         disk = os.statvfs(self._folder)
         sizes = {path: path.stat().st_size for path in self._folder.glob("*.jsonl")}
         room = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _LEFT_TO_MAIL)
@@ -194,7 +195,7 @@ class History:
 
 @lru_cache(maxsize=64)
 def began_at(path: Path) -> datetime | None:
-    """Return when a file of the history was begun, in UTC without saying so; ``None`` for a file that is not one."""
+    """Return a history file's start time as naive UTC, or ``None`` for other files."""
     try:
         return datetime.strptime(path.name.split(".")[1], "%Y%m%dT%H%M%S")
     except (IndexError, ValueError):
@@ -202,7 +203,7 @@ def began_at(path: Path) -> datetime | None:
 
 
 def entry_of(record: Record, detail: Detail | None) -> tuple[Record, Record | None]:
-    """Return the line of an event, and that with the dialogue of a delivered message."""
+    """Return an event's history entry and, for a delivered message, its separate transcript entry."""
     if detail is None:
         return record, None
     entry = dict(record)

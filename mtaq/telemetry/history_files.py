@@ -1,7 +1,7 @@
-"""Reading the history of messages (``telemetry.history``): finding what is about an id or an address, and following it.
+"""Search and follow the message history written by ``telemetry.history``.
 
-The newest file first, within bounds of number and time. The files are searched as bytes, since a search for one message
-in a gigabyte is faster than keeping an index of all. Files that vanish meanwhile are passed over.
+Files are scanned newest first, within result and time limits. There is no index, since scanning a gigabyte for one
+message is cheaper than indexing them all. Files deleted during a scan are skipped.
 """
 
 from __future__ import annotations
@@ -23,29 +23,29 @@ MOST_FOUND = 2000
 MOST_SECONDS = 20.0
 _PAST_BYTES = 512 * 1024
 _PIECE_BYTES = 512 * 1024
-#: Lines are in the order of time, but for so long: a process writes once a second, and a slow disk makes it later.
+#: How far lines may be out of order: processes write once a second, or later on a slow disk.
 _DISORDER = timedelta(seconds=5)
-#: The place of a time in a file is found this exactly.
+#: The binary search stops at this distance.
 _NEAR_BYTES = 64 * 1024
 
 
 def files_of(folder: Path, shares: Iterable[Share] = tuple(SHARES)) -> list[Path]:
-    """Return the files of the history, the newest first."""
+    """Return the history files, newest first."""
     found = [path for share in shares for path in folder.glob(f"{share}.*.jsonl")]
     return sorted(found, key=lambda path: path.name.split(".")[1], reverse=True)
 
 
 class Search:
-    """Looks for texts in the history.
+    """A text search of the history.
 
     Attributes:
-        is_cut: Older events were not looked at: more were found than asked for, or it took too long.
+        is_truncated: Whether older events were skipped because of the result or time limit.
     """
 
     def __init__(
         self, folder: Path, *, most_seconds: float = MOST_SECONDS, between: tuple[datetime, datetime] | None = None
     ) -> None:
-        """Prepare; *between* two times, in UTC, only the parts of files are read that may hold something of it."""
+        """Create a search. A UTC *time_range* restricts it to the parts of files that may cover that range."""
         self.is_cut = False
         self._folder = folder
         self._between = between
@@ -54,8 +54,8 @@ class Search:
     def find(
         self, texts: Sequence[str], *, shares: Iterable[Share] = tuple(SHARES), most: int = MOST_FOUND
     ) -> list[Record]:
-        """Return the events in which one of *texts* stands, in whatever case, in the order of time."""
-        # Text and pieces of the files are both put into lower case: several times as fast as a search in either.
+        """Return the events that contain any of *texts*, ignoring case, in chronological order."""
+        # Lowercasing both sides is several times faster than a case-insensitive search.
         escaped = [re.escape(orjson.dumps(text)[1:-1].lower()) for text in texts if text]
         if not escaped:
             return []
@@ -70,7 +70,7 @@ class Search:
         return found[-most:]
 
     def _files(self, shares: Iterable[Share]) -> Iterator[Path]:
-        """Yield the files to look at, the newest first. A file ends where the next one of its process begins."""
+        """Yield the files to search, newest first. A file's time range ends where its process's next file starts."""
         followed_at: dict[tuple[str, str], datetime] = {}
         for path in files_of(self._folder, shares):
             began = began_at(path)
@@ -89,7 +89,7 @@ def _matching_lines(
 ) -> Iterator[Record]:
     try:
         with path.open("rb") as file:
-            until = b"~"  # later than all
+            until = b"~"  # sorts after every timestamp
             if between is not None:
                 _go_to(file, _written(between[0] - _DISORDER))
                 until = _written(between[1] + _DISORDER)
@@ -102,17 +102,17 @@ def _matching_lines(
                     position = piece.find(b"\n", match.end()) + 1 or len(piece)
                     if (record := read_line(piece[start:position])) is not None:
                         yield record
-    except FileNotFoundError:  # too old since
+    except FileNotFoundError:  # deleted by cleanup
         return
 
 
 def _written(at: datetime) -> bytes:
-    """Return a time in UTC as it stands in a line, but for the parts of a second."""
+    """Format a UTC time as in the history, without fractional seconds."""
     return f"{at:%Y-%m-%dT%H:%M:%S}".encode()
 
 
 def _time_of(line: bytes) -> bytes:
-    """Return the time of a line, which begins with it; nothing for one that was cut."""
+    """Return the timestamp at the start of *line*; empty if the line is truncated."""
     match = _FIND_TIME(line, 0, 200)
     return match[1] if match else b""
 
@@ -121,7 +121,7 @@ _FIND_TIME = re.compile(rb'"at":"([\dT:-]{19})').search
 
 
 def _go_to(file: BinaryIO, at: bytes) -> None:
-    """Go to a line before the first one of the time *at*, but not long before."""
+    """Seek to a line shortly before the first one at *timestamp*."""
     low, high = 0, file.seek(0, SEEK_END)
     while high - low > _NEAR_BYTES:
         middle = (low + high) // 2
@@ -134,7 +134,7 @@ def _go_to(file: BinaryIO, at: bytes) -> None:
 
 
 def read_line(line: bytes) -> Record | None:
-    """Return the event of a line; ``None`` for a line that was cut by a full disk."""
+    """Parse a history line; return ``None`` if it is corrupt, for example after a full disk."""
     try:
         record = orjson.loads(line)
     except orjson.JSONDecodeError:
@@ -143,19 +143,19 @@ def read_line(line: bytes) -> Record | None:
 
 
 class Follower:
-    """Reads what is added to the history."""
+    """Follows the history, like ``tail -f``."""
 
     def __init__(
         self, folder: Path, *, shares: Sequence[Share] = ("mail", "refused"), is_past_wanted: bool = False
     ) -> None:
-        """Begin with what is added from now on; or a little before, with the end of each file."""
+        """Start at the end of each file, or slightly before it if *include_recent* is true."""
         self._folder = folder
         self._shares = shares
         back = _PAST_BYTES if is_past_wanted else 0
         self._read_to = {path: max(0, path.stat().st_size - back) for path in files_of(folder, shares)}
 
     def read(self) -> list[Record]:
-        """Return what was added since the last time, in the order of time."""
+        """Return the events added since the last call, in chronological order."""
         found: list[Record] = []
         there = files_of(self._folder, self._shares)
         for path in there:
@@ -165,7 +165,7 @@ class Follower:
                     text = file.read()
             except OSError:
                 continue
-            end = text.rfind(b"\n") + 1  # the rest is being written
+            end = text.rfind(b"\n") + 1  # skip a partially written line
             self._read_to[path] = self._read_to.get(path, 0) + end
             found += filter(None, map(read_line, text[:end].splitlines()))
         self._read_to = {path: self._read_to[path] for path in there if path in self._read_to}

@@ -1,6 +1,6 @@
-"""What libraries say through ``logging`` becomes ``library`` events, so that every line of the log has one form.
+"""Convert third-party ``logging`` records to ``library`` events, so that the log has a single format.
 
-Warnings and worse only. Passwords in URLs are masked, whichever library prints them.
+Only warnings and errors are captured. Passwords in URLs are masked.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _CREDENTIALS = re.compile(r"(://[^:/@\s]*):[^@/\s]*@")
 
 
 class LibraryHandler(logging.Handler):
-    """Hands records of ``logging`` to the event log."""
+    """Forwards ``logging`` records to the event log."""
 
     def __init__(self, events: EventLog) -> None:
         super().__init__(logging.WARNING)
@@ -29,7 +29,7 @@ class LibraryHandler(logging.Handler):
                 told = told_by(record.exc_info[1])
                 fields["error"] = _masked(told["error"] or "")
                 fields["traceback"] = _masked(told["traceback"] or "")
-        except Exception:  # a format string and its arguments do not fit: say at least who it was
+        except Exception:  # bad format arguments; log the raw message
             fields = {"logger": record.name, "reason": _masked(str(record.msg))}
         self._events.write(LIBRARY, **fields)
 
@@ -39,5 +39,5 @@ def _masked(text: str) -> str:
 
 
 def adopt_libraries(events: EventLog) -> None:
-    """Send everything that libraries log to *events*, and nothing to standard error any more."""
+    """Redirect library logging from standard error to *events*."""
     logging.basicConfig(handlers=[LibraryHandler(events)], level=logging.WARNING, force=True)

@@ -1,7 +1,7 @@
-"""From filter words to stories: which messages are meant, and all that the history has of them.
+"""Find the message traces that match a query.
 
-One search finds the messages, a second one everything else about them, by their ids and traces. That takes time in
-proportion to the size of the history: for a thread, or a program that has nothing else to do.
+One scan finds the matching messages, and a second collects all their events by message and trace ID. The time is
+proportional to the size of the history, so run this in a thread or a CLI command.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from mtaq.telemetry.history_files import Search
 from mtaq.telemetry.query import Query
 from mtaq.telemetry.story import Story, tell, transaction_of
 
-#: Messages whose stories are told at once.
+#: Maximum message traces per search.
 MOST_MESSAGES = 100
-#: Words by which messages are looked for, the most telling first; the others only choose among what they find.
+#: Filters to search by, most selective first. The remaining filters only narrow the results.
 _TELLING = ("id", "address", "to", "from", "text", "ip", "tag", "site", "event")
 
 
-#: Words that say which of a transaction's recipients is meant.
+#: Filters that select recipients within a transaction.
 _ABOUT_ONE = ("id", "address", "to", "from")
 
 
 class FoundStories(NamedTuple):
-    """What was found.
+    """The result of a trace search.
 
     Attributes:
-        stories: The newest last.
-        records: All that they are told from.
-        is_cut: There may be older ones.
+        traces: The message traces, newest last.
+        records: The underlying events.
+        is_truncated: Whether there may be older matches.
     """
 
     stories: Sequence[Story]
@@ -40,7 +40,7 @@ class FoundStories(NamedTuple):
 
 
 def find_stories(folder: Path, query: Query, *, most: int = MOST_MESSAGES) -> FoundStories:
-    """Return the stories of the newest messages that *query* means; *folder* is that of the history."""
+    """Return the traces of the newest messages that match *query* in the history *directory*."""
     search = Search(folder)
     hits = [record for record in search.find(needles(query)) if "event" in record and query.matches(record)]
     wanted, ids = newest_messages(hits, most)
@@ -53,7 +53,7 @@ def find_stories(folder: Path, query: Query, *, most: int = MOST_MESSAGES) -> Fo
 
 
 def needles(query: Query) -> list[str]:
-    """Return texts of which one stands in every event that *query* means."""
+    """Return strings such that every event matching *query* contains at least one."""
     for kind in _TELLING:
         values = [term.value for term in query.terms if term.kind == kind and not term.hides]
         if kind in ("id", "address"):
@@ -65,13 +65,13 @@ def needles(query: Query) -> list[str]:
 
 
 def newest_messages(hits: Sequence[Record], most: int) -> tuple[set[str], list[str]]:
-    """Return the ids that *hits* name, of the newest messages, and those of their transactions."""
+    """Return the message IDs and transaction IDs of the newest messages in *hits*."""
     named = list(dict.fromkeys(str(record["message_id"]) for record in reversed(hits) if record.get("message_id")))
     return set(named[:most]), list(dict.fromkeys(map(transaction_of, named[:most])))
 
 
 def _is_wanted(story: Story, ids: Container[str], about: Query) -> bool:
-    """Is it a message that was found, or that one of a transaction which *about* means?"""
+    """Return whether *trace* belongs to a matched message or transaction and satisfies *recipient_query*."""
     if story.message_id not in ids and transaction_of(story.message_id) not in ids:
         return False
     renamed = [change.before or "" for step in story.steps for change in step.changed if change.name == "recipient"]

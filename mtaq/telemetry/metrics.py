@@ -1,8 +1,8 @@
-"""Numbers for Prometheus, declared beside the code that counts.
+"""Prometheus metrics. Declare each metric next to the code that updates it.
 
-Several processes of an instance count into files of one folder that their supervisor names in
-``PROMETHEUS_MULTIPROC_DIR``; it must stand in the environment before this module is imported. Without it a process
-counts for itself. Looking up a labelled child costs about as much as counting: keep what ``labels()`` returns.
+An instance's processes share the directory in ``PROMETHEUS_MULTIPROC_DIR``, which the supervisor sets before this
+module is imported. Without it, metrics are per process. ``labels()`` costs about as much as an update, so cache its
+result.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histo
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""What ``render`` returns."""
+"""The media type of ``render``'s output."""
 
 SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 """Buckets for durations, up to the longest attempt."""
@@ -25,13 +25,12 @@ _FILE_BYTES = 256 << 10
 
 
 def _reserve(folder: Path, pid: int) -> None:
-    """Give the files of process *pid* their place on the disk.
+    """Preallocate the metrics files of process *pid*, with space for 1500 values of each type.
 
-    The library maps what it has not written yet, and a store into a page that a full disk has no room for ends the
-    process. Room for 1500 numbers of each kind; more than that are not expected.
+    The library memory-maps sparse files, and writing to an unallocated page on a full disk would crash the process.
 
     Raises:
-        OSError: There is no room; it names the file.
+        OSError: The disk is full.
     """
     for kind in ("counter", "histogram", "gauge_livesum"):
         path = folder / f"{kind}_{pid}.db"
@@ -47,31 +46,31 @@ if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
 
 
 def counter(name: str, help: str, labels: Sequence[str] = ()) -> Counter:
-    """Declare something that only grows; ``_total`` is added to *name*."""
+    """Declare a counter; ``_total`` is appended to *name*."""
     return Counter(name, help, labels)
 
 
 def gauge(name: str, help: str, labels: Sequence[str] = ()) -> Gauge:
-    """Declare something that rises and falls; the live processes' values are added up."""
+    """Declare a gauge, summed over the live processes."""
     return Gauge(name, help, labels, multiprocess_mode="livesum")
 
 
 def histogram(name: str, help: str, labels: Sequence[str] = (), *, buckets: Sequence[float] = SECONDS) -> Histogram:
-    """Declare a distribution, of seconds unless *buckets* says otherwise."""
+    """Declare a histogram. The default buckets are for durations in seconds."""
     return Histogram(name, help, labels, buckets=buckets)
 
 
 def forget_process(folder: str, pid: int) -> None:
-    """Take a process that ended out of the gauges; what it counted stays."""
+    """Remove an exited process from the gauges. Its counters are kept."""
     multiprocess.mark_process_dead(pid, folder)  # type: ignore[no-untyped-call]  # published without types
 
 
 class Measure(NamedTuple):
-    """Something that is looked up when somebody asks.
+    """A gauge that is computed at scrape time.
 
     Attributes:
-        label: Name of its only label.
-        values: Value of the label → number.
+        label: The name of its only label.
+        values: The gauge value for each label value.
     """
 
     name: str

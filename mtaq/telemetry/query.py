@@ -1,8 +1,7 @@
-"""The filter words of the console, ``mtaq tail`` and ``mtaq trace``: which events does somebody want to see?
+"""The event filter syntax of the console, ``mtaq tail`` and ``mtaq trace``.
 
-``to:ann@example.com event:deferred -site:google``. Words of one kind are alternatives, kinds are demands, ``-`` hides.
-A word without a kind is guessed. Whatever is typed is a query, but for a time, a code or an event that is none:
-``QueryError`` says what to write instead.
+Example: ``to:ann@example.com event:deferred -site:google``. Terms of the same kind are ORed, different kinds are ANDed,
+and ``-`` negates. The kind of a bare term is inferred. Only an invalid time, code or event name raises ``QueryError``.
 """
 
 from __future__ import annotations
@@ -20,29 +19,29 @@ import idna
 from mtaq.telemetry.vocabulary import EVENTS
 
 WORDS: dict[str, str] = {
-    "to": "recipient: an address, or a part of one",
-    "from": "sender, likewise; `from:<>` for notices, which have none",
-    "site": "mail hosts of the recipient, or a part of the name",
-    "tag": "a tag of the message",
-    "event": "what happened: `deferred`, or `delivery.deferred`",
-    "code": "reply code, enhanced code or the beginning of one: `451`, `4xx`, `5.7`",
-    "since": "not before: `2h`, `7d`, `14:00`, `2026-12-15`",
-    "id": "id of a message, its transaction or its session",
+    "to": "recipient address, or part of one",
+    "from": "sender address, or part of one; `from:<>` for bounces",
+    "site": "site or MX hostname, or part of one",
+    "tag": "message tag",
+    "event": "event name: `deferred` or `delivery.deferred`",
+    "code": "reply code, enhanced status code or prefix: `451`, `4xx`, `5.7`",
+    "since": "start time: `2h`, `7d`, `14:00`, `2026-12-15`",
+    "id": "message, transaction or session ID",
 }
-"""Each word that can stand before a colon, and what follows it."""
+"""Each filter name with its help text."""
 
 Record = Mapping[str, Any]
 
 _TOKEN = re.compile(r'(-?)(?:([a-z]+):)?(?:"([^"]*)"?|(\S+))')
-#: An address as mail programs copy it, with the name of its owner.
+#: An address with a display name, as copied from a mail client.
 _COPIED = re.compile(r"""\s*(?:[^<>@:]*|"[^<>"]*"\s*)<([^<>\s@]+@[^<>\s@]+)>[\s,;]*""")
 _AGE = re.compile(r"([0-9]{1,6})\s*(s|m|h|d|w)", re.ASCII)
 _AGE_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _CODE = re.compile(r"[245](?:[0-9x]{0,2}|\.[0-9]{1,3}(?:\.[0-9]{1,3})?)", re.ASCII)
 _ID = re.compile(r"[^@\s]+\.[0-9]+|[A-Za-z0-9-]+\.[0-9a-v]{26}", re.ASCII)
-#: Names of events and their parts; messages that have not ended are ``waiting``.
+#: Event names and their components, plus ``waiting`` for messages without a final result.
 _EVENTS = {"waiting", *(word for event in EVENTS for word in (event.name, *event.name.split(".")))}
-#: Where a word without a kind is looked for.
+#: The fields searched by free-text terms.
 _TEXTS = (
     "subject", "forward_path", "reverse_path", "site", "mx_host", "tags", "reply_text", "reason", "event", "user",
     "helo",
@@ -51,10 +50,10 @@ _ADDRESSES = ("peer_ip", "remote_ip", "egress_source", "local_ip")
 
 
 class QueryError(ValueError):
-    """A word that means nothing.
+    """An invalid query term.
 
     Attributes:
-        token: As it was typed.
+        token: The term as typed.
     """
 
     def __init__(self, token: str, problem: str) -> None:
@@ -63,12 +62,12 @@ class QueryError(ValueError):
 
 
 class Term(NamedTuple):
-    """One word of a query.
+    """One term of a query.
 
     Attributes:
-        kind: One of ``WORDS``, ``address`` for either end, or an id that looks like one, ``ip`` or ``text``.
-        value: In lower case.
-        hides: Events that match are left out.
+        kind: A key of ``FILTERS``, ``ip``, ``text``, or ``address`` (sender, recipient or an ID containing ``@``).
+        value: The lowercase value.
+        negated: Whether matching events are excluded.
     """
 
     kind: str
@@ -84,11 +83,11 @@ class Term(NamedTuple):
 
 
 class Query:
-    """What was typed, understood.
+    """A parsed query.
 
     Attributes:
-        terms: In the order typed, ``since:`` included.
-        since: Nothing before that; ``None`` for no bound.
+        terms: All terms in order, including ``since:``.
+        since: The earliest event time, or ``None`` for no limit.
     """
 
     def __init__(self, terms: tuple[Term, ...] = (), since: datetime | None = None) -> None:
@@ -105,7 +104,7 @@ class Query:
         return " ".join(map(str, self.terms))
 
     def matches(self, record: Record) -> bool:
-        """Is an event, as it is logged, one of those?"""
+        """Return whether a log record matches the query."""
         if self.since is not None and _moment(record.get("at")) < self.since:
             return False
         for matches, values in self._wanted:
@@ -115,14 +114,13 @@ class Query:
 
 
 def parse_query(text: str, *, now: datetime) -> Query:
-    """
-    Understand *text*.
+    """Parse a query.
 
     Args:
-        now: What ages and times of day count from; timezone-aware.
+        now: The timezone-aware reference for relative times.
 
     Raises:
-        QueryError: A time, a code or an event that is none, or a hidden ``since:``.
+        QueryError: A time, code or event name is invalid, or ``since:`` is negated.
     """
     terms: list[Term] = []
     since: datetime | None = None
@@ -131,20 +129,22 @@ def parse_query(text: str, *, now: datetime) -> Query:
     for match in _TOKEN.finditer(text):
         minus, kind, quoted, plain = match.groups()
         value = (plain if quoted is None else quoted).lower()
-        if kind is not None and kind not in WORDS:  # "re: invoice", or an address on the web
+        if kind is not None and kind not in WORDS:  # such as "re: invoice" or a URL
             kind, value = None, f"{kind}:{value}"
-        if "@" in value and quoted is None:  # what stands around an address where it was copied
+        if "@" in value and quoted is None:  # strip punctuation around a pasted address
             value = _as_kept(value.removeprefix("mailto:").strip("<>,;"))
         if kind is None:
             kind = "text" if quoted is not None else _guessed(value)
         elif kind == "code" and not _CODE.fullmatch(value):
-            raise QueryError(match[0], f"{match[0]} is not a reply code. Write code:451, code:4xx or code:5.7.1")
+            raise QueryError(match[0], f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
         elif kind == "event" and value not in _EVENTS:
             near = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
-            raise QueryError(match[0], f"{match[0]} is not an event. Write {minus}event:{near}")
+            raise QueryError(match[0], f"{match[0]} is not an event. Try {minus}event:{near}")
         elif kind == "since":
             if minus:
-                raise QueryError(match[0], f"{match[0]} hides nothing. Write since:2h for the last two hours")
+                raise QueryError(
+                    match[0], f"{match[0]} is not valid: since cannot be negated. Try since:2h for the last two hours"
+                )
             since = _since(value, now, match[0])
         if value or kind in ("from", "to"):
             terms.append(Term(kind, value, bool(minus)))
@@ -152,11 +152,11 @@ def parse_query(text: str, *, now: datetime) -> Query:
 
 
 def _as_kept(address: str) -> str:
-    """Return *address* with U-labels, as messages are kept: DNS and some mail programs show ``xn--``."""
+    """Convert an ``xn--`` domain to U-labels, the form used in the history."""
     name, at, domain = address.rpartition("@")
     try:
         return f"{name}{at}{idna.decode(domain)}" if "xn--" in domain else address
-    except ValueError:  # idna.IDNAError is one
+    except ValueError:  # includes idna.IDNAError
         return address
 
 
@@ -183,13 +183,13 @@ def _since(value: str, now: datetime, token: str) -> datetime:
             return moment if moment <= now else moment - timedelta(days=1)
         moment = datetime.fromisoformat(value.upper())
     except ValueError:
-        problem = f"{token} is not a time. Write since:2h, since:7d, since:14:00 or since:2026-12-15 (UTC)"
+        problem = f"{token} is not a time. Try since:2h, since:7d, since:14:00 or since:2026-12-15 (UTC)"
         raise QueryError(token, problem) from None
     return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
 
 
 def _moment(at: object) -> datetime:
-    """Return the time of an event: as it is when it happens, or as a log has it."""
+    """Return an event's time, given as a datetime or an ISO string."""
     if isinstance(at, str):
         try:
             at = datetime.fromisoformat(at)
@@ -198,11 +198,11 @@ def _moment(at: object) -> datetime:
     return at if isinstance(at, datetime) else datetime.min.replace(tzinfo=UTC)
 
 
-# One function for each kind: does an event match a value?
+# Matchers, one per filter.
 
 
 def is_address(found: str, wanted: str) -> bool:
-    """Is *found* the address *wanted*, or is that a part of it? ``@example.com`` is a domain, ``*`` any text."""
+    """Match an address exactly, by substring, by ``@domain`` or with ``*`` wildcards."""
     found = found.lower()
     if "*" in wanted:
         return fnmatchcase(found, wanted.replace("[", "[[]"))
@@ -242,7 +242,7 @@ def _code(record: Record, wanted: str) -> bool:
 
 
 def _id(record: Record, wanted: str) -> bool:
-    """Reception names the transaction, and delivery each recipient's message."""
+    """Match an ID. Inbound events carry the transaction ID, and delivery events the per-recipient ID."""
     found = str(record.get("message_id") or "").lower()
     if found and (found == wanted or found.startswith(f"{wanted}.") or wanted.startswith(f"{found}.")):
         return True

@@ -1,9 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""What did the operator's script change? A message's shape before it and after it, and the difference in words.
+"""Detect a consumer script's changes by comparing a message's shape (a compact summary) before and after.
 
-Reception keeps the shape of what it puts into the inbox, delivery that of what it finds in the outbox; both are made
-where the history is written. Values are kept of properties that say how a message is sent, and of nothing else: what a
-script adds of its own may be secret.
+The history records one shape when a message enters the inbox and another when it is read from the outbox. Only the
+values of delivery-related properties are stored, since custom properties may be secret.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ _SHOWN: Final = frozenset(
     ("envelope", "pool", "tags", "ips", "priority", "maxdelivertime", "maxattempts", "retries", "delayed", "security",
      "queues", "body", "smtputf8", "requiretls", "keepmime", "inlinecss"),
 )  # fmt: skip
-#: Reception writes them: a fingerprint says whether a script changed them.
+#: Properties set by the SMTP server. A checksum shows whether a script changed them.
 _COMPARED: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
-#: What differs without a script: each recipient's own, what delivery adds, and what is described of the content.
+#: Properties that differ even without a script: per-recipient values, delivery state and parsed content.
 _IGNORED: Final = frozenset(("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt"))
-#: Fields that reception puts above a message.
+#: Headers that the SMTP server prepends.
 _TRACE_FIELDS: Final = frozenset(
     ("received", "return-path", "date", "message-id", "authentication-results", "received-spf", "x-mq-")
 )
 _LONGEST: Final = 200
 _FIELD_NAME: Final = re.compile(r"\n([!-9;-~]+)[ \t]*:")
 
-#: How much of a content is looked at for its fields.
+#: How much content is scanned for header names.
 TOP_BYTES: Final = 8192
 
 Shape = dict[str, Any]
@@ -39,12 +38,12 @@ Shape = dict[str, Any]
 
 
 class Difference(NamedTuple):
-    """One thing that differs.
+    """One change to a message.
 
     Attributes:
-        name: A property; ``header X-Campaign`` or ``content``.
-        before: Its value as text; ``None`` when there was none, or it is not kept.
-        after: Likewise.
+        name: A property name, a header such as ``header X-Campaign``, or ``content``.
+        before: The old value as text; ``None`` if absent or not stored.
+        after: The new value, in the same form.
         what: ``set``, ``changed`` or ``removed``.
     """
 
@@ -55,7 +54,7 @@ class Difference(NamedTuple):
 
 
 def shape_of(properties: Mapping[str, Any], size_bytes: int, fields: list[str] | None) -> Shape:
-    """Return the shape of a message; *fields* are ``None`` when nobody knows them."""
+    """Return the shape of a message. *fields* is ``None`` if the header names are unknown."""
     found = {
         name: _kept(name, value) for name, value in properties.items() if value is not None and name not in _IGNORED
     }
@@ -66,7 +65,7 @@ def shape_of(properties: Mapping[str, Any], size_bytes: int, fields: list[str] |
 
 
 def top_of(content: bytes) -> bytes:
-    """Return the header section of *content* with its empty line, ``TOP_BYTES`` at most."""
+    """Return the headers of *content* with the blank line, up to ``MAX_PREFIX_BYTES``."""
     end = content.find(b"\r\n\r\n", 0, TOP_BYTES)
     top = content[: TOP_BYTES if end < 0 else end + 4]
     end = top.find(b"\n\n")
@@ -74,7 +73,7 @@ def top_of(content: bytes) -> bytes:
 
 
 def field_names(top: bytes) -> list[str] | None:
-    """Return the names of the header fields in lower case, each once; ``None`` when *top* has not all of them."""
+    """Return the distinct lowercase header names, or ``None`` if *prefix* is incomplete."""
     section = top_of(top)
     if not top or (len(top) >= TOP_BYTES and not section.endswith((b"\r\n\r\n", b"\n\n"))):
         return None
@@ -89,7 +88,7 @@ def _kept(name: str, value: object) -> object:
 
 
 def differences(before: Shape, after: Shape) -> list[Difference]:
-    """Return what differs between two shapes, properties first."""
+    """Return the differences between two shapes, properties first."""
     old, new = before["properties"], after["properties"]
     found = []
     for name in [*new, *(name for name in old if name not in new)]:
@@ -103,14 +102,14 @@ def differences(before: Shape, after: Shape) -> list[Difference]:
         had, has = ({*shape["fields"]} - _TRACE_FIELDS for shape in (before, after))
         found += [Difference(f"header {name}", None, None, "set") for name in sorted(has - had)]
         found += [Difference(f"header {name}", None, None, "removed") for name in sorted(had - has)]
-    if before["size_bytes"] != after["size_bytes"] and after["size_bytes"]:  # 0 when only the message store knows it
+    if before["size_bytes"] != after["size_bytes"] and after["size_bytes"]:  # 0 for content in the message store
         was, is_now = (f"{shape['size_bytes']} bytes" for shape in (before, after))
         found.append(Difference("content", was, is_now, "changed"))
     return found
 
 
 def _text(value: object) -> str | None:
-    """Return a value that was kept as text."""
+    """Format a stored value; return ``None`` if only its presence or checksum was stored."""
     if isinstance(value, dict) and (not value or "crc" in value):
         return None
     if isinstance(value, list) and all(isinstance(item, str) for item in value):

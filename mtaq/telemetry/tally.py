@@ -1,7 +1,6 @@
-"""What happened since it was last asked, as numbers: by event, site, source address and cause.
+"""Count events by name, site, source IP and reason, for the console's live statistics.
 
-For the console, which asks each process once a second; nobody else does. Adding costs a message some hundred
-nanoseconds, so there is neither text nor time in it.
+The counts are drained once a second. They hold no text or timestamps, so counting costs only a few hundred nanoseconds.
 """
 
 from __future__ import annotations
@@ -37,17 +36,17 @@ RECEPTION = frozenset(
                   LOGIN_ACCEPTED, LOGIN_REFUSED)
 )  # fmt: skip
 REFUSALS = frozenset({SESSION_REFUSED.name, LOGIN_REFUSED.name})
-"""Counted by client and reason; the client stands where deliveries have their source address."""
+"""Counted by client IP (in place of the source IP) and reason."""
 _NOTED = frozenset(
     event.name for event in (CONFIG_LOADED, SERVICE_STARTED, BROKER_RESTORED, JOURNAL_RESTORED, STATE_RESTORED)
 )
 
-#: Most different counts, and most notes, between two questions; more sites than that are counted without their name.
+#: Limits per interval. Further sites are counted without their names.
 MOST_COUNTS = 5000
 MOST_NOTES = 50
 
 Counted = tuple[str, str, str, str]
-"""Name of the event, site, source address, and ``first`` for a first attempt or the reason of a wait or refusal."""
+"""Event name, site, source IP, and either ``first`` (a first attempt) or the reason for a wait or rejection."""
 
 
 class Tally:
@@ -59,7 +58,7 @@ class Tally:
         self._seen = 0
 
     def add(self, event: Event, fields: Mapping[str, Any]) -> None:
-        """Count an event with its fields; note the few that are about the instance and not about mail."""
+        """Count a mail event, or record an instance-level event as a note."""
         self._seen += 1
         name = event.name
         if name in ATTEMPTS:
@@ -84,7 +83,7 @@ class Tally:
         counts[key] = counts.get(key, 0) + number
 
     def take(self) -> dict[str, Any]:
-        """Return what was added since the last time: ``counts``, ``notes`` and ``seen``, the number of all events."""
+        """Return and reset ``counts``, ``notes`` and ``seen`` (the total number of events)."""
         counts, self._counts = self._counts, {}
         notes, self._notes = self._notes, []
         seen, self._seen = self._seen, 0

@@ -1,8 +1,8 @@
-"""One trace for each message, for OpenTelemetry: SMTP, the operator's script, each attempt up to the remote 250.
+"""Export an OpenTelemetry trace per message, covering inbound SMTP, the consumer script and each attempt.
 
-Spans are made of what the history is told anyway, in its thread, so a message costs no more for them. Reception gives
-each message a ``traceparent``, which stays with it through the queues, and says there whether it is sampled. What the
-receiver of the spans does not take in time is dropped. Needs ``mtaq[traces]``; nothing of it is imported otherwise.
+Spans are built from history events in the history thread, so they add nothing to the message path. The SMTP server
+assigns each message a ``traceparent`` with the sampling decision, which follows it through the queues. Spans are
+dropped if the collector is slow. Requires the ``traces`` extra.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from mtaq.version import __version__
 
 _SAMPLED = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f][13579bdf]")
 _NS_A_MS = 1_000_000
-#: Field of an event → attribute; the first are of the semantic conventions for messaging and networks.
+#: Event field → span attribute. The first ones follow the messaging and network semantic conventions.
 _ATTRIBUTES = {
     "message_id": "messaging.message.id",
     "size_bytes": "messaging.message.body.size",
@@ -46,20 +46,20 @@ class Traces:
     """Sends spans to an OTLP receiver."""
 
     def __init__(self, endpoint: str, *, node: str) -> None:
-        """Send to *endpoint*, the address of a receiver that speaks OTLP over HTTP."""
+        """Export to the OTLP/HTTP *endpoint*."""
         self._resource = Resource.create(
             {"service.name": "mtaq", "service.version": __version__, "service.instance.id": node}
         )
         self._spans = BatchSpanProcessor(OTLPSpanExporter(endpoint=f"{endpoint.rstrip('/')}/v1/traces"))
 
     def take(self, records: Sequence[Record]) -> None:
-        """Make spans of events of the history."""
+        """Convert history events to spans and queue them for export."""
         for record in records:
             for span in self._spans_of(record):
                 self._spans.on_end(span)
 
     def close(self) -> None:
-        """Send what is left."""
+        """Flush pending spans and shut down."""
         self._spans.shutdown()  # type: ignore[no-untyped-call]  # published without types
 
     def _spans_of(self, record: Record) -> Iterator[ReadableSpan]:
@@ -77,7 +77,7 @@ class Traces:
         if taken.isdecimal() and returned.isdecimal():
             parent = _context(match[1], _span_id(record, "script"))
             times = (int(taken) * _NS_A_MS, int(returned) * _NS_A_MS)
-            if "shape" in record:  # told once, with the first event after the script
+            if "shape" in record:  # only the first event after the script has a shape
                 yield self._span("script", parent, root, SpanKind.CONSUMER, *times, record)
         if event in _ATTEMPTS:
             own = _context(match[1], _span_id(record, f"attempt {record.get('attempt')}"))
@@ -103,7 +103,7 @@ def _context(trace: str, span: int) -> SpanContext:
 
 
 def _span_id(record: Record, what: str) -> int:
-    """Return the same id for the same thing, so that one that is told twice is one span."""
+    """Return a deterministic span ID, so that a repeated event does not create a second span."""
     digest = sha256(f"{record['traceparent']} {record.get('message_id')} {what}".encode()).digest()
     return int.from_bytes(digest[:8]) or 1
 

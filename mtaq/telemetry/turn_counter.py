@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Counting for each message: a metric takes a lock and a system call, so it is written once for many."""
+"""Batch per-message counter updates, since each metric update takes a lock and a system call."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from prometheus_client import Counter
 
 
 class TurnCounter:
-    """Adds to *counter* what was counted in one turn of the event loop, at the beginning of the next."""
+    """Accumulates increments and adds them to *counter* once per event loop iteration."""
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
         self._amount = 0
 
     def inc(self, amount: int = 1) -> None:
-        """Count *amount* more."""
+        """Increment by *amount*."""
         if not self._amount:
             asyncio.get_running_loop().call_soon(self._write)
         self._amount += amount

@@ -198,7 +198,7 @@ def test_spam(tmp_path: Path) -> None:
         options = {"smtp_check": "spam", "smtp_check_reject": "spam", "spamassassin_port": port}
         with running(tmp_path, **options) as relay:
             spam = CONTENT + GTUBE + b"\r\n"
-            assert hand_over(relay, GOOD, spam) == "550 5.7.1 the message looks like spam"
+            assert hand_over(relay, GOOD, spam) == "550 5.7.1 message rejected as spam"
             refused = taken(relay, "refused")
             assert (refused["checks"][0]["spam"], "GTUBE" in refused["checks"][0]["rules"]) == ("spam", True)
             assert hand_over(relay, GOOD).startswith("250")
@@ -236,7 +236,7 @@ def test_the_block_of_the_guide_about_rspamd(tmp_path: Path) -> None:
         options = example("checks.md", "rspamd-address", {"127.0.0.1:11333": f"127.0.0.1:{port}"})
         wanted: dict[str, object] = {key.replace("-", "_"): value for key, value in options.items()}
         with running(tmp_path, smtp_auth_results="nonlocal", **wanted) as relay:
-            assert hand_over(relay, GOOD, CONTENT + GTUBE + b"\r\n") == "550 5.7.1 the message looks like spam"
+            assert hand_over(relay, GOOD, CONTENT + GTUBE + b"\r\n") == "550 5.7.1 message rejected as spam"
             assert hand_over(relay, GOOD, CONTENT + b"bargain\r\n").startswith("250")
             message = taken(relay, "inbox")
     spam = next(item for item in message["checks"] if "spam" in item)

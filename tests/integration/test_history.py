@@ -130,7 +130,7 @@ def test_trace_and_tail(scene: Scene) -> None:
     assert "Delivered on the first attempt" in scene.mtaq("trace", "to:ok", "event:delivered", "-site:other")
     assert not {"\x1b", "\x07"} & {*told, *shown.read_text()}
     scene.mtaq("trace", "nobody@example.com", status=1)
-    assert "Write since:2h" in scene.mtaq("trace", "since:yesterday", status=64)
+    assert "Try since:2h" in scene.mtaq("trace", "since:yesterday", status=64)
 
 
 def test_questions_that_other_logs_leave_open(scene: Scene) -> None:

@@ -341,7 +341,7 @@ async def test_no_web_service(world: World) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         assert await world.hook(f"http://127.0.0.1:{taken.getsockname()[1]}/").sender(SENDER) == NOT_DECIDED
-    assert world.reason().startswith("no answer")
+    assert world.reason().startswith("request failed")
 
 
 async def test_a_web_service_that_says_nothing(world: World) -> None:

@@ -324,7 +324,7 @@ def test_plaintext_after_starttls_is_refused(run: Callable[[Any], Any], certific
             stream.write(b"STARTTLS\r\n")
             reply = await read_exactly(stream, 28)
             stream.data_received(reply[14:])  # as if the reply to STARTTLS had been read alone
-            with pytest.raises(ConnectionAbortedError, match="in clear"):
+            with pytest.raises(ConnectionAbortedError, match="plaintext"):
                 await stream.start_tls(client_context(verified=False), "mx.test")
 
     run(main())

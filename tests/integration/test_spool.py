@@ -120,7 +120,7 @@ def test_folders_that_do_not_fit_end_the_start(tmp_path: Path) -> None:
         assert spooling.relay.wait() == 78
         log = spooling.relay.log.read_text()
         assert "spool-directory: " in log
-        assert "is not a folder" in log
-        assert "is the watched folder itself" in log
+        assert "is not a directory" in log
+        assert "same as spool-directory" in log
     finally:
         spooling.relay.cleanup()

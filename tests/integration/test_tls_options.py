@@ -201,7 +201,7 @@ def test_mistakes_are_told_at_once(tmp_path: Path) -> None:
     try:
         assert relay.wait() == 78
         log = relay.log.read_text()
-        for words in ("smtp-ciphers: 'NOPE' selects no cipher", "smtp-tls-min: '1.1'", "missing.pem cannot be read"):
+        for words in ("smtp-ciphers: 'NOPE' selects no", "smtp-tls-min: '1.1'", "missing.pem cannot be read"):
             assert words in log
     finally:
         relay.cleanup()

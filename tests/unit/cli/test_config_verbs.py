@@ -35,7 +35,7 @@ def test_check_prints_every_mistake_and_exits_with_78(capsys, tmp_path):
     assert len(lines) == 5
     assert lines[0].startswith(f"warning: {path}:3: license")
     assert lines[1].startswith(f"{path}:1: smtp-prot: unknown key")
-    assert "nearest known key: smtp-range" in "".join(lines)
+    assert "did you mean smtp-range" in "".join(lines)
 
 
 def test_warnings_are_printed(capsys, monkeypatch):

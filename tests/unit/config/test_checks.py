@@ -75,9 +75,9 @@ def test_missing_files_are_both_named():
 def test_certificate_and_key_that_do_not_fit(certificate, tmp_path):
     """A key of another certificate is a mistake, and so is a file that is none."""
     trustme.CA().issue_cert("other.example.com").private_key_pem.write_to_path(tmp_path / "other.pem")
-    assert "no usable pair" in mistakes(certificate[0], f"smtp-key={tmp_path}/other.pem")[0]
+    assert "does not match" in mistakes(certificate[0], f"smtp-key={tmp_path}/other.pem")[0]
     (tmp_path / "empty").touch()
-    assert "no usable pair" in mistakes(f"smtp-certificate={tmp_path}/empty", certificate[1])[0]
+    assert "does not match" in mistakes(f"smtp-certificate={tmp_path}/empty", certificate[1])[0]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can look with another user's eyes")
@@ -111,7 +111,7 @@ def test_port_in_both_lists(certificate):
 
 def test_metrics_port_takes_no_mail():
     """The metrics port is none of the mail ports."""
-    assert "port 25 takes mail" in mistakes("metrics-port=25")[0]
+    assert "port 25 is an SMTP port" in mistakes("metrics-port=25")[0]
 
 
 OPEN = ("rabbitmq-inbox=outbox", "smtp-range=0.0.0.0/0")
@@ -126,7 +126,7 @@ def test_open_relay_is_refused(network):
 def test_a_relay_for_the_authenticated_alone_needs_logins():
     """Otherwise nobody could ever send there."""
     [mistake] = mistakes("smtp-relay=authenticated")
-    assert "nobody can log in on port 25" in mistake
+    assert "port 25 offers no authentication" in mistake
 
 
 def test_evidence_is_not_delivered():
@@ -183,7 +183,7 @@ def test_attempts_as_long_as_the_brokers_patience_are_warned_about():
 
 def test_proxies_everywhere_are_warned_about():
     """Whoever may send a PROXY header may claim to be anybody; as the whole Internet that is hardly meant."""
-    assert "any address" in loaded("smtp-proxy=0.0.0.0/0").warnings[0]
+    assert "spoof" in loaded("smtp-proxy=0.0.0.0/0").warnings[0]
     assert not loaded("smtp-proxy=10.0.0.0/8").warnings
 
 
@@ -208,8 +208,8 @@ def test_spool_folders(tmp_path):
     one.mkdir()
     other.mkdir()
     assert loaded(f"spool-directory={one}", f"spool-fail-directory={other}")
-    assert "is not a folder" in mistakes(f"spool-directory={tmp_path}/none")[0]
-    assert "itself" in mistakes(f"spool-directory={one}", f"spool-fail-directory={one}/../one")[0]
+    assert "is not a directory" in mistakes(f"spool-directory={tmp_path}/none")[0]
+    assert "same as" in mistakes(f"spool-directory={one}", f"spool-fail-directory={one}/../one")[0]
     assert "spool-directory is missing" in mistakes(f"spool-fail-directory={other}")[0]
 
 
@@ -220,7 +220,7 @@ def test_spool_folders_belong_to_the_user(tmp_path):
     for parent in list(tmp_path.parents)[:3]:
         parent.chmod(parent.stat().st_mode | 0o055)
     (tmp_path / "spool").mkdir(mode=0o755)
-    assert "cannot be written to" in mistakes("user=nobody", f"spool-directory={tmp_path}/spool")[0]
+    assert "not writable" in mistakes("user=nobody", f"spool-directory={tmp_path}/spool")[0]
     (tmp_path / "spool").chmod(0o777)
     assert loaded("user=nobody", f"spool-directory={tmp_path}/spool")
 
@@ -229,14 +229,14 @@ def test_spool_folders_belong_to_the_user(tmp_path):
 def test_an_archive_queue_is_one_of_its_own(queue):
     """Copies in a queue that somebody works on would be delivered, or worked on twice."""
     names = ("rabbitmq-local=mine", "rabbitmq-results=results")
-    assert "expected one of its own" in mistakes(f"smtp-archive={queue}", *names)[0]
+    assert "dedicated queue" in mistakes(f"smtp-archive={queue}", *names)[0]
     assert loaded("smtp-archive=journal")
 
 
 def test_strangers_that_are_believed_are_warned_of():
     """On a port that is open to the Internet, x-mq fields of everybody count unless something is said."""
     [warning] = loaded("smtp-port=25,26", "smtp-range=0.0.0.0/0", "smtp-extract@26=trusted").warnings
-    assert "smtp-range: port 25 believes x-mq fields" in warning
+    assert "smtp-range: port 25 trusts x-mq headers" in warning
     assert loaded("smtp-range=10.0.0.0/8").warnings == ()
     assert loaded("smtp-range=::/0", "smtp-extract=false").warnings == ()
 
@@ -245,15 +245,15 @@ def test_strangers_that_are_believed_are_warned_of():
 def test_what_was_refused_is_not_among_what_was_accepted(queue):
     """A script that works on accepted mail would take evidence of spam for mail."""
     names = ("rabbitmq-local=local", "rabbitmq-reports=reports", f"rabbitmq-refused={queue}")
-    assert mistakes(*names)[0].startswith("rabbitmq-refused: also takes accepted mail")
+    assert mistakes(*names)[0].startswith("rabbitmq-refused: also receives accepted mail")
     assert loaded("rabbitmq-local=local", "rabbitmq-refused=refused")
 
 
 def test_nobody_is_cut_while_it_waits_to_be_greeted():
     """The greeting comes before the time-out of the session, on each port."""
     assert loaded("smtp-greeting-delay=299").reception.smtp_greeting_delay == 299
-    assert "expected less than that" in mistakes("smtp-greeting-delay=300")[0]
-    assert mistakes("smtp-greeting-delay=20", "smtp-timeout@25=20")[0].startswith("smtp-greeting-delay: port 25 ")
+    assert "shorter delay" in mistakes("smtp-greeting-delay=300")[0]
+    assert mistakes("smtp-greeting-delay=20", "smtp-timeout@25=20")[0].startswith("smtp-greeting-delay: ")
 
 
 def test_a_message_is_refused_for_what_is_checked():
@@ -273,10 +273,10 @@ def test_a_message_is_refused_for_what_is_checked():
 def test_results_that_are_never_written():
     """Fields about checks that do not run are warned of."""
     assert loaded("smtp-auth-results=local").warnings == (
-        "command line: smtp-auth-results: nothing is checked on port 25; expected smtp-check as well",
+        "command line: smtp-auth-results: no checks are enabled on port 25; expected smtp-check as well",
     )
     assert loaded("smtp-check=dkim", "smtp-auth-results=local", "smtp-received-spf=true").warnings == (
-        "command line: smtp-received-spf: not written on port 25; expected smtp-auth-results, and spf in smtp-check",
+        "command line: smtp-received-spf: no effect on port 25; requires smtp-auth-results, and spf in smtp-check",
     )
     assert loaded("smtp-check=spf", "smtp-auth-results=local", "smtp-received-spf=true").warnings == ()
 
@@ -328,4 +328,4 @@ def test_a_submission_port_for_strangers_is_warned_of(certificate):
 
 def test_a_login_that_nobody_has_is_not_demanded():
     """It would close the port."""
-    assert "nobody can log in on port 25" in mistakes("smtp-auth-required=true")[0]
+    assert "port 25 offers no authentication" in mistakes("smtp-auth-required=true")[0]

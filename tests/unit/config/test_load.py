@@ -88,16 +88,16 @@ def test_every_mistake_is_reported_at_once(mistakes):
     )
     found = mistakes(text, {"MTAQ_SMTP_PRT": "1"}, ["--smtp-maxsize", "--retry-intervall=5"])
     expected = [
-        ("mtaq.conf:1: smtp-prot: unknown key", "nearest known key: smtp-port"),
+        ("mtaq.conf:1: smtp-prot: unknown key", "did you mean smtp-port"),
         ("mtaq.conf:2: smtp-timeout: 'soon' is not a duration", "expected whole seconds"),
         ("mtaq.conf:3: no colon", "expected `key: value`"),
         ("mtaq.conf:5: smtp-max-hops: given twice, first on line 4", "expected once"),
-        ("mtaq.conf:6: rabbitmq-type@25: takes no @port", "expected"),
+        ("mtaq.conf:6: rabbitmq-type@25: cannot be set per port", "expected"),
         ("mtaq.conf:7: smtp-range@587: port 587 is neither", "expected one of: 25"),
-        ("mtaq.conf:8: smtp-relay: 'everybody' is not known here", "expected authenticated, range or none"),
-        ("environment: MTAQ_SMTP_PRT: unknown key", "nearest known key: smtp-port"),
+        ("mtaq.conf:8: smtp-relay: 'everybody' is not valid", "expected authenticated, range or none"),
+        ("environment: MTAQ_SMTP_PRT: unknown key", "did you mean smtp-port"),
         ("command line: smtp-maxsize: no value", "expected --smtp-maxsize=value"),
-        ("command line: retry-intervall: unknown key", "nearest known key: retry-interval"),
+        ("command line: retry-intervall: unknown key", "did you mean retry-interval"),
     ]
     assert len(found) == len(expected)
     for line, (start, end) in zip(found, expected, strict=True):
@@ -136,7 +136,7 @@ def test_default_file_need_not_exist(monkeypatch, tmp_path):
 def test_not_utf8(mistakes):
     """A line that is not UTF-8 is named; the others are read."""
     found = mistakes(b"smtp-hostname: m\xe4il\nsmtp-timeout: x\n")
-    assert "mtaq.conf:1: not UTF-8" in found[0]
+    assert "mtaq.conf:1: invalid encoding" in found[0]
     assert "mtaq.conf:2: smtp-timeout" in found[1]
 
 
@@ -214,7 +214,7 @@ def test_file_named_in_the_environment_is_missing_or_binary(mistakes, tmp_path):
 
 def test_value_and_file_contradict(mistakes):
     """A value and a file for the same key are a contradiction."""
-    assert "contradicts" in mistakes("", {"MTAQ_SMTP_RANGE": "::1", "MTAQ_SMTP_RANGE_FILE": "/x"})[0]
+    assert "conflicts" in mistakes("", {"MTAQ_SMTP_RANGE": "::1", "MTAQ_SMTP_RANGE_FILE": "/x"})[0]
 
 
 @pytest.mark.parametrize("service", ["MTAQ", "MTAQ_RABBITMQ", "MTAQ_SMTP", "MTAQ_METRICS", "MTAQ_0_HEADLESS"])
@@ -266,7 +266,7 @@ def test_deprecated_spelling_is_accepted_with_a_warning(loaded):
     """An old spelling works and the warning names the new one."""
     settings = loaded("smtp-defaultips: 192.0.2.1")
     assert settings.deliver.smtp_default_ips == ("192.0.2.1",)
-    assert "write smtp-default-ips" in settings.warnings[0]
+    assert "use smtp-default-ips" in settings.warnings[0]
     assert len(settings.warnings) == 1
 
 
@@ -288,7 +288,7 @@ def test_keys_of_mailerq_without_effect_warn_once(loaded, pattern):
 def test_keys_of_mailerq_that_would_matter_are_errors(mistakes, key):
     """A key whose silent absence would change what happens to mail is never ignored; its value is not repeated."""
     (mistake,) = mistakes(f"{key}: geheim")
-    assert "not a key of mtaq; expected" in mistake
+    assert "not supported by mtaq; expected" in mistake
     assert "geheim" not in mistake
 
 
@@ -329,7 +329,7 @@ def test_quotes_that_were_part_of_a_password_are_named(loaded):
     """Whoever has a password with quotes around it learns how to keep them."""
     settings = loaded('smarthost: a.test\nsmarthost-username: ada\nsmarthost-password: "abc"\n')
     assert settings.deliver.smarthost_password == "abc"
-    assert "quotes of the other kind" in settings.warnings[0]
+    assert "other kind of quotes" in settings.warnings[0]
 
 
 def test_comments_behind_values_are_comments(loaded):
@@ -360,7 +360,7 @@ def test_of_many_mistakes_the_first_are_told(mistakes):
     lines = mistakes("2026-05-01 12:00:00 a line of a log\n" * 5000)
     assert len(lines) == 21
     assert lines[0].startswith("mtaq.conf:1: ")
-    assert lines[-1] == "and 4980 more mistakes"
+    assert lines[-1] == "and 4980 more errors"
 
 
 @pytest.mark.parametrize("key", ["rabbitmq-lazy", "rabbitmq-consumers", "rabbitmq-publishers"])

@@ -81,7 +81,7 @@ def test_mistakes_do_not_repeat_the_text(text):
 
 def test_the_wrong_one_is_named():
     """Of several forms the number of the wrong one is told, and no secret of any."""
-    with pytest.raises(ValueError, match="form 2 of 2") as caught:
+    with pytest.raises(ValueError, match="backend 2 of 2") as caught:
         logins("hardcoded://ada:hunter2 radius://mtaq:hunter2")
     assert "hunter2" not in str(caught.value)
 

@@ -20,7 +20,7 @@ def test_lists_of_words() -> None:
 @pytest.mark.parametrize(("parser", "text"), [(checks, "rbl"), (rejects, "dkim"), (auth_results, "all")])
 def test_other_words(parser, text):
     """They are mistakes."""
-    with pytest.raises(ValueError, match="is not known here; expected"):
+    with pytest.raises(ValueError, match="is not valid; expected"):
         parser(text)
 
 
@@ -37,7 +37,7 @@ def test_addresses_of_filters(text: str) -> None:
 )  # fmt: skip
 def test_what_is_no_address(text: str) -> None:
     """It is a mistake, and never repeated."""
-    with pytest.raises(ValueError, match=r"^not the address of a web server; expected http\(s\)://host:port$"):
+    with pytest.raises(ValueError, match=r"^invalid URL; expected http\(s\)://host:port$"):
         filter_address(text)
 
 

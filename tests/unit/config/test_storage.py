@@ -37,7 +37,7 @@ def test_addresses(text: str, address: StorageAddress):
         ("mongodb://db1;db2/mail/messages", "dir:///"),
         ("mysql://user:hunter2@db/mail", "dir:///"),
         ("couchbase://hunter2@h1/bucket", "s3://"),
-        ("ftp://user:hunter2@host/", "unknown form"),
+        ("ftp://user:hunter2@host/", "unknown scheme"),
         ("dir://srv/mail", "dir:///"),
         ("dir:///srv?depth=9", "0 to 4"),
         ("dir:///srv?dept=2", "depth"),

@@ -26,4 +26,4 @@ def test_what_cannot_be_done_is_a_headline_with_its_reason_below(client: TestCli
     """Not a paragraph in the size of a headline."""
     page = client.get("/messages?query=since:soon").text
     assert '<h1 class="lost">since:soon is not a time.</h1>' in page
-    assert "<p>Write since:2h" in page
+    assert "<p>Try since:2h" in page

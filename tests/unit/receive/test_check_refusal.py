@@ -92,7 +92,7 @@ def test_a_message_of_nobody() -> None:
     """One that does not say whose it is has a disposition, and no domain to name."""
     refusal = refusal_of(CheckReport({"dmarc": DmarcResult("permerror", reason="no From")}), ALL, ORIGIN)
     assert refusal is not None
-    assert refusal[0].text == "the message does not say whose it is, so no DMARC policy can be found"
+    assert "From header" in refusal[0].text
 
 
 @pytest.mark.parametrize("domain", ["a b.test", "a\r\nb", "-", "x" * 300, "é.test"])
@@ -107,7 +107,7 @@ def test_spam() -> None:
     """It is refused without a word about the rules, which the log has."""
     refusal = refusal_of(CheckReport({"spam": SPAM}), ALL, ORIGIN)
     assert refusal is not None
-    assert str(refusal[0]) == "550 5.7.1 the message looks like spam"
+    assert str(refusal[0]) == "550 5.7.1 message rejected as spam"
     assert refusal[1] == "spam: 9.0 of 5.0 by spamassassin"
 
 

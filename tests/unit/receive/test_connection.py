@@ -246,7 +246,7 @@ async def test_who_has_a_certificate_may_log_in_all_the_same() -> None:
     assert scene.connection.facts().user == "ada"
     scene.connection.data_received(b"AUTH PLAIN AGdyYWNlAHNlY3JldA==\r\n")
     await asyncio.gather(*scene.service.tasks)
-    assert scene.client.heard.endswith(b"235 2.7.0 logged in\r\n")
+    assert scene.client.heard.endswith(b"235 2.7.0 authentication successful\r\n")
     assert scene.connection.facts().user == "grace"
 
 
@@ -255,5 +255,5 @@ async def test_a_login_that_meets_a_bug_is_told_to_try_again() -> None:
     scene = inside_tls()
     scene.connection.data_received(b"AUTH SCRAM-SHA-256 biwsbj11c2VyLHI9YWJjZGVm\r\n")
     await asyncio.gather(*scene.service.tasks)
-    assert scene.client.heard.endswith(b"451 4.3.0 cannot be taken now, try again later\r\n")
+    assert scene.client.heard.endswith(b"451 4.3.0 temporary local error, try again later\r\n")
     assert [record["event"] for record in scene.lines.records if record["event"] == "bug"] == ["bug"]

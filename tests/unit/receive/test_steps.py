@@ -153,7 +153,7 @@ async def test_a_message_that_is_refused() -> None:
     """The reason stands in the log, the results in the evidence."""
     options = {"smtp_check": "spf,spam", "smtp_check_reject": "spam"}
     refused = await checked(spam=Filter(SPAM), **options)
-    assert (str(refused.reply), refused.json) == ("550 5.7.1 the message looks like spam", {})
+    assert (str(refused.reply), refused.json) == ("550 5.7.1 message rejected as spam", {})
     assert (refused.log["event"], refused.log["spam"]) == ("message.refused", "spam")
     assert (await checked(spam=Filter(), **options)).json["checks"][1]["spam"] == "ham"
 

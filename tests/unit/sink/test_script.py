@@ -78,7 +78,7 @@ def test_answers(line: str, fault: Fault) -> None:
         ("certificate: bad", "good, wrong-name, expired, self-signed or a PEM file"),
         ("login: ada", "USER:PASSWORD"),
         ("size: big", "size: 'big' is not a size"),
-        ("rate: 0", "rate: '0' is out of place"),
+        ("rate: 0", "rate: '0' is not valid"),
         ("hostname: a b", "a host name"),
         ("rate from=*: 3", "at=IP[:PORT] only"),
     ],

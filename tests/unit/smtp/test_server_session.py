@@ -166,7 +166,7 @@ def test_octets_behind_starttls_are_forgotten(injected: bytes) -> None:
         for block in blocks[1:]:
             session.receive_data(block)
         assert session.next_event() is None
-        assert session.data_to_send().endswith(b"\r\n220 2.0.0 go ahead\r\n")
+        assert session.data_to_send().endswith(b"\r\n220 2.0.0 ready to start TLS\r\n")
         assert session.buffered_bytes == 0
         session.reset_for_tls()
         session.receive_data(b"SET\r\n")

@@ -62,7 +62,7 @@ async def test_the_reason_is_told():
     assert await authenticator.check("ada", "secret", client_ip=IP) is UNAVAILABLE
     assert told == [
         ("scripted://", "down"),
-        ("scripted://", "a bug: RuntimeError"),
+        ("scripted://", "internal error: RuntimeError"),
         ("scripted://", "no answer in time"),
     ]
 

@@ -149,7 +149,7 @@ def test_bind_result_of_nonsense():
         b"\x02\x81",
         b"\x02\x01\x01\x61\x84\xff\xff\xff\xff",
     ):
-        with pytest.raises(OSError, match="no response"):
+        with pytest.raises(OSError, match="invalid LDAP"):
             bind_result(data)
 
 

@@ -93,7 +93,7 @@ async def test_exit_status(tmp_path, status, verdict):
 @pytest.mark.parametrize("script", ["exit 126", "exit 127", "exit 255", "kill -9 $$", "kill -15 $$", "no-such-command"])
 async def test_other_ends(tmp_path, script):
     """Any other end, by status or signal, is nobody's answer."""
-    with pytest.raises(OSError, match="ended with status"):
+    with pytest.raises(OSError, match="exited with status"):
         await program(tmp_path, script).check("ada", "secret", IP)
 
 

@@ -32,7 +32,7 @@ async def test_an_answer_is_passed_on() -> None:
     [
         (ConnectionRefusedError(111, "refused"), "scripted: [Errno 111] refused"),
         (TimeoutError(), "scripted: no answer in time"),
-        (RuntimeError("the content"), "scripted: a bug: RuntimeError"),
+        (RuntimeError("the content"), "scripted: internal error: RuntimeError"),
     ],
 )
 async def test_a_failing_filter_is_temperror(error: Exception, reason: str) -> None:

@@ -57,7 +57,7 @@ def test_what_it_would_refuse() -> None:
 def test_what_it_skipped() -> None:
     """It was told not to look, so nothing is known."""
     result = answer(is_skipped=True, action="no action")
-    assert (result.word, result.score, result.reason) == ("none", None, "Rspamd was told to skip it")
+    assert (result.word, result.score, result.reason) == ("none", None, "skipped by Rspamd's settings")
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_what_it_skipped() -> None:
 )
 def test_what_is_no_answer(body: bytes) -> None:
     """Anything else is no judgement."""
-    with pytest.raises(OSError, match="none of Rspamd"):
+    with pytest.raises(OSError, match="invalid response"):
         read_answer(body)
 
 

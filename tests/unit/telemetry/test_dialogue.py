@@ -57,4 +57,4 @@ def test_a_long_dialogue_keeps_its_ends():
     said = "".join(f"250-{number}\r\n" for number in range(1000)).encode()
     lines = [text for _, _, text in lines_of([(0.0, THEIRS, said)], whole=True)]
     assert (lines[0], lines[-1], len(lines)) == ("250-0", "250-999", MOST_LINES)
-    assert "881 lines are left out" in lines
+    assert "881 lines omitted" in lines

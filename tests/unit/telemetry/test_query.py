@@ -116,7 +116,7 @@ def test_a_transaction_is_found_by_each_of_its_recipients():
 )
 def test_says_what_to_write_instead(text):
     """A time, a code or an event that is none is answered with one that is."""
-    with pytest.raises(QueryError, match="Write ") as caught:
+    with pytest.raises(QueryError, match="Try ") as caught:
         parse_query(f"to:ann {text}", now=NOW)
     assert caught.value.token == text
 
