@@ -238,7 +238,7 @@ async def test_a_notice_whose_queue_is_missing_goes_to_the_dead_queue():
         assert await world.deliver(outbox_json()) == "ack"
         [dead] = world.queues.stored["dead"]
         assert dead.json["recipient"] == "ada@example.org"
-        assert "refuses the notice" in str(dead.parcel.headers["reason"])
+        assert "rejected the" in str(dead.parcel.headers["reason"])
         assert len(world.queues.stored["failure"]) == 1
 
 

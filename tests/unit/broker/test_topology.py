@@ -94,12 +94,12 @@ def test_named_exchange() -> None:
         (
             "PRECONDITION_FAILED - inequivalent arg 'x-queue-type' for queue 'q' in vhost '/': "
             "received the value 'quorum' of type 'longstr' but current is none",
-            "x-queue-type is none, wanted: 'quorum'",
+            "x-queue-type is none, expected 'quorum'",
         ),
         (
             "PRECONDITION_FAILED - inequivalent arg 'durable' for queue 'q' in vhost '/': "
             "received 'false' but current is 'true'",
-            "durable is 'true', wanted: 'false'",
+            "durable is 'true', expected 'false'",
         ),
     ],
 )

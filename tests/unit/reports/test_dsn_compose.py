@@ -183,7 +183,7 @@ def test_our_own_reason() -> None:
     own = replace(FAILED, diagnostic=None, remote_mta=None, status="5.4.7", explanation=reason)
     content = compose("failure", ORIGINAL, own)
     assert "diagnostic-code" not in told(content)["recipients"][0]
-    assert f"{reason}" in text_of(content)
+    assert reason in text_of(content)
 
 
 def test_several_recipients() -> None:
