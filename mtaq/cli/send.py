@@ -91,7 +91,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         help=("retry deferred mail now: -q for all, -qIID for a message, -qRDOMAIN for a domain"),
     )
     add("--as-sendmail", action="store_true",
-        help="behave as if invoked as sendmail; see docs/guide/sending.md")  # fmt: skip
+        help="behave as if invoked as sendmail; see docs/guide/submitting-mail.md")  # fmt: skip
     add("--server", metavar="HOST[:PORT]", help="the server to submit to; default: the local relay")
     add_settings_arguments(parser)
     parser.epilog = f"Other sendmail options are accepted and ignored. {parser.epilog}"

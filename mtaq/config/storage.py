@@ -160,7 +160,7 @@ def mask_storage(text: str) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class StorageOptions:
-    """The message store keeps large content outside the queues; see [Large messages](../guide/store.md)."""
+    """The message store keeps large content outside the queues; see [Large messages](../guide/message-store.md)."""
 
     storage_address: StorageAddress | None = option(
         optional(storage_address), "", unit="URL", secret=mask_storage, example="dir:///var/lib/mtaq/store",

@@ -36,7 +36,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser = subparsers.add_parser("sink", help=words, description=words)
     parser.set_defaults(func=_sink)
     _add_basics(parser)
-    _add_faults(parser.add_argument_group("misbehaviour", f"STAGE is one of {_STAGES}; see docs/guide/sink.md"))
+    _add_faults(parser.add_argument_group("misbehaviour", f"STAGE is one of {_STAGES}; see docs/guide/test-server.md"))
 
 
 def _add_basics(parser: argparse.ArgumentParser) -> None:

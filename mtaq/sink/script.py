@@ -4,7 +4,7 @@
     SETTING [at=ADDRESS]: VALUE
 
 Pure. All mistakes of a script are told at once, each with its line and what is expected (``ScriptError``).
-docs/guide/sink.md explains the words.
+docs/guide/test-server.md explains the words.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ _SPOOL = (
 CONTENT = (
     Property("mime", TEXT, "The content, when it is valid UTF-8: encoding the string gives the bytes."),
     Property("mime-base64", BASE64, "The content in base64, when it is not valid UTF-8."),
-    Property("key", TEXT, "Where the content is in the [message store](../guide/store.md), when it is not in here."),
+    Property("key", TEXT, "Where the content is in the [message store](../guide/message-store.md), when it is not in here."),
 )
 STORED_HEADER = (
     Property("mime-header", TEXT, "With `key`: the header section to send, in place of that in the store."),

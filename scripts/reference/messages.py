@@ -54,7 +54,7 @@ With these headers, a second trip through the delay queues would make the messag
 
 `mime` holds the content when it is valid UTF-8, byte for byte: encoding the string gives what was received.
 Content that is not, such as attachments sent without an encoding, stands in `mime-base64` instead.
-If there is a [message store](../guide/store.md), large content is there under `key`.
+If there is a [message store](../guide/message-store.md), large content is there under `key`.
 Its header section is then in `mime-header`.
 The content of a received message begins with our `Received:` field; its line ends are CRLF.
 A script may write either property, and LF line ends: they become CRLF before sending.
@@ -66,14 +66,14 @@ _INBOX_HEAD = """
 A message that was received.
 It may be published to the outbox unchanged, and properties may be added or changed on the way.
 Mail for local addresses, copies for the archive and refused messages have the same form.
-Its sender may have added properties of the outbox, and others, by [`x-mq-*` fields](../guide/sending.md#x-mq-fields).
+Its sender may have added properties of the outbox, and others, by [`x-mq-*` fields](../guide/submitting-mail.md#x-mq-fields).
 """
 
 _REPORT_HEAD = """
 ## Reports
 
 Mail to a local address that is a report, with its contents in `report`.
-[The guide](../guide/checks.md#reports-from-others) has examples.
+[The guide](../guide/inbound-checks.md#reports-from-others) has examples.
 In `rabbitmq-reports` its type is `mtaq.report.v1`.
 Where there is no such queue it goes where other local mail goes, as `mtaq.inbox.v1`, and has `report` all the same.
 """

@@ -1,7 +1,7 @@
 """A cluster of three under load: nodes killed in turn and two at once, an instance killed, and nothing is lost.
 
 Two instances share the queues. What a killed node or instance had handed out is handed out again, to the other
-instance as well, whose journal does not know it: docs/guide/delivering.md allows a second mail then, and only then.
+instance as well, whose journal does not know it: docs/guide/delivery.md allows a second mail then, and only then.
 """
 
 from __future__ import annotations

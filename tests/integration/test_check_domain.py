@@ -133,7 +133,7 @@ async def test_what_is_no_domain_is_a_usage_error(check: Check) -> None:
 
 async def test_the_guide_shows_what_is_printed(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     """But for the id of a policy, which is the time."""
-    guide = section("signing.md", "Check a domain")
+    guide = section("dkim-signing.md", "Check a domain")
     [command], [output] = blocks(guide), blocks(guide, "text")
     zones = GOOD | {"example.test": {"TXT": ["v=spf1 ip4:192.0.2.10 -all"], "MX": [[10, "mx.example.test"]]}}
     await check(zones, *command.split()[2:])

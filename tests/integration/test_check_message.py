@@ -52,7 +52,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
 
 async def test_the_example_of_the_guide(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     """The guide's message and command give what the guide shows."""
-    guide = section("checks.md", "Try it with a file")
+    guide = section("inbound-checks.md", "Try it with a file")
     [message], [(command, shown)] = blocks(guide), commands(guide)
     Path("mail.eml").write_text(message)
     program, verb, *arguments = shlex.split(command)
@@ -63,7 +63,7 @@ async def test_the_example_of_the_guide(check: Check, capsys: pytest.CaptureFixt
 
 def test_the_field_of_the_guide() -> None:
     """The Authentication-Results that the guide shows is what is written for that message."""
-    [shown] = blocks(section("checks.md", "Authentication-Results"))
+    [shown] = blocks(section("inbound-checks.md", "Authentication-Results"))
     envelope = Address("bounce", "example.net")
     steps = check_spf(client_ip="192.0.2.1", helo="mail.example.net", envelope=envelope, receiver="mx.example.org")
     spf = driven(steps, ZONES)

@@ -218,7 +218,7 @@ def test_spam(tmp_path: Path) -> None:
 
 def test_the_block_of_the_guide(tmp_path: Path) -> None:
     """The configuration in the guide works as it stands: checked, refused for DMARC, and told."""
-    options = example("checks.md", "smtp-auth-results", {})
+    options = example("inbound-checks.md", "smtp-auth-results", {})
     assert options["smtp-check-reject"] == "dmarc"
     with running(tmp_path, **{key.replace("-", "_"): value for key, value in options.items()}) as relay:
         assert hand_over(relay, BAD).startswith("550 5.7.1")
@@ -233,7 +233,7 @@ def test_the_block_of_the_guide_about_rspamd(tmp_path: Path) -> None:
         pytest.skip("install rspamd (Debian package) to run this")
     (tmp_path / "rspamd").mkdir()
     with running_rspamd(tmp_path / "rspamd") as port:
-        options = example("checks.md", "rspamd-address", {"127.0.0.1:11333": f"127.0.0.1:{port}"})
+        options = example("inbound-checks.md", "rspamd-address", {"127.0.0.1:11333": f"127.0.0.1:{port}"})
         wanted: dict[str, object] = {key.replace("-", "_"): value for key, value in options.items()}
         with running(tmp_path, smtp_auth_results="nonlocal", **wanted) as relay:
             assert hand_over(relay, GOOD, CONTENT + GTUBE + b"\r\n") == "550 5.7.1 message rejected as spam"

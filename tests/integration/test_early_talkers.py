@@ -1,4 +1,4 @@
-"""Clients that speak before their greeting, in a running relay with the configuration of docs/guide/access.md."""
+"""Clients that speak before their greeting, in a running relay with the configuration of docs/guide/access-control.md."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def relay(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[FrontDoor]
     """An exchanger that makes its clients wait, beside submission that does not; the delay is the guide's or given."""
     relay = FrontDoor(tmp_path)
     ports = {"25,587": f"{relay.mx},{relay.submission}", "@25": f"@{relay.mx}"}
-    relay.options |= example("access.md", "smtp-greeting-delay", ports)
+    relay.options |= example("access-control.md", "smtp-greeting-delay", ports)
     if hasattr(request, "param"):
         relay.options[f"smtp-greeting-delay@{relay.mx}"] = request.param
     relay.start()

@@ -1,4 +1,4 @@
-"""Notices to senders as docs/guide/delivering.md shows them, and its words for failures."""
+"""Notices to senders as docs/guide/delivery.md shows them, and its words for failures."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.delivery import NAMES, World, options
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.guide import blocks, section
 
-NOTICES = section("delivering.md", "Notices to senders")
-REASONS = section("delivering.md", "Reasons of failures")
+NOTICES = section("delivery.md", "Notices to senders")
+REASONS = section("delivery.md", "Reasons of failures")
 NO_USER = Script(replies={"RCPT": b"550 5.1.1 <grace@example.net>: user unknown\r\n"})
 
 

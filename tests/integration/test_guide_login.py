@@ -1,4 +1,4 @@
-"""Logins as docs/guide/access.md sets them up; only folders and hosts are those of the test."""
+"""Logins as docs/guide/access-control.md sets them up; only folders and hosts are those of the test."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.login_servers import (
     system_account,
 )
 
-TEXT = section("access.md", "Logins")
+TEXT = section("access-control.md", "Logins")
 PAM_SERVICE = Path("/etc/pam.d/mtaq")
 
 Check = Callable[..., int]

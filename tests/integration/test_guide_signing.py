@@ -1,4 +1,4 @@
-"""docs/guide/signing.md, done as it stands there: a key, its record, signed mail, and what its receiver says."""
+"""docs/guide/dkim-signing.md, done as it stands there: a key, its record, signed mail, and what its receiver says."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.patience import PATIENCE_S
 from tests.support.zones import Zones, driven, split_zones
 
-TEXT = (ROOT / "docs/guide/signing.md").read_text("utf-8")
+TEXT = (ROOT / "docs/guide/dkim-signing.md").read_text("utf-8")
 EXAMPLES = re.findall(r"^```sh\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", TEXT, re.MULTILINE | re.DOTALL)
 [PROGRAM] = re.findall(r"^```python\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
 

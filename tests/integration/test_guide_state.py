@@ -24,11 +24,11 @@ PROJECT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("page", "heading"),
     [
-        ("access.md", "Local addresses"),
-        ("access.md", "The blocked list"),
-        ("control.md", None),
-        ("operating.md", None),
-        ("delivering.md", "Source addresses"),
+        ("access-control.md", "Local addresses"),
+        ("access-control.md", "The blocked list"),
+        ("delivery-rules.md", None),
+        ("operations.md", None),
+        ("delivery.md", "Source addresses"),
         ("tls.md", "Mail hosts"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Domains, probes, tags and copies in a running relay, with the configuration of docs/guide/receiving.md."""
+"""Domains, probes, tags and copies in a running relay, with the configuration of docs/guide/inbound-smtp.md."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Front:
             dns_interval=1, dns_timeout=1, smtp_threads=1,
         )  # fmt: skip
         ports = {"@2525": f"@{self.other_port}", "@25:": f"@{self.relay.port}:", "25,2525": self.ports}
-        self.relay.options |= example("receiving.md", "smtp-probe-senders", ports)
+        self.relay.options |= example("inbound-smtp.md", "smtp-probe-senders", ports)
 
     @property
     def ports(self) -> str:

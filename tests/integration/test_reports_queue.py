@@ -57,7 +57,7 @@ class Office:
     """An instance to which ``*@reports.example`` is local, with the guide's queues."""
 
     def __init__(self, folder: Path, address: str = "", **options: str) -> None:
-        names = example("checks.md", "rabbitmq-reports", {})
+        names = example("inbound-checks.md", "rabbitmq-reports", {})
         names |= {name.replace("_", "-"): value for name, value in options.items()}
         prefix = fresh_name("reports")
         self.names = {
@@ -198,8 +198,8 @@ async def test_on_rabbitmq(rabbitmq: RabbitNode, tmp_path: Path) -> None:
 
 
 async def test_the_guides_consumer(tmp_path: Path) -> None:
-    """The script of docs/guide/checks.md says what the reports in the queue say."""
-    [script] = blocks(section("checks.md", "Reports from others"), "python")
+    """The script of docs/guide/inbound-checks.md says what the reports in the queue say."""
+    [script] = blocks(section("inbound-checks.md", "Reports from others"), "python")
     broker = EmbeddedBroker(tmp_path / "queues", max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name="reports")])

@@ -468,7 +468,7 @@ def test_mistakes(send: Send, arguments: list[str], status: int) -> None:
 def test_guide_examples(tmp_path: Path) -> None:
     """Every command of the guide runs as it stands, and prints what the guide says."""
     port = str(free_port())
-    blocks = commands(section("sending.md", "`mtaq send`").replace("2526", port))
+    blocks = commands(section("submitting-mail.md", "`mtaq send`").replace("2526", port))
     assert len(blocks) > 3
     scripts = Path(sys.executable).parent
     environment = {**os.environ, "PATH": f"{scripts}{os.pathsep}{os.environ['PATH']}", "BASH_ENV": ""}

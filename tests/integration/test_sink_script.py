@@ -1,4 +1,4 @@
-"""Scripts of `mtaq sink` over real sockets: each word of docs/guide/sink.md as a client meets it."""
+"""Scripts of `mtaq sink` over real sockets: each word of docs/guide/test-server.md as a client meets it."""
 
 from __future__ import annotations
 
@@ -428,7 +428,7 @@ def test_mistakes(
     assert ("trial.sink:3:" in errors) is (words.startswith("trial"))
 
 
-GUIDE = ROOT / "docs" / "guide" / "sink.md"
+GUIDE = ROOT / "docs" / "guide" / "test-server.md"
 
 
 @pytest.mark.peers("jq")

@@ -1,4 +1,4 @@
-"""The spool directory of a running relay, as docs/guide/sending.md describes it."""
+"""The spool directory of a running relay, as docs/guide/submitting-mail.md describes it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Spooling:
         self.failed.mkdir()
         self.relay = Relay(folder, self.address, verb="receive", smtp_threads=2)
         replaced = {"/var/spool/mtaq-failed": self.failed, "/var/spool/mtaq": self.spool}
-        self.relay.options |= example("sending.md", "spool-directory", replaced) | options
+        self.relay.options |= example("submitting-mail.md", "spool-directory", replaced) | options
 
     def names(self) -> set[str]:
         """Return what lies in the directory, but for what is being written or worked on."""
@@ -45,7 +45,7 @@ def spooling(tmp_path: Path) -> Iterator[Spooling]:
 
 def test_the_example_of_the_guide(spooling: Spooling) -> None:
     """The message of the guide goes to its three recipients, without its Bcc, and the file is gone."""
-    [message] = blocks(section("sending.md", "The spool directory"), "mail")
+    [message] = blocks(section("submitting-mail.md", "The spool directory"), "mail")
     spooling.relay.start()
     spooling.relay.wait_ready()
     write(spooling.spool / "order-1.eml", message)

@@ -1,4 +1,4 @@
-"""The instance of docs/guide/receiving.md: a mail exchanger on one port, submission for users on two others."""
+"""The instance of docs/guide/inbound-smtp.md: a mail exchanger on one port, submission for users on two others."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class FrontDoor(Relay):
             issued.private_key_pem.write_to_path(str(folder / f"{name}.key"))
         (folder / "users").write_text(f"{USER}:{PASSWORD_HASH}\n")
         del self.options["smtp-hostname"]
-        self.options |= example("receiving.md", "smtp-relay@25", self._here())
+        self.options |= example("inbound-smtp.md", "smtp-relay@25", self._here())
         self.options |= {key.replace("_", "-"): value for key, value in options.items()}
 
     def _here(self) -> dict[str, object]:

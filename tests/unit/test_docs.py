@@ -221,7 +221,7 @@ NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message
 
 def test_metrics_named_are_all_there_are() -> None:
     """The page on operating lists every metric, under the name that it is served by."""
-    text = text_of(ROOT / "docs" / "guide" / "operating.md")
+    text = text_of(ROOT / "docs" / "guide" / "operations.md")
     listed = set(re.findall(r"^\| `(mtaq_\w+)` \|", text, flags=re.MULTILINE))
     assert listed == {*metrics(), *MEASURES}
     assert set(re.findall(r"`(mtaq_\w+)", text)) == listed
@@ -265,7 +265,7 @@ def test_replies_named_are_given(page: Path) -> None:
 
 def test_error_texts_are_ours() -> None:
     """Every text that heads a symptom stands in the code, piece by piece between the ``…``."""
-    headings = re.findall(r"^### `(.+)`$", text_of(ROOT / "docs/guide/symptoms.md"), flags=re.MULTILINE)
+    headings = re.findall(r"^### `(.+)`$", text_of(ROOT / "docs/guide/troubleshooting.md"), flags=re.MULTILINE)
     texts = "\n".join(strings())
     for heading in (heading for heading in headings if not re.match(r"\d{3} ", heading)):
         for piece in (piece.strip() for piece in heading.split("…")):
