@@ -57,8 +57,6 @@ MOST_SOURCES = 2000
 #: Untracked keys are counted for a minute, to find any that should replace a tracked one.
 MOST_OTHERS = 5000
 
-#: Supervisors report under the name of the command that started them.
-
 #: A process that stops reporting is first marked as silent and later dropped.
 SILENT_S = 5
 FORGOTTEN_S = 600

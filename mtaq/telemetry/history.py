@@ -53,9 +53,9 @@ class Detail:
         headers: The AMQP headers.
         properties: The message JSON without content, before or after the consumer script.
         size_bytes: The content size.
-        top: The start of the content; see ``shape.header_prefix``.
+        header_prefix: The start of the content; see ``shape.header_prefix``.
         fields: The header names, if known.
-        dialogue: The SMTP transcript.
+        transcript: The SMTP transcript.
         subject: The subject; hooks and scripts may have set it to any type.
         counts: A report's counts per domain.
     """
@@ -76,7 +76,7 @@ class HistoryLimits(NamedTuple):
     Attributes:
         size_bytes: The total size for all processes; 0 disables the history.
         age: The retention period for messages and rejections.
-        dialogues_age: The retention period for delivered messages' transcripts; zero disables them.
+        transcript_age: The retention period for delivered messages' transcripts; zero disables them.
         subjects: Whether to record subjects.
     """
 
@@ -138,7 +138,7 @@ class History:
                     lines["dialogues"].write(json_line(said))
                 if self.listeners:
                     entries.append(entry)
-            except Exception:  # noqa: S112 - a message of a form that nobody thought of: its line is in the log
+            except Exception:  # noqa: S112 - skip a malformed event; it is still in the application log
                 continue
         now = self._clock().replace(tzinfo=None)
         try:

@@ -101,7 +101,7 @@ class _ProcessTotals:
 
 
 def render(folders: Sequence[str] | None = None, measures: Iterable[Measure] = ()) -> bytes:
-    """Return the metrics in Prometheus's text format: summed over the processes in *folders*, or of this process."""
+    """Return Prometheus text output: summed over the processes in *directories*, or for this one."""
     if folders is None:
         return generate_latest(REGISTRY)
     registry = CollectorRegistry()

@@ -46,7 +46,7 @@ class Fields(TypedDict, total=False):
     message_id: Annotated[str | None, "queue ID; the same in inbound events, attempts and results"]
     messages: Annotated[int | None, "number of messages"]
     mx_host: Annotated[str | None, "hostname of the remote server"]
-    mismatch: Annotated[str | None, "configuration keys that lead to different places"]
+    mismatch: Annotated[str | None, "configuration keys that refer to different databases or stores"]
     needs_restart: Annotated[str | None, "changed keys that require a restart"]
     network: Annotated[str | None, "blocked network, in CIDR notation"]
     next_attempt_at: Annotated[datetime | None, "time of the next attempt"]
@@ -96,7 +96,7 @@ class Event(NamedTuple):
     Attributes:
         name: The value of the ``event`` field.
         level: ``DEBUG``, ``INFO``, ``WARNING`` or ``ERROR``.
-        meaning: The description for the reference.
+        description: The text for the reference.
         fields: The space-separated names of its fields.
         share: The history share that records it regardless of ``log-level``; empty if it is not recorded.
     """

@@ -54,7 +54,7 @@ class Asked(NamedTuple):
 
     Attributes:
         group: A key of ``PAGES``.
-        kind: The rule type being listed.
+        rule_type: The rule type being listed.
         edited: The rule open in the editor.
         base_query: The query parameters that select the rule type.
     """

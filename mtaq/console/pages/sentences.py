@@ -78,8 +78,8 @@ class Blank(NamedTuple):
 
     Attributes:
         name: The argument name. ``from`` covers source and pool; ``to`` covers domain and site.
-        before: The label in front of the field.
-        shown: The placeholder.
+        label: The text in front of the field.
+        placeholder: The text shown in an empty field.
         help: The tooltip and accessible description.
         choices: The allowed values; empty for free text.
         is_flag: Whether the field is a checkbox.

@@ -76,7 +76,7 @@ LENGTHS = (
     ("1 hour", "1h"),
     ("4 hours", "4h"),
     ("1 day", "1d"),
-    ("an unlimited time", ""),
+    ("an indefinite period", ""),
 )
 """The label and form value of each pause duration."""
 

@@ -1,21 +1,21 @@
-// What the script adds to pages that work without it: news, reading charts, copying, keys.
-import { followNews } from "./stream.js";
-import { readCharts } from "./chart.js";
-import { listenToKeys } from "./keys.js";
-import { onParts, refresh } from "./swap.js";
-import { followTail } from "./tail.js";
+// Progressive enhancement: live updates, chart cursors, copy buttons and keyboard shortcuts.
+import { startLiveUpdates } from "./stream.js";
+import { initCharts } from "./chart.js";
+import { bindShortcuts } from "./keys.js";
+import { onFragmentInserted, refresh } from "./swap.js";
+import { startTail } from "./tail.js";
 
-const told = document.querySelector("[data-announce]");
+const announcer = document.querySelector("[data-announce]");
 
 function prepare(root) {
   for (const button of root.querySelectorAll("[data-copy]")) button.hidden = false;
-  readCharts(root);
+  initCharts(root);
 }
 
 async function copy(button) {
   try {
     await navigator.clipboard.writeText(button.dataset.copy);
-  } catch {  // plain HTTP from another machine: the old way
+  } catch {  // the Clipboard API is unavailable over plain HTTP, except on localhost
     const field = document.createElement("textarea");
     field.value = button.dataset.copy;
     document.body.append(field);
@@ -24,10 +24,10 @@ async function copy(button) {
     field.remove();
     button.focus();
   }
-  const words = button.firstChild, before = words.data;
-  words.data = "Copied ";
-  told.textContent = "Copied";
-  setTimeout(() => { words.data = before; }, 1500);
+  const label = button.firstChild, before = label.data;
+  label.data = "Copied ";
+  announcer.textContent = "Copied";
+  setTimeout(() => { label.data = before; }, 1500);
 }
 
 document.addEventListener("click", (event) => {
@@ -37,39 +37,39 @@ document.addEventListener("click", (event) => {
   if (open && !open.contains(event.target)) open.open = false;
 });
 
-// The editor shows what a change would do while it is typed.
-let typing = 0;
+// Preview a rule's effect while the user types.
+let previewTimer = 0;
 for (const form of document.querySelectorAll("[data-editor]")) {
-  const ask = form.querySelector("[data-try]");
-  ask.hidden = true;
-  if (form.querySelector("[data-key='save']")?.disabled) continue;  // who may not save may not try either
+  const previewButton = form.querySelector("[data-try]");
+  previewButton.hidden = true;
+  if (form.querySelector("[data-key='save']")?.disabled) continue;  // previews require the same role as saving
   const show = () => {
-    clearTimeout(typing);
-    typing = setTimeout(() => refresh(form.action, new URLSearchParams(new FormData(form, ask))).catch(() => {}), 300);
+    clearTimeout(previewTimer);
+    previewTimer = setTimeout(() => refresh(form.action, new URLSearchParams(new FormData(form, previewButton))).catch(() => {}), 300);
   };
   form.addEventListener("input", show);
-  // Somebody was quicker than this script.
-  const isTyped = (field) => (field.type === "checkbox" ? field.checked !== field.defaultChecked : field.defaultValue !== undefined && field.value !== field.defaultValue);
-  if ([...form.elements].some(isTyped)) show();
+  // The user may have started typing before this script loaded.
+  const isEdited = (field) => (field.type === "checkbox" ? field.checked !== field.defaultChecked : field.defaultValue !== undefined && field.value !== field.defaultValue);
+  if ([...form.elements].some(isEdited)) show();
 }
 
-// A button says what the fields beside it choose.
+// Keep the submit button's label in sync with the selected option.
 document.addEventListener("change", (event) => {
   const names = event.target.dataset?.names;
   if (names) event.target.form.querySelector("button.first").textContent = names.replace("{}", event.target.selectedOptions[0].text);
 });
 
-// What was done can be undone for ten seconds.
+// Hide the flash message and its undo button after ten seconds.
 setTimeout(() => document.querySelector(".done")?.remove(), 10_000);
 
-// Times are UTC; the reader's own is on hover.
+// Times are shown in UTC, with the local time in a tooltip.
 document.addEventListener("pointerover", (event) => {
   const time = event.target.closest?.("time[datetime]");
-  if (time && !time.title) time.title = new Date(time.dateTime).toLocaleString() + ", your time";
+  if (time && !time.title) time.title = new Date(time.dateTime).toLocaleString() + " (local time)";
 });
 
 prepare(document);
-onParts(prepare);
-listenToKeys();
-followNews();
-followTail();
+onFragmentInserted(prepare);
+bindShortcuts();
+startLiveUpdates();
+startTail();

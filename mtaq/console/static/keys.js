@@ -1,28 +1,28 @@
-// Keys. Letters do nothing while a field has the focus, and can be switched off; everything works by Tab alone.
+// Keyboard shortcuts. Single letters are ignored in form fields and can be disabled; every control is reachable with Tab.
 
 const isTyping = () => document.activeElement?.matches("input, select, textarea");
-const press = (selector) => { const found = document.querySelector(selector); found?.click(); return Boolean(found); };
+const press = (selector) => { const element = document.querySelector(selector); element?.click(); return Boolean(element); };
 
-export function listenToKeys() {
-  let isGoing = false;
+export function bindShortcuts() {
+  let hasGoPrefix = false;
   document.addEventListener("keydown", (event) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) {
-      const own = document.activeElement?.closest("form")?.querySelector("[data-key='save']");
-      const save = own ?? document.querySelector("main [data-key='save']");
+      const formButton = document.activeElement?.closest("form")?.querySelector("[data-key='save']");
+      const save = formButton ?? document.querySelector("main [data-key='save']");
       if (save) { event.preventDefault(); save.click(); }
       return;
     }
     if (event.ctrlKey || event.metaKey || event.altKey) return;
-    if (event.key === "Escape") return back();
+    if (event.key === "Escape") return handleEscape();
     if (isTyping()) return;
-    if (event.key === "ArrowDown" || event.key === "ArrowUp") return choose(event);
+    if (event.key === "ArrowDown" || event.key === "ArrowUp") return moveSelection(event);
     if (!("letters" in document.body.dataset)) return;
-    if (isGoing) {
-      isGoing = false;
+    if (hasGoPrefix) {
+      hasGoPrefix = false;
       if (press(`[data-go='${CSS.escape(event.key)}']`)) event.preventDefault();
     } else if (event.key === "g") {
-      isGoing = true;
-      setTimeout(() => { isGoing = false; }, 1500);
+      hasGoPrefix = true;
+      setTimeout(() => { hasGoPrefix = false; }, 1500);
     } else if (event.key === "/") {
       event.preventDefault();
       document.querySelector("[role=search] input[type=search]").focus();
@@ -32,8 +32,8 @@ export function listenToKeys() {
   });
 }
 
-// Esc leaves a field, closes what floats, or goes back to where the page belongs.
-function back() {
+// Esc closes a popover, leaves a field, or returns to the parent page.
+function handleEscape() {
   const open = document.querySelector("details.floats[open]");
   if (open) {
     open.open = false;
@@ -45,8 +45,8 @@ function back() {
   }
 }
 
-// Arrows go through the rows that can be opened, wherever a page has such.
-function choose(event) {
+// The arrow keys move between rows that can be opened.
+function moveSelection(event) {
   const rows = [...document.querySelectorAll("[data-row]")];
   if (!rows.length || document.activeElement?.matches("[data-chart], .scroll")) return;
   event.preventDefault();

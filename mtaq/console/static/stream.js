@@ -1,24 +1,24 @@
-// The news of each second: numbers change at once, charts and tables when the server has drawn them anew.
+// Live updates: numbers change every second; charts and tables are periodically re-rendered by the server.
 import { refresh } from "./swap.js";
 
-const QUIET_S = 5, REDRAWN_S = 5;
+const STALE_AFTER_S = 5, REDRAW_INTERVAL_S = 5;
 const format = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-let stream = null, heardAt = Date.now(), drawnAt = Date.now(), isDrawing = false;
+let stream = null, lastUpdateAt = Date.now(), drawnAt = Date.now(), isDrawing = false;
 
-export function followNews() {
+export function startLiveUpdates() {
   if (!document.body.dataset.live) return;
-  // A browser opens six connections to a host: a hidden page holds none.
+  // Browsers allow six connections per host, so hidden tabs close theirs.
   document.addEventListener("visibilitychange", () => (document.hidden ? close() : open()));
   addEventListener("pagehide", close);
   addEventListener("pageshow", open);
   open();
-  setInterval(look, 1000);
+  setInterval(checkStale, 1000);
 }
 
 function open() {
   if (stream || document.hidden) return;
   stream = new EventSource(document.body.dataset.live);
-  stream.onmessage = (event) => { heardAt = Date.now(); show(JSON.parse(event.data)); };
+  stream.onmessage = (event) => { lastUpdateAt = Date.now(); show(JSON.parse(event.data)); };
 }
 
 function close() {
@@ -26,31 +26,31 @@ function close() {
   stream = null;
 }
 
-function look() {
+function checkStale() {
   if (document.hidden) return;
-  const silent = Math.round((Date.now() - heardAt) / 1000), isStale = silent > QUIET_S;
+  const idleSeconds = Math.round((Date.now() - lastUpdateAt) / 1000), isStale = idleSeconds > STALE_AFTER_S;
   document.documentElement.classList.toggle("stale", isStale);
   if (isStale) {
-    const words = document.querySelector("[data-news]");
-    if (words) words.textContent = `No news for ${silent} s`;
+    const label = document.querySelector("[data-news]");
+    if (label) label.textContent = `No updates for ${idleSeconds} s`;
     document.querySelector(".live .dot")?.setAttribute("class", "dot");
-    if (stream?.readyState === EventSource.CLOSED && silent % QUIET_S === 0) { close(); open(); }
+    if (stream?.readyState === EventSource.CLOSED && idleSeconds % STALE_AFTER_S === 0) { close(); open(); }
   }
 }
 
-function show(news) {
+function show(update) {
   for (const element of document.querySelectorAll("[data-number]")) {
-    const value = element.dataset.number.split(".").reduce((found, name) => found?.[name], news);
+    const value = element.dataset.number.split(".").reduce((node, name) => node?.[name], update);
     if (value !== undefined) element.textContent = value === null ? "–" : format.format(value);
   }
-  if (!isDrawing && Date.now() - drawnAt >= REDRAWN_S * 1000 && document.querySelector("main [data-part]")) redraw();
+  if (!isDrawing && Date.now() - drawnAt >= REDRAW_INTERVAL_S * 1000 && document.querySelector("main [data-part]")) redraw();
 }
 
 async function redraw() {
   isDrawing = true;
   try {
     await refresh();
-  } catch { /* the server is away: the dot says so */ } finally {
+  } catch { /* the status indicator shows that the server is unavailable */ } finally {
     isDrawing = false;
     drawnAt = Date.now();
   }
