@@ -56,12 +56,12 @@ def to_line(waiting: Waiting, origin: str, now: datetime, stored: Mapping[str, b
 
 
 class ExportedMessage(NamedTuple):
-    """A line that was read.
+    """A message parsed from one line of an export.
 
     Attributes:
-        origin: Which queue it comes from.
-        parcel: What is published.
-        due: When it may be consumed; ``None`` for at once.
+        origin: The queue that it was exported from.
+        queue_message: The message to publish.
+        due: When its delay ends; ``None`` if it is not delayed.
         stored: Message store objects, by name.
     """
 
@@ -72,11 +72,10 @@ class ExportedMessage(NamedTuple):
 
 
 def read_line(text: bytes) -> ExportedMessage:
-    """
-    Read what ``to_line`` wrote.
+    """Parse a line written by ``format_export_line``.
 
     Raises:
-        BadMessage: It is something else, or cut off.
+        BadMessage: The line is truncated or not in the export format.
     """
     try:
         line = json.loads(text)
@@ -87,14 +86,16 @@ def read_line(text: bytes) -> ExportedMessage:
         headers, priority = line.get("headers", {}), line.get("priority", 0)
         texts = [line.get(name, "") for name in ("from", "id", "correlation-id", "type")]
         if not all(isinstance(value, str | int) for value in headers.values()):
-            raise ValueError("headers: texts, numbers and booleans are expected")
+            raise ValueError("header values must be strings, integers or booleans")
         if not all(isinstance(value, str) for value in texts) or not 0 <= int(priority) <= 255:
-            raise ValueError("texts are expected, and a priority from 0 to 255")
+            raise ValueError("from, id, correlation-id and type must be strings, and priority must be 0 to 255")
         due = parse_time(line["due"]) if "due" in line else None
         others = base64.b64decode(line.get("amqp", ""), validate=True)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
-        problem = f"{type(error).__name__}: {error}"  # its repr() has the whole line
-        raise BadMessage(f"not a whole line of mtaq queue export ({problem[:200]})") from error
+        problem = f"{type(error).__name__}: {error}"  # repr(error) would include the whole line
+        raise BadMessage(
+            f"truncated or invalid line; expected the output of mtaq queue export ({problem[:200]})"
+        ) from error
     origin, publish_id, correlation_id, kind = texts
     parcel = Parcel(
         body=body, type=kind, correlation_id=correlation_id, publish_id=publish_id or None, priority=int(priority),
@@ -121,7 +122,7 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
     """Make sure that the store has every object that *message* refers to. Blocks.
 
     Raises:
-        StoreError: It does not, so the message must not be published.
+        StoreError: An object cannot be restored, so the message must not be published.
     """
     for key in _referenced_keys(message.parcel.body, message.parcel.type):
         if store is None:
@@ -138,7 +139,7 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
 
 
 def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) -> None:
-    """Write an object that a script named, but never over another one: queued mail may use it."""
+    """Restore an object named by a script. An existing one is never overwritten, because queued mail may use it."""
     try:
         existing = b"".join(store.blocks(key))
     except ContentLost:
@@ -173,7 +174,7 @@ def fingerprint(publish_id: str, body: bytes) -> bytes:
 
 
 async def publish_exported(broker: Broker, queue: str, lines: Sequence[ExportedMessage]) -> None:
-    """Publish all, and wait until all are safe."""
+    """Publish the messages to *queue* concurrently, and wait for all publisher confirms."""
     now = utc_now()
 
     async def publish(line: ExportedMessage) -> None:
@@ -183,7 +184,7 @@ async def publish_exported(broker: Broker, queue: str, lines: Sequence[ExportedM
         except UnconfirmedPublish:
             if not delay_s:
                 raise
-            # Of a queue without delays. Delivery looks at the time in the JSON as well.
+            # The queue has no delay queues. Delivery still honors the due time in the JSON.
             await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S)
 
     results = await asyncio.gather(*(publish(line) for line in lines), return_exceptions=True)

@@ -50,7 +50,7 @@ class Connection:
     """An open TCP connection and its SMTP session.
 
     Attributes:
-        messages: Number of transactions started on the connection.
+        message_count: Number of transactions started on the connection.
     """
 
     def __init__(

@@ -51,7 +51,7 @@ class Contents:
         """Resolve the stored content of *message* so that it is ready to send.
 
         Args:
-            name: Fallback ID for a templated message without ``message-id``.
+            fallback_id: The ID for a templated message without ``message-id``.
 
         Raises:
             BadMessage: No store is configured, or the template cannot be rendered.

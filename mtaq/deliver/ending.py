@@ -31,7 +31,7 @@ class PeerFacts(NamedTuple):
         sent_connection: Total bytes sent on the connection.
         sent_data: Content bytes sent in this transaction.
         sessions: TLS handshakes made while connecting, including failed ones.
-        dialogue: The SMTP transcript, for the message history.
+        transcript: The SMTP transcript, for the message history.
     """
 
     host: str

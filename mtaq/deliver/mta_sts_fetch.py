@@ -21,7 +21,7 @@ MAX_ADDRESSES = 3
 
 
 class PolicyUnavailable(Exception):
-    """An MTA-STS policy could not be fetched; ``kind`` is the TLS-RPT result type."""
+    """An MTA-STS policy could not be fetched; ``result_type`` is the TLS-RPT result type."""
 
     def __init__(self, kind: ResultType, reason: str) -> None:
         super().__init__(reason)
@@ -32,7 +32,7 @@ class PolicyFetcher:
     """Fetches MTA-STS policies.
 
     Args:
-        addresses: Resolves a hostname.
+        resolve: Returns the IP addresses of a hostname.
         is_allowed: Returns whether connecting to an IP address is allowed.
         context: Verifies the server against the system CAs.
         port: Always 443 except in tests.

@@ -103,7 +103,7 @@ class Notices:
 
 
 def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
-    """Return whether *message* is a DSN that failed permanently. It has no sender who could be told."""
+    """Return whether *message* is a DSN that failed permanently. It has no sender to notify."""
     if outcome["outcome"] != "failed" or message.envelope:
         return False
     return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None

@@ -40,12 +40,12 @@ FLOODS = counter("mtaq_delivery_floods", "Replies that matched a flood pattern."
 
 
 class Orders:
-    """Applies the active rules, held in ``control``, to deliveries."""
+    """Applies the active rules to deliveries."""
 
     def __init__(
         self, control: LiveControl, *, events: EventLog, rng: random.Random, on_flood: Callable[[], None]
     ) -> None:
-        """Use the rules in *control*; *on_flood* is called when a flood pattern takes effect."""
+        """Apply *rules*; *on_flood* is called when a flood pattern takes effect."""
         self.control = control
         self._on_flood = on_flood
         self._events = events

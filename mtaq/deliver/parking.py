@@ -68,7 +68,7 @@ class Parked:
         until: The scheduled return time; a flush can return the message earlier.
         source: The source IP, if one had been chosen.
         reservation_key: See ``Postponed``.
-        times: Consecutive times the message was parked because the site was slow.
+        park_count: Consecutive times the message was parked because the site was slow.
         seen_at: When a delivery worker first consumed the message.
     """
 

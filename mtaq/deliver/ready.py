@@ -39,8 +39,8 @@ HOLD_S: Final = 5.0
 SHORTEST_S: Final = 2.0
 #: The furthest ahead that a send time can be reserved, regardless of message expiry.
 LONGEST_S: Final = 366 * 86_400.0
-#: Under congestion, an unthrottled site may hold as much mail as it can send in ``SLOW_S``, and at least a few
-#: messages. All slow sites together may hold a quarter of the prefetch.
+#: Under congestion, an unthrottled site may hold as much mail as it can send in ``BACKLOG_WINDOW_S``, and at least
+#: ``MIN_CAPACITY`` messages. All slow sites together may hold a quarter of the prefetch.
 SLOW_S: Final = 20.0
 FEW: Final = 20
 SLOW_SHARE: Final = 0.25
@@ -189,7 +189,7 @@ class Group:
         return cap or math.inf
 
     def owes(self, since: float, now: float, options: DeliverOptions, meters: Meters) -> bool:
-        """Return whether a connection opened at *since* should close to give another process its share."""
+        """Return whether a connection made at *opened_at* should close to give another process its share."""
         if meters.processes == 1 or now - since < SLICE_S:
             return False
         if self.connections - len(self.leaving) <= self.most(options) / meters.processes:
@@ -206,15 +206,15 @@ class ReadyQueue:
 
     Attributes:
         is_current: Whether a job was added since the limits last changed.
-        since: When the queue was created.
+        created_at: When the queue was created.
         connections: Open connections and when each was opened.
         opening: Connections being opened.
         without_slot: How many of those are waiting for an instance-wide slot.
         idle: Wake-up futures of idle connections, most recently used last; true means work, false means close.
         woken: Connections that were woken but have not taken a job yet.
         ceiling: Temporary connection limit, valid until ``ceiling_until``.
-        held_until: When the rate limits next allow a message.
-        closed_until: When the rate limits next allow a connection.
+        throttled_until: When the rate limits next allow a message.
+        connect_throttled_until: When the rate limits next allow a connection.
         busy: Jobs in progress.
         progress_at: When a job last finished, or started after an idle period.
         backlog_throughput: Smoothed jobs per second, measured only while there is a backlog.

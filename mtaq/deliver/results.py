@@ -68,7 +68,7 @@ class Work:
     """An outbox message that this process has claimed.
 
     Attributes:
-        number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
+        copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
     """
 
     consumed: Consumed
@@ -280,7 +280,7 @@ class Results:
                 refusal = error
         if refusal is None:
             return None
-        what = "notice" if parcel.type == DSN_TYPE else "result"
+        what = "DSN" if parcel.type == DSN_TYPE else "result"
         reason = f"{outcome['outcome']}, but queue {queue} rejected the {what}: {refusal}"
         return await self._move_aside(work, parcel, reason)
 

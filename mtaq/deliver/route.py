@@ -62,7 +62,7 @@ class Route:
         port: The default port for all hosts.
         is_configured: Whether the operator named the host, which allows private addresses.
         is_smarthost: Whether the host relays for us rather than serving the recipient's domain.
-        login: SMTP AUTH credentials, if any.
+        credentials: The SMTP AUTH username and password, if any.
         security: A TLS level that overrides the message's, if any.
     """
 

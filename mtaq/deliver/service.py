@@ -95,11 +95,11 @@ class Tools:
         broker: The message queues.
         journal: Durable record of outcomes.
         claims: Cross-process locks on messages in flight.
-        contents: Access to the message store.
-        keys: Claimed idempotency keys.
+        content_loader: Access to the message store.
+        idempotency_keys: Claimed idempotency keys.
         slots: The instance's connection slots.
-        meters: Shared rate limit counters.
-        control: The active runtime rules.
+        counters: Shared rate limit counters.
+        rules: The active runtime rules.
         new_dns_lookup: Creates a DNS lookup for one ARC validation; ``None`` disables validation.
         declare: Declares queues named by messages; ``None`` if ``rabbitmq-declare`` is off.
         peer_may_have_sent: Returns whether another instance may have sent a redelivered message.
@@ -344,7 +344,7 @@ class DeliveryService:
             raise BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details") from error
 
     async def _found(self, work: Work) -> OutboxMessage:
-        """Return the message with its stored content resolved; see ``StoredContent.load``."""
+        """Return the message with its stored content resolved; see ``ContentLoader.load``."""
         if not needs_store(work.message):
             return work.message
         return await self._contents.find(work.message, work.consumed.correlation_id or work.consumed.publish_id)

@@ -155,7 +155,7 @@ class Signing:
         events: EventLog,
         clock: Callable[[], datetime],
     ) -> None:
-        """Sign with per-message keys and the keys in *control*.
+        """Sign with per-message keys and the keys in *rules*.
 
         Args:
             new_dns_lookup: Creates a DNS lookup for one ARC validation. Without it, only chains validated on receipt

@@ -25,7 +25,7 @@ class SlotQueue:
     """The tasks of one event loop that are waiting for a slot.
 
     Args:
-        make_room: Called while tasks are waiting; closes an idle connection.
+        close_idle: Called while tasks are waiting; closes an idle connection.
         on_full: Called, at a limited rate, when a task starts waiting.
     """
 

@@ -1,4 +1,4 @@
-"""Garbage collection for the message store; ``mtaq.store.lifetime`` has the rule. Concurrent sweeps are safe."""
+"""Garbage collection for the message store; see ``mtaq.store.lifetime`` for retention. Concurrent sweeps are safe."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ MIN_PERIOD = timedelta(hours=1)
 
 @dataclass(slots=True)
 class SweepResult:
-    """What a sweep did.
+    """Statistics of one sweep.
 
     Attributes:
         size_bytes: Total size of the deleted objects.
@@ -71,7 +71,7 @@ def _written_before(store: MessageStore, cutoff: datetime) -> set[str]:
 
 
 async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, visit: Callable[[bytes], None]) -> None:
-    """Call *visit* with the body of every message that the broker can show."""
+    """Call *visit* with the body of every queued message that a broker scan can see."""
     outbox, extra = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
     queues = list(dict.fromkeys([*(spec.name for spec in topology(settings)), *extra]))
     depths = await broker.depths(queues)
@@ -147,4 +147,4 @@ async def sweep_store(store: MessageStore, broker: Broker, settings: Settings, e
                 events.write(
                     STORE_SWEPT, messages=result.deleted, size_bytes=result.size_bytes, duration_ms=duration_ms
                 )
-        await asyncio.sleep(random.uniform(0.9, 1.0) * SWEEP_INTERVAL_S)  # noqa: S311 - likewise
+        await asyncio.sleep(random.uniform(0.9, 1.0) * SWEEP_INTERVAL_S)  # noqa: S311 - jitter only

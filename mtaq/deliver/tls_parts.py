@@ -35,8 +35,9 @@ class TlsParts:
 
     Args:
         hostname: Used for the default report sender.
-        number: The worker number; worker 1 runs the instance-wide tasks.
-        control: The active rules, for DKIM key lookup.
+        number: The worker number, which names its session count files.
+        is_first: Whether this worker runs the periodic MTA-STS refresh.
+        rules: The active rules, for DKIM key lookup.
     """
 
     def __init__(

@@ -44,7 +44,7 @@ class Objection(NamedTuple):
     """Why a server failed TLS verification.
 
     Attributes:
-        kind: The TLS-RPT result type.
+        result_type: The TLS-RPT result type.
         text: A description for the operator.
     """
 

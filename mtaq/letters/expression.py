@@ -192,7 +192,7 @@ class ExpressionParser:
     def _deeper(self, read: Callable[[], Value]) -> Value:
         self._depth += 1
         if self._depth > _DEEPEST:
-            raise BadMessage("too many brackets")
+            raise BadMessage("the expression is nested too deeply")
         value = read()
         self._depth -= 1
         return value

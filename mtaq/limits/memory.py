@@ -102,7 +102,7 @@ class Lease:
         return not granted.cancelled()
 
     def release(self) -> None:
-        """Release the lease. Safe to call twice, but not during ``wait``."""
+        """Release the lease. Safe to call twice, but not during ``reserve``."""
         if self.number:
             del self._budget._leases[self.number]
             self._budget.used_bytes -= self.held_bytes

@@ -19,7 +19,7 @@ class DomainCount(NamedTuple):
     Attributes:
         passed: Messages that passed DMARC, or successful TLS sessions.
         failed: Messages or sessions that failed.
-        why: The top failing source IP (DMARC) or failure type (TLS).
+        top_cause: The top failing source IP (DMARC) or failure type (TLS).
     """
 
     domain: str

@@ -41,7 +41,7 @@ def read_dsn(status: Part, parts: Sequence[Part], *, without_recipients: bool = 
     """Parse the *status* part of a message made of *parts*.
 
     Raises:
-        NotAReport: It names no recipient or, with *without_recipients*, has no known fields.
+        NotAReport: It names no recipient or, with *allow_no_recipients*, has no known fields.
     """
     octets = status.octets()
     found = groups(octets)

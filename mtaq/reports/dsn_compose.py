@@ -72,17 +72,17 @@ def compose_notice(
     """Compose a DSN for the sender of *original*. It must be sent with the null sender (RFC 3464 §2).
 
     Args:
-        kind: The DSN type; each recipient's action must match it (``ACTIONS``).
+        dsn_type: The DSN type; each recipient's action must match it (``ACTIONS``).
         original: The message being reported on.
         recipients: At least one recipient status.
         hostname: The reporting MTA's name.
         sender: The ``From:`` address.
-        identity: A unique ID for the ``Message-ID`` and MIME boundary.
+        unique_id: A unique ID for the ``Message-ID`` and MIME boundary.
         now: Timezone-aware.
         max_return_bytes: For larger messages, only the headers are returned.
 
     Raises:
-        ValueError: The original has the null sender, or an action does not match *kind*.
+        ValueError: The original has the null sender, or an action does not match *dsn_type*.
     """
     if not original.envelope:
         raise ValueError("cannot send a DSN to the null sender")

@@ -1,7 +1,7 @@
 """Detect whether a message is a report, and parse it.
 
-``may_be_report`` takes microseconds and runs on all local mail. ``recognise`` decompresses and parses, so it belongs in
-a thread. Malformed reports, decompression bombs and forwarded reports are treated as ordinary mail.
+``may_be_report`` takes microseconds and runs on all local mail. ``parse_report`` decompresses and parses, so it belongs
+in a thread. Malformed reports, decompression bombs and forwarded reports are treated as ordinary mail.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from mtaq.reports.tlsrpt import read_tlsrpt
 from mtaq.reports.unpack import UnpackBudget, is_packed, unpacked
 from mtaq.reports.verp import verp_recipient
 
-#: Larger multipart messages are too slow to walk on the event loop and are left to ``recognise``.
+#: Larger multipart messages are too slow to walk on the event loop and are left to ``parse_report``.
 LARGE_BYTES = 64 * 1024
 
 #: Maximum attachments tried per message.
@@ -49,7 +49,7 @@ _XML = (b"<", b"\xff\xfe<\0", b"\xfe\xff\0<", b"<\0", b"\0<")
 
 
 def may_be_report(content: bytes, envelope: str) -> bool:
-    """Return whether *content* is worth passing to ``recognise``; *envelope* is the envelope sender."""
+    """Return whether *content* is worth passing to ``parse_report``; *envelope* is the envelope sender."""
     header = lowered_header(content)
     if may_be_bounce(header, envelope):
         return True

@@ -1,7 +1,7 @@
 """Decompress report attachments: plain, gzip or zip.
 
-Output is streamed and limited to ``UNPACKED_LIMIT`` per message, regardless of declared sizes. Nothing is written to
-disk. Encrypted, multi-volume and ZIP64 archives are not supported.
+Output is streamed and limited to ``MAX_UNPACKED_BYTES`` per message, regardless of declared sizes. Nothing is written
+to disk. Encrypted, multi-volume and ZIP64 archives are not supported.
 """
 
 from __future__ import annotations

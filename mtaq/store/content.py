@@ -30,7 +30,7 @@ class MessageStore:
     """A message store.
 
     Attributes:
-        objects: The blocking storage backend.
+        backend: The blocking storage backend.
     """
 
     def __init__(self, address: StorageAddress, *, timeout_s: float, threads: int) -> None:
@@ -58,11 +58,11 @@ class MessageStore:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[P, T], *args: P.args, **named: P.kwargs) -> T:
-        """Run *work* in the store's thread pool and return its result.
+        """Run *function* in the store's thread pool and return its result.
 
         Raises:
             StoreUnavailable: The operation timed out.
-            StoreError: Propagated from *work*.
+            StoreError: Propagated from *function*.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -119,7 +119,7 @@ class MessageStore:
     # Reading.
 
     def _read(self, name: str, start: int, size_bytes: int) -> bytes:
-        """Read part of an object. One that was written to another store is unavailable, not lost."""
+        """Read a byte range. An object written to a different store counts as unavailable rather than lost."""
         try:
             return self.objects.read(name, start, size_bytes)
         except ContentLost:
@@ -159,7 +159,7 @@ class MessageStore:
             yield held
 
     async def stream(self, key: StoredKey) -> AsyncIterator[bytes]:
-        """Like ``blocks``, without blocking the event loop."""
+        """Like ``iter_blocks``, without blocking the event loop."""
         blocks = self.blocks(key)
         while (block := await self.run(next, blocks, None)) is not None:
             yield block

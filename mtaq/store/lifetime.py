@@ -1,4 +1,4 @@
-"""When stored content may be deleted.
+"""The retention policy for stored content.
 
 Scripts can copy a message's ``key`` freely, so references cannot be counted. Instead, the sweep reads the queues and
 deletes old content that no message mentions.
@@ -50,7 +50,7 @@ class Retention(NamedTuple):
     def decide(
         self, entry: StoreEntry, *, referenced: bool, now: datetime
     ) -> Literal["keep", "mark", "wait", "delete"]:
-        """Return what a sweep does with *entry*. ``keep`` also removes its markers."""
+        """Return the sweep's action for *entry*. ``keep`` also removes its markers."""
         if referenced or now - entry.written_at < self.min_age:
             return "keep"
         if self.grace is None:
@@ -61,7 +61,7 @@ class Retention(NamedTuple):
 
 
 def marker_name(name: str, now: datetime) -> str:
-    """Return the name of the marker that says that *name* has been unreferenced since *now*."""
+    """Return the name of the marker object recording that *name* has been unreferenced since *now*."""
     return f"{name}~unused~{int(now.timestamp())}"
 
 
