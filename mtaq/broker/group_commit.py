@@ -3,7 +3,7 @@
 There is no batching delay. The next batch accumulates while the current one syncs, so one write or fifty cost a single
 sync. A ``BatchStore`` defines the operations.
 
-Operations are either awaited (``submit``) or fire-and-forget (``post``). If a batch fails, awaited operations raise
+Operations are either awaited (``execute``) or fire-and-forget (``post``). If a batch fails, awaited operations raise
 ``BrokerUnavailable`` and posted ones are retained. The store is then reopened every half second until it works.
 """
 
@@ -94,7 +94,7 @@ class GroupCommit(Generic[Op, Result]):
         self._max_bytes = max_bytes
         self._inbox: queue.SimpleQueue[_Item[Op, Result] | None] = queue.SimpleQueue()
         self._owed: list[Op] = []
-        self._asked: dict[asyncio.Future[Result], tuple[float, float]] = {}  # deadline and time-out of each
+        self._asked: dict[asyncio.Future[Result], tuple[float, float]] = {}  # (deadline, timeout_s)
         self._alarm = Alarm(self._end_overdue)
         self.state = BrokerState.DOWN
         self._retry_at = 0.0

@@ -34,7 +34,7 @@ _SCHEMA = """
 CREATE TABLE entries (
     key BLOB PRIMARY KEY,
     data BLOB NOT NULL,            -- JSON
-    settled INTEGER NOT NULL,      -- what follows from it is confirmed
+    settled INTEGER NOT NULL,      -- its retries, bounces and results are confirmed
     recorded_at INTEGER NOT NULL   -- seconds since 1970
 );
 CREATE INDEX by_age ON entries (recorded_at);

@@ -119,7 +119,7 @@ class Broker(Protocol):
 
         Args:
             queue: The queue to scan.
-            to: The destination for replacements; defaults to *queue*.
+            destination: The queue for replacements; defaults to *queue*.
             delayed: Scan the delay queues of *queue* instead.
             limit: Maximum messages to examine.
             republish_headers: Headers for unselected messages that must be republished. RabbitMQ can hold a few hundred

@@ -85,7 +85,7 @@ def host(text: str) -> str:
         return str(plain_address(bare))
     except ValueError:
         if len(bare) > 253 or not _HOST_NAME.fullmatch(bare) or re.fullmatch("[0-9.]+", bare):
-            raise ValueError(f"{text!r} is not a host; expected a host name or an IP address") from None
+            raise ValueError(f"{text!r} is not a valid host; expected a hostname or an IP address") from None
         return bare.rstrip(".").lower()
 
 
@@ -108,7 +108,7 @@ def smtp_name(text: str) -> str:
             return f"[{tag}{found}]"
     elif len(text) <= 253 and _HOST_NAME.fullmatch(text) and not re.fullmatch("[0-9.]+", text):
         return text.rstrip(".").lower()
-    raise ValueError(f"{text!r} is not a host name; expected one like mail.example.com, or [192.0.2.1]")
+    raise ValueError(f"{text!r} is not a valid hostname; expected one like mail.example.com, or [192.0.2.1]")
 
 
 def nameservers(text: str) -> tuple[HostPort, ...]:

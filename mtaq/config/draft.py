@@ -17,7 +17,7 @@ class Draft:
 
     Attributes:
         settings: The settings built from the values that parsed.
-        entries: The assignment for each explicitly set ``key`` or ``key@port``.
+        assignments: The assignment for each explicitly set ``key`` or ``key@port``.
     """
 
     settings: Settings

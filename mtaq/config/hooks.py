@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlsplit
 
 from mtaq.config.values import choice, exact_seconds, split
 
-#: RFC 5321 §4.5.3.2.2: clients wait five minutes for the answer to MAIL, and likewise to RCPT.
+#: RFC 5321 §4.5.3.2.2: clients wait five minutes for the reply to MAIL, and as long for RCPT.
 LONGEST_TIMEOUT_S = 300
 
 SanitizeLevel = Literal["strict", "basic", "relaxed"]

@@ -97,7 +97,7 @@ def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: Fi
 
 
 def _unquoted(entry: Assignment, written: str, findings: Findings) -> Assignment:
-    """Strip the quotes from *entry*'s value, if any. *raw_value* is everything after the colon."""
+    """Strip the quotes from *assignment*'s value, if any. *raw_value* is everything after the colon."""
     quoted = _QUOTED.fullmatch(written)
     if quoted is None:
         if _may_be_cut(entry, written):

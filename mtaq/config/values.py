@@ -60,7 +60,9 @@ def exact_seconds(text: str) -> float:
     match = _DURATION.fullmatch(text)
     duration_s = float(match[1]) * _DURATION_UNITS[match[2] or ""] if match else -1.0
     if not 0 < duration_s <= _TEN_YEARS_S:
-        raise ValueError(f"{text!r} is not a duration; expected seconds above 0, or a number with m, h or d")
+        raise ValueError(
+            f"{text!r} is not a duration; expected a positive number of seconds, or one like 10m, 2h or 1d"
+        )
     return duration_s
 
 
@@ -71,7 +73,7 @@ def seconds(text: str) -> int:
     except ValueError:
         duration_s = 0.0
     if duration_s < 1 or duration_s != int(duration_s):
-        raise ValueError(f"{text!r} is not a duration; expected whole seconds from 1, or a number with m, h or d")
+        raise ValueError(f"{text!r} is not a duration; expected whole seconds (at least 1), or one like 10m, 2h or 1d")
     return int(duration_s)
 
 

@@ -24,8 +24,8 @@ class Cache(Generic[Key, Value]):
     """A mapping whose entries expire.
 
     Args:
-        size: The maximum number of entries.
-        size_bytes: The maximum total size of the entries.
+        max_entries: The maximum number of entries.
+        max_bytes: The maximum total size of the entries.
         clock: A monotonic clock, in seconds.
     """
 

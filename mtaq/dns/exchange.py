@@ -78,7 +78,7 @@ async def _by_datagram(
     wait_for_restart: bool,
     patience: Patience,
 ) -> dns.message.QueryMessage | None:
-    """Return the answer, or ``None`` when it was truncated."""
+    """Return the response, or ``None`` if it was truncated."""
     with _socket(socket.SOCK_DGRAM, server) as sock:
         sock.connect(server)  # the kernel now drops datagrams from other hosts
         await asyncio.get_running_loop().sock_sendall(sock, wire)

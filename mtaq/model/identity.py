@@ -26,7 +26,7 @@ def transaction_id(server_id: str, *, now: datetime, random: bytes) -> str:
     It encodes a 48-bit timestamp and 80 random bits in base32hex (RFC 4648 §7), so a server's IDs sort by time.
 
     Args:
-        server_id: At most ``MAX_SERVER_ID`` characters.
+        server_id: At most ``MAX_SERVER_ID_LENGTH`` characters.
         now: When the message was received.
         random: ``RANDOM_BYTES`` random bytes.
     """
@@ -50,6 +50,6 @@ def trace_parent(random: bytes, *, share: int = 0) -> str:
 
     Args:
         random: ``TRACE_RANDOM_BYTES`` random bytes.
-        share: How many of every 256 traces are sampled.
+        sample_threshold: How many of every 256 traces are sampled.
     """
     return f"00-{random[:16].hex()}-{random[16:].hex()}-{'01' if random[15] < share else '00'}"

@@ -34,9 +34,9 @@ from mtaq.model.spellings import plain_path, published_form
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import parse_time
 
-#: Longest ``idempotency-key``, in characters.
+#: Maximum length of ``idempotency-key``, in characters.
 MAX_IDEMPOTENCY_KEY: Final = 1000
-#: Longest user name and password for a smarthost, in characters.
+#: Maximum length of a smarthost username or password, in characters.
 MAX_CREDENTIAL: Final = 512
 #: Replaces passwords in results.
 _MASK: Final = "***"

@@ -199,7 +199,7 @@ class Scanned:
     Attributes:
         seen: Messages examined; some may be counted twice.
         moved: Messages republished elsewhere or deleted.
-        refused: Messages left in place because the destination rejected them.
+        rejected: Messages left in place because the destination rejected them.
     """
 
     seen: int = 0

@@ -42,7 +42,7 @@ def published_form(properties: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _object(readers: Mapping[str, _Reader]) -> _Reader:
-    """Return a reader that applies *readers* to an object's known keys and maps blank objects to ``None``."""
+    """Return a coercer that applies *coercers* to an object's known keys and maps blank objects to ``None``."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, Mapping):
@@ -211,7 +211,7 @@ def _values(value: Any) -> Any:
 
 
 def _fields(read_value: _Reader) -> _Reader:
-    """Return a reader for an object of headers that drops null values."""
+    """Return a coercer for an object of headers that drops null values."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, Mapping):

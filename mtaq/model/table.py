@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import chain
 from typing import IO, NamedTuple
 
-#: Longest line, in characters.
+#: Maximum line length, in characters.
 LONGEST_LINE = 5000
 
 _BLOCK_BYTES = 1 << 16
@@ -83,8 +83,8 @@ class Column(NamedTuple):
     Attributes:
         name: The canonical name, used in error messages.
         synonyms: Equivalent names.
-        weaker: Names used only if there is no better match: next to ``email``, ``address`` is a postal address.
-        resembling: Regular expression for ambiguous names, which are rejected.
+        fallback_names: Used only if there is no better match: next to ``email``, ``address`` is a postal address.
+        ambiguous_pattern: Regular expression for ambiguous names, which are rejected.
     """
 
     name: str
@@ -99,7 +99,7 @@ class Row(NamedTuple):
     Attributes:
         line: The 1-based line number.
         cells: One per requested column; empty if the file lacks it.
-        mistake: The parse error, or empty.
+        error: The parse error, or empty.
     """
 
     line: int
@@ -120,7 +120,7 @@ class Table:
     and lines above the header are skipped.
 
     Attributes:
-        notes: Warnings for the operator; complete after the last row.
+        warnings: Messages for the operator; complete after the last row.
     """
 
     def __init__(

@@ -112,11 +112,10 @@ class TcpStream(asyncio.Protocol):
             self._transport.write(data)
 
     async def drain(self) -> None:
-        """
-        Wait until less than 64 KB are unsent.
+        """Wait until the write buffer holds less than 64 KB.
 
         Raises:
-            OSError: The connection broke.
+            OSError: The connection was lost.
         """
         while self._writing_paused and self._lost is None:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -169,7 +168,7 @@ class TcpStream(asyncio.Protocol):
         transport.set_write_buffer_limits(high=WRITE_LIMIT)
 
     def abort(self) -> None:
-        """Close now, without waiting. Never fails; may be called twice."""
+        """Close immediately, without flushing. Idempotent; never raises."""
         if self._lost is None:
             self._lost = ConnectionAbortedError(errno.ECONNABORTED, "connection closed locally")
             self._wake_all()

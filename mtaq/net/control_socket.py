@@ -117,7 +117,7 @@ async def ask(path: Path, **question: Any) -> dict[str, Any]:
     try:
         answer = json.loads(line)
     except ValueError:
-        raise OSError(f"{path}: the answer is not JSON") from None
+        raise OSError(f"{path}: the response is not JSON") from None
     if not isinstance(answer, dict):
-        raise OSError(f"{path}: the answer is not an object")
+        raise OSError(f"{path}: the response is not a JSON object")
     return answer

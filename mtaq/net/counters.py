@@ -247,11 +247,11 @@ class TallyTable:
     """A running total for each key. Unlike the other tables, it survives a reboot.
 
     Args:
-        path: A file of its own in the data directory; created if missing.
+        path: A dedicated file in the data directory, created if missing.
         legacy_path: Where older releases kept the table. A new table starts with those counts.
 
     Raises:
-        OSError: It cannot be opened for writing, or there is no room for it.
+        OSError: The file is not writable, or the disk is full.
     """
 
     _COUNT = struct.Struct("<Q")

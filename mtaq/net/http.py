@@ -110,7 +110,7 @@ def _message(http: h11.Connection, method: str, parts: SplitResult, headers: Map
 
 
 def basic(user: str, password: str) -> str:
-    """Return the value of Authorization for Basic credentials, in UTF-8 (RFC 7617 §2.1)."""
+    """Return the ``Authorization`` header value for Basic credentials, encoded as UTF-8 (RFC 7617 §2.1)."""
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
 

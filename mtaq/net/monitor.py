@@ -28,7 +28,7 @@ class Monitor:
     """Serves *pages* on *host*:*port* until closed.
 
     Raises:
-        OSError: The port cannot be bound; says which one.
+        OSError: The port cannot be bound. The message names the address.
     """
 
     def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], WebPage]]) -> None:

@@ -60,8 +60,8 @@ class Slots:
     Args:
         path: A dedicated file in the run directory, created if missing.
         total: The limit for both directions, 1 to 1,000,000; the same in every process.
-        side: Inbound or outbound.
-        cap: The limit for this direction; ``None`` to allow the total.
+        direction: Inbound or outbound.
+        limit: The limit for this direction; ``None`` to allow the total.
 
     Raises:
         OSError: The file is not writable, or the disk is full.
@@ -111,7 +111,7 @@ class Slots:
 
         Args:
             client_ip: An IPv6 /64 is one client; IPv4-mapped IPv6 counts as IPv4.
-            cap: The client's limit across all processes.
+            limit: The client's limit across all processes.
 
         Returns:
             False if the client is at its limit. The slot is then still held, but unassigned.
@@ -151,7 +151,7 @@ class Slots:
         return self._count(_note_of(counter))
 
     def in_use(self, side: Side | None = None) -> int:
-        """Return the number of slots in use across all processes. A *side* is tracked only if it has its own limit."""
+        """Count the slots in use across all processes. A *direction* is tracked only if it has its own limit."""
         base = _TOTAL if side is None else _SIDES[side]
         row = _Row(self._file, self._seats, base, (self._clients_end - _CLIENTS) // _CLIENT_BYTES)
         marks = row.marks()

@@ -91,8 +91,8 @@ async def exchange(
     """Send *datagram* over UDP, retransmitting until a valid response arrives.
 
     Args:
-        is_answer: Validates a response. Other datagrams are dropped, since they may be spoofed.
-        again_after_s: The retransmission interval.
+        is_response: Validates a response. Other datagrams are dropped, since they may be spoofed.
+        retransmit_s: The retransmission interval.
 
     Raises:
         OSError: The port is closed, or the timeout expired.

@@ -43,7 +43,7 @@ def client_context(*, verified: bool, authorities: Path | None = None) -> ssl.SS
         else:
             context.load_verify_locations(authorities)
     except OSError as error:
-        raise ConfigError(f"cannot read the certificate authorities in {authorities}: {_words(error)}") from error
+        raise ConfigError(f"cannot load the CA certificates in {authorities}: {_words(error)}") from error
     return context
 
 
@@ -80,7 +80,7 @@ def server_context(
         # Python's default list omits ciphers that old mail servers need, which would make them fall back to plaintext.
         context.set_ciphers("DEFAULT" if ciphers is None else ciphers)
     except ssl.SSLError as error:
-        raise ConfigError(f"no cipher is selected by {ciphers!r}") from error
+        raise ConfigError(f"the cipher string {ciphers!r} selects no ciphers") from error
     if client_authorities is not None:
         try:
             context.load_verify_locations(client_authorities)
@@ -91,7 +91,7 @@ def server_context(
 
 
 def tls_facts(session: ssl.SSLObject) -> TlsFacts:
-    """Return version and cipher of an established TLS *session*."""
+    """Return the version and cipher of an established TLS *session*."""
     cipher = session.cipher()
     from mtaq.model.message import TlsFacts  # slow import that `mtaq send` does not need
 

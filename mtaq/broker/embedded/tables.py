@@ -23,9 +23,9 @@ CREATE TABLE messages (
     queue INTEGER NOT NULL,
     priority INTEGER NOT NULL,
     size_bytes INTEGER NOT NULL,
-    due_at REAL,                           -- by the queue's clock; NULL: at once
-    owner INTEGER,                         -- process that was handed it; NULL: nobody
-    redelivered INTEGER NOT NULL DEFAULT 0 -- it was handed out and came back
+    due_at REAL,                           -- by the queue's clock; NULL if ready
+    owner INTEGER,                         -- the consuming process; NULL if unconsumed
+    redelivered INTEGER NOT NULL DEFAULT 0 -- 1 once it has been requeued
 );
 CREATE INDEX ready ON messages (queue, priority DESC, id) WHERE owner IS NULL AND due_at IS NULL;
 CREATE INDEX due ON messages (due_at) WHERE due_at IS NOT NULL;
@@ -203,7 +203,7 @@ def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_b
 
 
 def move(connection: sqlite3.Connection, changes: Iterable[Change], to: int, *, delayed: bool) -> int:
-    """Move messages that are still waiting to queue *to* and make them ready; return the number moved."""
+    """Move messages that are still unconsumed to another queue and make them ready; return the number moved."""
     moved = 0
     for change in changes:
         if not connection.execute(_MOVE_LYING if delayed else _MOVE_READY, (to, change.priority, change.id)).rowcount:

@@ -75,7 +75,7 @@ class Properties(NamedTuple):
         size_bytes: The body size.
         table: The undecoded headers table; empty if absent.
         amqp_priority: The AMQP ``priority``; 0 if absent.
-        time_s: The Unix time of publishing; 0 if absent.
+        timestamp: The Unix time of publishing; 0 if absent.
         payload: The raw content header.
     """
 
@@ -130,7 +130,7 @@ def content_header(
 
     Args:
         size_bytes: The body size after compression.
-        time_s: Unix time.
+        timestamp: Unix time.
         encoding: The ``content_encoding``.
         amqp_priority: Overrides the message's priority, which then moves to a header. 0 is omitted, because RabbitMQ
             4.3 ranks it below no priority.
@@ -182,12 +182,12 @@ def requeue_frame(channel: int, delivery_tag: int) -> bytes:
 
 
 def read_confirm(payload: bytes) -> tuple[int, bool]:
-    """Return tag and ``multiple`` of a ``basic.ack`` or ``basic.nack``."""
+    """Return the delivery tag and ``multiple`` flag of a ``basic.ack`` or ``basic.nack``."""
     return _LONGLONG.unpack_from(payload, 4)[0], bool(payload[12] & _MULTIPLE)
 
 
 def read_deliver(payload: bytes) -> tuple[int, bool]:
-    """Return delivery tag and ``redelivered`` of a ``basic.deliver``."""
+    """Return the delivery tag and ``redelivered`` flag of a ``basic.deliver``."""
     at = 5 + payload[4]  # skip the consumer tag
     return _LONGLONG.unpack_from(payload, at)[0], bool(payload[at + 8] & 1)
 

@@ -59,7 +59,7 @@ def rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
 
 
 def rung_name(queue: str, number: int) -> str:
-    """Return the name that queue and exchange of rung *number* share."""
+    """Return the name shared by the queue and the exchange of rung *number*."""
     return f"{queue}.delay.{number}"
 
 
@@ -88,11 +88,11 @@ def leaves_at(rung: int, key: str, sent_at_s: float, unit_s: float = 1.0) -> tup
 
     Args:
         rung: The rung number.
-        key: The message's routing key.
+        routing_key: The message's routing key.
         sent_at_s: When it was published, on any clock.
 
     Returns:
-        When it leaves this rung and when it reaches the target, or ``None`` if *key* is not a delay key.
+        When it leaves this rung and when it reaches the target, or ``None`` if *routing_key* is not a delay key.
     """
     key = key.removesuffix(_URGENT) + "0" if key.endswith(_URGENT) else key
     bits = key.replace(".", "")

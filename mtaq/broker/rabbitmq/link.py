@@ -124,7 +124,7 @@ class Link:
 
     async def wait_until_up(self) -> None:
         """Wait indefinitely for a connection."""
-        while not self.is_up:  # noqa: ASYNC110  # the library's own event is still set when the connection has just gone
+        while not self.is_up:  # noqa: ASYNC110  # aio_pika's event stays set briefly after a disconnect
             await asyncio.sleep(_LOOK_S)
 
     async def channel(self, *, confirms: bool) -> Channel:

@@ -54,7 +54,7 @@ class Publisher:
     """Publishes all of a process's messages.
 
     Attributes:
-        answered_at: Event loop time of the last confirm or nack.
+        last_confirm_at: Event loop time of the last confirm or nack.
     """
 
     def __init__(self, link: Link, topology: Topology, options: BrokerOptions, *, unit_s: float) -> None:
@@ -193,7 +193,7 @@ class Publisher:
 
 
 async def _by(deadline: float, work: Awaitable[T]) -> T:
-    """Await *work* until *deadline*. Used for rare waits; confirms share a single timer."""
+    """Await *awaitable* until *deadline*. Used for rare waits; confirms share a single timer."""
     async with asyncio.timeout_at(deadline):
         return await work
 
@@ -218,10 +218,10 @@ class _Lane:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
-        """Return the lane's load, in whole windows.
+        """Return the channel's load, in whole windows.
 
-        All lanes with spare capacity return 0, so one fills before the next is used. A busy channel gets more confirms
-        per frame.
+        All channels with spare capacity return 0, so one fills before the next is used. A busy channel gets more
+        confirms per frame.
         """
         return 0 if self._sending < self._window else 1 + len(self._waiting) // self._window
 

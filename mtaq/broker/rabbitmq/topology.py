@@ -155,7 +155,7 @@ class Topology:
     """Declares and inspects the topology on a broker.
 
     Attributes:
-        times_declared: The number of successful ``declare`` calls.
+        declare_count: The number of successful ``declare`` calls.
     """
 
     def __init__(self, link: Link, options: BrokerOptions, *, unit_s: float) -> None:

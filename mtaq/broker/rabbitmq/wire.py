@@ -2,7 +2,7 @@
 """A protocol shim that intercepts message frames before they reach ``aiormq``.
 
 ``aiormq`` spends two task switches and several allocations per frame, which would dominate the cost of a message. It
-still handles connections, channels, heartbeats and RPCs, while message frames go to a per-channel handler (a *tap*).
+still handles connections, channels, heartbeats and RPCs, while message frames go to a per-channel handler.
 Everything else is forwarded unchanged.
 """
 
@@ -41,7 +41,7 @@ class Wire(asyncio.Protocol):
 
     Attributes:
         is_blocked: Whether RabbitMQ has sent ``connection.blocked``.
-        reason: RabbitMQ's reason for blocking.
+        blocked_reason: RabbitMQ's reason for blocking.
     """
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
@@ -59,7 +59,7 @@ class Wire(asyncio.Protocol):
         transport.set_protocol(self)
 
     def tap(self, channel: int, tap: Tap) -> None:
-        """Offer the frames of *channel* to *tap* until the channel closes."""
+        """Offer the frames of *channel* to *handler* until the channel closes."""
         self._taps[channel] = tap
 
     def of(self, channel: Channel) -> ChannelWire:
