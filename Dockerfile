@@ -19,7 +19,7 @@ RUN HATCH_BUILD_HOOKS_ENABLE=$COMPILE /build/bin/pip wheel \
 
 FROM python:3.12-slim
 LABEL org.opencontainers.image.title="mtaq" \
-      org.opencontainers.image.description="The open mail relay whose queues are RabbitMQ queues" \
+      org.opencontainers.image.description="An open-source mail relay that uses RabbitMQ for its queues" \
       org.opencontainers.image.licenses="Apache-2.0"
 # The directories are writable by group 0, so that the image also runs under an arbitrary uid, as on OpenShift.
 RUN groupadd --gid 10001 mtaq \
@@ -31,7 +31,7 @@ COPY scripts/inbox_to_outbox.py scripts/inbox_to_maildir.py /usr/local/share/mta
 ENV PATH=/opt/mtaq/bin:$PATH
 USER 10001:10001
 VOLUME /var/lib/mtaq
-# Above 1024, so that it needs no capability under any container engine; publish it as 25.
+# An unprivileged port, so that no container engine needs an extra capability. Publish it as 25.
 EXPOSE 2525
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=6s --start-period=60s --retries=3 CMD ["mtaq", "health"]

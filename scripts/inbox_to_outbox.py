@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The same as ``python -m mtaq.examples.inbox_to_outbox``, where the program is."""
+"""Run ``mtaq.examples.inbox_to_outbox``, which contains the source code."""
 
 from mtaq.examples.inbox_to_outbox import main
 

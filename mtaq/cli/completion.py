@@ -79,7 +79,7 @@ def _quoted(text: str) -> str:
 
 
 _BASH = """\
-# Completion for bash: source this file, or put it into /etc/bash_completion.d/.
+# Completion for bash: source this file, or put it in /etc/bash_completion.d/.
 
 _mtaq_words() {
     case $1 in
@@ -110,7 +110,7 @@ complete -o default -F _mtaq mtaq
 
 _ZSH = """\
 #compdef mtaq
-# Completion for zsh: put this file as _mtaq into a folder of $fpath, or source it behind compinit.
+# Completion for zsh: put this file as _mtaq into a directory in $fpath, or source it after compinit.
 
 _mtaq_words() {
     case $1 in

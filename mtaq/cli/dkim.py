@@ -28,7 +28,7 @@ def add_verbs(verbs: Subparsers[argparse.ArgumentParser], kind: Kind) -> None:
         ("record", _say_record, "print the DNS record for a key; exit status 1 if the key is not found"),
         ("reveal", _say_key, "print a private key; exit status 1 if it is not found"),
     ):
-        asking = add_verb(verbs, name, partial(_ask, kind=kind, say=say), words)
+        asking = add_verb(verbs, name, partial(_ask, kind, say), words)
         asking.add_argument("id", metavar="ID", help="the key ID, as shown by `mtaq dkim list`")
 
 
@@ -42,7 +42,7 @@ def _generate(args: argparse.Namespace, kind: Kind) -> int:
     return exits.OK
 
 
-def _ask(args: argparse.Namespace, kind: Kind, say: Callable[..., None]) -> int:
+def _ask(kind: Kind, say: Callable[..., None], args: argparse.Namespace) -> int:
     key = found(args, kind)
     if key is None:
         return exits.FAILURE

@@ -40,7 +40,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         "--cause", dest="causes", action="append", choices=CAUSES, default=[],
         help="only messages delayed for this reason; may be repeated; default: all except scheduled",
     )  # fmt: skip
-    parser.add_argument("--all", action="store_true", help="everything")
+    parser.add_argument("--all", action="store_true", help="retry all deferred messages")
 
 
 def _flush(args: argparse.Namespace) -> int:

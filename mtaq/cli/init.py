@@ -153,7 +153,7 @@ def _program() -> Path:
 def _configuration(*, script: bool) -> str:
     text = _shared("first.conf")
     if script:
-        text = re.sub(r"# Received mail is delivered at once.*\nrabbitmq-inbox: outbox\n\n", "", text)
+        text = re.sub(r"# Received mail is delivered immediately.*\nrabbitmq-inbox: outbox\n\n", "", text)
     return text
 
 

@@ -26,7 +26,7 @@ _CONNECT_RETRY_S = 0.1
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add the commands."""
+    """Register the ``reload``, ``health`` and ``status`` commands."""
     for name, function in (("reload", _reload), ("health", _health), ("status", _status)):
         parser = subparsers.add_parser(name, help=VERBS[name].words, description=VERBS[name].words)
         add_settings_arguments(parser)

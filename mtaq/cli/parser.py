@@ -40,7 +40,7 @@ def verb_first(arguments: Sequence[str]) -> list[str]:
 _OWN = ("--", "--help", "--version")
 
 
-class _Verbs(argparse._SubParsersAction):  # type: ignore[type-arg]  # not generic when it runs
+class _Verbs(argparse._SubParsersAction):  # type: ignore[type-arg]  # not generic at runtime
     """A subparsers action that also accepts ``COMMAND_ALIASES``."""
 
     def meant(self, word: str) -> str:

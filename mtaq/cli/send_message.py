@@ -37,7 +37,7 @@ _SEPARATOR = re.compile(rb">*From [^\n]*\b(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)\b[^\n]
 _ADDRESS_FIELD = re.compile(
     rb"(?im)^((?:resent-)?(?:from|sender|reply-to|to|cc|bcc)[ \t]*:)([^\n]*+(?:\n[ \t][^\n]*+)*+)"
 )
-#: A name without a domain, in angle brackets or not; encoded-words begin with an equals sign.
+#: An unqualified local part, optionally in angle brackets. A leading equals sign marks an encoded-word instead.
 _LONE_NAME = re.compile(r"(<?\s*)([^\s@<>\"=][^\s@<>\"]*)(\s*>?)")
 _is_phrase = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~ -]*").fullmatch
 

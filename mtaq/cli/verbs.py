@@ -69,7 +69,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
             "mtaq.cli.render", "render a templated message as an .eml file without sending it"
         ),
         "sink": Verb(
-            "mtaq.sink.main", "a mail host for tests: takes every message, keeps it or not, misbehaves on request"
+            "mtaq.sink.main", "run a test SMTP server that accepts all mail and can simulate failures"
         ),
         "check-auth": Verb(
             "mtaq.cli.check_auth",

@@ -1,1 +1,1 @@
-"""``mtaq sink``: a mail host for trials and tests. Stands outside of the program that it tests."""
+"""``mtaq sink``: a test SMTP server with fault injection. The relay itself does not use this package."""

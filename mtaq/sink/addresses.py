@@ -1,6 +1,6 @@
-"""Addresses that the sink listens on, as its options and scripts spell them: one, or several in a row.
+"""Parse the sink's listening addresses and address ranges, as written in options and scripts.
 
-Pure. What has another form raises ``ValueError`` with what is expected.
+Invalid input raises ``ValueError`` with a message for the user.
 """
 
 from __future__ import annotations
@@ -16,29 +16,28 @@ _port = integer(0, 65_535)
 
 
 class Place(NamedTuple):
-    """Where a sink listens."""
+    """An IP address and port that the sink listens on."""
 
     ip: str
     port: int
 
 
 def parse_places(text: str) -> list[Place]:
-    """
-    Read ``127.0.0.1:2526``, ``[::1]:2526`` or ``127.0.0.2-9:2526``.
+    """Parse ``127.0.0.1:2526``, ``[::1]:2526`` or the range ``127.0.0.2-9:2526``.
 
     Raises:
-        ValueError: It is none of them.
+        ValueError: *text* has none of these formats.
     """
     ips, _, port = text.rpartition(":")
     try:
         first, last = _range(ips)
         return [Place(str(first + number), _port(port)) for number in range(int(last) - int(first) + 1)]
     except ValueError as error:
-        raise ValueError(f"{text!r}: {FORM} is expected") from error
+        raise ValueError(f"{text!r}: expected {FORM}") from error
 
 
 class Places(NamedTuple):
-    """Which of them are meant: from address to address, at a port or at any (``None``)."""
+    """An inclusive range of IP addresses, with a port or ``None`` for any port."""
 
     first: ipaddress.IPv4Address | ipaddress.IPv6Address
     last: ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -52,34 +51,33 @@ class Places(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Places:
-        """
-        Read what ``parse_places`` reads, with or without a port.
+        """Parse an IP address or range, with an optional port.
 
         Raises:
-            ValueError: It is neither.
+            ValueError: *text* is invalid.
         """
         try:
             if "-" not in text:
                 ip = ipaddress.ip_address(text.strip("[]"))
                 return cls(ip, ip, None)
         except ValueError:
-            pass  # then there is a port
+            pass  # the address may include a port
         ips, colon, port = text.rpartition(":")
         try:
             return cls(*_range(ips if colon else text), _port(port) if colon else None)
         except ValueError as error:
-            raise ValueError(f"{text!r}: IP, IP:PORT or 127.0.0.2-9 is expected") from error
+            raise ValueError(f"{text!r}: expected IP, IP:PORT or 127.0.0.2-9") from error
 
 
 def _range(
     text: str,
 ) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    """The last octet of an IPv4 address may be two, the ends of a row."""
+    """Return the first and last address. The last octet of an IPv4 address may be a range, as in ``127.0.0.2-9``."""
     front, dash, end = text.partition("-")
     first = ipaddress.ip_address(front.removeprefix("[").removesuffix("]"))
     if not dash:
         return first, first
     last = ipaddress.IPv4Address(f"{front.rpartition('.')[0]}.{end}")
     if last < ipaddress.IPv4Address(front):
-        raise ValueError("the end is before the beginning")
+        raise ValueError("the range ends before it starts")
     return first, last

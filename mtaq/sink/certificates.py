@@ -1,7 +1,7 @@
-"""The certificates of the sink: good ones and bad ones, made when it starts, and the contexts that use them.
+"""Generate valid and deliberately invalid TLS certificates for the sink at startup.
 
-Their authority lives as long as the process; its certificate can be written to a file for clients to trust. A file that
-cannot be read, or holds no certificate, is a ``ConfigError``.
+The issuing CA exists only for the lifetime of the process. Its certificate can be written to a file for clients to
+trust.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 
 
 class Authority:
-    """Signs the sink's certificates."""
+    """The temporary CA that signs the sink's certificates."""
 
     def __init__(self, now: datetime | None = None) -> None:
         self._now = now or datetime.now(UTC)
@@ -39,16 +39,15 @@ class Authority:
         )
 
     def write(self, path: Path) -> None:
-        """
-        Write the authority's certificate.
+        """Write the CA certificate to *path* in PEM format.
 
         Raises:
-            OSError: It cannot be written.
+            OSError: The file cannot be written.
         """
         path.write_bytes(self._certificate.public_bytes(Encoding.PEM))
 
     def issue(self, kind: str, hostname: str) -> bytes:
-        """Return a certificate with its key, in PEM: one of ``profile.CERTIFICATES``."""
+        """Return a PEM certificate and its private key. *kind* is a key of ``profile.CERTIFICATES``."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = WRONG_NAME if kind == "wrong-name" else hostname
         issuer, signer = (_name(name), key) if kind == "self-signed" else (self._name, self._key)
@@ -63,18 +62,17 @@ class Authority:
 
 
 def context_of(profile: Profile, authority: Authority) -> ssl.SSLContext | None:
-    """
-    Return what *profile* wants of TLS; ``None`` for no TLS.
+    """Build the TLS context for *profile*, or return ``None`` if TLS is disabled.
 
     Raises:
-        ConfigError: Its files hold no certificate with its key.
+        ConfigError: The certificate or key file is unreadable or invalid.
     """
     if profile.certificate is None:
         return None
     if isinstance(profile.certificate, Path):
         context = server_context(profile.certificate, profile.key, floor=profile.tls_min)
     else:
-        with tempfile.NamedTemporaryFile(suffix=".pem") as file:  # the library reads certificates from files only
+        with tempfile.NamedTemporaryFile(suffix=".pem") as file:  # the ssl module loads certificates only from files
             file.write(authority.issue(profile.certificate, profile.hostname))
             file.flush()
             context = server_context(Path(file.name), floor=profile.tls_min)

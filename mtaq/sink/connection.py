@@ -1,7 +1,7 @@
-"""One connection to a sink that behaves: carries a ``ServerSession`` and says yes to everything.
+"""The sink's fast path: a connection that accepts every command and message.
 
-Everything happens in the callbacks of the loop, so that a message costs little more than its bytes; a sink that offers
-TLS or is to misbehave uses ``scripted``. A client that breaks the rules ends its own session, nothing else.
+It runs entirely in event loop callbacks to keep the cost per message low. A sink with TLS or faults uses ``scripted``
+instead. A protocol error ends only the offending session.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from mtaq.smtp.server_session import ServerSession
 
 
 class SinkConnection(asyncio.Protocol):
-    """One connection, from its greeting to its end."""
+    """Drives a ``ServerSession`` for one connection."""
 
     def __init__(self, sink: SinkHost) -> None:
         self._sink = sink
         self._session = ServerSession(sink.options)
         self._transport: asyncio.Transport | None = None
-        self._ends: Ends | None = None  # only once somebody wants to know
+        self._ends: Ends | None = None  # created on first use
         self._messages = 0
         self._idle: asyncio.TimerHandle | None = None
 
     def shut_down(self) -> None:
-        """Say that the server goes away, and close."""
+        """Send a 421 shutdown reply and close the connection."""
         self._session.refuse(codes.SHUTTING_DOWN)
         self._flush()
 
-    # Called by the loop
+    # Protocol callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greet."""
+        """Send the greeting."""
         self._transport = cast(asyncio.Transport, transport)
         self._sink.connections.add(self.shut_down)
         self._watch()
@@ -44,19 +44,19 @@ class SinkConnection(asyncio.Protocol):
         self._pump()
 
     def data_received(self, data: bytes) -> None:
-        """Work through what came."""
+        """Process the received data."""
         self._watch()
         self._session.receive_data(data)
         self._pump()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the session."""
+        """Unregister the connection and cancel its idle timer."""
         self._transport = None
         self._sink.connections.discard(self.shut_down)
         if self._idle is not None:
             self._idle.cancel()
 
-    # The session
+    # Session handling.
 
     def _pump(self) -> None:
         session = self._session
@@ -77,7 +77,7 @@ class SinkConnection(asyncio.Protocol):
         elif isinstance(event, Rcpt):
             self._session.answer(codes.RECIPIENT_OK)
         else:
-            assert isinstance(event, MessageComplete), "neither TLS nor a login is offered"
+            assert isinstance(event, MessageComplete), "neither TLS nor AUTH is offered"
             self._session.answer(self._sink.take(self._ends_now, event))
 
     def _ends_now(self) -> Ends:
@@ -98,7 +98,7 @@ class SinkConnection(asyncio.Protocol):
             self._transport.close()
 
     def _watch(self) -> None:
-        """Close a session that is silent for too long."""
+        """Restart the idle timer, but only once half of it has elapsed, to keep the cost per read low."""
         if (
             self._idle is None
             or self._idle.when() < asyncio.get_running_loop().time() + self._sink.options.timeout_s / 2

@@ -1,6 +1,6 @@
-"""SMTP extensions switched off: what EHLO then announces, and which commands then are errors.
+"""Disable SMTP extensions: hide them in the EHLO reply and reject their commands and parameters.
 
-Pure; works on the wire's octets, because the session behind it knows all extensions all the time.
+This works on the raw bytes, because ``ServerSession`` always supports every extension.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from mtaq.model.reply import Reply, reply
 from mtaq.smtp import codes
 from mtaq.smtp.dsn import decode_xtext
 
-#: Each with the parameters of MAIL and RCPT, or the commands, that go with it.
+#: The commands, or MAIL and RCPT parameters, that belong to each extension.
 EXTENSIONS: dict[str, tuple[bytes, ...]] = {
     "EHLO": (b"EHLO",),
     "PIPELINING": (),
@@ -32,7 +32,7 @@ _find_auth = re.compile(rb"(?i: AUTH)=(\S+)").search
 
 
 def announced(ehlo_reply: bytes, without: frozenset[str]) -> bytes:
-    """Return a positive reply to EHLO without the keywords of *without*."""
+    """Remove the *disabled* extensions from a positive EHLO reply."""
     if not without:
         return ehlo_reply
     gone = _gone(without)
@@ -43,7 +43,7 @@ def announced(ehlo_reply: bytes, without: frozenset[str]) -> bytes:
 
 
 def objection(line: bytes, without: frozenset[str]) -> Reply | None:
-    """Return what a host that does not know *without* answers to the command *line*; ``None`` when it would take it."""
+    """Return the error reply if the command *line* uses a *disabled* extension, otherwise ``None``."""
     if not without:
         return None
     verb = line[:8].split(b" ", 1)[0].strip().upper()
@@ -54,7 +54,7 @@ def objection(line: bytes, without: frozenset[str]) -> Reply | None:
 
 
 def _gone(without: frozenset[str]) -> frozenset[str]:
-    return without | {"BINARYMIME"} if "CHUNKING" in without else without  # RFC 3030 §3: it needs BDAT
+    return without | {"BINARYMIME"} if "CHUNKING" in without else without  # RFC 3030 §3: BINARYMIME requires BDAT
 
 
 def _parameters(line: bytes) -> list[bytes]:
@@ -71,7 +71,7 @@ def _names(parameter: bytes) -> str:
 
 
 def submitter(line: bytes) -> str | None:
-    """Return what AUTH= of the MAIL command *line* says (RFC 4954 §5), ``<>`` included; ``None`` without it."""
+    """Return the AUTH= parameter of a MAIL command (RFC 4954 §5), which may be ``<>``, or ``None`` if absent."""
     match = _find_auth(line)
     if match is None:
         return None

@@ -1,7 +1,7 @@
-"""How the sink misbehaves: at which stage of a session, towards whom, how, and how often.
+"""Fault injection rules: which faults occur, at which stage, for which clients, and how often.
 
-Decides only; carrying a fault out is ``scripted``'s. Nothing is left to chance unless that is asked for: with 25
-per cent every fourth occasion misbehaves, so that a test that counts gets the same figures each time.
+This module only selects faults; ``scripted`` performs them. Selection is deterministic unless a seed is given: at 25%,
+exactly every fourth match fails, so tests get the same counts on every run.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from typing import NamedTuple
 from mtaq.model.reply import Reply
 from mtaq.sink.addresses import Place
 
-#: Where a session can fail, in its order. ``ehlo`` is EHLO and HELO, ``handshake`` that of TLS, ``content`` the
-#: middle of it, ``message`` its end, ``idle`` the time behind a transaction.
+#: The stages at which a session can fail, in order. ``ehlo`` includes HELO, ``handshake`` is the TLS handshake,
+#: ``content`` is during the message data, ``message`` is after it, and ``idle`` is the time between transactions.
 STAGES = (
     "connect", "ehlo", "starttls", "handshake", "auth", "mail", "rcpt", "data", "content", "message", "idle",
     "rset", "noop", "quit",
 )  # fmt: skip
-#: What is no SMTP: its name in scripts, and what it is.
+#: Invalid SMTP output, by script keyword.
 GARBAGE = {
-    "noise": "octets of every value",
+    "noise": "bytes of every value",
     "nul": "a line of NULs",
     "lines": "a reply of 10,000 lines",
-    "endless": "a reply whose lines never end",
-    "line": "a reply whose one line never ends",
-    "plaintext": "a reply in clear, also where TLS is expected",
+    "endless": "a multiline reply that never ends",
+    "line": "a reply line that never ends",
+    "plaintext": "a plaintext reply, even where TLS is expected",
 }
 
 _match_reply = re.compile(r"([2-5][0-9]{2})(?: +([245]\.[0-9]{1,3}\.[0-9]{1,3}))?(?: +(.*))?").fullmatch
@@ -38,19 +38,19 @@ _match_reply = re.compile(r"([2-5][0-9]{2})(?: +([245]\.[0-9]{1,3}\.[0-9]{1,3}))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """What happens instead of the right answer.
+    """What the sink does instead of replying normally.
 
     Attributes:
-        reply: Given in its place; ``None`` for the right one. ``{ip}`` and ``{to}`` in it stand for the client's
-            address and the last recipient.
-        act: ``drop``, ``reset``, ``stall``, one of ``GARBAGE``, or empty.
-        delay_s: Wait so long before.
-        pace_s: Between two octets of the answer.
-        close: Close the connection behind the answer.
-        unasked: Say two more replies behind it.
-        keep: Keep the message, whatever is answered.
-        after_bytes: Of content, before it happens.
-        bytes_per_s: Read content no faster; 0 for as fast as it comes.
+        reply: The reply to send; ``None`` for the normal one. ``{ip}`` and ``{to}`` are replaced with the client's IP
+            and the last recipient.
+        act: ``drop``, ``reset``, ``stall``, a key of ``GARBAGE``, or empty.
+        delay_s: The delay before the reply or action.
+        pace_s: The delay between the bytes of the reply.
+        close: Whether to close the connection after the reply.
+        unasked: Whether to send two unsolicited replies after the reply.
+        keep: Whether to store the message regardless of the reply.
+        after_bytes: How much message data to read before the fault occurs.
+        bytes_per_s: The maximum rate at which message data is read; 0 for unlimited.
     """
 
     reply: Reply | None = None
@@ -65,7 +65,7 @@ class Fault:
 
 
 class Span(NamedTuple):
-    """Occasions, counted from 1: the first and the last that are meant; ``None`` for no end."""
+    """An inclusive range of connection or message numbers, counted from 1. *last* is ``None`` if open-ended."""
 
     first: int
     last: int | None
@@ -76,17 +76,17 @@ class Span(NamedTuple):
 
 @dataclass(slots=True)
 class Scene:
-    """Where a session is: what conditions are about.
+    """The session state that rule conditions are tested against.
 
     Attributes:
-        place: Our address.
-        client_ip: The peer's.
-        connection: Which connection to ``place`` this is, from 1.
-        message: Which transaction on it, from 1; 0 before the first MAIL.
-        helo: The client's name.
-        secure: TLS is on.
-        sender: The reverse-path of the open transaction, or of the MAIL that is being judged.
-        recipients: Forward-paths so far, the one that is being judged included.
+        address: The local address of the connection.
+        client_ip: The client's IP address.
+        connection: The number of this connection to *address*, from 1.
+        message: The number of the transaction on this connection, from 1; 0 before the first MAIL.
+        helo: The client's EHLO name.
+        secure: Whether TLS is active.
+        sender: The envelope sender of the open transaction, or of the MAIL command being handled.
+        recipients: The recipients so far, including that of the RCPT command being handled.
     """
 
     place: Place
@@ -104,11 +104,11 @@ Condition = Callable[[Scene], bool]
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """A fault, and when it happens.
+    """A fault and the conditions under which it occurs.
 
     Attributes:
-        conditions: All of them must hold.
-        percent: Of the occasions on which they do; ``None`` for the sink's own figure.
+        conditions: All of these must match.
+        percent: The percentage of matches that trigger the fault; ``None`` uses ``--percent``.
     """
 
     stage: str
@@ -118,11 +118,11 @@ class Rule:
 
 
 class Faults:
-    """The faults of a sink. The first rule that applies, and whose turn it is, counts.
+    """Selects faults. The first rule that matches and is due according to its percentage applies.
 
     Args:
-        percent: Of how many occasions, for rules that do not say; each rule counts for itself.
-        seed: Of a generator of random numbers; ``None`` leaves nothing to chance.
+        percent: The default percentage for rules that have none. Each rule is counted separately.
+        seed: The random seed; ``None`` spreads the faults evenly instead.
     """
 
     def __init__(self, rules: Iterable[Rule] = (), percent: float = 100.0, seed: int | None = None) -> None:
@@ -135,11 +135,11 @@ class Faults:
         return bool(self._rules)
 
     def has(self, *stages: str) -> bool:
-        """Is there a rule for one of *stages*?"""
+        """Return whether there is a rule for any of *stages*."""
         return any(stage in self._rules for stage in stages)
 
     def next(self, stage: str, scene: Scene) -> Fault | None:
-        """Return what goes wrong on this occasion of *stage*."""
+        """Return the fault for this occurrence of *stage*, or ``None``."""
         for counted in self._rules.get(stage, ()):
             if all(condition(scene) for condition in counted.rule.conditions) and counted.is_due(self._rng):
                 return counted.rule.fault
@@ -166,7 +166,7 @@ class _Counted:
 
 
 def matches(pattern: str) -> Callable[[str], bool]:
-    """Return a test for addresses: shell patterns, in any case; without an @ they are about the domain."""
+    """Return a case-insensitive predicate for a shell-style *pattern*. Without ``@`` it matches the domain."""
     match = re.compile(fnmatch.translate(pattern.lower())).match
     if "@" in pattern or pattern == "<>":
         return lambda address: match(address.lower() or "<>") is not None
@@ -177,30 +177,28 @@ def matches(pattern: str) -> Callable[[str], bool]:
 
 
 def parse_reply(text: str) -> Reply:
-    """
-    Read a reply: its code, perhaps an enhanced status code, and its text, lines separated by ``|``.
+    """Parse a reply code, an optional enhanced status code, and text whose lines are separated by ``|``.
 
     Raises:
-        ValueError: It does not begin with a code.
+        ValueError: *text* does not start with a reply code.
     """
     match = _match_reply(text)
     if match is None:
-        raise ValueError(f"{text!r}: a reply code of three digits is expected, and then its text")
+        raise ValueError(f"{text!r}: expected a three-digit reply code followed by its text")
     lines = tuple(line.strip() for line in (match[3] or "as asked").split("|"))
     return Reply(int(match[1]), match[2], lines)
 
 
 def parse_seconds(text: str) -> float:
-    """
-    Read a time.
+    """Parse a duration in seconds.
 
     Raises:
-        ValueError: It is no number, negative, or longer than a day.
+        ValueError: *text* is not a number, is negative, or exceeds one day.
     """
     try:
         seconds = float(text)
     except ValueError:
         seconds = -1.0
     if not 0.0 <= seconds <= 86_400.0:
-        raise ValueError(f"{text!r}: seconds are expected")
+        raise ValueError(f"{text!r}: expected a number of seconds")
     return seconds

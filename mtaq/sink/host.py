@@ -1,4 +1,4 @@
-"""What one address of the sink is: its profile, its faults, its limits, and the connections that share them."""
+"""The state that all connections to one sink address share: profile, faults and limits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TOO_FAST = reply(451, "4.7.1", "too many messages in a minute from your address"
 
 
 class ClientLimits:
-    """What one address counts: connections so far (``accepted``), and those that are open, by client (``open``)."""
+    """Enforces the limits of one address. ``accepted`` counts all connections, and ``open`` open ones by client."""
 
     def __init__(self, profile: Profile) -> None:
         self.accepted = 0
@@ -35,25 +35,24 @@ class ClientLimits:
         self._begun: defaultdict[str, deque[float]] = defaultdict(deque)
 
     def opened(self, client_ip: str) -> Reply | None:
-        """Count a connection, for which ``closed`` must be called; return its refusal if there is one too many."""
+        """Count a new connection and return a rejection if it exceeds the limit. Always call ``on_disconnect`` too."""
         self.accepted += 1
         self.open[client_ip] += 1
         most = self._profile.connections
         return TOO_MANY_CONNECTIONS if most is not None and self.open[client_ip] > most else None
 
     def closed(self, client_ip: str) -> None:
-        """Count it no more."""
+        """Count a connection as closed."""
         self.open[client_ip] -= 1
         if not self.open[client_ip]:
             del self.open[client_ip]
 
     def begins(self, client_ip: str, message: int, now: float) -> Reply | None:
-        """
-        Count the beginning of a transaction, or return its refusal, which does not count.
+        """Count a new transaction, or return a rejection if it exceeds a limit. Rejected ones are not counted.
 
         Args:
-            message: Which it is on its connection, from 1.
-            now: Seconds, of a clock that does not go back.
+            message_number: The number of the transaction on its connection, from 1.
+            now: The monotonic time in seconds.
         """
         profile = self._profile
         if profile.messages is not None and message > profile.messages:
@@ -70,10 +69,10 @@ class ClientLimits:
 
 
 class SinkHost:
-    """What all connections to one address share.
+    """The simulated server at one address.
 
     Attributes:
-        connections: What says good-bye on each that is open.
+        connections: The shutdown callback of each open connection.
     """
 
     def __init__(
@@ -85,7 +84,7 @@ class SinkHost:
         *,
         implicit_tls: bool,
     ) -> None:
-        """Offer TLS with *context*, if there is one; from the first byte if it is *implicit_tls*."""
+        """Offer TLS if *context* is given: from the first byte with *implicit_tls*, otherwise through STARTTLS."""
         self.record = record
         self.profile = profile
         self.faults = faults
@@ -97,11 +96,11 @@ class SinkHost:
 
     @property
     def is_plain(self) -> bool:
-        """Says yes to everything, in clear: no command has to be looked at, only what the session asks."""
+        """Whether the fast path can be used: no TLS, faults, limits or detailed logging."""
         return not self.faults and self.profile.is_plain and not self.record.everything and self.context is None
 
     def take(self, ends: Callable[[], Ends], message: MessageComplete) -> Reply:
-        """Keep *message* and return the answer to it: one that cannot be written is the client's to keep."""
+        """Store *message* and return the reply. If it cannot be written, the client is told to retry."""
         try:
             self.record.take(ends, message.transaction, message.content)
         except OSError as error:
@@ -124,7 +123,7 @@ def _options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
 
 
 def ends_of(connection: str, sockname: Any, peername: Any) -> Ends:
-    """Return between which sockets *connection* is; a peer that is gone already has no name."""
+    """Describe a connection by its socket addresses. *peername* is ``None`` if the client has already left."""
     (local_ip, local_port), (remote_ip, remote_port) = place_of(sockname), place_of(peername)
     return Ends(
         connection=connection, local_ip=local_ip, local_port=local_port, remote_ip=remote_ip, remote_port=remote_port
@@ -132,5 +131,5 @@ def ends_of(connection: str, sockname: Any, peername: Any) -> Ends:
 
 
 def place_of(name: Any) -> Place:
-    """Return the address and port of a socket's name; an IPv4 address that is mapped as itself."""
+    """Convert a socket name to an address, unwrapping IPv4-mapped IPv6 addresses."""
     return Place(str(plain_address(name[0])), name[1]) if name else Place("", 0)

@@ -1,6 +1,6 @@
-"""``mtaq sink``: a mail host that takes everything, for trials and tests, and misbehaves where it is told to.
+"""``mtaq sink``: a test SMTP server that accepts all mail and can simulate failures.
 
-Never for real mail: there is no policy, no queue and no fsync. What a script can say is ``script``'s.
+Never use it for real mail: it has no access control, no queue and no fsync. ``script`` defines the script language.
 """
 
 from __future__ import annotations
@@ -31,41 +31,57 @@ _STAGES = ", ".join(STAGES)
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Add ``sink``."""
-    words = "a mail host for tests: takes every message, keeps it or not, misbehaves on request"
+    """Register the ``sink`` command."""
+    words = "run a test SMTP server that accepts all mail and can simulate failures"
     parser = subparsers.add_parser("sink", help=words, description=words)
     parser.set_defaults(func=_sink)
     _add_basics(parser)
-    _add_faults(parser.add_argument_group("misbehaviour", f"STAGE is one of {_STAGES}; see docs/guide/test-server.md"))
+    _add_faults(
+        parser.add_argument_group("fault injection", f"STAGE is one of {_STAGES}; see docs/guide/test-server.md")
+    )
 
 
 def _add_basics(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    here = "listen here, 127.0.0.2-9:PORT for several; repeatable (127.0.0.1:2526)"
+    here = "address to listen on, or a range such as 127.0.0.2-9:PORT; may be repeated; default: 127.0.0.1:2526"
     add("--listen", metavar="IP:PORT", action="append", default=[], help=here)
-    add("--listen-tls", metavar="IP:PORT", action="append", default=[], help="listen here, TLS from the first byte")
-    add("--hostname", metavar="NAME", default="sink.localhost", help="name in the greeting (sink.localhost)")
-    add("--maxsize", metavar="SIZE", default="512MB", help="largest message (512MB)")
-    add("--maildir", metavar="DIR", type=Path, help="keep each message's content, byte for byte, as a file in DIR/new")
-    add("--log", metavar="FILE", type=Path, help="append a line of JSON about each message")
-    add("--log-all", action="store_true", help="and about connections, refusals and faults")
-    add("--discard", action="store_true", help="keep nothing and print nothing")
-    add("--certificate", metavar="FILE", type=Path, help="PEM file: offer STARTTLS")
-    add("--key", metavar="FILE", type=Path, help="PEM file of the certificate's key, when it is not in the same file")
-    add("--ca", metavar="FILE", type=Path, help="write the authority of the certificates that the script asks for")
+    add("--listen-tls", metavar="IP:PORT", action="append", default=[], help="like --listen, with implicit TLS")
+    add(
+        "--hostname", metavar="NAME", default="sink.localhost", help="hostname in the greeting; default: sink.localhost"
+    )
+    add("--maxsize", metavar="SIZE", default="512MB", help="maximum message size; default: 512MB")
+    add("--maildir", metavar="DIR", type=Path, help="store each message unchanged as a file in DIR/new")
+    add("--log", metavar="FILE", type=Path, help="append a JSON line for each message to this file")
+    add("--log-all", action="store_true", help="also log connections, rejections and faults")
+    add("--discard", action="store_true", help="do not store or print messages")
+    add("--certificate", metavar="FILE", type=Path, help="offer STARTTLS with this PEM certificate")
+    add("--key", metavar="FILE", type=Path, help="the certificate's private key, if it is in a separate PEM file")
+    add("--ca", metavar="FILE", type=Path, help="write the CA certificate for the generated certificates to this file")
 
 
 def _add_faults(faults: argparse._ArgumentGroup) -> None:
     add = faults.add_argument
-    words = "rules and settings, one a line; repeatable"
+    words = "a file of rules and settings, one per line; may be repeated"
     add("--script", metavar="FILE", type=Path, action="append", default=[], help=words)
-    add("--rule", metavar="LINE", action="append", default=[], help="a line as in a script, after those; repeatable")
-    add("--texts", metavar="NAME", action="append", default=[], help="refuse as a large receiver does: gmail:rate")
+    add(
+        "--rule",
+        metavar="LINE",
+        action="append",
+        default=[],
+        help="one script line, applied after any script files; may be repeated",
+    )
+    add(
+        "--texts",
+        metavar="NAME",
+        action="append",
+        default=[],
+        help="reject with a mailbox provider's reply, such as gmail:rate",
+    )
     add("--reply", metavar="STAGE=ANSWER", action="append", default=[], help="short for --rule 'STAGE: ANSWER'")
     add("--drop", metavar="STAGE", action="append", default=[], help="short for --rule 'STAGE: drop'")
     add("--delay", metavar="STAGE=SECONDS", action="append", default=[], help="short for --rule 'STAGE: wait SECONDS'")
-    add("--percent", metavar="N", type=float, default=100.0, help="misbehave on N per cent of the occasions (100)")
-    add("--seed", metavar="N", type=int, help="and choose them at random, from this seed, instead of evenly")
+    add("--percent", metavar="N", type=float, default=100.0, help="apply faults to N percent of matches; default: 100")
+    add("--seed", metavar="N", type=int, help="choose those matches at random with this seed, instead of evenly")
 
 
 def _sink(args: argparse.Namespace) -> int:
@@ -89,9 +105,9 @@ def _sink(args: argparse.Namespace) -> int:
 
 def _check(args: argparse.Namespace) -> None:
     if not 0.0 <= args.percent <= 100.0:
-        raise ValueError("--percent: a number from 0 to 100 is expected")
+        raise ValueError("--percent: expected a number from 0 to 100")
     if args.discard and args.maildir is not None:
-        raise ValueError("--discard and --maildir contradict each other")
+        raise ValueError("--discard cannot be combined with --maildir")
     if args.log_all and args.log is None:
         raise ValueError("--log-all needs --log")
 
@@ -104,7 +120,7 @@ def _places(option: str, texts: Sequence[str]) -> list[Place]:
 
 
 def _script_of_arguments(args: argparse.Namespace) -> Script:
-    """Return what ``--rule`` says, and the rules that the short options stand for."""
+    """Build a script from ``--rule``, ``--texts`` and the shorthand options."""
     script = Script()
     for line in args.rule:
         try:

@@ -1,6 +1,6 @@
-"""What a sink is like apart from its faults: name, certificate, extensions, logins, limits; for each of its addresses.
+"""The settings of each sink address: hostname, certificate, extensions, SMTP AUTH users and limits.
 
-Pure. A setting that has another form raises ``ValueError`` with what is expected.
+Invalid values raise ``ValueError`` with a message for the user.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from mtaq.net.tls import Floor
 from mtaq.sink.addresses import Place, Places
 from mtaq.sink.extensions import EXTENSIONS
 
-#: Certificates that the sink makes itself.
+#: The certificates that the sink can generate.
 CERTIFICATES = {
-    "good": "for its host name, signed by the authority that --ca writes",
-    "wrong-name": "signed, but for another name",
-    "expired": "signed, but since yesterday no longer valid",
-    "self-signed": "for its host name, signed by nobody else",
+    "good": "valid for the hostname and signed by the CA that --ca writes",
+    "wrong-name": "signed by the CA, but for another name",
+    "expired": "signed by the CA, but expired yesterday",
+    "self-signed": "for the hostname, but self-signed",
 }
 _VERSIONS: Mapping[str, Floor] = {"1.2": "1.2", "1.3": "1.3"}
 _count = integer(1, 1_000_000)
@@ -28,21 +28,21 @@ _count = integer(1, 1_000_000)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """How one address behaves.
+    """The settings of one address.
 
     Attributes:
-        hostname: In the greeting, in answer to EHLO, and in certificates that are made.
-        max_size_bytes: Largest message.
-        max_recipients: Of one transaction; more get 452.
-        certificate: One of ``CERTIFICATES``, or a PEM file; ``None`` for no TLS.
-        key: PEM file of the certificate's key; ``None`` when it stands in the same file.
-        tls_min: Lowest version of TLS.
-        tls_max: Highest.
-        without: Extensions that are neither announced nor known.
-        logins: Passwords by user; ``None`` when AUTH is not offered; empty when nobody may.
-        connections: At a time from one client, then 421; ``None`` for no limit.
-        messages: On one connection, then 421.
-        rate: A minute from one client, then 451.
+        hostname: The name in the greeting, the EHLO reply and generated certificates.
+        max_size_bytes: The maximum message size.
+        max_recipients: The maximum number of recipients per transaction; further ones get 452.
+        certificate: A key of ``CERTIFICATES`` or a PEM file; ``None`` disables TLS.
+        key: The PEM file with the private key; ``None`` if the key is in the certificate file.
+        tls_min: The minimum TLS version.
+        tls_max: The maximum TLS version.
+        without: Extensions that are neither announced nor supported.
+        logins: Passwords by username. ``None`` disables AUTH; an empty mapping rejects every user.
+        connections: The maximum number of concurrent connections per client, then 421; ``None`` for unlimited.
+        messages: The maximum number of messages per connection, then 421.
+        rate: The maximum number of messages per minute per client, then 451.
     """
 
     hostname: str = "sink.localhost"
@@ -60,18 +60,18 @@ class Profile:
 
     @property
     def is_plain(self) -> bool:
-        """Is nothing asked for that needs a look at every command?"""
+        """Whether no setting requires inspecting every command."""
         return (self.logins, self.connections, self.messages, self.rate, self.without) == (
             None, None, None, None, frozenset(),
         )  # fmt: skip
 
 
 class Setting(NamedTuple):
-    """One line of a script that changes profiles.
+    """A script line that changes a profile.
 
     Attributes:
-        change: Makes the new profile.
-        at: Only at these addresses; empty for all.
+        apply: Returns the changed profile.
+        addresses: The addresses that the setting applies to; empty for all.
     """
 
     change: Callable[[Profile], Profile]
@@ -79,7 +79,7 @@ class Setting(NamedTuple):
 
 
 def profile_at(place: Place, profile: Profile, settings: Iterable[Setting]) -> Profile:
-    """Return *profile* as *settings* change it for *place*; the last word counts."""
+    """Apply the *settings* that match *address* to *profile*. Later settings override earlier ones."""
     for setting in settings:
         if not setting.at or any(place in places for places in setting.at):
             profile = setting.change(profile)
@@ -87,11 +87,10 @@ def profile_at(place: Place, profile: Profile, settings: Iterable[Setting]) -> P
 
 
 def parse_setting(name: str, text: str) -> Callable[[Profile], Profile]:
-    """
-    Read the value of a setting.
+    """Parse the value of a setting and return a function that applies it.
 
     Raises:
-        ValueError: It is not what is expected.
+        ValueError: The value is invalid.
     """
     try:
         return SETTINGS[name](text)
@@ -102,14 +101,14 @@ def parse_setting(name: str, text: str) -> Callable[[Profile], Profile]:
 def _changes(field_name: str, parse: Callable[[str], object]) -> Callable[[str], Callable[[Profile], Profile]]:
     def parsed(text: str) -> Callable[[Profile], Profile]:
         value = parse(text)
-        return lambda profile: replace(profile, **{field_name: value})  # type: ignore[arg-type]  # by the table below
+        return lambda profile: replace(profile, **{field_name: value})  # type: ignore[arg-type]  # see SETTINGS
 
     return parsed
 
 
 def _hostname(text: str) -> str:
     if not text or not text.isascii() or not text.replace(".", "").replace("-", "").isalnum():
-        raise ValueError("a host name is expected")
+        raise ValueError("expected a hostname")
     return text
 
 
@@ -117,20 +116,20 @@ def _certificate(text: str) -> str | Path:
     if text in CERTIFICATES:
         return text
     if "/" not in text and "." not in text:
-        raise ValueError(f"{', '.join(CERTIFICATES)} or a PEM file is expected")
+        raise ValueError(f"expected {', '.join(CERTIFICATES)} or a PEM file")
     return Path(text)
 
 
 def _version(text: str) -> Floor:
     if text not in _VERSIONS:
-        raise ValueError("1.2 or 1.3 is expected")
+        raise ValueError("expected 1.2 or 1.3")
     return _VERSIONS[text]
 
 
 def _size(text: str) -> int:
     size_bytes = byte_count(text)
     if size_bytes < 1:
-        raise ValueError("a size is expected, such as 10MB")
+        raise ValueError("expected a size, such as 10MB")
     return size_bytes
 
 
@@ -147,11 +146,11 @@ def _login(text: str) -> Callable[[Profile], Profile]:
         return lambda profile: replace(profile, logins=profile.logins or {})
     user, colon, password = text.partition(":")
     if not (colon and user and password):
-        raise ValueError("USER:PASSWORD or nobody is expected")
+        raise ValueError("expected USER:PASSWORD or nobody")
     return lambda profile: replace(profile, logins={**(profile.logins or {}), user: password})
 
 
-#: What a script can set; a value's parser makes a change of it.
+#: The parser of each setting, by script keyword.
 SETTINGS: Mapping[str, Callable[[str], Callable[[Profile], Profile]]] = {
     "hostname": _changes("hostname", _hostname),
     "size": _changes("max_size_bytes", _size),

@@ -1,6 +1,6 @@
-"""What the sink keeps: the content of messages it takes, a line about each, and about all that happens if asked to.
+"""The sink's output: a Maildir of accepted messages, a JSON log, and a line per message on standard output.
 
-Raises ``OSError`` when it cannot write; the message then is not taken.
+Write failures raise ``OSError``, and the message is then not accepted.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from mtaq.smtp.server_events import MailTransaction
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ends:
-    """Between whom a session is, and what is known of the peer by now.
+    """The endpoints of a session and what is known about the client so far.
 
     Attributes:
-        connection: Its id, unique for this run of the sink.
-        helo: The name that the peer gave; empty before.
-        user: As whom it has logged in.
-        message: Which transaction on this connection is meant, from 1; 0 for none.
-        submitter: AUTH= of its MAIL; ``None`` when it was not given.
+        connection: The connection ID, unique within this run of the sink.
+        helo: The client's EHLO name; empty before EHLO.
+        user: The authenticated user, if any.
+        message: The number of the current transaction on this connection, from 1; 0 if there is none.
+        submitter: The AUTH= parameter of MAIL, or ``None``.
     """
 
     connection: str
@@ -48,7 +48,7 @@ class Ends:
 
 
 class Maildir:
-    """A folder of messages, a file each, in the form of maildir(5): complete once it is in ``new``."""
+    """A maildir(5) directory with one file per message. Files appear in ``new`` only when they are complete."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -68,17 +68,17 @@ class Maildir:
 
 
 class SinkRecord:
-    """Everything a sink writes.
+    """Records accepted messages and session events.
 
     Args:
-        maildir: Folder for contents; ``None`` keeps none.
-        log: File that gets lines of JSON; ``None`` for none.
-        verbose: Print a line for each message.
-        everything: Log connections, refusals and faults too, not messages alone.
+        maildir: The directory to store messages in; ``None`` discards them.
+        log: The JSON Lines log file, or ``None``.
+        verbose: Whether to print a line for each message.
+        log_all: Whether to log connections, rejections and faults as well as messages.
 
     Attributes:
-        count: Messages taken.
-        everything: As given, if there is a log at all.
+        count: The number of accepted messages.
+        log_all: Like the argument, but false if there is no log file.
     """
 
     def __init__(self, *, maildir: Path | None, log: Path | None, verbose: bool, everything: bool = False) -> None:
@@ -97,7 +97,7 @@ class SinkRecord:
         return f"{self._run}.{self._connections}"
 
     def take(self, ends: Callable[[], Ends], transaction: MailTransaction, content: bytes) -> None:
-        """Keep one message. When this returns it can be read by others."""
+        """Store and log one message. Other processes can read it once this returns."""
         name = self._maildir.store(content) if self._maildir is not None else None
         if self._log is not None:
             self._write("message", ends(), _facts(transaction, content, name))
@@ -106,7 +106,7 @@ class SinkRecord:
             self._print(transaction, len(content))
 
     def note(self, event: str, ends: Ends, **facts: Any) -> None:
-        """Log that something happened, if everything is to be logged."""
+        """Log a session event, if ``log_all`` is set."""
         if self.everything:
             self._write(event, ends, facts)
 
@@ -120,7 +120,7 @@ class SinkRecord:
         try:
             print(f"{size_bytes} bytes from <{address_text(transaction.reverse_path)}> to {paths}{more}", flush=True)
         except BrokenPipeError:
-            # Whoever read this has seen enough. The message is kept all the same, and must not be refused.
+            # The reader closed the pipe. The message is already stored, so it must still be accepted.
             self._verbose = False
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -161,7 +161,7 @@ def _facts(transaction: MailTransaction, content: bytes, name: str | None) -> di
 
 
 def _dsn(transaction: MailTransaction) -> dict[str, Any]:
-    """RET and ENVID, and NOTIFY and ORCPT by forward-path; what was not given is left out."""
+    """Return RET and ENVID, and NOTIFY and ORCPT for each recipient, omitting absent parameters."""
     dsn: dict[str, Any] = {"ret": transaction.ret, "envid": transaction.envid}
     for index, asked in transaction.dsn.items():
         given = {"notify": asked.notify, "orcpt": asked.orcpt}

@@ -1,10 +1,9 @@
-"""The script of a sink: one rule or setting to a line, in words.
+"""The parser for sink scripts, which have one rule or setting per line.
 
     STAGE [CONDITION ...] [N%]: [MODIFIER, ...] ANSWER
     SETTING [at=ADDRESS]: VALUE
 
-Pure. All mistakes of a script are told at once, each with its line and what is expected (``ScriptError``).
-docs/guide/test-server.md explains the words.
+All errors in a script are reported together, with their line numbers. docs/guide/test-server.md describes the keywords.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from mtaq.sink.faults import (
 )
 from mtaq.sink.profile import SETTINGS, Setting, parse_setting
 
-#: What large receivers say, by name: each the rule that gives it at the stage where it is usual.
+#: Replies of large mailbox providers by name, each as a rule for the stage at which it usually occurs.
 TEXTS: dict[str, Rule] = {}
 for _line in (Path(__file__).parent / "texts.txt").read_text(encoding="utf-8").splitlines():
     if _line and not _line.startswith("#"):
@@ -46,17 +45,12 @@ _count = integer(1, 1_000_000_000)
 
 
 class ScriptError(ValueError):
-    """What is wrong with a script: a line for each mistake."""
+    """A script is invalid. The message has one line per error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A script that has been read.
-
-    Attributes:
-        rules: In their order.
-        settings: In theirs.
-    """
+    """A parsed script: its rules and settings, each in the order written."""
 
     rules: tuple[Rule, ...] = ()
     settings: tuple[Setting, ...] = ()
@@ -66,14 +60,10 @@ class Script:
 
 
 def parse_script(text: str, name: str) -> Script:
-    """
-    Read a script.
-
-    Args:
-        name: Of the file, for what is said about mistakes.
+    """Parse a script. *name* is the file name for error messages.
 
     Raises:
-        ScriptError: With every mistake.
+        ScriptError: One or more lines are invalid.
     """
     script, mistakes = Script(), []
     for number, line in enumerate(text.splitlines(), 1):
@@ -90,11 +80,10 @@ def parse_script(text: str, name: str) -> Script:
 
 
 def parse_line(line: str) -> Script:
-    """
-    Read one line.
+    """Parse one script line.
 
     Raises:
-        ValueError: Says what is wrong, and what is expected.
+        ValueError: The line is invalid.
     """
     head, value = _split(line)
     name, *conditions = head.split()
@@ -107,11 +96,10 @@ def parse_line(line: str) -> Script:
 
 
 def text_rule(name: str) -> Rule:
-    """
-    Return the rule that a receiver's text stands for, at the stage where it is usual.
+    """Return the rule for a provider reply such as ``gmail:rate``.
 
     Raises:
-        ValueError: There is none of that name.
+        ValueError: *name* is unknown.
     """
     if name not in TEXTS:
         raise ValueError(f"{name!r} is not one of {', '.join(TEXTS)}")
@@ -119,11 +107,10 @@ def text_rule(name: str) -> Rule:
 
 
 def short_rules(replies: Sequence[str], drops: Sequence[str], delays: Sequence[str]) -> Iterator[str]:
-    """
-    Yield the lines that ``--reply``, ``--drop`` and ``--delay`` stand for: one for each stage.
+    """Convert ``--reply``, ``--drop`` and ``--delay`` to script lines, one per stage.
 
     Raises:
-        ValueError: One has no ``=``.
+        ValueError: A ``--reply`` or ``--delay`` value has no ``=``.
     """
     waits, answers = dict(map(_halves, delays)), dict(map(_halves, replies)) | dict.fromkeys(drops, "drop")
     for stage in waits | answers:
@@ -134,15 +121,15 @@ def short_rules(replies: Sequence[str], drops: Sequence[str], delays: Sequence[s
 def _halves(text: str) -> tuple[str, str]:
     stage, equals, value = text.partition("=")
     if not equals:
-        raise ValueError(f"{text!r}: STAGE= is expected, and its value")
+        raise ValueError(f"{text!r}: expected STAGE=VALUE")
     return stage, value
 
 
 def _split(line: str) -> tuple[str, str]:
-    """The colon that counts is the first one at the end of a word; those inside are of addresses."""
+    """Split *line* at the first colon that ends a word. Colons inside a word belong to addresses."""
     match = re.match(r"(\S.*?):(?:\s+|$)", line)
     if match is None:
-        raise ValueError("STAGE: ANSWER or SETTING: VALUE is expected")
+        raise ValueError("expected STAGE: ANSWER or SETTING: VALUE")
     return match[1], line[match.end() :].strip()
 
 
@@ -150,7 +137,7 @@ def _settings_places(words: Iterable[str]) -> Iterable[Places]:
     for word in words:
         key, equals, value = word.partition("=")
         if not equals or key != "at":
-            raise ValueError(f"{word!r}: a setting knows at=IP[:PORT] only")
+            raise ValueError(f"{word!r}: the only condition for a setting is at=IP[:PORT]")
         yield Places.parse(value)
 
 
@@ -165,10 +152,10 @@ def _conditions(stage: str, words: Iterable[str]) -> tuple[float | None, list[Co
             continue
         key, equals, value = word.partition("=")
         if not equals or key not in CONDITIONS:
-            raise ValueError(f"{word!r}: N% or one of {', '.join(f'{name}=' for name in CONDITIONS)} is expected")
+            raise ValueError(f"{word!r}: expected N% or one of {', '.join(f'{name}=' for name in CONDITIONS)}")
         stages, parse = CONDITIONS[key]
         if stage not in stages:
-            raise ValueError(f"{word!r}: nothing is known of that at {stage}, but at {', '.join(stages)}")
+            raise ValueError(f"{word!r}: this condition is not available at {stage}, only at {', '.join(stages)}")
         tests.append(_rcpt_to(value) if (stage, key) == ("rcpt", "to") else parse(value))
     return percent, tests
 
@@ -179,7 +166,7 @@ def _percent(word: str) -> float:
     except ValueError:
         percent = -1.0
     if not 0.0 <= percent <= 100.0:
-        raise ValueError(f"{word!r}: 0% to 100% is expected")
+        raise ValueError(f"{word!r}: expected 0% to 100%")
     return percent
 
 
@@ -192,7 +179,7 @@ def _client(text: str) -> Condition:
     try:
         network = ipaddress.ip_network(text)
     except ValueError as error:
-        raise ValueError(f"{text!r}: an IP address or CIDR range is expected") from error
+        raise ValueError(f"{text!r}: expected an IP address or CIDR range") from error
     return lambda scene: ipaddress.ip_address(scene.client_ip) in network
 
 
@@ -207,20 +194,20 @@ def _from(text: str) -> Condition:
 
 
 def _to(text: str) -> Condition:
-    """Any of them."""
+    """Match any recipient of the transaction."""
     match = matches(text)
     return lambda scene: any(match(recipient) for recipient in scene.recipients)
 
 
 def _rcpt_to(text: str) -> Condition:
-    """The one in question alone."""
+    """Match only the recipient of the current RCPT command."""
     match = matches(text)
     return lambda scene: match(scene.recipients[-1])
 
 
 def _tls(text: str) -> Condition:
     if text not in ("yes", "no"):
-        raise ValueError(f"{text!r}: yes or no is expected")
+        raise ValueError(f"{text!r}: expected yes or no")
     wanted = text == "yes"
     return lambda scene: scene.secure is wanted
 
@@ -230,7 +217,7 @@ def _span(text: str) -> Span:
     try:
         return Span(_count(first), (_count(last) if last else None) if dash else _count(first))
     except ValueError as error:
-        raise ValueError(f"{text!r}: a number such as 2, 2-5 or 2- is expected") from error
+        raise ValueError(f"{text!r}: expected a number or range such as 2, 2-5 or 2-") from error
 
 
 def _message(text: str) -> Condition:
@@ -243,7 +230,7 @@ def _connection(text: str) -> Condition:
     return lambda scene: scene.connection in span
 
 
-#: By their names: the stages at which they mean something, and what reads them.
+#: For each condition keyword, the stages at which it is available and its parser.
 CONDITIONS: Mapping[str, tuple[tuple[str, ...], Callable[[str], Condition]]] = {
     "at": (STAGES, _at),
     "client": (STAGES, _client),
@@ -264,12 +251,12 @@ def _fault(stage: str, text: str) -> Fault:
     while (match := _split_modifier(text)) is not None and match[1] in MODIFIERS:
         stages, value = MODIFIERS[match[1]]
         if stages and stage not in stages:
-            raise ValueError(f"{match[1]!r} means something at {', '.join(stages)} only")
+            raise ValueError(f"{match[1]!r} is only valid at {', '.join(stages)}")
         fields |= value(match[2] or "")
         text = text[match.end() :]
     fields |= _answer(stage, text, bool(fields))
     if stage == "content" and fields.get("reply") and fields["reply"].is_positive:
-        raise ValueError("in the middle of content a 4yz or 5yz reply is expected")
+        raise ValueError("expected a 4xx or 5xx reply at the content stage")
     return Fault(**fields)
 
 
@@ -280,19 +267,19 @@ def _answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
         return {"reply": TEXTS[text].fault.reply}
     if text == "ok" or (not text and has_modifier):
         if stage == "idle":
-            raise ValueError("at idle a reply, drop or reset is expected")
+            raise ValueError("expected a reply, drop or reset at the idle stage")
         return {}
     if not text[:1].isdigit():
         names = ", ".join(_ACTS)
-        expected = f"a reply such as 450 4.2.0 later, ok, {names}, or the name of a text such as gmail:rate"
-        raise ValueError(f"{text!r}: {expected} is expected; before it {', '.join(MODIFIERS)}")
+        expected = f"a reply such as 450 4.2.0 later, ok, {names}, or a provider reply such as gmail:rate"
+        raise ValueError(f"{text!r}: expected {expected}; optional modifiers: {', '.join(MODIFIERS)}")
     return {"reply": parse_reply(text)}
 
 
 def _flag(name: str) -> Callable[[str], dict[str, Any]]:
     def parse(text: str) -> dict[str, Any]:
         if text:
-            raise ValueError(f"{text!r}: no value is expected")
+            raise ValueError(f"{text!r}: expected no value")
         return {name: True}
 
     return parse
@@ -303,12 +290,12 @@ def _number(name: str) -> Callable[[str], dict[str, Any]]:
         try:
             return {name: _count(text)}
         except ValueError as error:
-            raise ValueError(f"{text!r}: a number of octets is expected") from error
+            raise ValueError(f"{text!r}: expected a number of bytes") from error
 
     return parse
 
 
-#: What stands before an answer, and at which stages alone (empty: at all).
+#: For each modifier keyword, the stages at which it is valid (empty for all) and its parser.
 MODIFIERS: Mapping[str, tuple[tuple[str, ...], Callable[[str], dict[str, Any]]]] = {
     "wait": ((), lambda text: {"delay_s": parse_seconds(text)}),
     "pace": ((), lambda text: {"pace_s": parse_seconds(text)}),

@@ -1,8 +1,8 @@
-"""One connection to a sink that misbehaves: carries a ``ServerSession``, and looks at every command before it gets it.
+"""A sink connection with fault injection, which inspects each command before ``ServerSession`` receives it.
 
-A coroutine for each connection, which costs more than ``connection`` and can wait anywhere. The session answers
-EHLO, DATA and others itself; where they are to fail, it must not see them. What goes wrong when is ``faults``',
-how it looks on the wire ``wire``'.
+Each connection is a coroutine, which is slower than ``connection`` but can wait at any point. The session replies to
+EHLO, DATA and some other commands itself, so a command that should fail is withheld from it. ``faults`` selects the
+faults, and ``wire`` does the I/O.
 """
 
 from __future__ import annotations
@@ -32,17 +32,16 @@ UNASKED = b"250 2.0.0 nobody asked for this\r\n250 2.0.0 nor for this\r\n"
 
 _VERBS = (b"EHLO", b"BDAT", b"STARTTLS", b"AUTH", b"MAIL", b"RCPT", b"DATA", b"RSET", b"NOOP", b"QUIT")
 _STAGES = {verb: verb.decode("ascii").lower() for verb in _VERBS} | {b"HELO": "ehlo"}
-#: Stages that are commands which the session answers itself, and the codes by which it has to know that it did.
+#: Commands that the session replies to itself. A scripted reply with the code given here still passes the command on.
 _COMMANDS = {"ehlo": 250, "auth": 0, "data": 354, "rset": 250, "noop": 250, "quit": 221}
 _match_chunk = re.compile(rb"(?i:BDAT) +([0-9]{1,20})").match
 
 
 def content_size(buffer: bytes | bytearray, *, begins: bool) -> int:
-    """
-    Return how many octets at the beginning of *buffer* surely are content of DATA, its end included.
+    """Return how many leading bytes of *buffer* are certainly DATA content, including the terminator.
 
     Args:
-        begins: Is it the very beginning of the content?
+        at_start: Whether *buffer* starts at the first byte of the content.
     """
     if begins and buffer.startswith(b".\r\n"):
         return 3
@@ -51,7 +50,7 @@ def content_size(buffer: bytes | bytearray, *, begins: bool) -> int:
 
 
 class ScriptedConnection:
-    """One connection, from its greeting to its end."""
+    """Drives a ``ServerSession`` for one connection and injects faults."""
 
     def __init__(self, sink: SinkHost, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._sink = sink
@@ -61,7 +60,7 @@ class ScriptedConnection:
         self._ends = ends_of(sink.record.next_connection(), *names)
         self._scene = Scene(place_of(names[0]), self._ends.remote_ip)
         self._in_login = False
-        self._chunk_left: int | None = None  # of BDAT; None in DATA
+        self._chunk_left: int | None = None  # bytes left in the BDAT chunk; None for DATA
         self._content_fault: Fault | None = None
         self._content_seen = 0
         self._idle_fault: Fault | None = None
@@ -70,7 +69,7 @@ class ScriptedConnection:
         self._task = asyncio.current_task()
 
     def shut_down(self) -> None:
-        """Say that the server goes away, and close."""
+        """Send a 421 shutdown reply and close the connection."""
         self._session.refuse(codes.SHUTTING_DOWN)
         self._wire.writer.write(self._session.data_to_send())
         self._wire.writer.close()
@@ -78,7 +77,7 @@ class ScriptedConnection:
             self._task.cancel()
 
     async def run(self) -> None:
-        """Hold the session, to its end."""
+        """Run the session until it ends."""
         over = Over("client")
         self._sink.connections.add(self.shut_down)
         try:
@@ -129,13 +128,13 @@ class ScriptedConnection:
     # Input
 
     async def _line(self) -> bytes:
-        """Return the next line; an endless one in pieces, which the session bounds."""
+        """Return the next line. An overlong line is returned in pieces, and the session enforces its length limit."""
         while not (end := self._wire.held.find(b"\n") + 1) and len(self._wire.held) < READ_BYTES:
             await self._receive()
         return self._wire.take(end or len(self._wire.held))
 
     async def _content(self) -> bytes:
-        """Return the next octets that are content, and no more."""
+        """Return the next bytes of message data, without reading past its end."""
         while not (size := self._content_size()):
             await self._receive()
         if self._chunk_left is not None:
@@ -153,7 +152,7 @@ class ScriptedConnection:
         return content_size(self._wire.held, begins=not self._content_seen)
 
     async def _receive(self) -> None:
-        """Wait for more, and say meanwhile what is to be said; in content perhaps slowly."""
+        """Flush pending replies and wait for more input. A fault may limit the read rate of message data."""
         await self._wire.flush()
         rate = (
             self._content_fault.bytes_per_s
@@ -230,7 +229,7 @@ class ScriptedConnection:
             self._content_fault = self._next("content")
 
     async def _interrupt(self, reply: Reply | None) -> None:
-        """Say something that nobody waits for: in the middle of content, or between transactions."""
+        """Send an unsolicited reply, either during the message data or between transactions."""
         if reply is None:
             return
         in_content = self._session.state == "content"
@@ -305,7 +304,7 @@ class ScriptedConnection:
         return self._sink.faults.next(stage, scene)
 
     async def _at(self, stage: str, answer: Answer) -> None:
-        """Let *answer* give the right answer, or another; or let happen what was asked for."""
+        """Call *respond* with the scripted reply for *stage*, or ``None`` for the normal one, applying any fault."""
         await self._perform(stage, self._next(stage), answer)
 
     async def _perform(self, stage: str, fault: Fault | None, answer: Answer) -> None:
@@ -344,7 +343,7 @@ class ScriptedConnection:
         if reply is not None and reply.code != 220:
             return
         self._collect("starttls")
-        # Nothing may come in clear any more (RFC 3207 §4.2), not into the buffer either.
+        # No more plaintext may be read, not even into the buffer (RFC 3207 §4.2).
         self._wire.pause_reading()
         await self._wire.flush()
         self._session.reset_for_tls()
@@ -353,7 +352,7 @@ class ScriptedConnection:
     async def _shake_hands(self) -> None:
         await self._at("handshake", self._greet_in_clear)
         context = self._sink.context
-        assert context is not None, "it is offered only where there is one"
+        assert context is not None, "TLS is offered only if there is a context"
         try:
             await self._wire.start_tls(context)
         except OSError as error:
@@ -370,7 +369,7 @@ class ScriptedConnection:
     # Output
 
     def _collect(self, stage: str) -> None:
-        """Take what the session has to say."""
+        """Move the session's pending replies to the output buffer."""
         replies = self._session.data_to_send()
         if stage == "ehlo" and replies.startswith(b"250"):
             replies = announced(replies, self._sink.profile.without)
@@ -389,7 +388,7 @@ class ScriptedConnection:
             self._note("refused", stage=stage, reply=text, **(paths if self._scene.message else {}))
         return replies
 
-    # The log
+    # Logging
 
     def _note(self, event: str, **facts: object) -> None:
         if self._sink.record.everything:

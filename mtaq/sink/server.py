@@ -1,4 +1,4 @@
-"""Serves the addresses of a sink: a plain or a scripted connection for whoever connects, until told to stop."""
+"""Start and stop the sink's servers, choosing the fast or the scripted connection class for each address."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from mtaq.sink.scripted import ScriptedConnection
 
 
 class SinkBuilder:
-    """Makes a sink for each address.
+    """Builds the ``SinkHost`` for each address.
 
     Args:
-        profile: What holds where the script says nothing.
+        profile: The default settings, which the script can override.
     """
 
     def __init__(
@@ -34,15 +34,14 @@ class SinkBuilder:
         self._record = record
         self._script = script
         self._profile = profile
-        # Every fault is counted over all addresses.
+        # All addresses share the fault counters.
         self._faults = Faults(script.rules, percent, seed)
 
     def build(self, place: Place, *, implicit_tls: bool = False) -> SinkHost:
-        """
-        Return the sink at *place*.
+        """Build the host for *address*.
 
         Raises:
-            ConfigError: Its certificate cannot be read.
+            ConfigError: Its certificate cannot be loaded.
         """
         profile = profile_at(place, self._profile, self._script.settings)
         if profile.certificate is None and (implicit_tls or self._faults.has("starttls", "handshake")):
@@ -60,15 +59,15 @@ async def start(sink: SinkHost, sock: socket.socket) -> asyncio.Server:
 
 
 async def _hold_session(sink: SinkHost, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.suppress(asyncio.CancelledError):  # by ``stop``
+    with contextlib.suppress(asyncio.CancelledError):  # cancelled by stop()
         await ScriptedConnection(sink, reader, writer).run()
 
 
 async def stop(servers: Iterable[asyncio.Server], sinks: Iterable[SinkHost]) -> None:
-    """Take no more connections, say good-bye on those that are open, and close them."""
+    """Stop accepting connections, and close the open ones with a 421 reply."""
     for server in servers:
         server.close()
     for sink in sinks:
         for shut_down in list(sink.connections):
             shut_down()
-    await asyncio.sleep(0)  # one turn of the loop, in which the last replies go out
+    await asyncio.sleep(0)  # let the loop send the final replies

@@ -1,6 +1,6 @@
-"""The wire of a scripted session, and misbehaviour on it: octets that are no SMTP, slow ones, silence, a sudden end.
+"""Buffered I/O for scripted sessions, and network-level faults: garbage, slow replies, stalls and disconnects.
 
-An act ends the session (``Over``). Every wait is bounded, by this module or by whoever reads.
+Every fault action ends the session by raising ``SessionEnded``. Every wait has a timeout, here or in the caller.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from mtaq.model.message import TlsFacts
 from mtaq.net.tls import tls_facts
 
 READ_BYTES = 65_536
-#: Longest TLS handshake.
+#: Timeout for the TLS handshake.
 HANDSHAKE_TIMEOUT_S = 60.0
-#: Longest silence kept, and longest time that an endless reply goes on: longer than any client should wait.
+#: The maximum duration of a stall or an endless reply; longer than any client should wait.
 PATIENCE_S = 3600.0
-#: Longest time that the last octets of a session may take.
+#: Timeout for sending the remaining output when closing.
 CLOSING_S = 5.0
 LINES = 10_000
 
 _CODES = {"connect": b"220", "starttls": b"220", "auth": b"235", "data": b"354", "quit": b"221"}
 _CHUNK = 1000
 _ESTABLISHED = 1  # TCP_ESTABLISHED of Linux's netinet/tcp.h
-#: How often a connection that is not read is looked at.
+#: How often to check whether the client has closed a connection that is not being read.
 LOOK_S = 0.1
 
 
 class Over(Exception):
-    """The session has ended, in a way that the log calls ``how``."""
+    """The session has ended. ``reason`` is logged in the ``how`` field."""
 
     def __init__(self, how: str, *, abort: bool = False) -> None:
         super().__init__(how)
@@ -41,10 +41,10 @@ class Over(Exception):
 
 
 class SinkWire:
-    """A connection: what came and was not yet taken, and what is said and not yet sent.
+    """A connection with input and output buffers.
 
     Attributes:
-        held: The former.
+        buffer: Received data that has not been consumed yet.
     """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -54,27 +54,27 @@ class SinkWire:
         self._said: list[bytes] = []
 
     def take(self, size: int) -> bytes:
-        """Take so many octets of what is held."""
+        """Remove and return the first *size* bytes of the input buffer."""
         taken = bytes(self.held[:size])
         del self.held[:size]
         return taken
 
     async def read(self) -> bytes:
-        """Return what comes next; nothing at the end."""
+        """Read the next data; empty at end of file."""
         return await self.reader.read(READ_BYTES)
 
     async def read_slowly(self, bytes_per_s: int) -> bytes:
-        """Return a little of what comes next, and not before its time."""
+        """Read a small amount of data, sleeping as needed to stay within *bytes_per_s*."""
         data = await self.reader.read(max(1, bytes_per_s // 10))
         await asyncio.sleep(len(data) / bytes_per_s)
         return data
 
     def say(self, octets: bytes) -> None:
-        """Let *octets* be sent with the next ``flush``."""
+        """Buffer *data* until the next ``flush``."""
         self._said.append(octets)
 
     async def flush(self, *, pause_s: float = 0.0) -> None:
-        """Send what was said, with a pause behind each octet or in one write (RFC 2920 §3.2)."""
+        """Send the buffered output in one write (RFC 2920 §3.2), or with a pause of *pause_s* after each byte."""
         octets = b"".join(self._said)
         self._said.clear()
         if pause_s:
@@ -86,32 +86,30 @@ class SinkWire:
             await self.writer.drain()
 
     def pause_reading(self) -> None:
-        """Leave with the kernel what comes from now on, until TLS begins."""
+        """Discard buffered input and stop reading, so that new data stays in the kernel until TLS starts."""
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]  # typed as a write transport
         self.held.clear()
 
     async def start_tls(self, context: ssl.SSLContext) -> None:
-        """
-        Shake hands, as the server.
+        """Perform the server side of the TLS handshake.
 
         Raises:
-            OSError: That failed.
+            OSError: The handshake failed.
         """
         await self.writer.start_tls(context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S)
 
     @property
     def tls(self) -> TlsFacts | None:
-        """What was agreed on; ``None`` in clear."""
+        """The negotiated TLS parameters, or ``None`` for a plaintext connection."""
         ssl_object = self.writer.get_extra_info("ssl_object")
         return tls_facts(ssl_object) if ssl_object is not None else None
 
     async def act(self, act: str, stage: str) -> None:
-        """
-        Do *act* (``Fault.act``) at *stage*.
+        """Perform *action* (see ``Fault.act``) at *stage*.
 
         Raises:
-            Over: Always.
-            OSError: The client closed meanwhile.
+            SessionEnded: Always, unless the connection fails first.
+            OSError: The client disconnected.
         """
         if act == "drop":
             raise Over(act, abort=True)
@@ -126,7 +124,7 @@ class SinkWire:
         await self.stall()
 
     async def stall(self) -> None:
-        """Say nothing, and look at nothing, until the client closes."""
+        """Discard all input without replying until the client disconnects."""
         with contextlib.suppress(RuntimeError):  # it was not paused
             self.writer.transport.resume_reading()  # type: ignore[attr-defined]  # typed as a write transport
         with contextlib.suppress(TimeoutError):
@@ -136,7 +134,7 @@ class SinkWire:
         raise Over("stall", abort=True)
 
     async def close(self, *, abort: bool) -> None:
-        """Close, at once or when everything is sent; not later than after some seconds."""
+        """Close the connection: immediately with *abort*, otherwise after sending pending output or a timeout."""
         if not abort:
             self.writer.close()
             with contextlib.suppress(OSError):
@@ -154,11 +152,11 @@ class SinkWire:
             while not self.reader.at_eof():
                 self.writer.write(piece)
                 await self.writer.drain()
-                await asyncio.sleep(0.001)  # for others, also when the client reads quickly
+                await asyncio.sleep(0.001)  # yield to other sessions, even if the client reads quickly
         raise Over("client")
 
     async def _read_no_more(self) -> None:
-        """Leave everything unread until the client closes; behind what is unread, nobody sees that it did."""
+        """Stop reading until the client disconnects. Unread data hides the EOF, so the TCP state is polled instead."""
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]  # typed as a write transport
         end = asyncio.get_running_loop().time() + PATIENCE_S
         with self._socket() as sock:
@@ -169,12 +167,12 @@ class SinkWire:
         raise Over("stall", abort=True)
 
     def _linger_no_more(self) -> None:
-        """Let the end of the connection be a RST."""
+        """Make closing the connection send a TCP RST."""
         with self._socket() as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     def _socket(self) -> socket.socket:
-        """Return the connection's socket once more: loops do not show theirs with everything it can."""
+        """Return a duplicate of the socket, because event loops expose only a restricted wrapper."""
         return socket.socket(fileno=os.dup(self.writer.get_extra_info("socket").fileno()))
 
 

@@ -1,8 +1,8 @@
-"""A handler written for aiosmtpd that refuses: names, senders, recipients and contents that are not wanted.
+"""An example aiosmtpd handler that rejects unwanted EHLO names, senders, recipients and content.
 
     smtp-hook: python://aiosmtpd_policy:Policy
 
-The folder of this file must be in ``PYTHONPATH``. What is not refused goes on to the inbox.
+The directory of this file must be in ``PYTHONPATH``. Accepted messages go to the inbox.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ ALIASES = {"info@example.com": "ada@example.com"}
 
 
 class Policy:
-    """Each method gives the reply to its command; one that accepts fills the envelope, as aiosmtpd wants it."""
+    """Each method returns the reply to its command. As aiosmtpd requires, it fills in the envelope when it accepts."""
 
     async def handle_EHLO(
         self, server: SMTP, session: Session, envelope: Envelope, hostname: str, responses: list[str]
     ) -> list[str]:
-        """Refuse clients that call themselves by the name of nobody."""
+        """Reject clients that claim to be localhost."""
         if hostname == "localhost":
             return ["550 5.7.1 that is my name"]
         session.host_name = hostname
@@ -28,7 +28,7 @@ class Policy:
     async def handle_MAIL(
         self, server: SMTP, session: Session, envelope: Envelope, address: str, mail_options: list[str]
     ) -> str:
-        """Refuse a sender's domain."""
+        """Reject a blocked sender domain."""
         if address.endswith("@spam.example"):
             return "550 5.7.1 not from there"
         envelope.mail_from = address
@@ -38,14 +38,14 @@ class Policy:
     async def handle_RCPT(
         self, server: SMTP, session: Session, envelope: Envelope, address: str, rcpt_options: list[str]
     ) -> str:
-        """Take mail for some domains, and resolve aliases."""
+        """Accept mail for the listed domains, and resolve aliases."""
         if address.rpartition("@")[2] not in DOMAINS and not session.authenticated:
             return "550 5.7.1 relaying denied"
         envelope.rcpt_tos.append(ALIASES.get(address, address))
         return "250 2.1.5 recipient ok"
 
     async def handle_DATA(self, server: SMTP, session: Session, envelope: Envelope) -> str:
-        """Refuse a word."""
+        """Reject messages that contain a keyword."""
         if b"lottery" in (envelope.original_content or b""):
             return "554 5.7.1 you have won nothing"
         return "250 2.0.0 accepted"

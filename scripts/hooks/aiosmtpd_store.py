@@ -1,9 +1,9 @@
-"""A handler written for aiosmtpd that stores: each message becomes a file in a Maildir.
+"""An example aiosmtpd handler that stores each message in a Maildir.
 
     smtp-hook: python://aiosmtpd_store:Store
 
-It runs under ``aiosmtpd -c aiosmtpd_store.Store`` as well. The folder of this file must be in ``PYTHONPATH``; the
-Maildir is named by ``STORE_MAILDIR``, or is ``/var/spool/mtaq-store``.
+It also runs under ``aiosmtpd -c aiosmtpd_store.Store``. The directory of this file must be in ``PYTHONPATH``.
+``STORE_MAILDIR`` sets the Maildir; the default is ``/var/spool/mtaq-store``.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from aiosmtpd.smtp import SMTP, Envelope, Session
 
 
 class Store:
-    """Every message, once for each recipient."""
+    """Stores one copy of each message per recipient."""
 
     def __init__(self) -> None:
         self.maildir = mailbox.Maildir(os.environ.get("STORE_MAILDIR", "/var/spool/mtaq-store"))
 
     async def handle_DATA(self, server: SMTP, session: Session, envelope: Envelope) -> str:
-        """Store it under the name of who gets it."""
+        """Store the message with a ``Delivered-To`` header for each recipient."""
         if not isinstance(envelope.content, bytes):
             return "554 5.6.0 content as bytes is expected"
         for recipient in envelope.rcpt_tos:

@@ -1,9 +1,9 @@
 #!/bin/sh
-# A hook as a shell script, to be copied and changed. Needs jq for the JSON on standard input.
+# An example hook as a shell script, to copy and adapt. It needs jq to read the JSON on standard input.
 #
 #     smtp-hook: exec:///usr/local/lib/mtaq/exec_hook.sh
 #
-# The point stands in $1. Exit status 0 accepts, 77 rejects, 99 drops; any other has the client try again.
+# $1 is the hook point. Exit status 0 accepts, 77 rejects and 99 drops; any other status defers.
 
 set -eu
 
@@ -21,7 +21,7 @@ recipient)
     fi
     ;;
 message)
-    # Prints the message that it was given, with one more tag.
+    # Print the message with an additional tag.
     jq -c '.tags += ["seen by a shell script"]'
     ;;
 esac

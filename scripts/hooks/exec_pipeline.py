@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A step of a pipeline as a program of its own, to be copied and changed. Needs nothing but Python.
+"""An example pipeline step as a standalone program, to copy and adapt. It needs only the standard library.
 
 smtp-pipeline: exec:///usr/local/lib/mtaq/exec_pipeline.py
 """
@@ -13,11 +13,11 @@ DROP = 99
 
 
 def main() -> int:
-    """Drop what nobody reads, number the rest."""
+    """Drop mail from noreply senders, and set the ``order`` property of all other mail."""
     message = json.load(sys.stdin)
     if message["envelope"].startswith("noreply-"):
         return DROP
-    # Only what differs: the content, which may be large, need not be written again.
+    # Print only the changes, so that the content, which may be large, need not be written back.
     json.dump({"changes": {"order": len(message["recipients"])}}, sys.stdout)
     return 0
 

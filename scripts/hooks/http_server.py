@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""A web service for hooks and pipelines, to be copied and changed. Needs nothing but Python.
+"""An example HTTP service for hooks and pipelines, to copy and adapt. It needs only the standard library.
 
     smtp-hook: http://127.0.0.1:8025/
     smtp-pipeline: http://127.0.0.1:8025/
 
-``hook`` in the JSON says what is asked. A real service answers over HTTPS, or on this machine only as this one does.
+The request's ``hook`` property names the hook point. In production, use HTTPS or listen only on localhost.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Answer = tuple[int, dict[str, Any] | None]
 
 
 def decide(asked: dict[str, Any]) -> Answer:
-    """Return HTTP status and answer: 2xx accepts unless the JSON says otherwise, 403 rejects."""
+    """Return the HTTP status and response body. 2xx accepts unless the body says otherwise, and 403 rejects."""
     if asked["hook"] == "sender" and asked["envelope"] == "":
         return 403, {"text": "no bounces here"}
     if asked["hook"] == "recipient" and asked["recipient"].startswith("full@"):
@@ -31,10 +31,10 @@ def decide(asked: dict[str, Any]) -> Answer:
 
 
 class Handler(BaseHTTPRequestHandler):
-    """One question."""
+    """Handles one hook request."""
 
     def do_POST(self) -> None:
-        """Read the JSON, answer."""
+        """Read the JSON request and send the decision."""
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         status, answer = decide(asked)
         self.send_response(status)
@@ -45,7 +45,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Answer mtaq's hooks and pipelines over HTTP, on this machine.")
+    parser = argparse.ArgumentParser(description="Serve mtaq's hooks and pipelines over HTTP on localhost.")
     parser.add_argument("--port", type=int, default=8025, help="TCP port (default: %(default)s; 0 for any)")
     server = ThreadingHTTPServer(("127.0.0.1", parser.parse_args().port), Handler)
     print(f"listening on port {server.server_port}", flush=True)

@@ -1,8 +1,8 @@
-"""Steps of a pipeline in Python, to be copied and changed.
+"""Example Python pipeline steps, to copy and adapt.
 
     smtp-pipeline: python://python_pipeline:drop_out_of_office,python://python_pipeline:mark
 
-The folder of this file must be in ``PYTHONPATH`` of the instance.
+The directory of this file must be in mtaq's ``PYTHONPATH``.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from mtaq.hooks import Decision, Message, accept, drop
 
 
 def drop_out_of_office(message: Message) -> Decision:
-    """Nobody wants these (RFC 3834 §5): they are answered 250 and go nowhere."""
+    """Accept automatic replies (RFC 3834 §5) with 250, but discard them."""
     return drop() if message.email().get("Auto-Submitted", "").lower() == "auto-replied" else accept()
 
 
 def mark(message: Message) -> None:
-    """Add a field in front, without touching a byte of what was received."""
+    """Prepend a header, leaving the received content unchanged."""
     message.content = b"X-Passed: mark\r\n" + message.content

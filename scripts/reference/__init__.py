@@ -1,1 +1,1 @@
-"""Makes the reference pages, the JSON Schemas and the manual; ``scripts/generate`` writes them."""
+"""Renderers for the reference pages, JSON Schemas and man page, which ``scripts/generate`` writes."""

@@ -1,6 +1,6 @@
-"""``docs/reference/cli.md``, from the parsers of all verbs.
+"""Render ``docs/reference/cli.md`` from the argument parsers.
 
-Reads the parsers' declarations, not their help texts, which differ between versions of Python.
+It reads the argument declarations rather than argparse's formatted help, which differs between Python versions.
 """
 
 from __future__ import annotations
@@ -16,32 +16,31 @@ _HEAD = f"""\
 # Command line
 
 ```sh
-mtaq help            # lists the verbs
-mtaq help pool add   # describes one of them; `man mtaq` describes them all
+mtaq help            # list all commands
+mtaq help pool add   # show help for one command; `man mtaq` covers them all
 ```
 
-Verbs that read the configuration take two things more, before the verb or behind it:
+Commands that read the configuration accept these options, before or after the command name:
 
-- `--config PATH` names the configuration file; without it `MTAQ_CONFIG` does in the environment, or it is
-  `{DEFAULT_PATH}`, which need not exist.
-- Every configuration key is an option: `--smtp-port=25`, or `--smtp-extract` alone for `true`.
+- `--config PATH` sets the configuration file. The default is `$MTAQ_CONFIG`, or `{DEFAULT_PATH}` if it exists.
+- Any configuration key can be passed as an option: `--smtp-port=25`, or just `--smtp-extract` for `true`.
 
-`mtaq completion bash` prints the completion for that shell; `zsh` and `fish` have one too.
+`mtaq completion bash` prints a shell completion script; `zsh` and `fish` are supported too.
 
-Exit statuses are those of sysexits.h: 0 done, 64 wrong usage, 69 a service is not there, 75 try again later,
-78 the configuration is wrong.
+Exit statuses follow sysexits.h: 0 success, 64 usage error, 69 service unavailable, 75 temporary failure,
+78 configuration error.
 """
 
 
 def render_cli() -> str:
-    """Return the reference of all verbs."""
+    """Return the command-line reference."""
     return _HEAD + "".join(
         _section(name, parser, words) for name, parser, words in verbs_below("mtaq", build_full_parser())
     )
 
 
 def verbs_below(prefix: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser, str]]:
-    """Yield name, parser and line of every verb that has none below it."""
+    """Yield the full name, parser and summary of every command that has no subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             words = {choice.dest: choice.help or "" for choice in action._choices_actions}

@@ -1,4 +1,4 @@
-"""The ``dkim`` property: what one signature is asked for with, and what a result shows of it."""
+"""The ``dkim`` property, as requested in an outbox message and as shown in a result."""
 
 from __future__ import annotations
 
@@ -10,27 +10,31 @@ _NAMES = {"type": "array", "items": {"type": "string", "pattern": "^[!-9<-~]{1,7
 _REQUESTS = {"type": ["object", "array"], "items": {"type": "object"}, "maxItems": MAX_REQUESTS}
 
 _SHOWN = (
-    Property("domain", _TEXT, "The domain that signs (`d=`).", required=True),
-    Property("selector", _TEXT, "Which of its keys (`s=`).", required=True),
-    Property("headers", _NAMES, "Fields to sign beside the usual ones."),
+    Property("domain", _TEXT, "The signing domain (`d=`).", required=True),
+    Property("selector", _TEXT, "The selector (`s=`).", required=True),
+    Property("headers", _NAMES, "Headers to sign in addition to the default ones."),
     Property(
         "expire",
         {"anyOf": [ANY_TIME, {"type": "integer", "minimum": 1, "maximum": 99_999_999_999}]},
-        "When the signature ends (`x=`): a time, seconds since 1970, or, up to 10^9, seconds from signing on.",
+        "Signature expiry (`x=`): a timestamp, a Unix time, or (up to 10^9) a number of seconds after signing.",
     ),
-    Property("canonicalization", words(CANONICALIZATIONS), "`relaxed/relaxed` when left out."),
+    Property(
+        "canonicalization", words(CANONICALIZATIONS), "Header and body canonicalization; default: `relaxed/relaxed`."
+    ),
     Property(
         "protocols",
         {"type": "array", "items": words(PROTOCOLS), "minItems": 1},
-        "A DKIM signature, an ARC set, or both; `dkim` when left out.",
+        "Whether to add a DKIM signature, an ARC set, or both; default: `dkim`.",
     ),
     Property(
         "oversign",
         {"anyOf": [YES_NO, _NAMES]},
-        "Fields that nobody may add, `true` for all that are signed; From never may be added.",
+        "Headers to oversign so that no copy can be added; `true` for all signed headers. From is always oversigned.",
     ),
 )
-_KEY = Property("key", _TEXT, "The private key, RSA or Ed25519, in PEM; left out of results.", required=True)
+_KEY = Property("key", _TEXT, "The RSA or Ed25519 private key in PEM format; omitted from results.", required=True)
 
-DKIM_ASKED = Property("dkim", _REQUESTS, "Signatures to make with keys of the message.", properties=(*_SHOWN, _KEY))
-DKIM_SHOWN = Property("dkim", _REQUESTS, "Signatures that were asked for, without the keys.", properties=_SHOWN)
+DKIM_ASKED = Property(
+    "dkim", _REQUESTS, "Signatures to add, using keys supplied in the message.", properties=(*_SHOWN, _KEY)
+)
+DKIM_SHOWN = Property("dkim", _REQUESTS, "The requested signatures, without their private keys.", properties=_SHOWN)

@@ -1,4 +1,4 @@
-"""``docs/reference/events.md``, from the vocabulary."""
+"""Render ``docs/reference/events.md`` from the event definitions."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _HEAD = """\
 # Events
 
 The application log (`application-log`, `log-format`, `log-level`) has one line per event.
-As JSON every line is one object with `at` (RFC 3339, UTC), `event`, `level`, `node` (the `server-id`) and the fields
-that are known; with `log-format: console` the same in a readable form.
-`message_id` joins the lines of reception and delivery with the messages in the queues.
-Credentials and content are never logged.
+In JSON format, each line is an object with `at` (RFC 3339, UTC), `event`, `level`, `node` (the `server-id`) and any
+of the event's fields that have a value. `log-format: console` shows the same data in a human-readable format.
+Use `message_id` to correlate inbound events, delivery events and queued messages.
+Credentials and message content are never logged.
 """
 
 
@@ -23,7 +23,7 @@ def render_events() -> str:
     hints = get_type_hints(Fields, include_extras=True)
     fields = "".join(f"| `{name}` | {hints[name].__metadata__[0]} |\n" for name in sorted(hints))
     return (
-        f"{_HEAD}\n## Kinds\n\n| event | level | meaning | fields |\n|---|---|---|---|\n{events}"
+        f"{_HEAD}\n## Event types\n\n| event | level | meaning | fields |\n|---|---|---|---|\n{events}"
         f"\n## Fields\n\n| field | meaning |\n|---|---|\n{fields}"
     )
 

@@ -1,4 +1,4 @@
-"""What tables of properties are made of: the row, and the forms that values have."""
+"""The ``Property`` class and the common value schemas used by the property tables."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Property:
-    """One property of an object.
+    """One property of a JSON object.
 
     Attributes:
-        name: As it is spelled in the JSON.
-        form: JSON Schema of the value, without its description and its own properties.
-        meaning: What it says, in one sentence.
-        required: Is it always there?
-        properties: What the value holds, when it is an object or an array of objects.
+        name: The JSON property name.
+        schema: The JSON Schema of the value, without its description and nested properties.
+        description: A short description.
+        required: Whether the property is always present.
+        properties: The nested properties of an object or an array of objects.
     """
 
     name: str
@@ -27,7 +27,7 @@ class Property:
 
 
 def words(choices: Sequence[str]) -> dict[str, Any]:
-    """Return the form of one of some words."""
+    """Return the schema of a string that must be one of *choices*."""
     return {"type": "string", "enum": list(choices)}
 
 
@@ -36,12 +36,12 @@ TEXTS = {"type": "array", "items": TEXT}
 YES_NO = {"type": "boolean"}
 COUNT = {"type": "integer", "minimum": 0}
 PORT = {"type": "integer", "minimum": 1, "maximum": 65535}
-#: A PROXY header may say 0.
+#: A PROXY header may report port 0.
 PROXIED_PORT = {"type": "integer", "minimum": 0, "maximum": 65535}
 OBJECT = {"type": "object"}
 OBJECTS = {"type": "array", "items": {"type": "object"}}
 TIME = {"type": "string", "pattern": r"^[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9]{2}:[0-9]{2}:[0-9]{2}$"}
-#: What scripts may write; ``model.times`` reads it.
+#: The time formats that scripts may write; ``model.times`` parses them.
 ANY_TIME = {
     "type": "string",
     "pattern": r"^[0-9]{4}-[0-9]{2}-[0-9]{2}[ T][0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]+)?(Z|[+-][0-9]{2}:[0-9]{2})?$",

@@ -1,4 +1,4 @@
-"""``man mtaq``, from the same parsers as the reference of the command line; written by ``scripts/generate``."""
+"""Render the man page from the argument parsers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reference.commands import verbs_below
 _HEAD = r"""
 .TH MTAQ 1 "" mtaq "User commands"
 .SH NAME
-mtaq \- mail relay whose queues are RabbitMQ queues
+mtaq \- mail relay that uses RabbitMQ for its queues
 .SH SYNOPSIS
 .B mtaq
 .RB [ \-\-config
@@ -20,30 +20,30 @@ mtaq \- mail relay whose queues are RabbitMQ queues
 .I COMMAND
 \&...
 .SH DESCRIPTION
-Receives mail over SMTP into a queue, as JSON, and delivers what programs put into another queue.
+Receives mail over SMTP into a queue as JSON, and delivers the messages that programs publish to another queue.
 .PP
-Every configuration key is an option as well:
+Any configuration key can be passed as an option, for example
 .BR \-\-smtp\-port=25 .
-It may stand before or behind the verb.
+Such options may appear before or after the command name.
 """.lstrip()
 
 _TAIL = r"""
 .SH FILES
 .TP
 .I /etc/mtaq/mtaq.conf
-The configuration, unless
+The configuration file, unless
 .B \-\-config
-names another;
+specifies another;
 .B mtaq config docs
 describes every key.
 .SH EXIT STATUS
-Those of sysexits.h: 0 done, 64 wrong usage, 69 a service is not there, 75 try again later, 77 not allowed, 78 the
-configuration is wrong.
+Exit statuses follow sysexits.h: 0 success, 64 usage error, 69 service unavailable, 75 temporary failure,
+77 permission denied, 78 configuration error.
 """.lstrip()
 
 
 def render_man() -> str:
-    """Return the page in the language of man."""
+    """Return the man page in roff format."""
     parsers: dict[str, list[tuple[str, argparse.ArgumentParser, str]]] = {}
     for name, parser, words in verbs_below("mtaq", build_full_parser()):
         parsers.setdefault(name.split()[1], []).append((name, parser, words))
@@ -67,6 +67,6 @@ def _verb(name: str, parser: argparse.ArgumentParser, words: str) -> str:
 
 
 def _text(text: str) -> str:
-    """Return *text* such that man prints it as it is."""
+    """Escape *text* for roff."""
     escaped = re.sub(r"[\\\-]", lambda match: {"\\": r"\e", "-": r"\-"}[match[0]], text)
     return rf"\&{escaped}" if escaped.startswith((".", "'")) else escaped

@@ -1,4 +1,4 @@
-"""``docs/reference/message-json.md``, from the tables of ``schema``; its examples are made by ``codec``."""
+"""Render ``docs/reference/message-json.md`` from the tables in ``schema``, with examples."""
 
 from __future__ import annotations
 
@@ -19,107 +19,109 @@ _NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 _HEAD = """\
 # Messages as JSON
 
-Every message in a queue is one JSON object, in UTF-8, for one recipient.
-These tables are there as JSON Schemas (2020-12) too: [inbox](../schema/inbox.json), [report](../schema/report.json),
-[outbox](../schema/outbox.json) and [result](../schema/result.json).
-Times that mtaq writes are UTC, `YYYY-MM-DD HH:MM:SS`.
-Times that scripts write may also have the `T`, the fractions and the offsets of ISO 8601.
-Properties marked ● are always there.
-Readers ignore what they do not know: properties may be added, and those that are here stay.
+Every queued message is one UTF-8 JSON object for one recipient.
+The tables below are also available as JSON Schemas (2020-12): [inbox](../schema/inbox.json),
+[report](../schema/report.json), [outbox](../schema/outbox.json) and [result](../schema/result.json).
+
+mtaq writes times in UTC, as `YYYY-MM-DD HH:MM:SS`.
+Scripts may also use the ISO 8601 `T` separator, fractional seconds and UTC offsets.
+Properties marked ● are always present.
+Consumers should ignore unknown properties: later versions may add properties, but will not remove these.
 
 ## AMQP properties
 
 | property | value |
 |---|---|
 | `content_type` | `application/json` |
-| `content_encoding` | `gzip` when `rabbitmq-encoding` says so, else absent |
+| `content_encoding` | `gzip` if set by `rabbitmq-encoding`, otherwise absent |
 | `delivery_mode` | 2 (persistent), unless `rabbitmq-persistent` is off |
-| `message_id` | a UUID of its own for every publish; one that is repeated after a crash keeps it |
+| `message_id` | a new UUID for each publish; a publish repeated after a crash keeps its UUID |
 | `correlation_id` | the `message-id` of the JSON |
 | `timestamp` | when it was published |
 | `type` | `mtaq.inbox.v1`, `mtaq.report.v1`, `mtaq.outbox.v1`, `mtaq.dsn.v1` or `mtaq.result.v1` |
 | `app_id` | `mtaq` |
-| `priority` | that of the message, of its result and of a retry |
-| header `traceparent` | of a result and of a retry, that of the message, when it had one |
-| header `script` | when a script took a message and returned it: two times in milliseconds since 1970, `-` between |
-| header `outcome` | of a result: `delivered`, `deferred` or `failed` |
-| header `reason` | on a message in `rabbitmq-dead`: why it is there |
-| header `redelivered` | an earlier copy may have been acted on |
+| `priority` | the message's priority; results and retries inherit it |
+| header `traceparent` | on results and retries: copied from the message, if present |
+| header `script` | when a script consumed and republished the message: two Unix times in milliseconds, joined by `-` |
+| header `outcome` | on results: `delivered`, `deferred` or `failed` |
+| header `reason` | in `rabbitmq-dead`: why the message was dead-lettered |
+| header `redelivered` | an earlier copy may already have been processed |
 
-A script that republishes what it consumed must leave out `x-death`, `x-first-death-*` and `x-delivery-count`.
-With these headers, a second trip through the delay queues would make the message vanish.
-`mtaq.client` leaves them out.
+A script that republishes a message must remove the `x-death`, `x-first-death-*` and `x-delivery-count` headers.
+Otherwise the message would be lost on its second pass through the delay queues.
+`mtaq.client` removes them automatically.
 
 ## Content
 
-`mime` holds the content when it is valid UTF-8, byte for byte: encoding the string gives what was received.
-Content that is not, such as attachments sent without an encoding, stands in `mime-base64` instead.
-If there is a [message store](../guide/message-store.md), large content is there under `key`.
-Its header section is then in `mime-header`.
-The content of a received message begins with our `Received:` field; its line ends are CRLF.
-A script may write either property, and LF line ends: they become CRLF before sending.
+`mime` holds the raw message if it is valid UTF-8; encoding the string gives exactly the bytes received.
+Other content, such as an attachment sent without a transfer encoding, is in `mime-base64` instead.
+With a [message store](../guide/message-store.md), large content is stored under `key`, and its headers are in
+`mime-header`.
+
+A received message starts with mtaq's `Received:` header and has CRLF line endings.
+Scripts may set either `mime` or `mime-base64`. LF line endings are converted to CRLF before sending.
 """
 
 _INBOX_HEAD = """
 ## Inbox
 
-A message that was received.
-It may be published to the outbox unchanged, and properties may be added or changed on the way.
-Mail for local addresses, copies for the archive and refused messages have the same form.
-Its sender may have added properties of the outbox, and others, by [`x-mq-*` fields](../guide/submitting-mail.md#x-mq-fields).
+A received message.
+You can publish it to the outbox unchanged, or add and change properties first.
+Mail for local addresses, archive copies and rejected messages have the same format.
+The sender may have added outbox or custom properties with [`x-mq-*` headers](../guide/submitting-mail.md#x-mq-fields).
 """
 
 _REPORT_HEAD = """
 ## Reports
 
-Mail to a local address that is a report, with its contents in `report`.
+A bounce or other report sent to a local address, with the parsed data in `report`.
 [The guide](../guide/inbound-checks.md#reports-from-others) has examples.
-In `rabbitmq-reports` its type is `mtaq.report.v1`.
-Where there is no such queue it goes where other local mail goes, as `mtaq.inbox.v1`, and has `report` all the same.
+In `rabbitmq-reports`, its AMQP type is `mtaq.report.v1`.
+Without that queue, it is routed like other local mail as `mtaq.inbox.v1`, and still has the `report` property.
 """
 
 _OUTBOX_HEAD = """
 ## Outbox
 
 A message to deliver.
-`recipient` and one of `mime`, `mime-base64` and `key` are needed, everything else may be absent.
-[Mail from data](../guide/templates.md) has examples of `mime` as an object, and of `data`.
-`null` counts as absent, except in `queues`, where it means nowhere.
-Properties that are not listed here are kept and come back in the result.
-A message that cannot be understood goes to `rabbitmq-dead`, with the reason in a header, and is not tried again.
+`recipient` and one of `mime`, `mime-base64` or `key` are required; all other properties are optional.
+[The templates guide](../guide/templates.md) has examples of `data` and of `mime` as an object.
+`null` is treated as absent, except in `queues`, where it disables that queue.
+Properties that are not listed here are preserved and returned in the result.
+An invalid message goes to `rabbitmq-dead`, with the reason in a header, and is not retried.
 """
 
 _SPELLINGS = """
 ### Other spellings
 
-Programs in PHP, and those written for MailerQ, write some properties in another way.
-Where that can mean one thing only it is understood, and results have the form of the table:
+PHP programs and programs written for MailerQ encode some properties differently.
+mtaq accepts these variants where they are unambiguous. Results always use the format in the table above.
 
-| written | understood as |
+| input | interpreted as |
 |---|---|
-| `"5"`, `5.0` | the number 5; likewise in arrays |
+| `"5"`, `5.0` | the number 5; also inside arrays |
 | `1`, `"true"`, `"yes"`; `0`, `"false"`, `"no"` | `true`; `false` |
-| a number for a text, or for a header field's value | its digits |
+| a number for a string or a header value | the number as a string |
 | `[]` or `""` for an object, `""` for a number, `[]` for `retries` | absent |
-| one value for an array: `"ips": "192.0.2.1"` | an array; so is an object with numbers as keys |
-| an array of one value for a text; `"notify": ["FAILURE", "DELAY"]` | the text; the words with commas |
-| `"Grace <grace@example.com>"`, `"<grace@example.com>"` as `recipient` or `envelope` | the address alone |
-| `1767225600`, `1767225600000` for a time | seconds, and milliseconds, since 1970; `0` is absent |
+| a single value for an array (`"ips": "192.0.2.1"`), or an object with numeric keys | an array |
+| a one-element array for a string; `"notify": ["FAILURE", "DELAY"]` | the string; a comma-separated list |
+| `"Grace <grace@example.com>"`, `"<grace@example.com>"` as `recipient` or `envelope` | the bare address |
+| `1767225600`, `1767225600000` for a time | Unix time in seconds or milliseconds; `0` means absent |
 | `"smarthost": {"name": …}`, `"smarthost": "relay.example.com:587"` | `smarthost.hostname`, and `port` |
 | `"orcpt": "grace@example.com"` | `rfc822;grace@example.com` |
 
 MailerQ's `force` and `normalize`, and `priority` and `report` in `dkim`, have no effect.
-With `"ips": []` a message leaves from the usual addresses; in MailerQ it fails.
+With `"ips": []`, a message is sent from the default source IPs; in MailerQ it fails.
 """
 
 _RESULT_HEAD = """
 ## Results
 
-The outbox message without its content, with what became of it in `results`.
-It was delivered when the last item says `message` and `accepted`, and only then.
-Final results go to the results queue, and to the success or the failure queue.
-After a transient failure the message goes back to the outbox, to come out at `nextattempt.time`.
-A copy of that result, with that time in it, goes to the retry queue.
+The outbox message without its content, with the outcome of each delivery attempt in `results`.
+The message was delivered if and only if the last item has `state` `message` and `result` `accepted`.
+Final results go to the results queue, and to either the success or the failure queue.
+After a temporary failure, the message returns to the outbox and is retried at `nextattempt.time`.
+A copy of that result, including the retry time, goes to the retry queue.
 """
 
 _ATTEMPT_HEAD = """
@@ -128,27 +130,27 @@ _ATTEMPT_HEAD = """
 """
 
 _STATES = """
-| `state` | where an attempt ended |
+| `state` | the stage at which the attempt ended |
 |---|---|
-| `process` | before anything was sent: expired (`timeout`), a bad address (`invalid`), a bug of ours (`error`) |
-| `dns` | looking up the recipient's mail hosts |
-| `bind` | no source address could be used |
+| `process` | before anything was sent: expired (`timeout`), invalid address (`invalid`), internal error (`error`) |
+| `dns` | looking up the recipient's MX hosts |
+| `bind` | binding to a source IP |
 | `connect` | opening the TCP connection |
-| `intro` | the peer's greeting |
+| `intro` | the server's greeting |
 | `ehlo` | EHLO |
 | `starttls` | STARTTLS and the handshake |
-| `mailfrom` | MAIL |
-| `rcptto` | RCPT |
+| `mailfrom` | MAIL FROM |
+| `rcptto` | RCPT TO |
 | `data` | DATA, before the content |
-| `message` | the content and its reply |
+| `message` | sending the content and waiting for the reply |
 
-| `result` | how it ended there |
+| `result` | the outcome at that stage |
 |---|---|
-| `accepted` | the peer took responsibility |
-| `timeout` | it took too long |
-| `lost` | the connection broke |
-| `invalid` | an answer, or an address, of the wrong form |
-| `error` | refused |
+| `accepted` | the server accepted the message |
+| `timeout` | the stage timed out |
+| `lost` | the connection was lost |
+| `invalid` | a malformed reply or address |
+| `error` | rejected, or another error |
 """
 
 
@@ -176,7 +178,7 @@ def render_message_json() -> str:
 
 
 def _table(rows: Sequence[Property]) -> str:
-    head = "\n| property | form | meaning |\n|---|---|---|\n"
+    head = "\n| property | type | meaning |\n|---|---|---|\n"
     return head + "".join(
         f"| `{name}`{' ●' if row.required else ''} | {_form(row.form)} | {row.meaning} |\n" for name, row in _flat(rows)
     )

@@ -1,4 +1,4 @@
-"""The table of what reception writes about a report that came to a local address."""
+"""The properties of bounces and other reports received at a local address."""
 
 from __future__ import annotations
 
@@ -6,69 +6,71 @@ from reference.forms import OBJECT, OBJECTS, TEXT, TEXTS, YES_NO, Property, word
 from reference.inbox import INBOX
 
 _RECIPIENT = (
-    Property("final-recipient", TEXT, "The address as it was last, without its type."),
-    Property("original-recipient", TEXT, "The address as its sender named it, likewise."),
-    Property("action", TEXT, "`failed`, `delayed`, `delivered`, `relayed` or `expanded`, in lower case."),
-    Property("status", TEXT, "Enhanced status code."),
-    Property("diagnostic-code", TEXT, "The refusal with its type: `smtp; 550 5.1.1 no such user`."),
-    Property("remote-mta", TEXT, "Who refused."),
-    Property("last-attempt-date", TEXT, "As it stands."),
-    Property("will-retry-until", TEXT, "As it stands."),
-    Property("final-log-id", TEXT, "As it stands."),
+    Property("final-recipient", TEXT, "The final recipient address, without its address type."),
+    Property("original-recipient", TEXT, "The recipient as given by the sender, without its address type."),
+    Property("action", TEXT, "`failed`, `delayed`, `delivered`, `relayed` or `expanded`, in lowercase."),
+    Property("status", TEXT, "The enhanced status code."),
+    Property("diagnostic-code", TEXT, "The remote server's reply with its type: `smtp; 550 5.1.1 no such user`."),
+    Property("remote-mta", TEXT, "The server that sent the reply."),
+    Property("last-attempt-date", TEXT, "The Last-Attempt-Date field, unparsed."),
+    Property("will-retry-until", TEXT, "The Will-Retry-Until field, unparsed."),
+    Property("final-log-id", TEXT, "The Final-Log-ID field, unparsed."),
 )
 
 _ORIGINAL = (
-    Property("message-id", TEXT, "Of the header section, as it stands."),
-    Property("mtaq-id", TEXT, "Our `message-id` without the recipient's number, from the topmost such `Received:`."),
-    Property("from", TEXT, "Decoded."),
-    Property("to", TEXT, "Decoded."),
-    Property("subject", TEXT, "Decoded."),
-    Property("date", TEXT, "As it stands."),
+    Property("message-id", TEXT, "The Message-ID header, unparsed."),
+    Property(
+        "mtaq-id", TEXT, "mtaq's `message-id` without the recipient number, from the topmost `Received:` with one."
+    ),
+    Property("from", TEXT, "The decoded From header."),
+    Property("to", TEXT, "The decoded To header."),
+    Property("subject", TEXT, "The decoded subject."),
+    Property("date", TEXT, "The Date header, unparsed."),
 )
 
 REPORT = (
-    Property("type", words(("dsn", "mdn", "arf", "dmarc", "tlsrpt")), "What kind of report it is.", True),
-    Property("truncated", YES_NO, "True when it was longer than what stands here; the content has all of it."),
+    Property("type", words(("dsn", "mdn", "arf", "dmarc", "tlsrpt")), "The report type.", True),
+    Property("truncated", YES_NO, "True if the parsed data was truncated. The raw message has the complete report."),
     Property(
         "original",
         OBJECT,
-        "The message it is about, where it came back; not in aggregate reports.",
+        "The original message, if the report includes it; absent from aggregate reports.",
         properties=_ORIGINAL,
     ),
-    Property("recipients", OBJECTS, "`dsn`: whom it is about.", properties=_RECIPIENT),
-    Property("recognised-by", words(("flufl.bounce", "verp")), "`dsn`: how, when it is none by the standard."),
-    Property("verp", TEXT, "`dsn`: the recipient that the address it came to was made for."),
-    Property("original-envelope-id", TEXT, "`dsn`, `arf`: the sender's own name for the transaction."),
-    Property("reporting-mta", TEXT, "`dsn`, `arf`: who writes, without its type."),
-    Property("dsn-gateway", TEXT, "`dsn`: likewise."),
-    Property("received-from-mta", TEXT, "`dsn`: likewise."),
-    Property("arrival-date", TEXT, "`dsn`, `arf`: as it stands."),
-    Property("disposition", TEXT, "`mdn`: what became of it: `displayed`, `deleted`, …"),
+    Property("recipients", OBJECTS, "`dsn`: the status of each recipient.", properties=_RECIPIENT),
+    Property("recognised-by", words(("flufl.bounce", "verp")), "`dsn`: how a non-standard bounce was recognized."),
+    Property("verp", TEXT, "`dsn`: the recipient encoded in the VERP address that received the bounce."),
+    Property("original-envelope-id", TEXT, "`dsn`, `arf`: the sender's envelope ID."),
+    Property("reporting-mta", TEXT, "`dsn`, `arf`: the server that generated the report, without its name type."),
+    Property("dsn-gateway", TEXT, "`dsn`: the gateway that translated the report, without its name type."),
+    Property("received-from-mta", TEXT, "`dsn`: the server that the message came from, without its name type."),
+    Property("arrival-date", TEXT, "`dsn`, `arf`: the Arrival-Date field, unparsed."),
+    Property("disposition", TEXT, "`mdn`: the disposition type: `displayed`, `deleted`, …"),
     Property("action-mode", TEXT, "`mdn`: `manual-action` or `automatic-action`."),
     Property("sending-mode", TEXT, "`mdn`: `mdn-sent-manually` or `mdn-sent-automatically`."),
-    Property("modifiers", TEXTS, "`mdn`: such as `error`."),
-    Property("failure", TEXTS, "`mdn`: why nothing became of it."),
-    Property("error", TEXTS, "`mdn`: what went wrong."),
-    Property("warning", TEXTS, "`mdn`: what was odd."),
-    Property("final-recipient", TEXT, "`mdn`: whose reader writes."),
-    Property("original-recipient", TEXT, "`mdn`: the address as its sender named it."),
-    Property("original-message-id", TEXT, "`mdn`: which message it is about."),
+    Property("modifiers", TEXTS, "`mdn`: the disposition modifiers, such as `error`."),
+    Property("failure", TEXTS, "`mdn`: the Failure fields."),
+    Property("error", TEXTS, "`mdn`: the Error fields."),
+    Property("warning", TEXTS, "`mdn`: the Warning fields."),
+    Property("final-recipient", TEXT, "`mdn`: the recipient whose mail client sent the notification."),
+    Property("original-recipient", TEXT, "`mdn`: the recipient as given by the sender."),
+    Property("original-message-id", TEXT, "`mdn`: the Message-ID of the original message."),
     Property("feedback-type", TEXT, "`arf`: `abuse`, `auth-failure`, …"),
-    Property("original-mail-from", TEXT, "`arf`: reverse-path of the message."),
-    Property("original-rcpt-to", TEXTS, "`arf`: its recipients."),
-    Property("reported-domain", TEXTS, "`arf`: domains it is about."),
-    Property("reported-uri", TEXTS, "`arf`: URIs it is about."),
-    Property("authentication-results", TEXTS, "`arf`: as they stand."),
-    Property("redacted-address", TEXTS, "`arf`: what stands for addresses that were made unreadable."),
-    Property("source-ip", TEXT, "`arf`: where the message came from."),
-    Property("auth-failure", TEXT, "`arf`: what failed."),
-    Property("feedback", OBJECT, "`dmarc`: the XML, element by element; `record` is an array."),
-    Property("tls-report", OBJECT, "`tlsrpt`: the JSON as it was sent."),
+    Property("original-mail-from", TEXT, "`arf`: the envelope sender of the reported message."),
+    Property("original-rcpt-to", TEXTS, "`arf`: the recipients of the reported message."),
+    Property("reported-domain", TEXTS, "`arf`: the reported domains."),
+    Property("reported-uri", TEXTS, "`arf`: the reported URIs."),
+    Property("authentication-results", TEXTS, "`arf`: the Authentication-Results fields, unparsed."),
+    Property("redacted-address", TEXTS, "`arf`: the placeholders for redacted addresses."),
+    Property("source-ip", TEXT, "`arf`: the IP address that sent the reported message."),
+    Property("auth-failure", TEXT, "`arf`: the type of authentication failure."),
+    Property("feedback", OBJECT, "`dmarc`: the XML report converted to JSON; `record` is an array."),
+    Property("tls-report", OBJECT, "`tlsrpt`: the JSON report, unchanged."),
 )
-"""The ``report`` property; a feedback report's other fields stand beside these by their names in lower case."""
+"""The ``report`` property. Any other fields of a feedback report are included under their lowercase names."""
 
 REPORTS: tuple[Property, ...] = (
     *INBOX,
-    Property("report", OBJECT, "What the report says.", True, REPORT),
+    Property("report", OBJECT, "The parsed report.", True, REPORT),
 )
 """A message in the reports queue."""

@@ -1,10 +1,9 @@
-"""Which properties does the JSON in the queues have? One table per kind of message.
+"""The properties of queued JSON messages, with one table per message type.
 
-The JSON Schemas in ``docs/schema`` and ``docs/reference/message-json.md`` are made of these tables; ``codec`` is what
-they describe, and tests hold the two together. Pure; knows nothing of AMQP.
+The JSON Schemas in ``docs/schema`` and ``docs/reference/message-json.md`` are generated from these tables. Tests check
+that they match the messages that mtaq publishes and accepts.
 
-A schema says what mtaq publishes and what it understands. Properties that are not listed are allowed everywhere: in
-the outbox they are kept and come back in the result.
+Unlisted properties are allowed everywhere. In an outbox message they are preserved and returned in the result.
 """
 
 from __future__ import annotations
@@ -42,170 +41,172 @@ CATEGORIES = (
     "bad-mailbox", "bad-domain", "policy", "spam", "reputation", "quota", "content", "greylist", "rate", "network",
     "tls", "auth", "other",
 )  # fmt: skip
-"""The words for why an attempt did not succeed; ``deliver.classify`` chooses."""
+"""The failure categories that ``deliver.classify`` assigns."""
 
 NOTICES = ("failure", "delay", "success")
-"""The kinds of notices (RFC 3461 §4.1)."""
+"""The DSN types (RFC 3461 §4.1)."""
 
 ATTEMPT: tuple[Property, ...] = (
-    Property("attempt", {"type": "integer", "minimum": 1}, "Number of the attempt.", True),
-    Property("time", TIME, "When the outcome was known, UTC.", True),
-    Property("state", words(get_args(State)), "How far the attempt came.", True),
-    Property("result", words(get_args(ResultWord)), "How it ended there.", True),
-    Property("mta", TEXT, "The name in the peer's greeting."),
-    Property("from", TEXT, "Local IP address."),
-    Property("to", TEXT, "Remote IP address."),
-    Property("code", {"type": "integer", "minimum": 200, "maximum": 599}, "Reply code: the peer's, or ours."),
-    Property("status", TEXT, "Enhanced status code, likewise."),
-    Property("description", TEXT, "The peer's text, or what went wrong here."),
+    Property("attempt", {"type": "integer", "minimum": 1}, "The attempt number.", True),
+    Property("time", TIME, "When the attempt ended, in UTC.", True),
+    Property("state", words(get_args(State)), "The stage at which the attempt ended.", True),
+    Property("result", words(get_args(ResultWord)), "The outcome at that stage.", True),
+    Property("mta", TEXT, "The hostname in the remote server's greeting."),
+    Property("from", TEXT, "The source IP."),
+    Property("to", TEXT, "The remote server's IP address."),
+    Property(
+        "code", {"type": "integer", "minimum": 200, "maximum": 599}, "The SMTP reply code, from the server or mtaq."
+    ),
+    Property("status", TEXT, "The enhanced status code, from the server or mtaq."),
+    Property("description", TEXT, "The server's reply text, or a description of the local error."),
     Property(
         "cipher",
         OBJECT,
-        "How the connection was encrypted; only when it was.",
+        "TLS details; present only if the connection was encrypted.",
         properties=(
-            Property("name", TEXT, "OpenSSL's name of the cipher.", True),
-            Property("version", TEXT, "Version of TLS.", True),
-            Property("bits", COUNT, "Length of the secret key.", True),
+            Property("name", TEXT, "The OpenSSL cipher name.", True),
+            Property("version", TEXT, "The TLS version.", True),
+            Property("bits", COUNT, "The length of the secret key in bits.", True),
         ),
     ),
     Property(
         "certificate",
         OBJECT,
-        "The peer's certificate; only on an encrypted connection.",
+        "The server's certificate; present only if the connection was encrypted.",
         properties=(
-            Property("verified", YES_NO, "Whether it was checked against the name of the host, and right.", True),
-            Property("subject", TEXT, "Whom it names."),
-            Property("issuer", TEXT, "Who signed it."),
-            Property("notafter", TIME, "When it expires, UTC."),
+            Property("verified", YES_NO, "Whether it was checked and is valid for the hostname.", True),
+            Property("subject", TEXT, "The certificate's subject."),
+            Property("issuer", TEXT, "The certificate's issuer."),
+            Property("notafter", TIME, "The expiry time, in UTC."),
         ),
     ),
-    Property("tls-policy", words(("none", *get_args(Security), "dane", "mta-sts")), "What was asked of the host."),
-    Property("authentication", TEXT, "Mechanism of our login at the peer; only with one."),
-    Property("messages", {"type": "integer", "minimum": 1}, "Mail transactions on that connection, this one included."),
+    Property("tls-policy", words(("none", *get_args(Security), "dane", "mta-sts")), "The TLS policy that applied."),
+    Property("authentication", TEXT, "The SMTP AUTH mechanism, if mtaq authenticated."),
+    Property(
+        "messages", {"type": "integer", "minimum": 1}, "Transactions on the connection so far, including this one."
+    ),
     Property(
         "sent",
         OBJECT,
         "Bytes sent.",
         properties=(
-            Property("connection", COUNT, "On the connection so far.", True),
-            Property("data", {"type": ["integer", "null"], "minimum": 0}, "Of the content in this transaction."),
+            Property("connection", COUNT, "Total bytes sent on the connection so far.", True),
+            Property("data", {"type": ["integer", "null"], "minimum": 0}, "Content bytes sent in this transaction."),
         ),
     ),
-    Property("duration", COUNT, "Milliseconds from the start of the attempt to its outcome."),
-    Property("dsn", YES_NO, "Whether the peer announced DSN."),
-    Property("category", words(CATEGORIES), "Why it did not succeed, in one word."),
-    Property("notice", words(NOTICES), "What notice its sender was sent because of it."),
+    Property("duration", COUNT, "The duration of the attempt in milliseconds."),
+    Property("dsn", YES_NO, "Whether the server announced the DSN extension."),
+    Property("category", words(CATEGORIES), "The failure category."),
+    Property("notice", words(NOTICES), "The type of DSN sent to the sender because of this attempt."),
 )
 """One item of ``results``."""
 
 _QUEUES = (
-    Property("results", QUEUE, "Instead of `rabbitmq-results`."),
-    Property("success", QUEUE, "Instead of `rabbitmq-success`."),
-    Property("failure", QUEUE, "Instead of `rabbitmq-failure`."),
-    Property("retry", QUEUE, "Instead of `rabbitmq-retry`."),
-    Property("dsn", QUEUE, "Instead of `rabbitmq-dsn`; the one that may be the outbox."),
+    Property("results", QUEUE, "Overrides `rabbitmq-results`."),
+    Property("success", QUEUE, "Overrides `rabbitmq-success`."),
+    Property("failure", QUEUE, "Overrides `rabbitmq-failure`."),
+    Property("retry", QUEUE, "Overrides `rabbitmq-retry`."),
+    Property("dsn", QUEUE, "Overrides `rabbitmq-dsn`. This is the only queue that may be the outbox."),
 )
 
 _HEADER_EDITS = (
-    Property("remove", NAME_OR_NAMES, "Names of fields to take out."),
-    Property("replace", VALUES, "Name → value: set in place of the first such field, or appended."),
-    Property("update", VALUES, "Name → value: set in place of the first such field, if there is one."),
-    Property("prepend", LISTS, "Name → value or values, put at the top."),
-    Property("append", LISTS, "Name → value or values, put at the end of the header section."),
+    Property("remove", NAME_OR_NAMES, "The names of headers to remove."),
+    Property("replace", VALUES, "Name → value: replaces the first such header, or appends it if there is none."),
+    Property("update", VALUES, "Name → value: replaces the first such header, only if there is one."),
+    Property("prepend", LISTS, "Name → value or values: added before the existing headers."),
+    Property("append", LISTS, "Name → value or values: added after the existing headers."),
 )
 
-#: What a script may say about a message, apart from its content.
+#: The properties that a script may set, apart from the content.
 _ORDERS = (
-    Property("recipient", {"type": "string", "minLength": 1}, "The forward-path.", True),
-    Property("envelope", TEXT, "The reverse-path; absent or empty for the null one."),
-    Property("message-id", TEXT, "Names the message in logs and results."),
-    Property("ips", TEXTS, "Source addresses: the first one that works is used."),
-    Property("pool", TEXT, "A pool of source addresses, by name; kept, and in every result."),
-    Property("tags", TEXTS, "Words of yours; kept, and in every result."),
+    Property("recipient", {"type": "string", "minLength": 1}, "The recipient address.", True),
+    Property("envelope", TEXT, "The envelope sender; absent or empty for the null sender."),
+    Property("message-id", TEXT, "Identifies the message in logs and results."),
+    Property("ips", TEXTS, "Source IPs; the first one that works is used."),
+    Property("pool", TEXT, "The name of a source IP pool; included in every result."),
+    Property("tags", TEXTS, "Custom tags; included in every result."),
     Property(
         "nextattempt",
         OBJECT,
-        "Not before that moment. In the retry queue: when the next attempt is.",
-        properties=(Property("time", ANY_TIME, "The moment, UTC unless it says otherwise."),),
+        "Schedules the delivery. In the retry queue, it shows the time of the next attempt.",
+        properties=(Property("time", ANY_TIME, "The earliest delivery time; UTC unless it has an offset."),),
     ),
-    Property("delayed", ANY_TIME, "Older spelling of `nextattempt.time`, which comes first."),
-    Property("maxdelivertime", ANY_TIME, "When the message is given up, instead of `max-delivertime`."),
-    Property("maxattempts", COUNT, "Attempts until it is given up, instead of `max-attempts`; 0 is unlimited."),
+    Property("delayed", ANY_TIME, "A legacy alias of `nextattempt.time`, which takes precedence."),
+    Property("maxdelivertime", ANY_TIME, "When the message expires; overrides `max-delivertime`."),
+    Property("maxattempts", COUNT, "The maximum number of attempts; overrides `max-attempts`. 0 means unlimited."),
     Property(
         "retries",
         {"type": "array", "items": COUNT, "minItems": 1},
-        "Seconds after the first, second, … transient failure, instead of `retry-interval`; the last repeats.",
+        "Seconds to wait after each temporary failure; the last value repeats. Overrides `retry-interval`.",
     ),
-    Property("priority", COUNT, "Priority with which reception and `mtaq.client` publish the message."),
-    Property("security", words(get_args(Security)), "Encryption demanded, instead of `delivery-security`."),
+    Property("priority", COUNT, "The queue priority with which the SMTP server and `mtaq.client` publish the message."),
+    Property("security", words(get_args(Security)), "The required TLS level; overrides `delivery-security`."),
     Property(
         "smarthost",
         OBJECT,
-        "Host that gets this message, instead of the recipient's mail hosts or the configured smarthost.",
+        "The server to deliver to, instead of the recipient's MX hosts or the configured smarthost.",
         properties=(
-            Property("hostname", TEXT, "Its name or IP address.", required=True),
-            Property("port", {"type": "integer", "minimum": 1, "maximum": 65535}, "Its port; 25 when left out."),
-            Property("username", TEXT, "Log in as this user; only by TLS."),
-            Property("password", TEXT, "Its password; a result shows `***` instead."),
-            Property("security", words(get_args(Security)), "Encryption demanded there; with a login TLS always is."),
+            Property("hostname", TEXT, "The hostname or IP address.", required=True),
+            Property("port", {"type": "integer", "minimum": 1, "maximum": 65535}, "The port; default: 25."),
+            Property("username", TEXT, "The SMTP AUTH username, which is sent only over TLS."),
+            Property("password", TEXT, "The SMTP AUTH password; shown as `***` in results."),
+            Property("security", words(get_args(Security)), "The required TLS level. SMTP AUTH always requires TLS."),
         ),
     ),
     Property(
         "queues",
         OBJECT,
-        "Where results and notices go: a queue's name, or `null` for nowhere; results never to the outbox.",
+        "The queues for results and DSNs: a queue name, or `null` to discard. Results cannot go to the outbox.",
         properties=_QUEUES,
     ),
-    Property("headers", OBJECT, "Edits of the header section, made before sending.", properties=_HEADER_EDITS),
-    Property("keepmime", YES_NO, "Whether the content stays in the result."),
-    Property("body", words(get_args(Body)), "How the content is encoded; `binarymime` is sent by BDAT only."),
+    Property("headers", OBJECT, "Header changes to apply before sending.", properties=_HEADER_EDITS),
+    Property("keepmime", YES_NO, "Whether to include the content in the result."),
+    Property("body", words(get_args(Body)), "The body type; `binarymime` can only be sent with BDAT."),
     Property("smtputf8", YES_NO, "Whether the message needs SMTPUTF8."),
-    Property("requiretls", YES_NO, "Whether it may go by TLS alone, to hosts that promise the same (RFC 8689)."),
-    Property("dsn", OBJECT, "What the sender wants to be told (RFC 3461); kept, and in every result.", properties=DSN),
+    Property("requiretls", YES_NO, "Whether to send only over TLS, to servers that support REQUIRETLS (RFC 8689)."),
+    Property("dsn", OBJECT, "The sender's DSN parameters (RFC 3461); included in every result.", properties=DSN),
     Property(
         "idempotency-key",
         {"type": "string", "minLength": 1, "maxLength": 1000},
-        "Another message with the same key and recipient is not sent for `idempotency-ttl`.",
+        "Further messages with the same key and recipient are not sent within `idempotency-ttl`.",
     ),
     Property("idempotency-scope", TEXT, "Namespace of `idempotency-key`. The HTTP API sets one for each token."),
 )
 
 _CARRIED = (
     Property("connection", OBJECT, "From the inbox: `local-ip` marks `ips` as mapped, and `trusted` allows signing."),
-    Property("seen", ANY_TIME, "First pick-up by delivery, written by it."),
-    Property("results", OBJECTS, "The attempts made so far, written by delivery.", properties=ATTEMPT),
+    Property("seen", ANY_TIME, "When delivery first picked up the message; set by mtaq."),
+    Property("results", OBJECTS, "The delivery attempts so far; set by mtaq.", properties=ATTEMPT),
 )
 
 _ADDRESS = {"type": ["string", "object", "array"], "items": {"type": ["string", "object"]}}
 
 _ATTACHMENT = (
-    Property("name", TEXT, "Its file's name."),
-    Property("type", TEXT, "Its media type; else by its name."),
-    Property("data", BASE64, "What it holds, in base64."),
-    Property("text", TEXT, "What it holds, as plain text."),
-    Property("key", TEXT, "What it holds, by its key in the message store."),
-    Property("cid", TEXT, "Makes it an image that the HTML shows by `cid:`."),
+    Property("name", TEXT, "The file name."),
+    Property("type", TEXT, "The media type; by default it is derived from the file name."),
+    Property("data", BASE64, "The content in base64."),
+    Property("text", TEXT, "The content as plain text."),
+    Property("key", TEXT, "The key of the content in the message store."),
+    Property("cid", TEXT, "The Content-ID of an inline image, which the HTML refers to with `cid:`."),
 )
 
 _STRUCTURE = (
-    Property(
-        "from", _ADDRESS, "Author: `Ann <ann@example.com>`, or an object with `name` and `address`; else `envelope`."
-    ),
-    Property("to", _ADDRESS, "Likewise, one or an array of them; else `recipient`."),
-    Property("cc", _ADDRESS, "Likewise. These fields are for readers: only `recipient` gets the message."),
-    Property("reply-to", _ADDRESS, "Likewise."),
-    Property("subject", TEXT, "Subject."),
-    Property("text", TEXT, "The plain text."),
-    Property("html", TEXT, "The HTML."),
-    Property("headers", LISTS, "Other header fields: name → value or values."),
-    Property("attachments", OBJECTS, "Files, and images of the HTML.", properties=_ATTACHMENT),
+    Property("from", _ADDRESS, "`Ann <ann@example.com>`, or an object with `name` and `address`; default: `envelope`."),
+    Property("to", _ADDRESS, "One address in the same format as `from`, or an array of them; default: `recipient`."),
+    Property("cc", _ADDRESS, "Same format as `to`. These only set headers: the message is sent only to `recipient`."),
+    Property("reply-to", _ADDRESS, "Same format as `to`."),
+    Property("subject", TEXT, "The subject."),
+    Property("text", TEXT, "The plain-text body."),
+    Property("html", TEXT, "The HTML body."),
+    Property("headers", LISTS, "Additional headers: name → value or values."),
+    Property("attachments", OBJECTS, "Attachments and inline images.", properties=_ATTACHMENT),
 )
 
 _CONTENT = (
     Property(
         "mime",
         {"type": ["string", "object"]},
-        "The whole message as text, or an object that describes it.",
+        "The raw message as a string, or an object from which mtaq builds it.",
         properties=_STRUCTURE,
     ),
     *CONTENT[1:],
@@ -213,9 +214,9 @@ _CONTENT = (
     Property(
         "data",
         OBJECT,
-        "Values for the templates in subject, texts and address fields; without it nothing is a template.",
+        "Template variables for the subject, bodies and address headers. Without `data`, templating is disabled.",
     ),
-    Property("inlinecss", YES_NO, "Whether the styles of its HTML are moved to the elements."),
+    Property("inlinecss", YES_NO, "Whether to inline the CSS of the HTML body."),
 )
 
 OUTBOX: tuple[Property, ...] = (*_ORDERS, DKIM_ASKED, *_CONTENT, *_CARRIED)
@@ -225,24 +226,24 @@ RESULT: tuple[Property, ...] = (
     *_ORDERS,
     DKIM_SHOWN,
     *_CARRIED[:-1],
-    Property("results", OBJECTS | {"minItems": 1}, "One item per attempt, the last one last.", True, ATTEMPT),
-    Property("extracted", OBJECT, "What the header section says, for people and scripts.", properties=EXTRACTED),
+    Property("results", OBJECTS | {"minItems": 1}, "One item per attempt, oldest first.", True, ATTEMPT),
+    Property("extracted", OBJECT, "The parsed headers.", properties=EXTRACTED),
     *_CONTENT,
 )
-"""What became of a message: the outbox message without its content, unless ``keepmime``."""
+"""A delivery result: the outbox message without its content, unless ``keepmime`` is set."""
 
 TABLES: Mapping[Kind, tuple[Property, ...]] = {"inbox": INBOX, "outbox": OUTBOX, "result": RESULT, "report": REPORTS}
 
 _TITLES: Mapping[Kind, str] = {
-    "inbox": "A received message, as it stands in the inbox",
-    "outbox": "A message to deliver, as the outbox takes it",
-    "result": "The result of a message",
-    "report": "A report that came to a local address, as it stands in the reports queue",
+    "inbox": "A received message in the inbox",
+    "outbox": "A message to deliver, in the outbox",
+    "result": "The delivery result of a message",
+    "report": "A report received at a local address, in the reports queue",
 }
 
 
 _RECEIVED = ("inbox", "report")
-"""Written by reception: what is absent is left out."""
+"""The message types that the SMTP server writes. They omit absent properties instead of using ``null``."""
 
 
 def schema(kind: Kind) -> dict[str, Any]:
@@ -280,7 +281,7 @@ def _value(row: Property, *, null_is_absent: bool) -> dict[str, Any]:
 
 
 def _or_null(form: dict[str, Any]) -> dict[str, Any]:
-    """In the outbox ``null`` counts as absent."""
+    """Allow ``null``, which outbox messages may use for an absent property."""
     if "anyOf" in form:
         return form | {"anyOf": [*form["anyOf"], {"type": "null"}]}
     if "enum" in form:
