@@ -1,1 +1,1 @@
-"""SPF, DKIM, DMARC, ARC and Authentication-Results: who sent this message, decided without sockets."""
+"""SPF, DKIM, DMARC, ARC and Authentication-Results, implemented without I/O."""

@@ -1,8 +1,8 @@
-"""What did the hosts before us find, and can they be believed to have said it (RFC 8617 §5.2)?
+"""Validate an ARC chain (RFC 8617 §5.2).
 
-``arc_chain.find_chain`` reads and hashes; ``check_arc`` asks for keys and verifies, the newest set first, because a
-chain that ends there needs no other key. ``pass`` means that every host sealed what it got, not that any of them is
-honest: whose seals are believed is for whoever reads the result.
+``arc_chain.find_chain`` parses and hashes; ``check_arc`` fetches the keys and verifies. The newest set goes first,
+because no other keys are needed if it fails. ``pass`` means that every hop sealed what it received, not that any hop is
+honest; the consumer decides which sealers to trust.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ _Answers = dict[str, DnsAnswer]
 
 @dataclass(frozen=True, slots=True)
 class ArcResult:
-    """What a chain came to.
+    """The result of ARC validation.
 
     Attributes:
-        word: ``none``, ``pass``, ``fail``; ``temperror`` when keys that matter could not be looked up.
-        instances: How many sets there are.
-        oldest_pass: Lowest instance from which on every ARC-Message-Signature verifies: what was changed on the way
-            was changed before it. 0 unless the chain passes.
-        sealers: ``d=`` of the seals, from instance 1; empty for a chain that is broken in its form.
-        reason: Why it is not ``pass``; ``None`` if it is, or there is none.
+        result: ``none``, ``pass`` or ``fail``; ``temperror`` if a required key lookup failed.
+        instances: The number of ARC sets.
+        oldest_pass: The lowest instance from which every ARC-Message-Signature verifies; any modification happened
+            before it. 0 unless the chain passes.
+        sealers: The ``d=`` of each seal, from instance 1; empty for a malformed chain.
+        reason: Why the chain did not pass; ``None`` if it passed or is absent.
     """
 
     word: Word
@@ -42,7 +42,7 @@ class ArcResult:
     reason: str | None = None
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return its item of ``checks[]``."""
+        """Return the ``checks[]`` entry."""
         item: dict[str, Any] = {"arc": self.word}
         if self.word == "none":
             return [item]
@@ -52,7 +52,7 @@ class ArcResult:
         return [item if self.reason is None else item | {"reason": self.reason}]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the same for Authentication-Results, where 0 says that all signatures verify (RFC 8617 §5.2)."""
+        """Return the Authentication-Results entry. There, ``oldest-pass=0`` means all verify (RFC 8617 §5.2)."""
         properties: tuple[tuple[str, str], ...] = ()
         if self.oldest_pass:
             oldest = self.oldest_pass if self.oldest_pass > 1 else 0
@@ -61,7 +61,7 @@ class ArcResult:
 
 
 def check_arc(chain: Chain, *, now: datetime) -> Steps[ArcResult]:
-    """Judge *chain*, in two steps of questions at most."""
+    """Validate *chain*, using at most two rounds of DNS queries."""
     if not chain.sets:
         return ArcResult("none") if chain.problem is None else ArcResult("fail", chain.instances, reason=chain.problem)
     sealers = tuple(arc_set.seal.named.domain for arc_set in chain.sets)
@@ -74,10 +74,10 @@ def check_arc(chain: Chain, *, now: datetime) -> Steps[ArcResult]:
 
 
 def _validate(chain: Chain, now: datetime) -> Steps[int]:
-    """Return the oldest instance that passes.
+    """Return the oldest passing instance.
 
     Raises:
-        Unusable: The chain does not pass.
+        VerificationError: The chain does not pass.
     """
     if any(arc_set.seal.verdict == "fail" for arc_set in chain.sets):
         raise Unusable("fail", "a host before found it broken (cv=fail)")
@@ -129,7 +129,7 @@ def _readable(message_signature: MessageSignature, instance: int) -> Signature:
 
 
 def _oldest_pass(older: Sequence[MessageSignature], answers: Mapping[str, DnsAnswer], now: datetime) -> int:
-    """Return the lowest instance that verifies together with all above it; of these, the newest did."""
+    """Return the lowest instance from which all signatures verify. The newest has already been verified."""
     for instance in range(len(older), 0, -1):
         try:
             _verify_signature(older[instance - 1], answers, now, instance)

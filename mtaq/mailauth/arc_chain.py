@@ -1,7 +1,6 @@
-"""Which ARC sets does a message carry, and are they a chain (RFC 8617 §4, §5.2 steps 1 to 3)?
+"""Parse and hash a message's ARC sets, and check the chain's structure (RFC 8617 §4, §5.2 steps 1 to 3).
 
-Reads and hashes; no key is known yet. A chain is whole or broken: one field too many, too few or malformed and no
-part of it is believed.
+No keys are needed yet. A single duplicate, missing or malformed header invalidates the whole chain.
 """
 
 from __future__ import annotations
@@ -21,24 +20,24 @@ from mtaq.mailauth.dkim_tags import TagError, base64_tag, name_tag, number_tag, 
 MAX_INSTANCES = 50
 
 _RESULTS, _MESSAGE_SIGNATURE, _SEAL = b"arc-authentication-results", b"arc-message-signature", b"arc-seal"
-#: In the order in which a seal covers them (RFC 8617 §5.1.1).
+#: In signing order (RFC 8617 §5.1.1).
 _NAMES = (_RESULTS, _MESSAGE_SIGNATURE, _SEAL)
 _RESULTS_INSTANCE = re.compile(rb"[ \t\r\n]*i[ \t\r\n]*=[ \t\r\n]*([0-9]{1,2})[ \t\r\n]*;")
 _TIME_DIGITS = 12
 
 
 class BrokenChain(Exception):
-    """There are ARC fields, and they are no chain; the text is for people."""
+    """The ARC headers do not form a valid chain. The message is user-facing."""
 
 
 @dataclass(frozen=True, slots=True)
 class MessageSignature:
-    """An ARC-Message-Signature before its key is known.
+    """A parsed, unverified ARC-Message-Signature.
 
     Attributes:
-        signature: ``None`` when it cannot be valid.
-        digest: SHA-256 of what it signs.
-        problem: Why it cannot be valid.
+        signature: ``None`` if it is already known to be invalid.
+        digest: The SHA-256 of the signed data.
+        problem: Why it is invalid.
     """
 
     signature: Signature | None = None
@@ -48,12 +47,12 @@ class MessageSignature:
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """An ARC-Seal before its key is known.
+    """A parsed, unverified ARC-Seal.
 
     Attributes:
-        value: The signature itself.
-        digest: SHA-256 of what it signs.
-        verdict: ``cv=``: what its maker found of the chain until then.
+        value: The signature bytes.
+        digest: The SHA-256 of the signed data.
+        verdict: The chain validation status (``cv=``) that the sealer recorded.
     """
 
     named: Named
@@ -64,7 +63,7 @@ class Seal:
 
 @dataclass(frozen=True, slots=True)
 class ArcSet:
-    """What one host added."""
+    """The signature and seal added by one hop."""
 
     message_signature: MessageSignature
     seal: Seal
@@ -75,9 +74,9 @@ class Chain:
     """The ARC sets of a message.
 
     Attributes:
-        sets: By instance, from 1; empty when there are none or they are no chain.
-        instances: The highest instance seen, within the limit.
-        problem: Why they are no chain; ``None`` if they are, or there are none.
+        sets: Ordered by instance; empty if the chain is absent or malformed.
+        instances: The highest instance seen, capped at ``MAX_INSTANCES``.
+        problem: Why the chain is malformed; ``None`` if it is well-formed or absent.
     """
 
     sets: tuple[ArcSet, ...] = ()
@@ -93,7 +92,7 @@ class _Place:
 
 
 def find_chain(message: SignedMessage) -> Chain:
-    """Return the ARC sets of *message*, hashed. Never raises."""
+    """Parse and hash the ARC sets of *message*. Never raises."""
     if not has_sets(message):
         return Chain()
     try:
@@ -109,16 +108,15 @@ def find_chain(message: SignedMessage) -> Chain:
 
 
 def has_sets(message: SignedMessage) -> bool:
-    """Does *message* have any ARC field?"""
+    """Return whether *message* has any ARC header."""
     return any(message.count(name) for name in _NAMES)
 
 
 def fields_under_seal(message: SignedMessage) -> list[RawField]:
-    """
-    Return the fields of a chain in the order in which the next seal covers them (RFC 8617 §5.1.1).
+    """Return the chain's headers in the order that the next seal signs them (RFC 8617 §5.1.1).
 
     Raises:
-        BrokenChain: They are no chain.
+        BrokenChain: The chain is malformed.
     """
     try:
         by_name = _complete_sets(message)
@@ -128,7 +126,7 @@ def fields_under_seal(message: SignedMessage) -> list[RawField]:
 
 
 def highest_instance(message: SignedMessage) -> int:
-    """Return the highest instance that any ARC field of *message* names, be they a chain or not; 0 without one."""
+    """Return the highest instance in any ARC header, even if the chain is malformed; 0 if there is none."""
     found = [0]
     for name in _NAMES:
         for field in message.named(name):
@@ -138,7 +136,7 @@ def highest_instance(message: SignedMessage) -> int:
 
 
 def is_given_up(message: SignedMessage) -> bool:
-    """Has a host before sealed that the chain is broken, so that nobody adds to it (RFC 8617 §5.1 step 2)?"""
+    """Return whether the newest seal has ``cv=fail``, after which no set may be added (RFC 8617 §5.1 step 2)."""
     newest = highest_instance(message)
     for field in message.named(_SEAL):
         with contextlib.suppress(TagError):
@@ -149,7 +147,7 @@ def is_given_up(message: SignedMessage) -> bool:
 
 
 def _complete_sets(message: SignedMessage) -> list[dict[int, _Place]]:
-    """Return the fields of each name by their instance, each from 1 to the same one."""
+    """Return an instance-to-header map for each ARC header name, checking that every set is complete."""
     by_name = [_by_instance(message, name) for name in _NAMES]
     instances = max(max(places) for places in by_name)
     if any(set(places) != set(range(1, instances + 1)) for places in by_name):
@@ -158,7 +156,7 @@ def _complete_sets(message: SignedMessage) -> list[dict[int, _Place]]:
 
 
 def _by_instance(message: SignedMessage, name: bytes) -> dict[int, _Place]:
-    """Return the fields of that name by their instance."""
+    """Return the *name* headers, keyed by instance."""
     places = message.index.get(name, ())
     if not places:
         raise BrokenChain("a set is missing or not complete")
@@ -177,7 +175,7 @@ def _by_instance(message: SignedMessage, name: bytes) -> dict[int, _Place]:
 
 
 def _instance(field: RawField) -> tuple[int, dict[str, str]]:
-    if field.name == _RESULTS:  # no list of tags but for its beginning (RFC 8617 §4.1.1)
+    if field.name == _RESULTS:  # not a tag list, apart from the leading i= (RFC 8617 §4.1.1)
         match = _RESULTS_INSTANCE.match(field.value)
         return int(match[1]) if match is not None else 0, {}
     tags = parse_tags(field.value)
@@ -185,7 +183,7 @@ def _instance(field: RawField) -> tuple[int, dict[str, str]]:
 
 
 def _seals(rows: Sequence[Sequence[_Place]]) -> list[Seal]:
-    """Return the seals; each covers the sets before it, its own and itself without ``b=`` (RFC 8617 §5.1.1)."""
+    """Parse and hash the seals. Each signs the earlier sets and its own, with ``b=`` empty (RFC 8617 §5.1.1)."""
     seals: list[Seal] = []
     hasher = hashlib.sha256()
     for row in rows:
@@ -205,7 +203,7 @@ def _seal(tags: dict[str, str], digest: bytes, *, is_first: bool) -> Seal:
     name_tag(tags, "s", 1)
     number_tag(tags, "t", _TIME_DIGITS)
     verdict = required(tags, "cv")
-    # A host that found the chain broken may say so, and nobody builds on that (RFC 8617 §5.2 step 2).
+    # cv=fail is well-formed, but terminates the chain (RFC 8617 §5.2 step 2).
     if verdict not in (("none", "fail") if is_first else ("pass", "fail")):
         raise BrokenChain("cv= is not what belongs there")
     if "h" in tags:  # RFC 8617 §4.1.3

@@ -1,9 +1,9 @@
-"""Hands a message on under a seal: what we found of it, and that it was so when we had it (RFC 8617 §5.1).
+"""ARC sealing: add a signed record of our authentication results to a message (RFC 8617 §5.1).
 
-Pure. What was found of the chain is an argument: it was found before the message was changed, by reception or by
-``mtaq.mailauth.arc.check_arc``. Everything else is done to a message before, DKIM signatures included. Tags stand in
-the order of the alphabet and signatures on one line, so that a seal is the same whoever makes it: it covers the blanks
-of the signatures before it.
+This module does no I/O. The caller supplies the chain validation status, determined before the message was modified,
+either on receipt or by ``mtaq.mailauth.arc.check_arc``. Sealing must come last, after DKIM signing. Tags are sorted
+alphabetically and signature values are not folded, so that seals are reproducible across implementations: a seal covers
+the whitespace in earlier signatures.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from mtaq.mailauth.dkim_sign import (
 from mtaq.model.message import StoredBody
 
 ChainVerdict = Literal["none", "pass", "fail"]
-"""What was found of the chain that a message came with (``cv=``)."""
+"""The validation status of the incoming chain (``cv=``)."""
 
 _NAMES = (*SIGNED_NAMES, b"dkim-signature")
 
 
 class NotSealed(Exception):
-    """The rules want no seal on that message, and it goes without one; the text is for people."""
+    """RFC 8617 forbids sealing this message, so it is sent unsealed. The message is user-facing."""
 
 
 def seal(
@@ -54,19 +54,18 @@ def seal(
     names: Iterable[bytes] | None = None,
     stored: StoredBody | None = None,
 ) -> bytes:
-    """
-    Return the ARC set that goes to the top of *content*, folded, with the CRLF at its end.
+    """Return the folded ARC set to prepend to *content*, including the final CRLF.
 
     Args:
-        signer: Its canonicalization and times are not used: ARC has its own.
-        verdict: What was found of the chain as the message came in.
-        results: What Authentication-Results say, from the authserv-id on (``arc_seal_results``).
-        names: Fields to sign; ``None`` for the usual ones and those of *signer*.
-        stored: What follows *content*; see ``SignedMessage``.
+        signer: The key and domain. Its canonicalization is ignored; ARC always uses relaxed.
+        verdict: The validation status of the chain on arrival.
+        results: The Authentication-Results value, starting with the authserv-id (see ``arc_seal_results``).
+        names: The headers to sign; ``None`` for the defaults plus those of *signer*.
+        stored: The stored body that follows *content*; see ``SignedMessage``.
 
     Raises:
-        CannotSign: No signature of the message can be valid.
-        NotSealed: A seal would be against RFC 8617.
+        CannotSign: The message cannot carry a valid signature.
+        NotSealed: A seal would violate RFC 8617.
     """
     message = SignedMessage(content, stored)
     check_signable(message)
@@ -85,14 +84,14 @@ def seal(
 
 
 def _fitting(verdict: ChainVerdict, message: SignedMessage) -> ChainVerdict:
-    """A chain of which nothing is left is none; one of which nothing was found is not believed."""
+    """Return the ``cv=`` value: ``none`` without ARC headers, ``fail`` for a chain that was not validated."""
     if not has_sets(message):
         return "none"
     return "fail" if verdict == "none" else verdict
 
 
 def _before(message: SignedMessage, verdict: ChainVerdict) -> list[RawField]:
-    """Return what the seal covers beside its own set: nothing of a broken chain (RFC 8617 §5.1.2)."""
+    """Return the earlier headers that the seal covers; none for a failed chain (RFC 8617 §5.1.2)."""
     if verdict != "pass":
         return []
     try:

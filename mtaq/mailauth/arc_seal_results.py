@@ -1,8 +1,8 @@
-"""What an ARC set says we found: the payload of ARC-Authentication-Results (RFC 8617 §4.1.1).
+"""Build the value of ARC-Authentication-Results (RFC 8617 §4.1.1).
 
-It is made of the ``checks`` of a message, or else of the Authentication-Results fields above it that carry our
-authserv-id, several taken together; reception takes out those that are forged. Neither is believed in its form: what
-cannot stand in such a field is left out.
+The source is the message's ``checks`` property or, failing that, all Authentication-Results headers with our
+authserv-id; the SMTP server has already removed forged ones. Neither source is assumed to be well-formed, and invalid
+entries are omitted.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from mtaq.mailauth.verdict import Verdict
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import text_of
 
-#: More results than this are not told; the checks have some ten.
+#: Further results are omitted; the checks produce about ten.
 MAX_RESULTS = 50
 
-#: Check → its method in the field, and which parts of its item are which property there, as the checks write them.
+#: For each check: its method name, and a map from ``checks[]`` keys to Authentication-Results properties.
 _METHODS: Mapping[str, tuple[str, Mapping[str, str]]] = {
     "arc": ("arc", {"oldest-pass": "header.oldest-pass"}),
     "spf": ("spf", {"smtp.mailfrom": "smtp.mailfrom", "smtp.helo": "smtp.helo"}),
@@ -41,12 +41,11 @@ _STRUCTURE = re.compile(r'"(?:[^"\\]|\\.)*+"|[;(]', re.DOTALL)
 
 
 def results_of_checks(authserv_id: str, checks: Sequence[Any], *, arc: str | None = None, utf8: bool = False) -> bytes:
-    """
-    Return what *checks* (the property) say, from the authserv-id on, folded.
+    """Format the ``checks`` property as a folded header value, starting with the authserv-id.
 
     Args:
-        arc: What was found of the chain, where the checks do not say.
-        utf8: As for ``compose``.
+        arc: The chain validation status, which replaces any ARC result in *checks*.
+        utf8: See ``format_authres``.
     """
     verdicts = [verdict for item in checks[:MAX_RESULTS] if (verdict := _verdict(item)) is not None]
     if arc is not None:
@@ -78,11 +77,10 @@ def _properties(item: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[t
 
 
 def results_in(message: SignedMessage, authserv_id: str, *, arc: str | None = None) -> bytes:
-    """
-    Return what the fields of *message* with our authserv-id say, from the authserv-id on, folded.
+    """Merge the Authentication-Results headers with our authserv-id into one folded header value.
 
     Args:
-        arc: What was found of the chain, where they do not say.
+        arc: The chain validation status, added if the headers have no ARC result.
     """
     found: list[str] = []
     told: set[str] = set()
@@ -100,12 +98,12 @@ def results_in(message: SignedMessage, authserv_id: str, *, arc: str | None = No
 
 
 def _payload(value: bytes) -> str:
-    """Return what stands behind the authserv-id, comments included, on one line."""
+    """Return the text after the authserv-id on one line, including comments."""
     text = text_of(unfold(value[:MAX_FIELD_BYTES]))
     position = 0
     while (match := _STRUCTURE.search(text, position)) is not None and match[0] != ";":
         position = after_comment(text, match.end()) if match[0] == "(" else match.end()
-    assert match is not None, "it has been read"
+    assert match is not None, "the header was already parsed"
     return " ".join(text[match.end() :].split()).rstrip("; ")
 
 

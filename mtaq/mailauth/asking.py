@@ -1,8 +1,7 @@
-"""Checks that must ask DNS midway are generators; here their questions are answered.
+"""Run checks that need DNS lookups.
 
-A check yields the questions it cannot go on without, and gets their answers in the same order. It neither waits nor
-knows who answers, so it is tested with a dictionary. Whoever runs it bounds the time; the number of questions is
-bounded here.
+A check is a generator that yields batches of queries and receives the answers in the same order. It does no I/O, so it
+can be tested with a dictionary. This module limits the number of queries; the caller enforces the timeout.
 """
 
 from __future__ import annotations
@@ -16,22 +15,21 @@ from mtaq.model.dns import Ask, DnsAnswer, Question
 T = TypeVar("T")
 
 Steps = Generator[Sequence[Question], Sequence[DnsAnswer], T]
-"""A check under way, whose end is a ``T``."""
+"""A check that yields DNS queries and finally returns a ``T``."""
 
-#: Far more than any honest check needs: SPF at its limits asks about 110 questions (RFC 7208 §4.6.4).
+#: More than any legitimate check needs: SPF at its limits makes about 110 queries (RFC 7208 §4.6.4).
 MAX_QUESTIONS = 150
 
 
 class TooManyQuestions(Exception):
-    """A check asks without end."""
+    """A check exceeded its DNS query limit."""
 
 
 async def answered(steps: Steps[T], ask: Ask, *, max_questions: int = MAX_QUESTIONS) -> T:
-    """
-    Return what *steps* comes to, its questions answered by *ask*; those of one step at the same time.
+    """Run *steps* to completion and return its result, resolving each batch concurrently with *lookup*.
 
     Raises:
-        TooManyQuestions: It asked for more than *max_questions* altogether.
+        DnsQueryLimitExceeded: The check made more than *max_queries* queries in total.
     """
     asked = 0
     try:
@@ -39,7 +37,7 @@ async def answered(steps: Steps[T], ask: Ask, *, max_questions: int = MAX_QUESTI
         while True:
             asked += len(questions)
             if asked > max_questions:
-                raise TooManyQuestions(f"more than {max_questions} DNS questions")
+                raise TooManyQuestions(f"more than {max_questions} DNS queries")
             answers = [await ask(questions[0])] if len(questions) == 1 else await asyncio.gather(*map(ask, questions))
             questions = steps.send(answers)
     except StopIteration as end:

@@ -1,8 +1,7 @@
-"""The Authentication-Results field (RFC 8601): written, and read.
+"""Format and parse the Authentication-Results header (RFC 8601).
 
-What is written may come from anybody (HELO, addresses, signatures), so values are quoted unless they cannot end the
-word they stand in, and control characters do not get in. What is read is taken apart strictly, comments are passed
-over. Which fields must not be believed is ``mtaq/mailauth/authres_forged.py``.
+Values are untrusted (HELO names, addresses, signatures), so they are quoted where necessary and control characters are
+removed. Parsing is strict and skips comments. ``mtaq.mailauth.authres_forged`` removes forged headers.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from mtaq.mime.words import text_of
 
 #: RFC 5322 §2.1.1: lines should stay within 78 characters, and must within 998 octets.
 LINE_LENGTH = 78
-#: Longest value written, in octets: with its name and quotes it fits into a line that cannot be folded.
+#: A value of this size fits on one unfoldable line, with its name and quotes.
 MAX_VALUE_BYTES = 450
-#: Longest field read.
+#: Longer headers are not parsed.
 MAX_FIELD_BYTES = 65_536
 
 _TOKEN = re.compile(r"[^\x00- \x7f()<>@,;:\\\"/\[\]?=]+")  # RFC 2045 §5.1, with UTF-8 (RFC 6532 §3.2)
@@ -43,17 +42,17 @@ _UNQUOTE = re.compile(r"\\(.)", re.DOTALL)
 
 
 class AuthresSyntaxError(ValueError):
-    """The field is not what RFC 8601 §2.2 allows."""
+    """The header violates the grammar of RFC 8601 §2.2."""
 
 
 @dataclass(frozen=True, slots=True)
 class AuthenticationResults:
-    """A field that was read.
+    """A parsed Authentication-Results header.
 
     Attributes:
-        authserv_id: Who says so.
-        version: Of the format; ``None`` for 1.
-        verdicts: What it says; methods, results and names of properties in lower case.
+        authserv_id: The host that performed the checks.
+        version: The format version; ``None`` means 1.
+        verdicts: The results, with lowercase method, result and property names.
     """
 
     authserv_id: str
@@ -62,19 +61,19 @@ class AuthenticationResults:
 
 
 def compose(authserv_id: str, verdicts: Sequence[Verdict], *, utf8: bool = False) -> bytes:
-    """
-    Return the field, folded, with its name and the CRLF at its end.
+    """Return the complete, folded header, including its final CRLF.
 
-    Control characters and runs of blanks in values become one blank, values of more than ``MAX_VALUE_BYTES`` are cut.
+    In values, each run of whitespace or control characters becomes one space. Values are truncated to
+    ``MAX_VALUE_BYTES``.
 
     Args:
-        authserv_id: This host's name in such fields.
-        verdicts: None at all is ``none``.
-        utf8: The message may have UTF-8 in its header section (RFC 6532). Else domains are written in A-labels, and
-            what then is not ASCII as question marks.
+        authserv_id: Our authentication service identifier.
+        verdicts: The results; an empty sequence is written as ``none``.
+        utf8: Whether the headers may contain UTF-8 (RFC 6532). Otherwise domains become A-labels, and other non-ASCII
+            characters become question marks.
 
     Raises:
-        ValueError: A method, result or name of a property is no keyword: these are not for strangers to choose.
+        ValueError: A method, result or property name is not a keyword. These must never come from untrusted input.
     """
     lines = [f"Authentication-Results: {_value(authserv_id, utf8)};"]
     for verdict in verdicts:
@@ -86,26 +85,26 @@ def compose(authserv_id: str, verdicts: Sequence[Verdict], *, utf8: bool = False
 
 
 def _resinfo(verdict: Verdict, utf8: bool) -> list[str]:
-    """Return the words of a result, each to be kept in one piece."""
+    """Format one result as tokens, between which the header may be folded."""
     words = [f"{_keyword(verdict.method)}={_keyword(verdict.result)}"]
     if verdict.reason:
         reason = f"reason={_value(verdict.reason, utf8, always_quoted=True)}"
         words += [reason] if len(reason) < LINE_LENGTH else reason.split(" ")
     for name, value in verdict.properties:
         if not _PROPERTY.fullmatch(name):
-            raise ValueError(f"{name!r} is no property")
+            raise ValueError(f"{name!r} is not a valid property name")
         words.append(f"{name}={_value(value, utf8)}")
     return words
 
 
 def _keyword(text: str) -> str:
     if not _KEYWORD.fullmatch(text):
-        raise ValueError(f"{text!r} is no keyword")
+        raise ValueError(f"{text!r} is not a valid keyword")
     return text
 
 
 def _value(text: str, utf8: bool, *, always_quoted: bool = False) -> str:
-    """Return *text* as a ``pvalue`` (RFC 8601 §2.2): as it is when it is a token or an address, else quoted."""
+    """Format *text* as a ``pvalue`` (RFC 8601 §2.2), quoting it unless it is a token or an address."""
     text = _UNWRITABLE.sub(" ", text).strip(" ").encode("utf-8", "replace")[:MAX_VALUE_BYTES].decode("utf-8", "ignore")
     if not utf8 and not text.isascii():
         text = _in_ascii(text)
@@ -121,7 +120,7 @@ def _in_ascii(text: str) -> str:
 
 
 def _folded(words: Sequence[str]) -> list[str]:
-    """Return lines that begin with a blank and, with a semicolon behind them, are not too long where that can be."""
+    """Wrap *words* into continuation lines, leaving room for a trailing semicolon."""
     lines = [""]
     for word in words:
         if lines[-1] and len(lines[-1]) + 1 + len(word) >= LINE_LENGTH:
@@ -133,17 +132,16 @@ def _folded(words: Sequence[str]) -> list[str]:
 class _Piece(NamedTuple):
     kind: str
     text: str
-    apart: bool  # a blank or comment stands before it
+    apart: bool  # preceded by whitespace or a comment
 
 
 def parse(value: bytes) -> AuthenticationResults:
-    """
-    Read the *value* of a field, folded or not.
+    """Parse a header *value*, which may be folded.
 
-    Words that are no property, such as ``version=TLSv1.2``, are passed over; addresses may hold what RFC 5321 allows.
+    Pairs that are not properties, such as ``version=TLSv1.2``, are skipped. Addresses may use RFC 5321 syntax.
 
     Raises:
-        AuthresSyntaxError: It cannot be read.
+        AuthresSyntaxError: The value is malformed.
     """
     if len(value) > MAX_FIELD_BYTES:
         raise AuthresSyntaxError("too long")
@@ -167,33 +165,32 @@ def _pieces(text: str) -> Iterator[_Piece]:
 
 
 def after_comment(text: str, position: int) -> int:
-    """
-    Return where the comment ends whose parenthesis stands before *position*.
+    """Return the end offset of the comment whose opening parenthesis precedes *position*.
 
     Raises:
-        AuthresSyntaxError: It does not end.
+        AuthresSyntaxError: The comment is not closed.
     """
     depth = 1
     for match in _COMMENT_MARK.finditer(text, position):
         depth += {"(": 1, ")": -1}.get(match[0], 0)
         if depth == 0:
             return match.end()
-    raise AuthresSyntaxError("a comment does not end")
+    raise AuthresSyntaxError("unterminated comment")
 
 
 class _Reader:
-    """Takes pieces apart by the grammar of RFC 8601 §2.2."""
+    """A parser for the grammar of RFC 8601 §2.2."""
 
     def __init__(self, pieces: Sequence[_Piece]) -> None:
         self._pieces = pieces
         self._position = 0
 
     def read(self) -> AuthenticationResults:
-        """Return the whole field."""
+        """Parse the whole header."""
         authserv_id = self._value("the authserv-id", joined=("run", "."))
         version = self._next().text if self._at("run") else None
         if version is not None and not (version.isascii() and version.isdigit()):
-            raise AuthresSyntaxError("the version is no number")
+            raise AuthresSyntaxError("the version is not a number")
         self._expect(";")
         if self._at("run", "none") and self._position + 1 == len(self._pieces):
             return AuthenticationResults(authserv_id, version)
@@ -204,10 +201,10 @@ class _Reader:
         return AuthenticationResults(authserv_id, version, tuple(verdicts))
 
     def _resinfo(self) -> Verdict:
-        method, _, _ = self._name().partition("/")  # its version says nothing: there is 1 only
+        method, _, _ = self._name().partition("/")  # ignore the method version; only 1 exists
         result = self._value("a result", joined=("run",)).lower()
         if not _KEYWORD.fullmatch(method) or not _KEYWORD.fullmatch(result):
-            raise AuthresSyntaxError("no method and result")
+            raise AuthresSyntaxError("invalid method or result")
         reason: str | None = None
         properties: list[tuple[str, str]] = []
         while self._position < len(self._pieces) and not self._at("special", ";"):
@@ -220,7 +217,7 @@ class _Reader:
         return Verdict(method, result, reason, tuple(properties))
 
     def _name(self) -> str:
-        """Return what stands before the next equals sign, in lower case."""
+        """Parse a name and its equals sign; return the name in lowercase."""
         name = ""
         while self._at("run") or self._at("special", "."):
             name += self._next().text
@@ -230,7 +227,7 @@ class _Reader:
         return name.lower()
 
     def _value(self, what: str, *, joined: tuple[str, ...] = ("run", ".", "=")) -> str:
-        """Return the value that begins here: words of *joined* kinds without blanks between, or a quoted-string."""
+        """Parse a value: a quoted-string, or adjacent tokens of the *allowed_kinds*."""
         parts: list[str] = []
         if self._at("quoted"):
             text = unquoted(self._next().text)

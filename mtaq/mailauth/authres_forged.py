@@ -1,9 +1,10 @@
-"""Authentication-Results fields that claim to be ours and are not (RFC 8601 §5): they are taken out.
+"""Remove incoming Authentication-Results headers that claim to be ours (RFC 8601 §5).
 
-Programs behind this host believe what carries its authserv-id, and no two of them read the field alike. So a field goes
-when it can be read as ours: any case, comments and folds before the id, a quoted id, a version behind it, U-labels or
-A-labels; and when it cannot be read at all but has our id somewhere. Foreign fields stay, also
-``ARC-Authentication-Results``, whose seal says who wrote it (RFC 8617 §4.1.1). No other octet changes.
+Downstream programs trust headers with our authserv-id, and they all parse them differently. A header is therefore
+removed if any parser could read it as ours: in any case, with comments or folding before the ID, with a quoted ID, with
+a version, or in U-labels or A-labels. An unparsable header is removed if it contains our ID anywhere. Other hosts'
+headers are kept, as is ``ARC-Authentication-Results``, which its seal authenticates (RFC 8617 §4.1.1). All other bytes
+are unchanged.
 """
 
 from __future__ import annotations
@@ -19,28 +20,28 @@ from mtaq.mailauth.from_field import a_label_domain
 from mtaq.mime.headers import header_end, unfold
 from mtaq.mime.words import decode_words, text_of
 
-#: So many fields of so many octets altogether are read; honest mail has some ten of 500. All that follow go unread.
+#: Headers beyond this count or total size are removed unparsed. Legitimate mail has about ten, of 500 bytes each.
 MAX_FIELDS = 100
 MAX_READ_BYTES = 32_768
 
 _NAME = b"authentication-results"
-#: Readers pass over these wherever they stand.
+#: Control characters that lenient parsers ignore.
 _CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 _JUNK = rb"[\x00-\x08\x0e-\x1f\x7f]*+"
-#: The name as lenient readers find it, with controls within, octets beyond ASCII or a fold behind it …
+#: The name as lenient parsers match it: with embedded control characters, or followed by non-ASCII bytes or folding.
 _NAME_FOUND = re.compile(
     b"".join(b"%c%b" % (letter, _JUNK) for letter in _NAME) + rb"(?:[^\n!-~]|\n[ \t])*+:", re.IGNORECASE
 )
-#: … and before it; a line that begins with a blank goes on with the field above.
+#: What lenient parsers skip before the name. A line that starts with whitespace continues the previous header.
 _BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
 _VALUE = re.compile(rb"([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)")
-#: Some readers end a line at all of these.
+#: Some parsers treat each of these as a line ending.
 _LINE_ENDS = (b"\n", b"\r", b"\x0b", b"\x0c")
 _COMMENT = r"\((?:[^()\\]|\\.)*+\)"
-for _ in range(3):  # comments in comments, to this depth
+for _ in range(3):  # nested comments, up to this depth
     _COMMENT = rf"\((?>(?:[^()\\]|\\.|{_COMMENT})*)\)"
 _BLANK = rf"(?:[ \t]|{_COMMENT})"
-#: The id, a version or none, and where that must end (RFC 8601 §2.2).
+#: The authserv-id, an optional version, and the terminator (RFC 8601 §2.2).
 _CLAIM = re.compile(
     rf"""(?>{_BLANK}*)("(?:[^"\\]|\\.)*+"|[^\x00- \x7f()<>@,;:\\"/\[\]?=]++)"""
     rf"(?:(?>{_BLANK}+)[0-9]++)?(?>{_BLANK}*)(?:;|\Z)",
@@ -51,7 +52,7 @@ _NOISE = re.compile(r'[\x00- \x7f"\\()]+')
 
 
 class _Field(NamedTuple):
-    """Where a field stands, and what it says; ``line_end`` stays when it is only a part of a line."""
+    """A header's offsets and value. ``line_end`` replaces a header that starts in the middle of a line."""
 
     start: int
     end: int
@@ -60,7 +61,7 @@ class _Field(NamedTuple):
 
 
 def without_forged(content: bytes, authserv_id: str) -> bytes:
-    """Return *content* without the fields of its header section that claim to be of *authserv_id*."""
+    """Return *content* without the Authentication-Results headers that claim *authserv_id*."""
     end = header_end(content)
     section = content[:end]
     if _NAME not in section.translate(None, _CONTROLS).lower():
@@ -77,7 +78,7 @@ def without_forged(content: bytes, authserv_id: str) -> bytes:
 
 
 def _fields(section: bytes) -> Iterator[_Field]:
-    """Yield the fields of that name, from the top."""
+    """Yield the Authentication-Results headers in order."""
     seen_to = 0
     for name in _NAME_FOUND.finditer(section):
         start = max(section.rfind(line_end, seen_to, name.start()) for line_end in _LINE_ENDS) + 1
@@ -100,7 +101,7 @@ def _is_claimed(value: bytes, ours: frozenset[str]) -> bool:
 
 
 def _spellings(authserv_id: str) -> frozenset[str]:
-    """Return the forms in which an id is compared: as it is, and in A-labels and U-labels where it is a domain."""
+    """Return the forms of an ID to compare: normalized and, for a domain, in A-labels and U-labels."""
     text = authserv_id.strip(" \t").removesuffix(".").lower()
     a_labels = a_label_domain(text)
     if a_labels is None:
@@ -112,7 +113,7 @@ def _spellings(authserv_id: str) -> frozenset[str]:
 
 
 def _readings(text: str) -> Iterator[str]:
-    """Yield what lenient readers may make of a field: with comments and without, encoded-words decoded or not."""
+    """Yield the text as lenient parsers may see it: with and without comments and encoded-word decoding."""
     for form in (text, decode_words(text)):
         for stripped in (form, _PAIR_OR_COMMENT.sub(r"\1", form)):
             yield _NOISE.sub("", stripped).lower()

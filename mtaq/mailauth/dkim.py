@@ -1,8 +1,8 @@
-"""Who takes responsibility for this message, and is it as they sent it (RFC 6376)?
+"""Verify DKIM signatures (RFC 6376).
 
-``find_signatures`` reads and hashes, and is the costly part; ``check_dkim`` asks for all keys at once and verifies.
-Every signature gets a word of its own, and never more than it deserves: what cannot be judged is no ``pass``.
-Whether a signature says anything about the author is for DMARC.
+``find_signatures`` parses and hashes, which is the expensive part; ``check_dkim`` fetches all keys at once and
+verifies. Each signature gets its own result, and one that cannot be evaluated never passes. Alignment with the From
+domain is left to DMARC.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from mtaq.mailauth.dkim_tags import TagError, parse_tags
 from mtaq.mailauth.verdict import Verdict, Word
 from mtaq.model.dns import DnsAnswer, Question
 
-#: Signatures looked at, from the top. Honest mail has two or three; each may cost a look-up.
+#: Only the topmost signatures are checked. Legitimate mail has two or three, and each may need a DNS lookup.
 MAX_SIGNATURES = 8
-#: RFC 6008 §4: octets of ``b=`` that tell signatures apart.
+#: RFC 6008 §4: the minimum prefix of ``b=`` that identifies a signature.
 _B_OCTETS = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One signature before its key is known.
+    """A parsed signature, before its key is fetched.
 
     Attributes:
-        signature: ``None`` when it was found out already.
-        digest: SHA-256 of what it signs.
-        caveat: Why it would be no ``pass`` although it verifies.
-        unusable: Why it needs no key.
+        signature: ``None`` if it is already known to be invalid.
+        digest: The SHA-256 of the signed data.
+        caveat: Why it must not pass even if it verifies.
+        error: Why it is invalid regardless of the key.
     """
 
     named: Named
@@ -46,11 +46,11 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Signatures:
-    """The signatures of a message.
+    """The DKIM signatures of a message.
 
     Attributes:
-        candidates: From the top.
-        ignored: How many more there are.
+        candidates: The signatures to verify, in header order.
+        ignored: The number of signatures beyond ``MAX_SIGNATURES``.
     """
 
     candidates: tuple[Candidate, ...] = ()
@@ -59,11 +59,11 @@ class Signatures:
 
 @dataclass(frozen=True, slots=True)
 class SignatureResult:
-    """What one signature came to.
+    """The result for one signature.
 
     Attributes:
-        b: The beginning of ``b=``, which tells it from the others (RFC 6008).
-        reason: Why it is no ``pass``; ``None`` if it is.
+        b: A prefix of ``b=`` that identifies the signature (RFC 6008).
+        reason: Why it did not pass; ``None`` if it passed.
     """
 
     word: Word
@@ -74,25 +74,25 @@ class SignatureResult:
 
 @dataclass(frozen=True, slots=True)
 class DkimResult:
-    """What the signatures came to, from the top; those beyond ``MAX_SIGNATURES`` together as the last one."""
+    """The signatures' results in header order. Those beyond ``MAX_SIGNATURES`` share one final result."""
 
     signatures: tuple[SignatureResult, ...] = ()
 
     def domains(self) -> list[tuple[str, Word]]:
-        """Return domain and word of each signature, for DMARC; the domain in A-labels, or empty if it has none."""
+        """Return each signature's domain (A-labels; empty if invalid) and result, for DMARC."""
         return [(signature.named.domain, signature.word) for signature in self.signatures]
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return one item of ``checks[]`` for each signature, or one that says ``none``."""
+        """Return one ``checks[]`` entry per signature, or a single ``none`` entry."""
         return [_to_json(signature) for signature in self.signatures] or [{"dkim": "none"}]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the same for Authentication-Results (RFC 8601 §2.7.1)."""
+        """Return the Authentication-Results entries (RFC 8601 §2.7.1)."""
         return [_verdict(signature) for signature in self.signatures] or [Verdict("dkim", "none")]
 
 
 def find_signatures(message: SignedMessage) -> Signatures:
-    """Return the signatures of *message*, hashed. Never raises."""
+    """Parse and hash the signatures of *message*. Never raises."""
     places = message.index.get(b"dkim-signature", ())
     read = [_read(message, place) for place in places[:MAX_SIGNATURES]]
     message.hash_bodies(
@@ -134,7 +134,7 @@ def _candidate(message: SignedMessage, place: int, named: Named, signature: Sign
 
 
 def _caveat(message: SignedMessage, signature: Signature) -> str | None:
-    """What may have been added by anybody since it was signed."""
+    """Describe any unsigned content that a third party could have added, or return ``None``."""
     if message.count(b"from") > signature.names.count(b"from"):  # RFC 6376 §8.15
         return "there is a From that is not signed"
     size_bytes = message.body_size(relaxed=signature.canonicalization.relaxed_body)
@@ -144,7 +144,7 @@ def _caveat(message: SignedMessage, signature: Signature) -> str | None:
 
 
 def check_dkim(signatures: Signatures, *, now: datetime) -> Steps[DkimResult]:
-    """Judge *signatures*; all keys are asked for in one step."""
+    """Verify *signatures*, fetching all keys in one batch."""
     names = dict.fromkeys(
         candidate.named.key_name for candidate in signatures.candidates if candidate.signature is not None
     )
@@ -177,7 +177,7 @@ def _result(candidate: Candidate, answers: Mapping[str, DnsAnswer], now: datetim
 
 
 def _beginnings(values: Sequence[str]) -> list[str]:
-    """Return the beginning of each that tells it from the others, all equally long (RFC 6008 §4)."""
+    """Truncate *values* to a common length that keeps them distinct (RFC 6008 §4)."""
     different = len({*values})
     size = _B_OCTETS
     while len({value[:size] for value in values}) < different:
@@ -186,11 +186,11 @@ def _beginnings(values: Sequence[str]) -> list[str]:
 
 
 def _properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:
-    """Yield what is known: our name, that of RFC 8601, and the value."""
+    """Yield the JSON key, RFC 8601 name and value of each property."""
     named = signature.named
     yield "domain", "header.d", named.domain
     yield "selector", "header.s", named.selector
-    # RFC 6376 §3.5: without i= it is the domain's.
+    # RFC 6376 §3.5: i= defaults to "@" followed by d=.
     yield "header.i", "header.i", named.identity or (named.domain and "@" + named.domain)
     yield "header.b", "header.b", signature.b
     yield "algorithm", "header.a", named.algorithm

@@ -1,8 +1,8 @@
-"""Which octets does a signature cover (RFC 6376 §3.4, §3.7, §5.4.2)?
+"""DKIM canonicalization and hashing, for both signing and verification (RFC 6376 §3.4, §3.7, §5.4.2).
 
-For signing and for verifying alike. Every function is one pass over its input, whatever that is. Bodies are worked
-through in pieces, so that a thread which hashes a large one lets the others run, and nothing is held twice.
-Octets are taken as they came: only CRLF is a line end, and a last line without one counts as if it had one.
+Every function makes a single pass over any input. Bodies are processed in chunks, so that hashing a large one neither
+starves other threads nor copies it. Input is not repaired: only CRLF ends a line, and an unterminated last line is
+treated as terminated.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from mtaq.mailauth.dkim_tags import TagError, without_b
 
 CRLF = b"\r\n"
-#: Some hundred microseconds of work, and small beside a message.
+#: A few hundred microseconds of work, and small compared to a large message.
 _PIECE_BYTES = 65_536
 _LINE_ENDS = CRLF * (_PIECE_BYTES // 2)
 _TAB_TO_SPACE = bytes.maketrans(b"\t", b" ")
@@ -25,11 +25,11 @@ _FIELD_NAME = re.compile(rb"([!-9;-~]++)[ \t]*+:")
 
 
 class RawField(NamedTuple):
-    """One header field as it stands.
+    """An unmodified header field.
 
     Attributes:
-        name: In lower case.
-        octets: The whole field, folds included, without the CRLF at its end.
+        name: The lowercase name.
+        raw: The whole field including folding, without the final CRLF.
     """
 
     name: bytes
@@ -37,12 +37,12 @@ class RawField(NamedTuple):
 
     @property
     def value(self) -> bytes:
-        """What stands behind the colon."""
+        """The bytes after the colon."""
         return self.octets.partition(b":")[2]
 
 
 class Canonicalization(NamedTuple):
-    """How header fields and body are made canonical: relaxed, or else simple (RFC 6376 §3.4)."""
+    """The header and body canonicalization algorithms: relaxed or simple (RFC 6376 §3.4)."""
 
     relaxed_header: bool
     relaxed_body: bool
@@ -52,11 +52,10 @@ class Canonicalization(NamedTuple):
 
 
 def parse_canonicalization(text: str) -> Canonicalization:
-    """
-    Return what a ``c=`` says; without the second part the body is simple (RFC 6376 §3.5).
+    """Parse a ``c=`` value. The body algorithm defaults to simple (RFC 6376 §3.5).
 
     Raises:
-        TagError: It names something else.
+        TagError: An algorithm is unknown.
     """
     header, slash, body = text.partition("/")
     words = (header, body if slash else "simple")
@@ -66,7 +65,7 @@ def parse_canonicalization(text: str) -> Canonicalization:
 
 
 def raw_fields(section: bytes) -> list[RawField]:
-    """Return the fields of a header section from the top; lines that are no field are passed over."""
+    """Return the fields of a header section in order, skipping malformed lines."""
     found = []
     for octets in _FIELD_END.split(section):
         match = _FIELD_NAME.match(octets)
@@ -76,7 +75,7 @@ def raw_fields(section: bytes) -> list[RawField]:
 
 
 def canonical_field(field: RawField, *, relaxed: bool) -> bytes:
-    """Return a field in canonical form, without the CRLF at its end (RFC 6376 §3.4.1, §3.4.2)."""
+    """Return the canonical form of *field*, without the final CRLF (RFC 6376 §3.4.1, §3.4.2)."""
     if not relaxed:
         return field.octets
     words = field.value.replace(CRLF, b"").translate(_TAB_TO_SPACE).split(b" ")
@@ -84,7 +83,7 @@ def canonical_field(field: RawField, *, relaxed: bool) -> bytes:
 
 
 def without_signature(field: RawField) -> RawField:
-    """Return a signature's field as it was when it was signed: its ``b=`` empty (RFC 6376 §3.7)."""
+    """Return a signature header as it was signed, with ``b=`` empty (RFC 6376 §3.7)."""
     before, colon, value = field.octets.partition(b":")
     return RawField(field.name, before + colon + without_b(value))
 
@@ -92,14 +91,13 @@ def without_signature(field: RawField) -> RawField:
 def selected_places(
     index: Mapping[bytes, Sequence[int]], names: Iterable[bytes], own: int | None = None
 ) -> Iterator[int]:
-    """
-    Yield the places of the fields that the *names* of ``h=`` mean, of each name from the bottom (RFC 6376 §5.4.2).
+    """Yield the positions of the fields that the ``h=`` *names* select, bottom-up per name (RFC 6376 §5.4.2).
 
-    A name without a field left means none, which is how signers rule out that one is added.
+    A name with no remaining field selects nothing. Signers use this (oversigning) to prevent additions.
 
     Args:
-        index: What ``field_index`` returns.
-        own: Place of the signature itself, which it never covers that way.
+        index: The result of ``build_field_index``.
+        signature_position: The position of the signature itself, which is never selected.
     """
     left: dict[bytes, Iterator[int]] = {}
     for name in names:
@@ -112,7 +110,7 @@ def selected_places(
 
 
 def field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
-    """Return name → places in *fields*, from the top."""
+    """Map each name to its positions in *fields*, in order."""
     index: dict[bytes, list[int]] = {}
     for place, field in enumerate(fields):
         index.setdefault(field.name, []).append(place)
@@ -120,18 +118,18 @@ def field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
 
 
 def header_hash(canonical_fields: Iterable[bytes], signature: RawField, *, relaxed: bool) -> bytes:
-    """Return the SHA-256 that a signature signs: of the fields, then of itself, its ``b=`` empty (RFC 6376 §3.7)."""
+    """Return the SHA-256 of the signed fields and the signature header with ``b=`` empty (RFC 6376 §3.7)."""
     own = canonical_field(without_signature(signature), relaxed=relaxed)
     return hashlib.sha256(CRLF.join([*canonical_fields, own])).digest()
 
 
 class BodyHashes(NamedTuple):
-    """Hashes of a canonical body.
+    """The hashes of a canonical body.
 
     Attributes:
-        size_bytes: Of the canonical body.
-        whole: SHA-256 of all of it.
-        beginnings: SHA-256 of its first octets, by their number; for numbers up to ``size_bytes``.
+        size_bytes: The size of the canonical body.
+        full: The SHA-256 of the whole body.
+        prefixes: The SHA-256 of each requested prefix, by length; only for lengths up to ``size_bytes``.
     """
 
     size_bytes: int
@@ -142,10 +140,10 @@ class BodyHashes(NamedTuple):
 def body_hashes(
     content: bytes, start: int, more: Iterable[bytes] = (), *, relaxed: bool, lengths: Collection[int] = ()
 ) -> BodyHashes:
-    """Return the hashes of the body that begins at *start* and goes on with *more*.
+    """Hash the body, which begins at offset *start* and continues with *extra_blocks*.
 
     Args:
-        lengths: Octets of its beginnings that are hashed as well, for ``l=``.
+        lengths: Prefix lengths to hash as well, for ``l=``.
     """
     hasher, size_bytes = hashlib.sha256(), 0
     beginnings = {}
@@ -164,12 +162,11 @@ def body_hashes(
 
 
 def canonical_body(content: bytes, start: int, more: Iterable[bytes] = (), *, relaxed: bool) -> Iterator[bytes]:
-    """
-    Yield the canonical body in pieces (RFC 6376 §3.4.3, §3.4.4).
+    """Yield the canonical body in chunks (RFC 6376 §3.4.3, §3.4.4).
 
-    Empty lines at its end do not count; an empty body is one CRLF when simple, nothing when relaxed.
+    Trailing empty lines are ignored. An empty body becomes one CRLF in simple mode and stays empty in relaxed mode.
     """
-    line_ends, empty = 0, True  # line ends that may turn out to be the last ones
+    line_ends, empty = 0, True  # CRLFs are held back because they may be trailing
     pieces = chain(_pieces(content, start), _pieces_of(more))
     for piece in _without_blanks(pieces) if relaxed else pieces:
         kept = _without_line_ends(piece)
@@ -183,7 +180,7 @@ def canonical_body(content: bytes, start: int, more: Iterable[bytes] = (), *, re
 
 
 def _pieces(content: bytes, start: int) -> Iterator[bytes]:
-    """Yield the octets from *start*, no piece ending in the middle of a CRLF."""
+    """Yield the content from *start* in chunks, never splitting a CRLF."""
     while start < len(content):
         end = min(start + _PIECE_BYTES, len(content))
         if end < len(content) and content.endswith(b"\r", start, end):
@@ -193,7 +190,7 @@ def _pieces(content: bytes, start: int) -> Iterator[bytes]:
 
 
 def _pieces_of(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the octets of *blocks* likewise."""
+    """Like ``_iter_chunks``, for a stream of *blocks*."""
     held = b""
     for block in blocks:
         joined = held + block
@@ -204,11 +201,11 @@ def _pieces_of(blocks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _without_blanks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the octets of *pieces*, runs of blanks as one space, those at the end of a line left out."""
-    blank = b""  # the space that a piece ended with: whether it ends a line, the next one tells
+    """Collapse each run of whitespace to one space, and remove whitespace at the end of lines."""
+    blank = b""  # held back until the next chunk shows whether it ends a line
     for piece in pieces:
         text = (blank + piece).translate(_TAB_TO_SPACE)
-        while b"  " in text:  # a run is halved each time, so few times do
+        while b"  " in text:  # each pass halves a run, so few passes are needed
             text = text.replace(b"  ", b" ")
         text = text.replace(b" \r\n", CRLF)
         blank = b" " if text.endswith(b" ") else b""
@@ -216,10 +213,10 @@ def _without_blanks(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _without_line_ends(piece: bytes) -> bytes:
-    """Return *piece* without the CRLFs at its end."""
+    """Return *chunk* without its trailing CRLFs."""
     if not piece.endswith(CRLF):
         return piece
-    tail = piece[len(piece.rstrip(CRLF)) :]  # CR and LF in any order; NUL marks those that are pairs
+    tail = piece[len(piece.rstrip(CRLF)) :]  # any mix of CR and LF; NULs mark the CRLF pairs below
     return piece[: len(piece) - len(tail) + len(tail.replace(CRLF, b"\0\0").rstrip(b"\0"))]
 
 

@@ -1,7 +1,7 @@
-"""Is this the key of that signature, and did it make it (RFC 6376 §3.6.1, §6.1.2, RFC 8463, RFC 8301)?
+"""Parse DKIM public key records and verify signatures with them (RFC 6376 §3.6.1, §6.1.2, RFC 8463, RFC 8301).
 
-DNS is asked by the checks; here its answers are read. Keys that were read are remembered by the text of their record,
-because few domains sign most mail, and reading one takes half as long as using it.
+The caller does the DNS lookups. Parsed keys are cached by record text, because a few domains sign most mail and parsing
+a key takes half as long as verifying a signature.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from mtaq.mailauth.dkim_signature import ALGORITHMS, Named, Unusable
 from mtaq.mailauth.dkim_tags import TagError, base64_tag, list_tag, parse_tags
 from mtaq.model.dns import DnsAnswer, Found
 
-#: RFC 8301 §3.2: shorter ones are broken.
+#: RFC 8301 §3.2: shorter keys are insecure.
 MIN_RSA_BITS = 1_024
-#: RFC 8301 §3.2: longer ones need not be verified; their cost grows with the square.
+#: RFC 8301 §3.2: support for longer keys is optional, and their cost grows quadratically.
 MAX_RSA_BITS = 4_096
-#: Nobody uses larger ones; they make a verification cost as much as a signature.
+#: Larger exponents are not used in practice, and make verifying as expensive as signing.
 _MAX_EXPONENT_BITS = 33
-#: A name should have one record (RFC 6376 §3.6.2.2); keys of two algorithms and a wildcard's records may be more.
+#: A name should have one record (RFC 6376 §3.6.2.2), but a second algorithm or a wildcard can add more.
 _MAX_RECORDS = 10
-#: Longer records are read anew each time, or a stranger could fill the memory with them; 4,096 bits take 750 octets.
+#: Longer records are not cached, so that an attacker cannot exhaust memory. A 4,096-bit key takes 750 bytes.
 _REMEMBERED_BYTES = 1_024
 
 _PADDING = PKCS1v15()
@@ -39,11 +39,11 @@ _SHA256 = Prehashed(hashes.SHA256())
 
 @dataclass(frozen=True, slots=True)
 class PublicKey:
-    """A key, and what its owner says of it.
+    """A DKIM public key and its flags.
 
     Attributes:
-        exact_domain: ``t=s``: it is for its own domain, not for those below.
-        testing: ``t=y``: its owner is trying DKIM out.
+        exact_domain: ``t=s``: the key is not valid for subdomains.
+        testing: ``t=y``: the domain is testing DKIM.
     """
 
     key: RSAPublicKey | Ed25519PublicKey
@@ -51,23 +51,22 @@ class PublicKey:
     testing: bool = False
 
     def verifies(self, signature: bytes, digest: bytes) -> bool:
-        """Did this key make *signature* of the SHA-256 *digest*?"""
+        """Return whether *signature* is valid for the SHA-256 *digest*."""
         try:
             if isinstance(self.key, RSAPublicKey):
                 self.key.verify(signature, digest, _PADDING, _SHA256)
             else:
-                self.key.verify(signature, digest)  # RFC 8463 §3: of the hash, which is hashed once more
+                self.key.verify(signature, digest)  # RFC 8463 §3: Ed25519 signs the digest, hashing it again
         except InvalidSignature:
             return False
         return True
 
 
 def keys_in(answer: DnsAnswer, algorithm: str) -> list[PublicKey]:
-    """
-    Return the keys for *algorithm* that the owner of a name published; at least one.
+    """Return the keys for *algorithm* in a DNS answer; never empty.
 
     Raises:
-        Unusable: There is none; ``temperror`` when DNS could not tell.
+        VerificationError: There is no usable key; the result is ``temperror`` if the lookup failed.
     """
     if answer.found is Found.FAILED:
         raise Unusable("temperror", "the key cannot be looked up now")
@@ -87,11 +86,10 @@ def keys_in(answer: DnsAnswer, algorithm: str) -> list[PublicKey]:
 
 
 def read_key(record: bytes, algorithm: str) -> PublicKey:
-    """
-    Return the key of one record.
+    """Parse one key record.
 
     Raises:
-        Unusable: It is none, is revoked, or is not for *algorithm* or not for mail.
+        VerificationError: The key is malformed, revoked, or not valid for *algorithm* or for email.
     """
     try:
         tags = parse_tags(record)
@@ -142,14 +140,13 @@ def _of_fit_size(key: RSAPublicKey) -> RSAPublicKey:
 
 
 def verified(named: Named, answer: DnsAnswer, signature: bytes, digest: bytes, *, exact_domain: bool = True) -> None:
-    """
-    Return when a key of *answer* made *signature* of *digest*.
+    """Check that a key in *answer* verifies *signature* over *digest*.
 
     Args:
-        exact_domain: The domain of ``i=`` is ``d=``.
+        exact_domain: Whether the domain of ``i=`` equals ``d=``.
 
     Raises:
-        Unusable: None did, and why.
+        VerificationError: No key verifies the signature.
     """
     keys = [key for key in keys_in(answer, named.algorithm) if exact_domain or not key.exact_domain]
     if not keys:

@@ -1,7 +1,7 @@
-"""A message as its signatures see it: header fields in their order, and hashes of the body, each made once.
+"""A message's ordered headers and cached body hashes, shared by all its DKIM and ARC signatures.
 
-``SignedMessage`` is where the time goes that a check takes, and ``dkim.find_signatures`` and ``arc.find_chain``, which
-work on it. Neither asks nor waits, so a large message is worked through in a thread; ``is_large`` says which are.
+``SignedMessage``, ``dkim.find_signatures`` and ``arc_chain.find_chain`` account for most of a check's CPU time. They
+make no DNS queries, so they can run in a thread; ``is_large`` decides when that is worthwhile.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from mtaq.mailauth.dkim_canonical import (
 )
 from mtaq.model.message import StoredBody
 
-#: Hashing more than this is left to a thread: below it takes less than a millisecond, which a thread costs as well.
+#: Larger messages are hashed in a thread. This much takes under a millisecond, about the overhead of a thread.
 LARGE_BYTES = 65_536
-#: More of a header section is not looked at, as everywhere.
+#: The same header size limit as in ``mtaq.mime.headers``.
 HEADER_LIMIT_BYTES = 262_144
 
 
 def is_large(content: bytes) -> bool:
-    """Would working through *content* hold up an event loop?"""
+    """Return whether processing *content* would stall the event loop."""
     return len(content) > LARGE_BYTES
 
 
 class SignedMessage:
-    """A message's header fields, and what is signed of it.
+    """A message prepared for signing or verification.
 
     Attributes:
-        fields: From the top.
-        index: Name in lower case → places in ``fields``.
-        problem: Why nothing in its header section can be trusted to be what its reader sees; ``None`` if it can.
+        fields: The header fields, in order.
+        index: Maps each lowercase name to its positions in ``fields``.
+        problem: Why mail clients might see different headers than we do, or ``None``.
     """
 
     def __init__(self, content: bytes, stored: StoredBody | None = None) -> None:
-        """Read *content*; with *stored*, which is read for each kind of hash, it is the header section alone."""
+        """Parse *content*. With *stored*, it holds only the headers, and the body is read once per hash mode."""
         end, self._body_start = _header_end(content)
         section = content[: min(end, HEADER_LIMIT_BYTES)]
         self._content = content
@@ -53,15 +53,15 @@ class SignedMessage:
         self.problem = _problem(section, end)
 
     def named(self, name: bytes) -> list[RawField]:
-        """Return the fields of that name, from the top; *name* in lower case."""
+        """Return the fields with the lowercase *name*, in order."""
         return [self.fields[place] for place in self.index.get(name, ())]
 
     def count(self, name: bytes) -> int:
-        """Return how many fields have that name; *name* in lower case."""
+        """Return the number of fields with the lowercase *name*."""
         return len(self.index.get(name, ()))
 
     def hash_bodies(self, wanted: Iterable[tuple[bool, int | None]]) -> None:
-        """Hash the body as often as needed for all of *wanted*: relaxed or not, and how much of it (``l=``)."""
+        """Compute the body hashes for *variants*: pairs of the relaxed flag and the ``l=`` length, if any."""
         lengths: dict[bool, set[int]] = {}
         for relaxed, length in wanted:
             lengths.setdefault(relaxed, set()).update(() if length is None else (length,))
@@ -77,27 +77,27 @@ class SignedMessage:
         return known is not None and all(length in known.beginnings or length > known.size_bytes for length in lengths)
 
     def body_hash(self, *, relaxed: bool, length: int | None) -> bytes | None:
-        """Return a hash that ``hash_bodies`` was asked for; ``None`` when the body is shorter than *length*."""
+        """Return a hash computed by ``hash_bodies``, or ``None`` if the body is shorter than *length*."""
         body = self._bodies[relaxed]
         return body.whole if length is None else body.beginnings.get(length)
 
     def body_size(self, *, relaxed: bool) -> int:
-        """Return the octets of the canonical body; ``hash_bodies`` was asked for one of that kind."""
+        """Return the size of the canonical body in bytes. Call ``hash_bodies`` for this mode first."""
         return self._bodies[relaxed].size_bytes
 
     def signed_hash(self, place: int, names: Iterable[bytes], *, relaxed: bool) -> bytes:
-        """Return the SHA-256 that the signature at *place* signs, of the fields *names* and of itself."""
+        """Return the SHA-256 signed by the signature at *position*: the *names* fields and the signature itself."""
         return self.hash_under(self.fields[place], names, relaxed=relaxed, own=place)
 
     def hash_under(
         self, signature: RawField, names: Iterable[bytes], *, relaxed: bool, own: int | None = None
     ) -> bytes:
-        """Return the SHA-256 that *signature* signs, which stands at *own*, or is not in this message yet."""
+        """Return the SHA-256 that *signature* signs. Omit *signature_position* if it is not in the message yet."""
         places = selected_places(self.index, names, own)
         return header_hash([self._canonical(place, relaxed) for place in places], signature, relaxed=relaxed)
 
     def _canonical(self, place: int, relaxed: bool) -> bytes:
-        """Each field is made canonical once, however many signatures cover it."""
+        """Return a canonicalized field, cached because several signatures may cover it."""
         known = self._canonical_fields.get((place, relaxed))
         if known is None:
             known = self._canonical_fields[place, relaxed] = canonical_field(self.fields[place], relaxed=relaxed)
@@ -105,7 +105,7 @@ class SignedMessage:
 
 
 def _header_end(content: bytes) -> tuple[int, int]:
-    """Return where the header section ends, and where the body begins."""
+    """Return the offsets of the end of the headers and the start of the body."""
     if content.startswith(b"\r\n"):
         return 0, 2
     end = content.find(b"\r\n\r\n")
@@ -115,7 +115,7 @@ def _header_end(content: bytes) -> tuple[int, int]:
 def _problem(section: bytes, end: int) -> str | None:
     if end > HEADER_LIMIT_BYTES:
         return f"the header section has more than {HEADER_LIMIT_BYTES} octets"
-    # Readers take a bare CR or LF for a line end and see other fields than those that were signed.
+    # Mail clients treat a bare CR or LF as a line ending, and would see different headers than were signed.
     pairs = section.count(b"\r\n")
     if section.count(b"\r") != pairs or section.count(b"\n") != pairs:
         return "the header section has a bare CR or LF"

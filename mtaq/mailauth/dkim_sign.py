@@ -1,9 +1,9 @@
-"""Takes responsibility for a message: makes its DKIM-Signature fields (RFC 6376 §5, RFC 8463, RFC 8616 §5).
+"""Create DKIM-Signature headers (RFC 6376 §5, RFC 8463, RFC 8616 §5).
 
-Pure; which keys sign for whom is decided by ``mtaq.deliver.signing``, and what is signed is what is sent: nothing may
-change a message behind this. Fields that hosts on the way change or take out are not signed (RFC 6376 §5.4.1); of each
-name that is, every field there is. ``From`` is signed once more than it stands there, so nobody can add one that a
-reader shows instead of ours (RFC 6376 §8.15). Domains are written in A-labels, which every verifier understands.
+This module does no I/O; ``mtaq.deliver`` selects the keys. A message must not be modified after signing. Headers that
+relays change or remove are not signed (RFC 6376 §5.4.1); for other names, every occurrence is. ``From`` is oversigned,
+so that nobody can add a second one for mail clients to display (RFC 6376 §8.15). Domains are written as A-labels, which
+every verifier understands.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign_key import SigningKey
 from mtaq.mailauth.dkim_tags import TagError, domain_name
 
-#: RFC 6376 §5.4.1; List-Unsubscribe-Post by RFC 8058 §4. Of these, the ones that a message has are signed.
+#: Signed if present (RFC 6376 §5.4.1; RFC 8058 §4 for List-Unsubscribe-Post).
 SIGNED_NAMES = (
     b"from", b"sender", b"reply-to", b"subject", b"date", b"message-id", b"to", b"cc",
     b"mime-version", b"content-type", b"content-transfer-encoding", b"content-id", b"content-description",
@@ -27,35 +27,35 @@ SIGNED_NAMES = (
     b"list-id", b"list-help", b"list-unsubscribe", b"list-unsubscribe-post", b"list-subscribe", b"list-post",
     b"list-owner", b"list-archive",
 )  # fmt: skip
-#: Signed once more than they stand there, whatever else is.
+#: Oversigned by default: listed once more than they occur.
 OVERSIGNED = frozenset({b"from"})
 RELAXED = Canonicalization(relaxed_header=True, relaxed_body=True)
 
-#: Of one name, so many fields are signed, from the bottom: honest mail has one of each.
+#: Occurrences signed per header name, counted from the bottom. Legitimate mail has one.
 MAX_FIELDS = 20
 #: RFC 5322 §2.1.1.
 _LINE = 78
-#: Octets of base64 in a line.
+#: Base64 characters per line.
 _CHUNK = 72
 
 Tags = Sequence[tuple[str, str]]
 
 
 class CannotSign(Exception):
-    """No signature of that message would be worth anything; the text may be shown to anybody."""
+    """The message cannot be given a valid signature. The error text is safe to show to anyone."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signer:
-    """In whose name, with which key and how a message is signed.
+    """The identity, key and options to sign with.
 
     Attributes:
-        domain: ``d=``, A-labels in lower case.
-        selector: ``s=``, the same.
-        names: Fields to sign beside ``SIGNED_NAMES``, in lower case.
-        oversigned: Fields that nobody may add, in lower case; ``None`` for all that are signed.
-        expires_at: ``x=``; ``None`` for what *lifetime* says.
-        lifetime: From the signature to ``x=``; ``None`` for no ``x=``.
+        domain: ``d=``, as lowercase A-labels.
+        selector: ``s=``, as lowercase A-labels.
+        extra_headers: Lowercase header names to sign in addition to ``SIGNED_HEADERS``.
+        oversigned: Lowercase header names to oversign; ``None`` for all signed headers.
+        expires_at: ``x=``; ``None`` to use *lifetime*.
+        lifetime: The time from signing to ``x=``; ``None`` for no expiry.
     """
 
     domain: str
@@ -69,11 +69,10 @@ class Signer:
 
 
 def signing_name(text: str, what: str, min_labels: int) -> str:
-    """
-    Return a domain or selector as a signature has it: A-labels in lower case (RFC 8616 §5).
+    """Normalize a domain or selector to lowercase A-labels (RFC 8616 §5).
 
     Raises:
-        CannotSign: It is none; *what* says where it stood.
+        CannotSign: The name is invalid; *label* identifies it in the error message.
     """
     try:
         return domain_name(text, what, min_labels)
@@ -82,13 +81,12 @@ def signing_name(text: str, what: str, min_labels: int) -> str:
 
 
 def signature_fields(message: SignedMessage, signers: Sequence[Signer], *, now: datetime) -> list[bytes]:
-    """
-    Return a DKIM-Signature for each of *signers*, folded, each with the CRLF at its end; they go to the top.
+    """Return one folded DKIM-Signature header per signer, each with its final CRLF, to prepend to the message.
 
-    None covers another. What is hashed is hashed once for all of them.
+    The signatures do not cover each other, and they share the body hashes.
 
     Raises:
-        CannotSign: The message cannot be signed, or a signature would be over already.
+        CannotSign: The message cannot be signed, or a signature would already have expired.
     """
     check_signable(message)
     message.hash_bodies((signer.canonicalization.relaxed_body, None) for signer in signers)
@@ -96,15 +94,14 @@ def signature_fields(message: SignedMessage, signers: Sequence[Signer], *, now: 
 
 
 def check_signable(message: SignedMessage) -> None:
-    """
-    Return when a signature of *message* can be valid.
+    """Check that *message* can carry a valid signature.
 
     Raises:
-        CannotSign: It cannot.
+        CannotSign: The headers are ambiguous, or ``From`` is missing or occurs too often.
     """
     if message.problem is not None:
         raise CannotSign(message.problem)
-    if not 1 <= message.count(b"from") <= MAX_FIELDS:  # RFC 6376 §5.4: it must be signed, and so all of them
+    if not 1 <= message.count(b"from") <= MAX_FIELDS:  # RFC 6376 §5.4: every From header must be signed
         raise CannotSign("there is no From field" if not message.count(b"from") else "there are too many From fields")
 
 
@@ -135,7 +132,7 @@ def _signature_field(message: SignedMessage, signer: Signer, now: datetime) -> b
 def signed_names(
     message: SignedMessage, names: Iterable[bytes], oversigned: Collection[bytes] | None
 ) -> tuple[bytes, ...]:
-    """Return ``h=`` for the fields of *names* that *message* has; those of *oversigned* (``None``: all) once more."""
+    """Return the ``h=`` names: each occurrence of *names*, plus one if *oversigned* (``None`` means all present)."""
     found: list[bytes] = []
     for name in dict.fromkeys(names):
         count = min(message.count(name), MAX_FIELDS)
@@ -145,11 +142,10 @@ def signed_names(
 
 
 def times(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
-    """
-    Yield ``t=``, and ``x=`` where *signer* wants it.
+    """Yield the ``t=`` tag, and ``x=`` if *signer* has an expiry.
 
     Raises:
-        CannotSign: The signature would be over already.
+        CannotSign: The signature would already have expired.
     """
     expires_at = signer.expires_at
     if expires_at is None and signer.lifetime is not None:
@@ -163,12 +159,11 @@ def times(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
 
 
 def signed_field(name: str, tags: Tags, sign: Callable[[RawField], bytes], *, folded: bool = True) -> bytes:
-    """
-    Return a field with *tags*, one of them an empty ``b``, folded, with the CRLF at its end.
+    """Return a signed, folded header with its final CRLF. *tags* must include an empty ``b``.
 
     Args:
-        sign: Makes the signature of the field as it is with ``b=`` empty (RFC 6376 §3.7).
-        folded: Is the signature folded as well?
+        sign: Returns the signature for the header with ``b=`` empty (RFC 6376 §3.7).
+        folded: Whether to fold the signature value too.
     """
     place = next(place for place, (tag, _) in enumerate(tags) if tag == "b")
     head = _folded(f"{name}:", tags[:place]) + "\r\n\tb="
@@ -180,7 +175,7 @@ def signed_field(name: str, tags: Tags, sign: Callable[[RawField], bytes], *, fo
 
 
 def _folded(start: str, tags: Tags) -> str:
-    """Return *tags* behind *start*, a semicolon behind each; folded between tags, and between the names of ``h=``."""
+    """Append semicolon-terminated *tags* to *start*, folding between tags and between the names in ``h=``."""
     lines = [start]
     for tag, value in tags:
         first, *others = value.split(":") if tag == "h" else [value]

@@ -1,7 +1,7 @@
-"""A private key to sign with: RSA, or Ed25519 (RFC 6376 §3.3, RFC 8463).
+"""Private keys for signing: RSA or Ed25519 (RFC 6376 §3.3, RFC 8463).
 
-Reading an RSA key proves that its numbers are primes, which takes 35 ms with 2048 bits and 250 ms with 4096; whoever
-asks for it reads each key once, and in a thread. A private key is a secret: no error repeats any of it.
+Loading an RSA key runs primality tests, which take 35 ms for 2048 bits and 250 ms for 4096, so callers should load each
+key once, in a thread. Error messages never contain key material.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from mtaq.mailauth.dkim_key import MAX_RSA_BITS, MIN_RSA_BITS
 
 Algorithm = Literal["rsa-sha256", "ed25519-sha256"]
 
-#: Longer ones are not read: one of 4096 bits has 3,300 characters.
+#: Longer input is rejected; a 4096-bit key has 3,300 characters.
 MAX_PEM = 20_000
 #: RSA keys up to this size sign in 0.3 ms, those of 4096 bits in 1.6 ms.
 _QUICK_BITS = 2_048
@@ -31,7 +31,7 @@ _SHA256 = Prehashed(hashes.SHA256())
 
 
 class UnusableKey(ValueError):
-    """Not a key that signs mail; the text may be shown to anybody."""
+    """The key cannot be used for DKIM. The error text is safe to show to anyone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +39,8 @@ class SigningKey:
     """A private key.
 
     Attributes:
-        algorithm: ``a=``.
-        is_quick: Can an event loop wait for its signatures?
+        algorithm: The ``a=`` value.
+        is_quick: Whether signing is fast enough to run on the event loop.
     """
 
     algorithm: Algorithm
@@ -48,18 +48,17 @@ class SigningKey:
     _key: RSAPrivateKey | Ed25519PrivateKey = field(repr=False)
 
     def sign(self, digest: bytes) -> bytes:
-        """Return the signature of the SHA-256 *digest*."""
+        """Sign the SHA-256 *digest*."""
         if isinstance(self._key, RSAPrivateKey):
             return self._key.sign(digest, _PADDING, _SHA256)
-        return self._key.sign(digest)  # RFC 8463 §3: of the hash, which is hashed once more
+        return self._key.sign(digest)  # RFC 8463 §3: Ed25519 signs the digest, hashing it again
 
 
 def load_key(pem: str) -> SigningKey:
-    """
-    Return the key in *pem*.
+    """Load a PEM-encoded private key.
 
     Raises:
-        UnusableKey: It is none for DKIM.
+        UnusableKey: The key is malformed, encrypted, or of an unsupported type or size.
     """
     if len(pem) > MAX_PEM:
         raise UnusableKey(f"the key has more than {MAX_PEM} characters")

@@ -1,6 +1,6 @@
-"""What does one signature say: DKIM-Signature (RFC 6376 §3.5) and ARC-Message-Signature (RFC 8617 §4.1.2)?
+"""Parse the tags of DKIM-Signature (RFC 6376 §3.5) and ARC-Message-Signature (RFC 8617 §4.1.2).
 
-Reads and judges the tags alone. Whether the message and the key fit is decided by ``dkim`` and ``arc``.
+The ``dkim`` and ``arc`` modules verify the signature against the message and the key.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from mtaq.mailauth.dkim_tags import (
 )
 from mtaq.mailauth.verdict import Word
 
-#: Clocks of senders are off by minutes, or by an hour in the wrong time zone.
+#: Senders' clocks can be off by minutes, or by an hour if the time zone is wrong.
 CLOCK_TOLERANCE = timedelta(hours=1)
-#: Algorithm → kind of key. RFC 8301 §3.1 ended rsa-sha1; RFC 8463 §3 brought Ed25519.
+#: The key type of each algorithm. RFC 8301 §3.1 removed rsa-sha1, and RFC 8463 §3 added Ed25519.
 ALGORITHMS = {"rsa-sha256": "rsa", "ed25519-sha256": "ed25519"}
 
 _SHA256_BYTES = 32
-_TIME_DIGITS = 12  # RFC 6376 §3.5: to be read up to the year 200,000
+_TIME_DIGITS = 12  # RFC 6376 §3.5: timestamps of up to 12 digits must be supported
 _LENGTH_DIGITS = 76
 _MAX_IDENTITY = 320
 _ALGORITHM = re.compile(r"[a-z0-9]{1,20}-[a-z0-9]{1,20}")
@@ -39,11 +39,11 @@ _BASE64 = re.compile(r"[A-Za-z0-9+/=]+")
 
 
 class Unusable(Exception):
-    """A signature or key that cannot come to ``pass``.
+    """A signature cannot pass, because of the signature itself or its key.
 
     Attributes:
-        word: What it comes to.
-        reason: For people; holds nothing that a stranger wrote.
+        result: The result to report.
+        reason: A human-readable explanation; never contains untrusted text.
     """
 
     def __init__(self, word: Word, reason: str) -> None:
@@ -54,13 +54,13 @@ class Unusable(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """What is told of a signature, each empty where it was not readable.
+    """The tags that identify a signature in reports. Unparsable values are empty.
 
     Attributes:
-        domain: ``d=``, A-labels in lower case.
-        selector: ``s=``, the same.
-        identity: ``i=``, the agent or user identifier; for DKIM only.
-        b: ``b=`` in base64, without blanks.
+        domain: ``d=``, as lowercase A-labels.
+        selector: ``s=``, as lowercase A-labels.
+        identity: ``i=``, the agent or user identifier; DKIM only.
+        b: ``b=`` in base64, without whitespace.
         algorithm: ``a=``.
     """
 
@@ -72,23 +72,23 @@ class Named:
 
     @property
     def key_name(self) -> str:
-        """Where the key is (RFC 6376 §3.6.2.1)."""
+        """The DNS name of the key record (RFC 6376 §3.6.2.1)."""
         return f"{self.selector}._domainkey.{self.domain}"
 
 
 @dataclass(frozen=True, slots=True)
 class Signature:
-    """A signature that can be verified.
+    """A well-formed signature.
 
     Attributes:
-        named: Whose it is.
-        value: The signature itself.
-        body_hash: ``bh=``, 32 octets.
-        names: ``h=``, in lower case.
-        length: ``l=``; ``None`` for all of the body.
-        signed_at_s: ``t=``, seconds since 1970.
-        expires_at_s: ``x=``, the same.
-        exact_domain: The domain of ``i=`` is ``d=`` and not one below it.
+        signature_id: The identifying tags.
+        value: The signature bytes.
+        body_hash: ``bh=``, 32 bytes.
+        signed_headers: ``h=``, in lowercase.
+        length: ``l=``; ``None`` for the whole body.
+        signed_at_s: ``t=``, as Unix time.
+        expires_at_s: ``x=``, as Unix time.
+        exact_domain: Whether the domain of ``i=`` is ``d=`` itself rather than a subdomain.
     """
 
     named: Named
@@ -102,7 +102,7 @@ class Signature:
     exact_domain: bool = True
 
     def untimely(self, now: datetime) -> str | None:
-        """Return why *now* is not its time; ``None`` when it is (RFC 6376 §3.5)."""
+        """Return why the signature is not valid at *now*, or ``None`` if it is (RFC 6376 §3.5)."""
         if self.expires_at_s is not None and self.expires_at_s < (now - CLOCK_TOLERANCE).timestamp():
             return "it has expired"
         if self.signed_at_s is not None and self.signed_at_s > (now + CLOCK_TOLERANCE).timestamp():
@@ -111,7 +111,7 @@ class Signature:
 
 
 def name_signature(tags: Mapping[str, str]) -> Named:
-    """Return what can be told of a signature, however wrong the rest of it is."""
+    """Extract the identifying tags, even from a malformed signature."""
     b = _BLANKS.sub("", tags.get("b", ""))
     algorithm = tags.get("a", "")
     return Named(
@@ -138,12 +138,11 @@ def _readable_identity(tags: Mapping[str, str]) -> str:
 
 
 def read_algorithm(tags: Mapping[str, str]) -> str:
-    """
-    Return ``a=``.
+    """Return the validated ``a=`` value.
 
     Raises:
-        TagError: It is missing or not known.
-        Unusable: It is one that nobody may accept any more.
+        TagError: The algorithm is missing or unknown.
+        VerificationError: The algorithm is obsolete.
     """
     algorithm = required(tags, "a")
     if algorithm == "rsa-sha1":
@@ -154,14 +153,13 @@ def read_algorithm(tags: Mapping[str, str]) -> str:
 
 
 def read_signature(tags: Mapping[str, str], named: Named) -> Signature:
-    """
-    Return the signature that *tags* describe; *named* is ``name_signature(tags)``.
+    """Parse the tags common to DKIM and ARC; *signature_id* is ``identify_signature(tags)``.
 
-    ``v=`` and ``i=`` mean other things in ARC and are for ``read_dkim_signature``.
+    ``v=`` and ``i=`` differ between the two, and are handled by ``parse_dkim_signature``.
 
     Raises:
-        TagError: A tag is missing or not of its form.
-        Unusable: It is of a kind that is not accepted.
+        TagError: A tag is missing or malformed.
+        VerificationError: The algorithm is obsolete, or From is not signed.
     """
     read_algorithm(tags)
     name_tag(tags, "d", 2)
@@ -195,12 +193,11 @@ def _signed_names(tags: Mapping[str, str]) -> tuple[bytes, ...]:
 
 
 def read_dkim_signature(tags: Mapping[str, str], named: Named) -> Signature:
-    """
-    Return the signature of a DKIM-Signature field.
+    """Parse the tags of a DKIM-Signature header.
 
     Raises:
-        TagError: A tag is missing or not of its form.
-        Unusable: It is of a kind that is not accepted.
+        TagError: A tag is missing or malformed.
+        VerificationError: The algorithm is obsolete, or From is not signed.
     """
     if required(tags, "v") != "1":
         raise TagError("v= is not 1")

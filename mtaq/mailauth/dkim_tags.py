@@ -1,7 +1,7 @@
-"""Tag lists, ``a=rsa-sha256; d=example.com``, as signatures and key records have them (RFC 6376 §3.2, RFC 8616 §5).
+"""Parse the tag lists of signatures and key records: ``a=rsa-sha256; d=example.com`` (RFC 6376 §3.2, RFC 8616 §5).
 
-Reads the form only, in one pass; what a tag means is for ``dkim_signature`` and ``dkim_key``. Whatever is not of the
-form is a ``TagError``: two programs that guess differently see different signatures.
+This is a single-pass syntax check; ``dkim_signature`` and ``dkim_key`` interpret the tags. Malformed input always
+raises ``TagError``, because verifiers that guess differently would see different signatures.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections.abc import Mapping
 
 import idna
 
-#: Longer lists are not read: a signature with a 4096-bit key and a hundred names has 3,000 octets.
+#: Longer lists are rejected; a signature with a 4096-bit key and a hundred header names has 3,000 bytes.
 MAX_TAG_LIST_BYTES = 16_384
-#: Longest name of a domain (RFC 1035 §2.3.4), and of the parts of a key's name together.
+#: The maximum length of a domain name (RFC 1035 §2.3.4).
 _MAX_NAME = 253
 
 _FWS = " \t\r\n"
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]*+")
-# Control characters and DEL have no place; what is beyond ASCII may stand where RFC 8616 §5 has it.
+# Control characters and DEL are invalid; RFC 8616 §5 allows non-ASCII characters.
 _VALUE = re.compile(r"[\t\r\n -:<-~\xa0-\U0010ffff]*+")
 _BLANKS = re.compile(r"[ \t\r\n]+")
 _QUOTED = re.compile(rb"=([0-9A-F]{2})")
@@ -29,15 +29,14 @@ _B_TAG = re.compile(rb"[ \t\r\n]*b[ \t\r\n]*")
 
 
 class TagError(ValueError):
-    """Not a tag list, or a tag's value is not of its form; the text may be shown to anybody."""
+    """A tag list or value is malformed. The error text is safe to show to anyone."""
 
 
 def parse_tags(octets: bytes) -> dict[str, str]:
-    """
-    Return the tags in their order, blanks around names and values taken away; blanks inside values stay.
+    """Return the tags in order, stripping whitespace around names and values but not inside values.
 
     Raises:
-        TagError: It is too long, not UTF-8, not a tag list, or names a tag twice.
+        TagError: The list is too long, not UTF-8, malformed, or has a duplicate tag.
     """
     if len(octets) > MAX_TAG_LIST_BYTES:
         raise TagError(f"more than {MAX_TAG_LIST_BYTES} octets")
@@ -60,7 +59,7 @@ def parse_tags(octets: bytes) -> dict[str, str]:
 
 
 def without_b(value: bytes) -> bytes:
-    """Return a tag list whose ``b=`` is empty, everything else as it is: what a signature signs (RFC 6376 §3.7)."""
+    """Return the tag list with only ``b=`` emptied, which is the form that gets signed (RFC 6376 §3.7)."""
     parts = value.split(b";")
     for number, part in enumerate(parts):
         name, equals, _ = part.partition(b"=")
@@ -70,11 +69,10 @@ def without_b(value: bytes) -> bytes:
 
 
 def required(tags: Mapping[str, str], name: str) -> str:
-    """
-    Return a tag's value.
+    """Return the value of a required tag.
 
     Raises:
-        TagError: It is missing, or empty.
+        TagError: The tag is missing or empty.
     """
     value = tags.get(name, "")
     if not value:
@@ -83,11 +81,10 @@ def required(tags: Mapping[str, str], name: str) -> str:
 
 
 def base64_tag(tags: Mapping[str, str], name: str) -> bytes:
-    """
-    Return what a tag holds in base64, in which blanks do not count.
+    """Decode a base64 tag, ignoring whitespace.
 
     Raises:
-        TagError: It is missing or not base64.
+        TagError: The tag is missing or not base64.
     """
     try:
         return base64.b64decode(_BLANKS.sub("", required(tags, name)), validate=True)
@@ -96,11 +93,10 @@ def base64_tag(tags: Mapping[str, str], name: str) -> bytes:
 
 
 def number_tag(tags: Mapping[str, str], name: str, max_digits: int) -> int | None:
-    """
-    Return a tag's decimal number; ``None`` where the tag is missing.
+    """Parse a decimal tag; return ``None`` if it is absent.
 
     Raises:
-        TagError: It is no such number.
+        TagError: The value is not a number of at most *max_digits* digits.
     """
     value = tags.get(name)
     if value is None:
@@ -111,29 +107,25 @@ def number_tag(tags: Mapping[str, str], name: str, max_digits: int) -> int | Non
 
 
 def list_tag(tags: Mapping[str, str], name: str) -> tuple[str, ...]:
-    """Return the parts between colons, without the blanks around them; those that are empty are left out."""
+    """Split a colon-separated tag, stripping whitespace and omitting empty items."""
     parts = (part.strip(_FWS) for part in tags.get(name, "").split(":"))
     return tuple(part for part in parts if part)
 
 
 def name_tag(tags: Mapping[str, str], name: str, min_labels: int) -> str:
-    """
-    Return a tag's domain name or selector in A-labels and lower case (RFC 8616 §5).
+    """Return a domain or selector tag as lowercase A-labels (RFC 8616 §5).
 
     Raises:
-        TagError: It is missing or no such name.
+        TagError: The tag is missing or not a valid name.
     """
     return domain_name(required(tags, name), f"{name}=", min_labels)
 
 
 def domain_name(text: str, what: str, min_labels: int) -> str:
-    """
-    Return *text* in A-labels and lower case.
-
-    Underscores are let through: many selectors have them.
+    """Convert *text* to lowercase A-labels. Underscores are allowed, since many selectors contain them.
 
     Raises:
-        TagError: It is no domain name of at least *min_labels* labels; *what* says where it stood.
+        TagError: The name is invalid or has fewer than *min_labels* labels; *description* names it in the error.
     """
     if not text.isascii():
         text = _a_labels(text, what)
@@ -151,11 +143,10 @@ def _a_labels(text: str, what: str) -> str:
 
 
 def unquoted(value: str) -> str:
-    """
-    Return the text of a value in dkim-quoted-printable (RFC 6376 §2.11), in which blanks do not count.
+    """Decode dkim-quoted-printable (RFC 6376 §2.11), ignoring whitespace.
 
     Raises:
-        TagError: It is not in that encoding, or the text has control characters.
+        TagError: The encoding is invalid, or the text contains control characters.
     """
     octets = _BLANKS.sub("", value).encode("utf-8")
     if octets.count(b"=") != len(_QUOTED.findall(octets)):

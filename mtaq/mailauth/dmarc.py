@@ -1,9 +1,9 @@
-"""May this message carry the domain that its From shows, and what does the owner of that domain want else (RFC 9989)?
+"""Evaluate DMARC for a message's From domain (RFC 9989).
 
-Decides from the verdicts of SPF and DKIM and asks DNS for policies only. The disposition is what that policy asks for;
-whether it is done is the operator's choice. How it fails: what DNS did not answer is ``temperror`` and no policy is
-applied (RFC 9989 §5.3.6); a message of which nobody can tell whose it claims to be is outside of the standard
-(§4.4, §11.5), and would be the way around it, so that is ``permerror`` with the disposition ``reject``.
+The inputs are the SPF and DKIM results; DNS is queried only for policies. The disposition is what the policy requests,
+and the operator decides whether to enforce it. A DNS failure gives ``temperror``, with no policy applied (RFC 9989
+§5.3.6). A message with no identifiable author is outside the standard (§4.4, §11.5) and could be used to bypass DMARC,
+so it gives ``permerror`` with the disposition ``reject``.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from mtaq.mailauth.dmarc_walk import DmarcTree, Unanswered
 from mtaq.mailauth.from_field import a_label_domain
 from mtaq.mailauth.verdict import Verdict, Word
 
-#: Signing domains looked at: each of them may need a tree walk, and the questions of a check are bounded.
+#: Limit on signing domains: each may need a tree walk, and a check's DNS queries are limited.
 MAX_IDENTIFIERS = 8
 
 
 @dataclass(frozen=True, slots=True)
 class DmarcResult:
-    """What DMARC says.
+    """The result of DMARC evaluation.
 
     Attributes:
-        result: ``none``: there is no policy, and nothing is known.
-        domain: The Author Domain, A-labels; of several the one that decided; ``None`` when there is none.
-        policy: What the owner asks for: ``p``, or ``sp`` or ``np`` of a domain above; ``None`` when that is not known.
-        policy_domain: Where the record was found (RFC 9989 §3.2.5).
-        test: It says ``t=y``: one step less is to be applied.
-        spf_aligned: SPF passed for an aligned domain.
-        dkim_aligned: So did a signature.
-        reason: For people; ``None`` when the rest says all.
+        result: The result; ``none`` if there is no policy.
+        domain: The Author Domain as A-labels, if any; with several authors, the one that determined the result.
+        policy: The requested policy: ``p``, or a parent domain's ``sp`` or ``np``; ``None`` if unknown.
+        policy_domain: The domain where the record was found (RFC 9989 §3.2.5).
+        test: Whether the record has ``t=y``, which lowers the policy by one level.
+        spf_aligned: Whether SPF passed for an aligned domain.
+        dkim_aligned: Whether DKIM passed for an aligned domain.
+        reason: A human-readable explanation, if one is needed.
     """
 
     result: Word
@@ -48,20 +48,20 @@ class DmarcResult:
 
     @property
     def policy_in_force(self) -> Policy | None:
-        """The policy, a step milder in test mode (RFC 9989 §4.7)."""
+        """The policy, lowered by one level in test mode (RFC 9989 §4.7)."""
         if self.policy is None or not self.test:
             return self.policy
         return POLICIES[max(0, POLICIES.index(self.policy) - 1)]
 
     @property
     def disposition(self) -> Policy:
-        """What is to be done with the message: nothing, unless it failed or cannot be judged."""
+        """The requested handling: ``none`` unless the result is ``fail`` or ``permerror``."""
         if self.result == "permerror":
             return "reject"
         return (self.policy_in_force or "none") if self.result == "fail" else "none"
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return the item of ``checks[]``."""
+        """Return the ``checks[]`` entry."""
         item: dict[str, Any] = {"dmarc": self.result}
         known = {"header.from": self.domain, "policy": self.policy, "reason": self.reason}
         item |= {key: value for key, value in known.items() if value is not None}
@@ -69,7 +69,7 @@ class DmarcResult:
         return [item]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the part of Authentication-Results (RFC 9989 §9.1)."""
+        """Return the Authentication-Results entry (RFC 9989 §9.1)."""
         properties = [("header.from", self.domain)] if self.domain is not None else []
         if self.policy is not None:
             properties.append(("policy.dmarc", self.disposition))
@@ -78,13 +78,13 @@ class DmarcResult:
 
 @dataclass(frozen=True, slots=True)
 class AuthorPolicy:
-    """What was found out about an author's domain, before anything is known of SPF and DKIM.
+    """The outcome of policy discovery for one Author Domain, before SPF and DKIM are considered.
 
     Attributes:
-        known: The result as far as it goes.
-        record: What the evidence is measured by; ``None`` when ``known`` is all that there is to say.
-        tree: What is known of DNS.
-        doubt: Why the policy is not known, so that a message may pass and must not fail.
+        partial_result: The result so far.
+        record: The applicable record; ``None`` if ``partial_result`` is final.
+        tree: The cached DNS lookups.
+        lookup_error: Why the exact policy is unknown. If set, the message can pass but cannot fail.
     """
 
     known: DmarcResult
@@ -94,19 +94,18 @@ class AuthorPolicy:
 
 
 def nobody(problem: str) -> DmarcResult:
-    """Return the result where nobody can tell whose a message claims to be."""
+    """Return the result for a message whose Author Domain cannot be determined."""
     return DmarcResult("permerror", reason=problem)
 
 
 def find_policy(author: str, tree: DmarcTree) -> Steps[AuthorPolicy]:
-    """
-    Return what the owner of *author* wants (RFC 9989 §4.10.1).
+    """Discover the DMARC policy for *author* (RFC 9989 §4.10.1).
 
-    No evidence is needed for it, and nobody should wait for any first: who sends a message chooses whom SPF and DKIM
-    ask, and could keep them waiting until there is no time left to ask for the policy.
+    Do not wait for SPF and DKIM before calling this. The sender chooses the domains that they query, and could stall
+    them until no time is left for the policy lookup.
 
     Args:
-        tree: What is learned is kept in it. It serves one after the other, not two at a time.
+        tree: Caches the lookups. It must not be shared by concurrent walks.
     """
     try:
         found = yield from tree.policy_record(author)
@@ -128,14 +127,13 @@ def find_policy(author: str, tree: DmarcTree) -> Steps[AuthorPolicy]:
 def judge(
     policies: Sequence[AuthorPolicy], *, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]
 ) -> Steps[DmarcResult]:
-    """
-    Measure the evidence by what the owner of each author's domain wants; return what counts (RFC 9989 §11.5).
+    """Evaluate each author's policy and return the most severe result (RFC 9989 §11.5).
 
     Args:
-        policies: What ``find_policy`` returned; never empty.
-        spf: Domain and result word of the MAIL FROM identity, which for the null reverse-path is that of the
-            HELO name (RFC 7208 §2.4); the HELO identity alone does not count (RFC 9989 §4.4.2).
-        dkim: Signing domain (``d=``) and result word of every signature.
+        policies: The results of ``find_policy``; never empty.
+        spf: The domain and result of the MAIL FROM identity, which is the HELO name for the null sender (RFC 7208
+            §2.4). The HELO identity alone does not count (RFC 9989 §4.4.2).
+        dkim: The signing domain (``d=``) and result of each signature.
     """
     evidence, tree = _Evidence.of(spf, dkim), DmarcTree.joined([policy.tree for policy in policies])
     results = []
@@ -145,7 +143,7 @@ def judge(
 
 
 def _severity(result: DmarcResult) -> int:
-    """Of several authors the strictest policy that is asked for counts (RFC 9989 §11.5), and the worst result else."""
+    """Rank results by the strictest disposition (RFC 9989 §11.5), then by the worst result."""
     if result.disposition != "none":
         return 10 + POLICIES.index(result.disposition)
     return ("pass", "none", "fail", "temperror").index(result.result)
@@ -153,7 +151,7 @@ def _severity(result: DmarcResult) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _Evidence:
-    """Domains by mechanism: those that passed, and those of which DNS did not say."""
+    """The SPF and DKIM domains that passed, and those whose result is unknown because of a DNS failure."""
 
     spf: tuple[str, ...]
     dkim: tuple[str, ...]
@@ -183,7 +181,7 @@ def _judged(policy: AuthorPolicy, evidence: _Evidence, tree: DmarcTree) -> Steps
 
 
 def _policy(author: str, policy_domain: str, record: DmarcRecord, tree: DmarcTree) -> Steps[Policy | None]:
-    """Return what *record* asks for (RFC 9989 §4.10.1)."""
+    """Return the policy in *record* that applies to *author* (RFC 9989 §4.10.1)."""
     if author == policy_domain:
         return record.policy
     if record.missing_subdomains == record.subdomains or (yield from tree.exists(author)):
@@ -192,7 +190,7 @@ def _policy(author: str, policy_domain: str, record: DmarcRecord, tree: DmarcTre
 
 
 def _aligned(known: DmarcResult, record: DmarcRecord, evidence: _Evidence, tree: DmarcTree) -> Steps[DmarcResult]:
-    """Return *known* with its result: any identifier that passed and is aligned will do (RFC 9989 §5.3.5)."""
+    """Complete *result*: any aligned identifier that passed gives ``pass`` (RFC 9989 §5.3.5)."""
     author = known.domain or ""
     spf = yield from tree.aligned(author, evidence.spf, strict=record.strict_spf)
     dkim = yield from tree.aligned(author, evidence.dkim, strict=record.strict_dkim)
@@ -201,7 +199,7 @@ def _aligned(known: DmarcResult, record: DmarcRecord, evidence: _Evidence, tree:
         return replace(known, result="pass")
     if spf is None or dkim is None:
         return replace(known, result="temperror", reason="the domains to align with were not found out")
-    # What DNS did not let SPF or DKIM say counts only where it could have made the message pass.
+    # An SPF or DKIM temperror matters only if that domain could have made the message pass.
     if (yield from tree.aligned(author, evidence.spf_unknown, strict=record.strict_spf)) is not False:
         return replace(known, result="temperror", reason="SPF of an aligned domain was not found out")
     if (yield from tree.aligned(author, evidence.dkim_unknown, strict=record.strict_dkim)) is not False:

@@ -1,7 +1,6 @@
-"""A DMARC Policy Record (RFC 9989 §4.7): from TXT strings to what it asks for.
+"""Parse DMARC Policy Records (RFC 9989 §4.7).
 
-Tags that are not known, and values that are not right, are as if they were not there (RFC 9989 §4.8); of a tag that
-stands twice the first counts. ``pct`` is history.
+Unknown tags and invalid values are ignored (RFC 9989 §4.8), and the first of duplicate tags wins. ``pct`` is obsolete.
 """
 
 from __future__ import annotations
@@ -13,25 +12,25 @@ from functools import lru_cache
 from typing import Literal
 
 Policy = Literal["none", "quarantine", "reject"]
-POLICIES: tuple[Policy, ...] = ("none", "quarantine", "reject")  #: from the mildest to the strictest
+POLICIES: tuple[Policy, ...] = ("none", "quarantine", "reject")  #: from least to most strict
 
 _VERSION = re.compile(r"[vV][ \t]*=[ \t]*DMARC1[ \t]*(?:;|\Z)")
-#: Longer records are read anew each time, or a stranger could fill the memory with them.
+#: Longer records are not cached, so that an attacker cannot exhaust memory.
 _REMEMBERED_CHARACTERS = 1_024
 _URI = re.compile(r"mailto:[^@\s]+@[^@\s!]+(?:![0-9]+[kmgt]?)?|(?!mailto:)[a-z][a-z0-9+.-]*:[^\s!]+", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
 class DmarcRecord:
-    """What a record says.
+    """A parsed DMARC record.
 
     Attributes:
-        policy: ``p``. ``None`` asks for no DMARC processing: no valid ``p``, ``sp`` or ``np`` where one is needed, and
-            nobody to be told of it.
-        subdomains: ``sp``, else ``p``.
-        missing_subdomains: ``np``, else ``sp``, else ``p``: for names that do not exist.
-        psd: ``y``: a public suffix; ``n``: an Organizational Domain; ``u``: it does not say.
-        test: ``t=y``: one step less than the policy is to be applied.
+        policy: ``p``. ``None`` disables DMARC processing: ``p``, ``sp`` or ``np`` is invalid and there is no valid
+            ``rua``.
+        subdomain_policy: ``sp``, defaulting to ``p``.
+        nonexistent_policy: ``np``, for nonexistent subdomains; defaults to ``sp``, then ``p``.
+        psd: ``y`` for a public suffix, ``n`` for an Organizational Domain, ``u`` if unspecified.
+        test: ``t=y``, which lowers the policy by one level.
         strict_dkim: ``adkim=s``.
         strict_spf: ``aspf=s``.
     """
@@ -46,7 +45,7 @@ class DmarcRecord:
 
 
 def parse_records(records: Iterable[Sequence[bytes]]) -> DmarcRecord | None:
-    """Return the record among the TXT *records* of one name; ``None`` for none, or several (RFC 9989 §4.10)."""
+    """Parse the DMARC record among a name's TXT *records*; ``None`` unless there is exactly one (RFC 9989 §4.10)."""
     texts = [text for text in (b"".join(strings).decode("latin-1") for strings in records) if _VERSION.match(text)]
     if len(texts) != 1:
         return None
@@ -55,7 +54,7 @@ def parse_records(records: Iterable[Sequence[bytes]]) -> DmarcRecord | None:
 
 
 def parse_record(text: str) -> DmarcRecord:
-    """Return what *text*, which begins with its version, asks for (RFC 9989 §4.10.1)."""
+    """Parse *text*, which must start with the version tag (RFC 9989 §4.10.1)."""
     tags: dict[str, str] = {}
     for tag in text.split(";")[1:]:
         name, _, value = tag.partition("=")

@@ -1,8 +1,7 @@
-"""The DNS Tree Walk (RFC 9989 §4.10): which record applies to a domain, and whose domain is it?
+"""The DMARC DNS Tree Walk, which finds a domain's policy record and Organizational Domain (RFC 9989 §4.10).
 
-One ``DmarcTree`` serves all walks of a message that follow each other, so that no name is asked for twice. The names
-above a domain are asked for at the same time: a walk then takes one round trip instead of eight, for at most a few
-questions more than needed.
+Consecutive walks for one message share a ``DmarcTree``, so that no name is queried twice. All parent domains are
+queried concurrently: a walk takes one round trip instead of eight, at the cost of a few unnecessary queries.
 """
 
 from __future__ import annotations
@@ -13,32 +12,32 @@ from mtaq.mailauth.asking import Steps
 from mtaq.mailauth.dmarc_record import DmarcRecord, parse_records
 from mtaq.model.dns import DnsAnswer, Found, Question
 
-#: A walk asks no more than eight questions, however many labels a domain has (RFC 9989 §4.10).
+#: A walk makes at most eight queries, however many labels the domain has (RFC 9989 §4.10).
 MAX_LABELS_ABOVE = 7
-#: RFC 1035 §2.3.4, as text without the last dot.
+#: RFC 1035 §2.3.4, in text form without the trailing dot.
 MAX_NAME = 253
 
 
 class Unanswered(Exception):
-    """DNS did not answer what had to be known; the text says what."""
+    """A required DNS lookup failed."""
 
 
 def walk_names(domain: str) -> list[str]:
-    """Return the names of a walk that begins at *domain*, in the order of their records' rank (RFC 9989 §4.10)."""
+    """Return the names in a tree walk from *domain*, in order of precedence (RFC 9989 §4.10)."""
     labels = domain.split(".")
     above = labels[-min(len(labels) - 1, MAX_LABELS_ABOVE) :] if len(labels) > 1 else []
     return [domain, *(".".join(above[start:]) for start in range(len(above)))]
 
 
 class DmarcTree:
-    """What is known of the tree of names so far."""
+    """Performs tree walks and caches their records."""
 
     def __init__(self) -> None:
         self._records: dict[str, DmarcRecord | Unanswered | None] = {}
 
     @classmethod
     def joined(cls, trees: Sequence[DmarcTree]) -> DmarcTree:
-        """Return one that knows what any of *trees* does."""
+        """Return a tree with the cached records of all *trees*."""
         tree = cls()
         for other in trees:
             for name, record in other._records.items():
@@ -47,13 +46,12 @@ class DmarcTree:
         return tree
 
     def policy_record(self, author: str) -> Steps[tuple[str, DmarcRecord] | None]:
-        """
-        Return the record that applies to mail from *author*, and the domain that has it (RFC 9989 §4.10.1).
+        """Return the domain and record whose policy applies to mail from *author* (RFC 9989 §4.10.1).
 
         Raises:
-            Unanswered: It may be where DNS did not answer.
+            DmarcLookupError: A lookup that could affect the result failed.
         """
-        # All of the walk at once, also where the first name has the record: whose domain it is must be known as well.
+        # Fetch the whole walk even if the author has a record, since alignment needs the Organizational Domain.
         yield from self._learn(walk_names(author))
         if (own := self._record(author)) is not None:
             return author, own
@@ -61,19 +59,18 @@ class DmarcTree:
         if not found:
             return None
         name, record = found[-1]
-        if record.psd == "y":  # it is not used where the Organizational Domain has its own
+        if record.psd == "y":  # the Organizational Domain's own record takes precedence
             organizational = _one_below(name, author)
             return next((place for place in found if place[0] == organizational), (name, record))
         return name, record
 
     def exists(self, domain: str) -> Steps[bool]:
-        """
-        Is there such a name (RFC 9989 §3.2.13)?
+        """Return whether *domain* exists (RFC 9989 §3.2.13).
 
-        Any type of record would do to ask, but an alias to a name that does not exist is itself there.
+        The query is for CNAME, because a dangling alias exists even though its target does not.
 
         Raises:
-            Unanswered: DNS did not say.
+            DmarcLookupError: The lookup failed.
         """
         (answer,) = yield [Question(domain, "CNAME")]
         if answer.found is Found.FAILED:
@@ -111,7 +108,7 @@ class DmarcTree:
         return _one_below(name, domain) if record.psd == "y" and name != domain else name
 
     def _walk(self, domain: str) -> list[tuple[str, DmarcRecord]]:
-        """Return the records of the walk from *domain*, the longest name first, to where a ``psd`` ends it."""
+        """Return the records on the walk from *domain*, longest name first, stopping at a ``psd`` tag."""
         found = []
         for name in walk_names(domain):
             if (record := self._record(name)) is not None:
@@ -142,7 +139,7 @@ def _read(name: str, answer: DnsAnswer) -> DmarcRecord | Unanswered | None:
 
 
 def _one_below(suffix: str, domain: str) -> str:
-    """Return the name one label longer than *suffix* on the way down to *domain*."""
+    """Return the ancestor of *domain* that is one label longer than *suffix*."""
     return ".".join(domain.split(".")[-(suffix.count(".") + 2) :])
 
 

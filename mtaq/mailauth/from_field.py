@@ -1,9 +1,9 @@
-"""Whose domain does the RFC5322.From of a message claim?
+"""Extract the Author Domains from the RFC5322.From header.
 
-Every domain behind an ``@`` that is neither quoted nor in a comment is one: in ``a@b.test <c@d.test>`` some readers
-show the one and some the other, and whoever is shown must be accounted for. What a reader can only guess at is a
-problem and not a domain (RFC 9989 §11.5). Display names are not judged (RFC 9989 §11.4), but a name that stands in the
-place of an address is none. Bounded, and never an exception.
+Every domain after an ``@`` outside quotes and comments counts: for ``a@b.test <c@d.test>``, mail clients differ in
+which address they display, so both must be checked. Ambiguous input is reported as a problem (RFC 9989 §11.5). Display
+names are not evaluated (RFC 9989 §11.4), but one that poses as the address is a problem. Work is bounded, and nothing
+raises.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ import idna
 from mtaq.mime.headers import TRACE_LIMIT_BYTES, header_end, unfold
 from mtaq.mime.words import decode_words, text_of
 
-#: Longer fields are not read, nor those of more tokens: a display name and an address take some hundred octets.
+#: Larger headers are not parsed; a display name and address take a few hundred bytes.
 MAX_FIELD_BYTES = 8_192
 MAX_TOKENS = 2_000
-#: More authors are not told apart: each of them costs DNS questions (RFC 9989 §11.5).
+#: Limit on Author Domains, since each needs DNS queries (RFC 9989 §11.5).
 MAX_DOMAINS = 4
 
 _FROM = re.compile(rb"^from[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE | re.IGNORECASE)
-#: What some readers take for the name of a From field, in lower case: controls, 8-bit octets or a fold behind it …
+#: The lowercase name as lenient parsers match it: followed by control characters, non-ASCII bytes or folding.
 _LENIENT_FROM = re.compile(rb"from(?:[^\n!-~]|\n[ \t])*+:")
-#: … and before it; a line that begins with a blank goes on with the field above.
+#: What lenient parsers skip before the name. A line that starts with whitespace continues the previous header.
 _BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
-#: Some end a line at these as well, and pass over other controls.
+#: Some parsers treat these as line endings too, and ignore other control characters.
 _OTHER_LINE_ENDS = bytes.maketrans(b"\r\x0b\x0c", b"\n\n\n")
 _PASSED_OVER = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 _TOKEN = re.compile(
@@ -49,11 +49,11 @@ _DOMAIN = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*", re.IGNORECASE 
 
 @dataclass(frozen=True, slots=True)
 class Authors:
-    """What the From fields of a message claim.
+    """The Author Domains of a message.
 
     Attributes:
-        domains: A-labels, lower case, each once, in the order found.
-        problem: Why there is no telling who is shown as the author; ``None`` when ``domains`` are all there are.
+        domains: Unique lowercase A-label domains, in order.
+        problem: Why the displayed author cannot be determined; ``None`` if ``domains`` is complete.
     """
 
     domains: tuple[str, ...]
@@ -61,7 +61,7 @@ class Authors:
 
 
 class _Malformed(ValueError):
-    """The field cannot be read; the text says why."""
+    """The From header is malformed."""
 
 
 class _Token(NamedTuple):
@@ -70,7 +70,7 @@ class _Token(NamedTuple):
 
 
 def authors(content: bytes) -> Authors:
-    """Return whose domains *content* claims in its header section."""
+    """Return the Author Domains in the headers of *content*."""
     end = header_end(content, TRACE_LIMIT_BYTES)
     if end == TRACE_LIMIT_BYTES:
         return Authors((), "the header section is too long")
@@ -83,21 +83,21 @@ def authors(content: bytes) -> Authors:
 
 
 def _may_have_another(section: bytes) -> bool:
-    """Are there readers who find a second From in *section*, in what is no field by RFC 5322?"""
-    if section.startswith((b" ", b"\t")):  # the rest of no field; some take it for one
+    """Return whether a lenient parser could find a second From in lines that are invalid under RFC 5322."""
+    if section.startswith((b" ", b"\t")):  # a stray continuation line, which some parsers treat as a header
         return True
     lines = section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _PASSED_OVER).lower()
     found, seen_to = 0, 0
     for match in _LENIENT_FROM.finditer(lines):
         begin = lines.rfind(b"\n", seen_to, match.start()) + 1
-        if begin or not seen_to:  # the first of its line
+        if begin or not seen_to:  # the first match on its line
             found += _BEFORE_NAME.fullmatch(lines, begin, match.start()) is not None
         seen_to = match.end()
     return found > 1
 
 
 def authors_of(value: bytes) -> Authors:
-    """Return whose domains the *value* of one From field claims."""
+    """Return the Author Domains in the *value* of one From header."""
     if len(value) > MAX_FIELD_BYTES:
         return Authors((), "the From field is too long")
     try:
@@ -114,10 +114,10 @@ def authors_of(value: bytes) -> Authors:
 
 
 def a_label_domain(text: str) -> str | None:
-    """Return *text* in A-labels (RFC 9989 §5.3.1), lower case, no dot at its end; ``None`` when it is no domain."""
+    """Normalize *text* to lowercase A-labels with no trailing dot (RFC 9989 §5.3.1); ``None`` if it is invalid."""
     text = text.removesuffix(".")
     if not text.isascii():
-        # UTS 46 folds upper case and full-width forms, as every browser does, before IDNA 2008 judges.
+        # Like browsers, apply UTS 46 case and width folding before IDNA 2008 validation.
         try:
             text = idna.encode(text[:256], uts46=True, std3_rules=True).decode("ascii").removesuffix(".")
         except UnicodeError:  # idna.IDNAError is one
@@ -142,7 +142,7 @@ def _tokens(value: bytes) -> Iterator[_Token]:
 
 
 def _after_comment(value: bytes, position: int) -> int:
-    """Return where the comment ends whose parenthesis stands before *position* (RFC 5322 §3.2.2)."""
+    """Return the end offset of the comment whose opening parenthesis precedes *position* (RFC 5322 §3.2.2)."""
     depth = 1
     for match in _COMMENT_MARK.finditer(value, position):
         depth += {b"(": 1, b")": -1}.get(match[0], 0)
@@ -154,9 +154,9 @@ def _after_comment(value: bytes, position: int) -> int:
 
 
 def _refuse_disguised(tokens: list[_Token]) -> None:
-    """Refuse an address in quotes, or as an encoded-word, that is not clearly a name in front of another address.
+    """Reject a quoted or encoded address, unless it is clearly the display name of another address.
 
-    Encoded-words mean nothing in quotes (RFC 2047 §5), yet many readers decode them there.
+    Encoded-words are not valid inside quotes (RFC 2047 §5), but many mail clients decode them there.
     """
     disguised, before = "", b""
     for kind, text in tokens:
@@ -186,7 +186,7 @@ def _domains(tokens: list[_Token]) -> Iterator[str]:
 
 
 def _after_route(tokens: list[_Token], start: int) -> int:
-    """Return where the address begins behind an obsolete route, which is to be ignored (RFC 5322 §4.4)."""
+    """Return the position of the address after any obsolete source route, which is ignored (RFC 5322 §4.4)."""
     if start == len(tokens) or tokens[start].text != b"@":
         return start
     for position in range(start, len(tokens)):
@@ -199,11 +199,11 @@ def _after_route(tokens: list[_Token], start: int) -> int:
 
 
 def _domain(tokens: list[_Token], position: int) -> tuple[str, int]:
-    """Return the domain that begins at *position*, comments and blanks within left out (RFC 5322 §4.4)."""
+    """Parse the domain at *position*, ignoring comments and whitespace within it (RFC 5322 §4.4)."""
     text = b""
     while position < len(tokens) and (tokens[position].kind == "atom" or tokens[position].text == b"."):
         if text and (tokens[position].text == b".") is text.endswith(b"."):
-            break  # two words: what a reader makes of them is a guess
+            break  # two adjacent words or dots are ambiguous
         text += tokens[position].text
         position += 1
     ended = position == len(tokens) or tokens[position].text in _ENDS_DOMAIN

@@ -1,6 +1,7 @@
-"""Does the client's address have a name that leads back to it (RFC 8601 §3)?
+"""The iprev check: forward-confirmed reverse DNS for the client IP (RFC 8601 §3).
 
-Asks through ``mtaq.mailauth.asking``. It says that somebody keeps a network's DNS in order, and nothing of who sends.
+A pass shows that the network's DNS is maintained; it says nothing about the sender. Queries go through
+``mtaq.mailauth.asking``.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from mtaq.mailauth.verdict import Verdict, Word
 from mtaq.model.dns import Found, Question, RecordType
 from mtaq.model.ip import plain_address
 
-#: Names of one address that are looked at, as for SPF (RFC 7208 §4.6.4); only the first have a say.
+#: Only this many PTR names are checked, as in SPF (RFC 7208 §4.6.4).
 MAX_NAMES = 10
 
 _is_host_name = re.compile(r"(?=.{1,253}\Z)(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}").fullmatch
@@ -24,13 +25,13 @@ _is_host_name = re.compile(r"(?=.{1,253}\Z)(?:[a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,6
 
 @dataclass(frozen=True, slots=True)
 class IprevResult:
-    """What the reverse look-up came to.
+    """The result of the iprev check.
 
     Attributes:
-        word: ``pass``, ``fail``, ``temperror``, or ``permerror`` where the address has no name (RFC 8601 §2.7.3).
-        client_ip: An IPv4-mapped one as IPv4.
-        name: Of a ``pass`` the name that leads back, of a ``fail`` the first that does not; empty when there is none.
-            Letters, digits, hyphens, underscores and dots.
+        result: ``pass``, ``fail``, ``temperror``, or ``permerror`` if there is no PTR record (RFC 8601 §2.7.3).
+        client_ip: The client IP, with IPv4-mapped addresses unwrapped.
+        name: The confirmed name for ``pass``, otherwise the first PTR name, if any. Contains only letters, digits,
+            hyphens, underscores and dots.
     """
 
     word: Word
@@ -38,22 +39,21 @@ class IprevResult:
     name: str = ""
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return its item of ``checks[]``."""
+        """Return the ``checks[]`` entry."""
         return [{"iprev": self.word, "policy.iprev": self.client_ip, "name": self.name}]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return its part of Authentication-Results."""
+        """Return the Authentication-Results entry."""
         return [Verdict("iprev", self.word, self.name or None, (("policy.iprev", self.client_ip),))]
 
 
 def check_iprev(client_ip: str) -> Steps[IprevResult]:
-    """
-    Look up the names of *client_ip*, and their addresses.
+    """Look up the PTR names of *client_ip* and check that one resolves back to it.
 
-    A failure of DNS is ``temperror`` unless another name leads back.
+    A DNS failure gives ``temperror`` unless another name is confirmed.
 
     Raises:
-        ValueError: It is no IP address.
+        ValueError: *client_ip* is not an IP address.
     """
     ip = plain_address(client_ip)
     if isinstance(ip, ipaddress.IPv6Address):

@@ -1,4 +1,4 @@
-"""How a message came, as far as checks look at it: who handed it over, and what was said in the envelope."""
+"""The client and envelope details that message checks need."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from mtaq.model.address import Address
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Origin:
-    """Where a message came from.
+    """The client and envelope of a received message.
 
     Attributes:
-        client_ip: The client's address; ``None`` when no client handed it over, as with a file.
-        helo: The client's name for itself.
-        envelope: The reverse-path; ``None`` is the null one.
-        recipients: The forward-paths.
-        user: Who has logged in, or ``None``.
-        receiver: Our name in the session.
-        queue_id: The id that logs and queues know it by.
-        received_at: When it was complete; timezone-aware.
+        client_ip: The client's IP; ``None`` for spooled mail.
+        helo: The client's EHLO or HELO name.
+        envelope: The envelope sender; ``None`` for the null sender.
+        recipients: The envelope recipients.
+        user: The authenticated user, if any.
+        receiver: Our hostname in the session.
+        queue_id: The message's ID in logs and queues.
+        received_at: When the content was complete; timezone-aware.
     """
 
     client_ip: str | None

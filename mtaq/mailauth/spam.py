@@ -1,7 +1,7 @@
-"""What a spam filter says of a message, on its way into ``checks[]`` and Authentication-Results.
+"""A spam filter's result, formatted for ``checks[]`` and Authentication-Results.
 
-Whoever asks the filter stands in ``mtaq.spam``. Filters are the operator's own, yet what they say is bounded: names of
-rules may come from files that others write.
+The filter clients are in ``mtaq.spam``. The operator runs the filter, but its output is still limited, because rule
+names may come from third-party rule sets.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from typing import Any, Literal, Self
 from mtaq.mailauth.verdict import Verdict
 
 SpamWord = Literal["spam", "ham", "none", "temperror"]
-"""Beyond what the operator of the filter takes; within it; not looked at; the filter was silent."""
+"""Respectively: over the filter's threshold, under it, not scanned, and filter unavailable."""
 
 MOST_RULES = 100
-_RULE = re.compile(r"[!#-+\--:<-~]{1,100}")  # printable, without blanks, quotes, commas and semicolons
+_RULE = re.compile(r"[!#-+\--:<-~]{1,100}")  # printable ASCII except space, quote, comma and semicolon
 
 
 @dataclass(frozen=True, slots=True)
 class SpamResult:
-    """A spam filter's judgement.
+    """The result of a spam scan.
 
     Attributes:
-        word: What it comes to.
-        engine: Which filter.
-        score: Points; ``None`` when it gave none.
-        threshold: From how many points it is spam.
-        rules: Names of the rules that gave points, the filter's order.
-        action: What Rspamd would have done, in its words; empty for others.
-        reason: Why there is no score; empty when there is.
+        result: The classification.
+        engine: The filter's name.
+        score: The spam score, if any.
+        threshold: The score at which a message counts as spam.
+        rules: The names of the matching rules, in the filter's order.
+        action: Rspamd's recommended action; empty for other filters.
+        reason: Why there is no score; otherwise empty.
     """
 
     word: SpamWord
@@ -47,19 +47,19 @@ class SpamResult:
     def scored(
         cls, word: SpamWord, engine: str, *, score: float, threshold: float, rules: Iterable[str], action: str = ""
     ) -> Self:
-        """Return a judgement; rules beyond ``MOST_RULES`` and with odd names are left out.
+        """Create a result, omitting invalid rule names and rules beyond ``MAX_RULES``.
 
         Raises:
-            ValueError: The numbers are none.
+            ValueError: The score or threshold is not finite.
         """
         if not math.isfinite(score) or not math.isfinite(threshold):
-            raise ValueError("a score that is no number")
+            raise ValueError("the score or threshold is not a finite number")
         kept = [rule for rule in rules if _RULE.fullmatch(rule)][:MOST_RULES]
         points, limit = round(score, 3) + 0.0, round(threshold, 3) + 0.0  # no -0.0
         return cls(word, engine, points, limit, tuple(kept), action)
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Return its item of ``checks[]``."""
+        """Return the ``checks[]`` entry."""
         item: dict[str, Any] = {"spam": self.word}
         if self.score is not None:
             item |= {"score": self.score, "threshold": self.threshold, "rules": list(self.rules)}
@@ -68,7 +68,7 @@ class SpamResult:
         return [item]
 
     def verdicts(self) -> list[Verdict]:
-        """Return its part of Authentication-Results, under a method that is not registered (RFC 8601 §2.7.6)."""
+        """Return the Authentication-Results entry, which uses an unregistered method (RFC 8601 §2.7.6)."""
         properties = []
         if self.score is not None:
             properties = [("policy.score", f"{self.score:g}"), ("policy.threshold", f"{self.threshold:g}")]

@@ -1,10 +1,11 @@
-"""SPF: may the client send in the name of the reverse-path, and in that of its HELO (RFC 7208)?
+"""Check SPF for the MAIL FROM and HELO identities (RFC 7208).
 
-Both identities are checked. The result is that of MAIL FROM; with the null reverse-path, whose MAIL FROM is
-``postmaster`` at the HELO name (RFC 7208 §2.4), that of HELO. What else was found of HELO is told beside it and
-changes nothing: a host may have a careless name and be right to send all the same.
-Asks through ``mtaq.mailauth.asking``; applies no policy. What it passes on of strangers' words is one line of printable
-ASCII of bounded length.
+The overall result is that of MAIL FROM. For the null sender it is that of HELO, since MAIL FROM is then ``postmaster``
+at the HELO name (RFC 7208 §2.4). Otherwise the HELO result is informational, because legitimate senders often have a
+misconfigured name.
+
+Queries go through ``mtaq.mailauth.asking``, and no policy is applied. Untrusted text is reduced to one line of
+printable ASCII of limited length.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from mtaq.model.address import Address, address_text
 from mtaq.model.dns import DnsAnswer, Question
 from mtaq.model.ip import plain_address
 
-#: Longest HELO that is looked at; what is longer is no name (RFC 1035 §2.3.4).
+#: Anything longer is not a valid hostname (RFC 1035 §2.3.4).
 MAX_HELO = 255
 _MAX_REASON = 200
 
@@ -35,15 +36,15 @@ _find_unprintable = re.compile(r"[^ -~]")
 
 @dataclass(frozen=True, slots=True)
 class SpfResult:
-    """What SPF says of one transaction.
+    """The SPF result for one transaction.
 
     Attributes:
-        client_ip: An IPv4-mapped one as IPv4.
-        helo: What the client called itself, in printable ASCII and cut.
-        envelope: The reverse-path; ``None`` for the null one.
-        receiver: Our name.
-        mail_from: What was found of MAIL FROM; ``None`` for the null reverse-path.
-        helo_identity: What was found of HELO.
+        client_ip: The client IP, with IPv4-mapped addresses unwrapped.
+        helo: The client's HELO name, truncated and reduced to printable ASCII.
+        envelope: The envelope sender; ``None`` for the null sender.
+        receiver: Our hostname.
+        mail_from: The result for the MAIL FROM identity; ``None`` for the null sender.
+        helo_identity: The result for the HELO identity.
     """
 
     client_ip: str
@@ -55,7 +56,7 @@ class SpfResult:
 
     @property
     def identity(self) -> Identity:
-        """The identity whose result is the result."""
+        """The identity that determines the overall result."""
         return self.helo_identity if self.mail_from is None else self.mail_from
 
     @property
@@ -65,24 +66,24 @@ class SpfResult:
 
     @property
     def domain(self) -> str:
-        """The domain that the result is about, A-labels in lower case: what DMARC aligns. Empty when there is none."""
+        """The checked domain as lowercase A-labels, used for DMARC alignment; empty if there is none."""
         return self.identity.domain
 
     @property
     def explanation(self) -> str:
-        """Why: what the domain has to say of a ``fail``, else a sentence of ours. One line of printable ASCII."""
+        """The domain's ``exp=`` text for a ``fail``, or else our own reason, as one line of printable ASCII."""
         return self.identity.explanation or _safe(self.identity.reason, _MAX_REASON)
 
     @property
     def reply_text(self) -> str:
-        """What to tell the client of a ``fail``; the domain's words are marked as such (RFC 7208 §6.2, §11.5)."""
+        """The SMTP reply text for a ``fail``, attributing any explanation to the domain (RFC 7208 §6.2, §11.5)."""
         said = self.identity.explanation
         if said is None:
             return f"SPF: {self.client_ip} may not send for {_safe(self.domain, MAX_HELO)}"
         return f"SPF: {_safe(self.domain, MAX_HELO)} explains: {said}"[:440]
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return its item of ``checks[]``; ``helo-spf`` is the word for HELO."""
+        """Return the ``checks[]`` entry; ``helo-spf`` is the HELO result."""
         return [
             {
                 "spf": self.word,
@@ -94,7 +95,7 @@ class SpfResult:
         ]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the result, and that of HELO beside it where the HELO name has a record (RFC 8601 §2.7.2)."""
+        """Return the Authentication-Results entries, including HELO if it has a record (RFC 8601 §2.7.2)."""
         helo = Verdict("spf", self.helo_identity.word, self._reason(self.helo_identity), (("smtp.helo", self.helo),))
         if self.mail_from is None:
             return [helo]
@@ -109,18 +110,17 @@ class SpfResult:
 def check_spf(
     *, client_ip: str, helo: str, envelope: Address | None, receiver: str, now: datetime | None = None
 ) -> Steps[SpfResult]:
-    """
-    Check both identities.
+    """Check the MAIL FROM and HELO identities.
 
     Args:
-        client_ip: Of the SMTP client, IPv4 or IPv6.
-        helo: Whatever it called itself.
-        envelope: The reverse-path; ``None`` is the null one.
-        receiver: Our name, for explanations.
-        now: Timezone-aware; for explanations that tell the time, 1970 when left out.
+        client_ip: The SMTP client's IPv4 or IPv6 address.
+        helo: The client's unvalidated HELO name.
+        envelope: The envelope sender; ``None`` for the null sender.
+        receiver: Our hostname, for explanations.
+        now: The timezone-aware time for the ``%{t}`` macro; defaults to the Unix epoch.
 
     Raises:
-        ValueError: *client_ip* is no IP address.
+        ValueError: *client_ip* is not an IP address.
     """
     client = SpfClient(_address(client_ip), helo[:MAX_HELO], receiver, now)
     known: dict[Question, DnsAnswer] = {}
@@ -129,7 +129,7 @@ def check_spf(
         local_part = envelope.local_part or "postmaster"  # RFC 7208 §4.3
         sender = _host_name(_a_labels(envelope.domain))
         mail_from = yield from HostCheck(client, local_part, sender, known).result()
-    # Only then HELO, which changes nothing: a name of silent servers must not use up the time for the other.
+    # HELO goes last, so that a name with unresponsive DNS servers cannot use up the time for MAIL FROM.
     helo_identity = yield from HostCheck(client, "postmaster", _host_name(helo), known).result()
     return SpfResult(str(client.ip), _safe(helo, MAX_HELO), envelope, receiver, mail_from, helo_identity)
 
@@ -140,13 +140,13 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _host_name(text: str) -> str:
-    """Return *text* in lower case without the last dot; empty when it is no domain name of several labels (§4.3)."""
+    """Lowercase *text* and strip the trailing dot; empty unless it is a multi-label domain (RFC 7208 §4.3)."""
     name = text[: MAX_HELO + 1].removesuffix(".").lower()
     return name if _is_host_name(name) and is_name(name) else ""
 
 
 def _a_labels(domain: str) -> str:
-    """Return *domain* with A-labels (RFC 8616 §4); empty when it has no such form."""
+    """Convert *domain* to A-labels (RFC 8616 §4); return an empty string if that is impossible."""
     if domain.isascii():
         return domain
     try:

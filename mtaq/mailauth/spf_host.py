@@ -1,8 +1,8 @@
-"""May this client send for that domain? ``check_host()`` of RFC 7208 §4, for one identity.
+"""The ``check_host()`` function of RFC 7208 §4, which evaluates SPF for one identity.
 
-A generator that yields questions; an answer that is there already is not asked for again. All bounds of RFC 7208
-§4.6.4 but the one on time hold here: whoever runs it bounds that. Never raises for anything a stranger wrote: a
-mistake is ``permerror``, a failure of DNS ``temperror``.
+The evaluator is a generator that yields DNS queries and caches the answers. It enforces all limits of RFC 7208 §4.6.4
+except the timeout, which is left to the caller. Untrusted input never raises: an invalid record gives ``permerror``,
+and a DNS failure gives ``temperror``.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from mtaq.mailauth.spf_record import (
 from mtaq.mailauth.verdict import Word
 from mtaq.model.dns import DnsAnswer, Found, Question, RecordType
 
-#: Terms that ask DNS, names that do not exist, hosts of an ``mx``, names of a client (RFC 7208 §4.6.4, §5.5).
+#: Limits on DNS-querying terms, void lookups, hosts per ``mx``, and PTR names (RFC 7208 §4.6.4, §5.5).
 MAX_TERMS = 10
 MAX_VOIDS = 2
 MAX_MX = 10
 MAX_NAMES = 10
-#: Fits a line of a reply (RFC 5321 §4.5.3.1.5) with room for who says so.
+#: Fits on a reply line (RFC 5321 §4.5.3.1.5), with room for the domain's name.
 MAX_EXPLANATION = 400
 _NAME_MAX = 253
 
@@ -46,13 +46,13 @@ IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 @dataclass(frozen=True, slots=True)
 class SpfClient:
-    """Who sends.
+    """The client being checked.
 
     Attributes:
-        ip: An IPv4-mapped one as IPv4, none with a scope.
-        helo: As it said, of bounded length.
-        receiver: Our name.
-        now: For the macro ``t``; ``None`` makes it 0.
+        ip: The client IP, with IPv4-mapped addresses unwrapped and no zone.
+        helo: The client's HELO name, truncated.
+        receiver: Our hostname.
+        now: The time for the ``t`` macro; ``None`` expands to 0.
     """
 
     ip: IpAddress
@@ -63,14 +63,14 @@ class SpfClient:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What was found of one identity.
+    """The SPF result for one identity.
 
     Attributes:
-        word: RFC 7208 §2.6.
-        domain: Whose record was asked for, A-labels in lower case; empty when the identity has none.
-        mechanism: The directive of that record that matched, as published; ``None`` for none.
-        explanation: What the domain has to say of a ``fail``: one line of printable ASCII.
-        reason: Ours, for people, in printable ASCII.
+        result: The result (RFC 7208 §2.6).
+        domain: The checked domain as lowercase A-labels; empty if the identity has none.
+        mechanism: The matching directive as published, if any.
+        explanation: The domain's ``exp=`` text for a ``fail``, as one line of printable ASCII.
+        reason: Our own human-readable explanation, in printable ASCII.
     """
 
     word: Word
@@ -89,7 +89,7 @@ class _Temperror(Exception):
 
 
 class _Match(NamedTuple):
-    """What a record came to: the domain it stands at, and its ``exp=``."""
+    """A record's result, with its domain, matching directive and ``exp=``."""
 
     word: Word
     domain: str
@@ -98,12 +98,12 @@ class _Match(NamedTuple):
 
 
 class HostCheck:
-    """One ``check_host()``.
+    """One evaluation of ``check_host()``.
 
     Args:
-        local_part: Of the sender.
-        domain: Of the sender; lower case, A-labels.
-        known: What was answered before; grows.
+        local_part: The sender's local part.
+        domain: The sender's domain, as lowercase A-labels.
+        dns_cache: Earlier DNS answers; new ones are added to it.
     """
 
     def __init__(self, client: SpfClient, local_part: str, domain: str, known: dict[Question, DnsAnswer]) -> None:
@@ -118,7 +118,7 @@ class HostCheck:
         self._names: list[str] | None = None
 
     def result(self) -> Steps[Identity]:
-        """Return what the domain's record says of the client."""
+        """Evaluate the domain's record for the client."""
         domain = self._domain
         try:
             match = yield from self._check(domain)
@@ -170,7 +170,7 @@ class HostCheck:
         return parse_record(texts[0]) if texts else None
 
     def _matches_at_once(self, directive: Directive) -> bool | None:
-        """Return whether a mechanism that asks nothing matches; ``None`` for one that must ask."""
+        """Return whether a mechanism matches, or ``None`` if it needs a DNS lookup."""
         match directive.mechanism:
             case "ip4":
                 return self._kind == "A" and self._is_near(directive.network, directive)
@@ -197,7 +197,7 @@ class HostCheck:
             case "ptr":
                 names = yield from self._valid_names()
                 return any(name == target or name.endswith("." + target) for name in names)
-        answer = yield from self._ask(target, "A")  # exists, RFC 7208 §5.7: whatever the family of the client
+        answer = yield from self._ask(target, "A")  # exists: always an A query (RFC 7208 §5.7)
         self._count_void(answer)
         return bool(answer.records)
 
@@ -224,7 +224,7 @@ class HostCheck:
         is_void = False
         for host, addresses in zip(hosts, answers, strict=True):
             found = _settled(addresses, host)
-            if found.found is Found.NO_NAME and not is_void:  # a host without the client's family is in order
+            if found.found is Found.NO_NAME and not is_void:  # lacking the client's address family is fine
                 is_void = True  # a term counts once
                 self._count_void(found)
             if self._holds(found, directive):
@@ -232,9 +232,9 @@ class HostCheck:
         return False
 
     def _valid_names(self) -> Steps[list[str]]:
-        """Return the names of the client that lead back to it (RFC 7208 §5.5); errors only make it fewer."""
+        """Return the client's forward-confirmed PTR names (RFC 7208 §5.5), skipping failed lookups."""
         if self._names is None:
-            # The sender cannot help what the client's network publishes: none of it counts as void.
+            # The sender does not control the client's reverse DNS, so these never count as void lookups.
             (pointers,) = yield from self._ask_all([Question(self._client.ip.reverse_pointer, "PTR")])
             names = list(pointers.records[:MAX_NAMES])
             answers = yield from self._ask_all([Question(name, self._kind) for name in names])
@@ -246,7 +246,7 @@ class HostCheck:
         return self._names
 
     def _explanation(self, explanation: MacroString, domain: str) -> Steps[str | None]:
-        """Return what *explanation* leads to; ``None`` when it leads to anything but one line (RFC 7208 §6.2)."""
+        """Fetch and expand the ``exp=`` text; return ``None`` unless it is one printable line (RFC 7208 §6.2)."""
         try:
             target = yield from self._target(explanation, domain)
             answer = yield from self._ask(target, "TXT")
@@ -259,7 +259,7 @@ class HostCheck:
         return text[:MAX_EXPLANATION] if _is_printable(text) else None
 
     def _target(self, pieces: MacroString, domain: str) -> Steps[str]:
-        """Return the name that a ``domain-spec`` is (RFC 7208 §7.3); empty for what is none."""
+        """Expand a ``domain-spec`` (RFC 7208 §7.3); return an empty string if it has no valid expansion."""
         if len(pieces) == 1 and isinstance(pieces[0], str):
             name = pieces[0]
         elif uses(pieces, "sl") and not self._local_part.isascii():
@@ -319,12 +319,12 @@ class HostCheck:
                 raise _Permerror(f"more than {MAX_VOIDS} names without records")
 
     def _ask(self, name: str, kind: RecordType) -> Steps[DnsAnswer]:
-        """Return one answer that is no failure."""
+        """Return the answer to one query, raising ``_Temperror`` if the lookup fails."""
         (answer,) = yield from self._ask_all([Question(name, kind)])
         return _settled(answer, name)
 
     def _ask_all(self, questions: Sequence[Question]) -> Steps[list[DnsAnswer]]:
-        """Return the answers, failures included; nothing is asked for what cannot be a name (RFC 7208 §4.8)."""
+        """Return the answers, including failures. Invalid names are not queried (RFC 7208 §4.8)."""
         known = self._known
         missing = [question for question in questions if question not in known and is_name(question.name)]
         if missing:
@@ -336,7 +336,7 @@ class HostCheck:
 
 
 def is_name(name: str) -> bool:
-    """Can DNS be asked for *name*?"""
+    """Return whether *name* can be used in a DNS query."""
     return 0 < len(name) <= _NAME_MAX and name.isascii() and all(0 < len(label) < 64 for label in name.split("."))
 
 

@@ -1,6 +1,6 @@
-"""The trace field that tells of SPF (RFC 7208 §9.1).
+"""Generate the Received-SPF header (RFC 7208 §9.1).
 
-Half of it is the client's own words; whatever they are, they cannot end a line, a string or the field.
+Client-supplied values are sanitized so that they cannot end a line, a quoted string or the header.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from mtaq.mailauth.spf import MAX_HELO, SpfResult
 from mtaq.model.address import address_text
 
-#: Octets; twice that, all of them escaped, fits a line of 998 (RFC 5322 §2.1.1).
+#: In bytes. Even fully escaped, a value fits a 998-byte line (RFC 5322 §2.1.1).
 _MAX_VALUE = 450
 _MAX_COMMENT = 300
 
@@ -22,10 +22,9 @@ _ESCAPED = re.compile(r'(["\\])')
 
 
 def received_spf(result: SpfResult) -> bytes:
-    """
-    Return the field, folded, with its line end.
+    """Return the folded header, including its final CRLF.
 
-    A reverse-path beyond ASCII stands there in UTF-8, as in the other fields of such a message (RFC 6532 §3.2).
+    A non-ASCII envelope sender is written as UTF-8, like the other headers of such a message (RFC 6532 §3.2).
     """
     pairs = [
         ("client-ip", result.client_ip),

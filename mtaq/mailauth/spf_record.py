@@ -1,7 +1,7 @@
-"""SPF records and their macros as text, parsed (RFC 7208 §4.6.1, §7.1, §12).
+"""Parse SPF records and macros (RFC 7208 §4.6.1, §7.1, §12).
 
-A record is legal or not as a whole: what follows a term that would match is read too. Decides nothing about clients
-and asks nothing. What does not fit raises ``RecordError``; time and memory grow with the length of the text alone.
+The whole record is validated, including terms after one that would match. Invalid input raises ``SpfSyntaxError``. This
+module makes no DNS queries, and its time and memory depend only on the length of the text.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ Qualified = Literal["pass", "fail", "softfail", "neutral"]
 
 _QUALIFIERS: dict[str, Qualified] = {"": "pass", "+": "pass", "-": "fail", "~": "softfail", "?": "neutral"}
 _CACHED_CHARACTERS = 2048
-"""Records beyond that are parsed anew each time, or a stranger could fill the memory with them."""
+"""Longer records are not cached, so that an attacker cannot exhaust memory."""
 MAX_OTHER_TERMS = 50
-"""Terms of one record that are no addresses. Only 10 that ask DNS may be looked at; 64 KB of them would cost a lot."""
+"""Limit on terms other than ``ip4`` and ``ip6``. At most 10 may query DNS, and parsing 64 KB would be expensive."""
 MAX_MACROS = 512
-"""Characters of text with macros in it, for the same reason; a name has half of them."""
+"""Limit on the length of a macro string, for the same reason; about twice the length of a domain name."""
 _MANY_PARTS = 9999
 
 _match_version = re.compile(r"v=spf1(?: |\Z)", re.IGNORECASE).match
@@ -39,18 +39,18 @@ _is_hyphenated = re.compile(r"[0-9a-z](?:[0-9a-z-]*[0-9a-z])?", re.IGNORECASE).f
 
 
 class RecordError(Exception):
-    """A record that means nothing; the text says why and may quote printable ASCII of it."""
+    """An invalid SPF record. The error text may quote printable ASCII from it."""
 
 
 class Macro(NamedTuple):
-    """``%{...}`` (RFC 7208 §7.1).
+    """A ``%{...}`` macro (RFC 7208 §7.1).
 
     Attributes:
-        letter: Lower case.
-        parts: How many of the parts on the right are kept; ``None`` for all.
-        is_reversed: Are they taken from right to left?
-        delimiters: What the parts are divided by.
-        is_escaped: Are characters escaped as in URLs?
+        letter: The lowercase macro letter.
+        parts: The number of rightmost parts to keep; ``None`` for all.
+        is_reversed: Whether to reverse the parts.
+        delimiters: The characters to split on.
+        is_escaped: Whether to URL-encode the result.
     """
 
     letter: str
@@ -61,19 +61,19 @@ class Macro(NamedTuple):
 
 
 MacroString = tuple[str | Macro, ...]
-"""Literal text, ready to use, and macros."""
+"""A sequence of literal strings and macros."""
 
 
 class Directive(NamedTuple):
     """A mechanism with its qualifier.
 
     Attributes:
-        text: As published.
-        word: What a match means.
-        target: The name it is about; ``None`` for the domain itself.
-        bits4: Length of the prefix that must agree, for IPv4.
-        bits6: The same for IPv6.
-        network: The address of ``ip4`` and ``ip6`` as a number.
+        text: The directive as published.
+        result: The result if it matches.
+        target: The ``domain-spec``; ``None`` for the current domain.
+        bits4: The IPv4 prefix length.
+        bits6: The IPv6 prefix length.
+        network: The ``ip4`` or ``ip6`` address, as an integer.
     """
 
     text: str
@@ -87,7 +87,7 @@ class Directive(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SpfRecord:
-    """One record; modifiers that are not there are ``None``, unknown ones are forgotten."""
+    """A parsed SPF record. Absent modifiers are ``None``, and unknown ones are discarded."""
 
     directives: tuple[Directive, ...]
     redirect: MacroString | None
@@ -95,16 +95,15 @@ class SpfRecord:
 
 
 def is_record(text: str) -> bool:
-    """Is *text* an SPF record, legal or not (RFC 7208 §4.5)?"""
+    """Return whether *text* is an SPF record, valid or not (RFC 7208 §4.5)."""
     return _match_version(text) is not None
 
 
 def parse_record(text: str) -> SpfRecord:
-    """
-    Parse *text*, for which ``is_record`` is true.
+    """Parse *text*, for which ``is_record`` must be true.
 
     Raises:
-        RecordError: It breaks the grammar.
+        SpfSyntaxError: The record is invalid.
     """
     return _parse_cached(text) if len(text) <= _CACHED_CHARACTERS else _parse(text)
 
@@ -132,7 +131,7 @@ _parse_cached = lru_cache(maxsize=1024)(_parse)
 
 def _add_modifier(modifiers: dict[str, MacroString], name: str, value: str) -> None:
     if name not in ("redirect", "exp"):
-        _scan(value, is_explanation=False)  # a mistake in what is ignored is a mistake of the record (RFC 7208 §6)
+        _scan(value, is_explanation=False)  # unknown modifiers are ignored but must be valid (RFC 7208 §6)
         return
     if name in modifiers:
         raise RecordError(f"{name}= stands there twice")
@@ -214,7 +213,7 @@ def _bits(directive: Directive, digits: str | None, most: int) -> int:
 
 
 def _parse_domain(text: str) -> MacroString:
-    """Parse a ``domain-spec``: it ends in a macro or in a dot and a top label (RFC 7208 §7.1)."""
+    """Parse a ``domain-spec``, which must end in a macro or a dot and a top-level label (RFC 7208 §7.1)."""
     pieces, ends_in_macro = _scan(text, is_explanation=False)
     if ends_in_macro:
         return pieces
@@ -225,11 +224,10 @@ def _parse_domain(text: str) -> MacroString:
 
 
 def parse_explanation(text: str) -> MacroString:
-    """
-    Parse an ``explain-string``, which may hold spaces, and macros that domains may not (RFC 7208 §6.2).
+    """Parse an ``explain-string``, which may contain spaces and additional macros (RFC 7208 §6.2).
 
     Raises:
-        RecordError: It breaks the grammar.
+        SpfSyntaxError: The text is invalid.
     """
     if not _is_printable(text):
         raise RecordError("the explanation is not printable ASCII")
@@ -237,7 +235,7 @@ def parse_explanation(text: str) -> MacroString:
 
 
 def _scan(text: str, *, is_explanation: bool) -> tuple[MacroString, bool]:
-    """Return the pieces of a ``macro-string``, and whether its last one is a macro."""
+    """Parse a ``macro-string``; return its parts and whether it ends in a macro."""
     if len(text) > MAX_MACROS:
         raise RecordError(f"{_shown(text)} is too long")
     pieces: list[str | Macro] = []
@@ -285,7 +283,7 @@ def _expanded(macro: Macro, value: str) -> str:
 
 
 def uses(pieces: MacroString, letters: str) -> bool:
-    """Is one of *letters* expanded there?"""
+    """Return whether *pieces* contains a macro with one of *letters*."""
     return any(piece.letter in letters for piece in pieces if not isinstance(piece, str))
 
 

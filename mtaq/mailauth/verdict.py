@@ -1,6 +1,6 @@
-"""What one check says of a message, in the words of RFC 8601, on its way into Authentication-Results.
+"""Check results in the terms of RFC 8601.
 
-Each check has a result of its own, with a ``to_json`` for ``checks[]`` and a ``verdict`` for the header field.
+Each check has its own result class, with ``to_json`` for ``checks[]`` and ``verdicts`` for Authentication-Results.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
 Word = Literal["none", "pass", "fail", "softfail", "neutral", "policy", "temperror", "permerror"]
-"""RFC 8601 §2.7."""
+"""The result keywords of RFC 8601 §2.7."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,10 +18,10 @@ class Verdict:
     """One ``resinfo`` of Authentication-Results (RFC 8601 §2.2).
 
     Attributes:
-        method: Such as ``spf``.
-        result: A word of RFC 8601; for methods that are not registered one of their own.
-        reason: For people; ``None`` for none.
-        properties: ``ptype.property`` and value, in order, such as ``("smtp.mailfrom", "example.com")``.
+        method: The authentication method, such as ``spf``.
+        result: An RFC 8601 result keyword; unregistered methods define their own.
+        reason: A human-readable explanation, if any.
+        properties: Ordered ``ptype.property`` and value pairs, such as ``("smtp.mailfrom", "example.com")``.
     """
 
     method: str
@@ -31,10 +31,10 @@ class Verdict:
 
 
 class CheckResult(Protocol):
-    """What every check returns."""
+    """The interface of every check's result."""
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return its items of ``checks[]``: one, or one for each signature."""
+        """Return the ``checks[]`` entries: one, or one per signature."""
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return its parts of Authentication-Results, in the same order."""
+        """Return the Authentication-Results entries, in the same order."""

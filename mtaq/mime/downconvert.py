@@ -23,7 +23,7 @@ from mtaq.mime.entity import (
 from mtaq.mime.transfer import IDENTITIES, decoded, to_base64, to_quoted_printable
 
 CRLF = b"\r\n"
-#: RFC 5321 §4.5.3.1.6, the CRLF not counted.
+#: RFC 5321 §4.5.3.1.6, excluding the CRLF.
 _LINE_MAX = 998
 
 _LINE_END = re.compile(rb"\r?\n")

@@ -101,7 +101,7 @@ def greeting(hostname: str) -> Reply:
 
 @cache
 def introduction(hostname: str) -> Reply:
-    """Return the answer to HELO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
+    """Return the reply to HELO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
     return reply(250, None, hostname)
 
 
@@ -132,7 +132,7 @@ def dmarc_failed(domain: str | None) -> Reply:
 
 
 def chunk_received(size_bytes: int) -> Reply:
-    """Return the answer to a BDAT chunk that is not the last (RFC 3030 §4.2)."""
+    """Return the reply to a BDAT chunk that is not the last (RFC 3030 §4.2)."""
     return reply(250, "2.0.0", f"{size_bytes} octets received")
 
 

@@ -15,7 +15,7 @@ from typing import ClassVar, Final
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
 
-#: RFC 5321 §4.5.3.1.6: 1000 octets with CRLF, a dot added for transparency not counted.
+#: RFC 5321 §4.5.3.1.6: 1000 octets including CRLF, but excluding a stuffed dot.
 LINE_MAX: Final = 998
 #: The header line limit when long lines are allowed; the same as Postfix's header size limit.
 HEADER_LINE_MAX: Final = 102_400

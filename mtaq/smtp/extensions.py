@@ -18,7 +18,7 @@ from mtaq.smtp import codes
 from mtaq.smtp.dsn import RecipientDsn, decode_xtext, parse_envid, parse_notify, parse_orcpt, parse_ret
 from mtaq.smtp.server_options import SessionOptions
 
-#: Values of MAIL's BODY parameter (RFC 6152 §2, RFC 3030 §3), in lower case as the JSON has them.
+#: Values of MAIL's BODY parameter (RFC 6152 §2, RFC 3030 §3), in lowercase as in the JSON.
 Body = Literal["7bit", "8bitmime", "binarymime"]
 
 _BODIES: Final[dict[bytes, Body]] = {b"7BIT": "7bit", b"8BITMIME": "8bitmime", b"BINARYMIME": "binarymime"}
@@ -59,7 +59,7 @@ _NOTHING_ASKED: Final = RecipientDsn()
 
 @cache
 def ehlo_reply(options: SessionOptions, *, secure: bool) -> Reply:
-    """Return the answer to EHLO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
+    """Return the reply to EHLO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
     keywords = [
         "PIPELINING",  # RFC 2920 §3
         f"SIZE {options.max_size_bytes}",  # RFC 1870 §3

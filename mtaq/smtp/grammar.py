@@ -20,7 +20,7 @@ from mtaq.model.address import Address
 
 #: RFC 5321 §4.5.3.1.1: octets of a local-part.
 LOCAL_PART_MAX: Final = 64
-#: Loose: long enough for every VERP scheme seen, and a Return-Path field with it still fits a line of 998 octets.
+#: The limit in loose mode: enough for every known VERP scheme, while Return-Path still fits a 998-octet line.
 LOOSE_LOCAL_PART_MAX: Final = 512
 #: RFC 5321 §4.5.3.1.2 allows 255 octets, which in DNS wire format is a 253-character name (RFC 1035 §2.3.4).
 DOMAIN_MAX: Final = 253
@@ -54,25 +54,23 @@ _match_to: Final = re.compile(_PATH % b"to").fullmatch
 
 
 class NeedsSmtputf8(ValueError):
-    """The address is not ASCII and SMTPUTF8 was not asked for (RFC 6531 §3.2)."""
+    """The address is not ASCII and SMTPUTF8 was not requested (RFC 6531 §3.2)."""
 
 
 def split_reverse_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
-    """
-    Split the argument of MAIL into the path, brackets removed, and the parameters.
+    """Split the argument of MAIL into the path (without angle brackets) and the parameters.
 
     Raises:
-        ValueError: It is not ``FROM:<path> [parameters]``.
+        ValueError: The argument is not ``FROM:<path> [parameters]``.
     """
     return _parts(_match_from(argument), strict)
 
 
 def split_forward_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
-    """
-    Split the argument of RCPT into the path, brackets removed, and the parameters.
+    """Split the argument of RCPT into the path (without angle brackets) and the parameters.
 
     Raises:
-        ValueError: It is not ``TO:<path> [parameters]``.
+        ValueError: The argument is not ``TO:<path> [parameters]``.
     """
     return _parts(_match_to(argument), strict)
 

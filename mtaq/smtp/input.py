@@ -18,7 +18,7 @@ class InputBuffer:
 
     def __init__(self, max_line_bytes: int) -> None:
         self.max_line_bytes = max_line_bytes
-        self._head: bytes | None = None  # beginning of an over-long line whose rest is being dropped
+        self._head: bytes | None = None  # start of an overlong line; the rest is discarded
         self.data = b""
         self.position = 0
 

@@ -84,8 +84,7 @@ class SystemUsers:
 
 
 def authenticate(user: str, password: str, client_ip: str) -> int:
-    """
-    Go through PAM's authentication and account phases and return its status. Blocks.
+    """Run PAM's auth and account phases and return the PAM status. This call blocks.
 
     Raises:
         OSError: This system has no PAM.
