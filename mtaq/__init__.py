@@ -1,1 +1,1 @@
-"""The open mail relay whose queues are RabbitMQ queues."""
+"""An open-source mail relay that uses RabbitMQ for its queues."""

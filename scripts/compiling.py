@@ -50,13 +50,13 @@ def sources() -> list[str]:
 
 def find_dependencies(directory: Path, modules: Iterable[str]) -> set[Path]:
     """Return the *modules* and every file in *directory* that they import, directly or indirectly."""
-    found: set[Path] = set()
+    visited: set[Path] = set()
     pending = {directory / module for module in modules}
     while pending:
         file = pending.pop()
-        if file in found or not file.exists():
+        if file in visited or not file.exists():
             continue
-        found.add(file)
+        visited.add(file)
         package = ".".join(file.relative_to(directory).parent.parts)
         names = [package]
         for node in ast.walk(ast.parse(file.read_bytes())):
@@ -67,7 +67,7 @@ def find_dependencies(directory: Path, modules: Iterable[str]) -> set[Path]:
                 names += [parent, *(f"{parent}.{alias.name}" for alias in node.names)]
         for path in (directory / name.replace(".", "/") for name in names):
             pending |= {path.with_suffix(".py"), path / "__init__.py", path.parent / "__init__.py"}
-    return found
+    return visited
 
 
 def fingerprint(directory: Path) -> str:

@@ -22,11 +22,11 @@ LAYERS = [
     {"net"},
     {"dns", "broker", "store"},
     {"mailauth"},
-    {"reports", "letters", "spam", "smtpauth", "hooks", "state", "client"},
+    {"reports", "templating", "spam", "smtpauth", "hooks", "state", "client"},
     {"receive", "deliver"},
     {"admin", "diagnostics"},
     {"console"},
-    {"cli", "examples", "sink", "__main__"},
+    {"cli", "runtime", "examples", "sink", "__main__"},
 ]
 """From the bottom to the top: tools, libraries with one subject each, the two services, what starts them.
 Neighbours in a layer do not know each other, but for the topmost."""
@@ -41,13 +41,13 @@ KEPT_TO = {
     "sqlite3": {"broker", "examples", "console"},
     "sqlalchemy": {"state"},
     "psycopg": {"state", "examples"},
-    "re2": {"state", "letters"},
+    "re2": {"state", "templating"},
     "dns": {"dns"},
     "aiosmtpd": {"hooks"},
     "socket": {"net", "receive", "dns", "state"},  # the latter: what was accepted, our name, questions
     "prometheus_client": {"telemetry"},
     "opentelemetry": {"telemetry"},
-    "argparse": {"cli", "examples", "sink"},
+    "argparse": {"cli", "runtime", "examples", "sink"},
     "h11": {"net"},
     "nh3": {"mime"},
     "aiosmtplib": {"diagnostics"},
@@ -55,7 +55,7 @@ KEPT_TO = {
     "spf": {"diagnostics"},
     "authres": {"mailauth"},
     "flufl": {"reports"},
-    "css_inline": {"letters"},
+    "css_inline": {"templating"},
     "obstore": {"store", "examples"},
     "checkdmarc": {"diagnostics"},
     "tnefparse": {"mime"},

@@ -7,7 +7,7 @@ import io
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from mtaq.state.suppression_file import NAMES, file_row
+from mtaq.state.suppression_file import COLUMN_NAMES, export_row
 from mtaq.state.suppressions import Suppression
 
 _ROWS_PER_CHUNK = 1000
@@ -20,8 +20,8 @@ def escape_formula(cell: str) -> str:
 
 def export_suppressions(suppressions: Iterable[Suppression]) -> Iterator[str]:
     """Yield the suppression list as chunks of CSV, in the format that ``mtaq suppress import`` reads."""
-    yield _format_rows([NAMES])
-    rows = (file_row(suppression).values() for suppression in suppressions)
+    yield _format_rows([COLUMN_NAMES])
+    rows = (export_row(suppression).values() for suppression in suppressions)
     while chunk := _format_rows(islice(rows, _ROWS_PER_CHUNK)):
         yield chunk
 

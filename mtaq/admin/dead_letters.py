@@ -8,7 +8,16 @@ from collections.abc import Callable
 from mtaq.broker.port import Broker
 from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
-from mtaq.model.parcel import OUTBOX_TYPE, REPORT_TYPE, RESULT_TYPE, Parcel, Scanned, Waiting, copied, is_part_of
+from mtaq.model.queue_message import (
+    OUTBOX_TYPE,
+    REPORT_TYPE,
+    RESULT_TYPE,
+    QueueMessage,
+    ScanCounts,
+    ScannedMessage,
+    copy_for_republish,
+    is_outbox_subqueue,
+)
 
 #: Message types that must never enter the outbox. They are dead-lettered when their own queue rejects them.
 NON_MAIL_TYPES = frozenset({RESULT_TYPE, REPORT_TYPE})
@@ -18,20 +27,20 @@ _QUEUE_HEADER = "queue"
 
 
 async def requeue_dead(
-    broker: Broker, source: str, outbox: str, select: Callable[[Waiting], bool], *, dry_run: bool = False
-) -> Scanned:
+    broker: Broker, source: str, outbox: str, select: Callable[[ScannedMessage], bool], *, dry_run: bool = False
+) -> ScanCounts:
     """Requeue the messages in *source* for which *select* returns true. With *dry_run*, only call *select*.
 
     Raises:
         BadMessage: *source* is the outbox itself.
         BrokerUnavailable: The connection was lost. Messages moved before that stay moved.
     """
-    if source == outbox or is_part_of(source, outbox):
+    if source == outbox or is_outbox_subqueue(source, outbox):
         raise BadMessage("that is the outbox itself; see mtaq flush")
     destinations = [outbox]
     selected = 0
 
-    def visit(message: Waiting, destination: str) -> Parcel | None:
+    def visit(message: ScannedMessage, destination: str) -> QueueMessage | None:
         nonlocal selected
         origin = str(message.headers.get(_QUEUE_HEADER) or outbox)  # the header may have any type
         if origin != destination:
@@ -43,20 +52,22 @@ async def requeue_dead(
         selected += 1
         return None if dry_run else _copy_for_requeue(message)
 
-    total = Scanned()
+    total = ScanCounts()
     for destination in destinations:  # the first pass appends any other destinations
         before = selected
         try:
-            result = await broker.scan(source, functools.partial(visit, destination=destination), to=destination)
+            result = await broker.scan(
+                source, functools.partial(visit, destination=destination), destination=destination
+            )
         except UnconfirmedPublish:  # one deleted queue must not block the other destinations
             if destination == outbox:
                 raise
-            result = Scanned(refused=selected - before)
-        total = Scanned(max(total.seen, result.seen), total.moved + result.moved, total.refused + result.refused)
+            result = ScanCounts(rejected=selected - before)
+        total = ScanCounts(max(total.seen, result.seen), total.moved + result.moved, total.rejected + result.rejected)
     return total
 
 
-def _copy_for_requeue(message: Waiting) -> Parcel:
+def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:
     """Copy *message* without its dead-letter headers, and mark it as a possible duplicate."""
     headers = {name: value for name, value in message.headers.items() if name not in ("reason", _QUEUE_HEADER)}
-    return copied(message, {**headers, REDELIVERED_HEADER: True}, type=OUTBOX_TYPE)
+    return copy_for_republish(message, {**headers, REDELIVERED_HEADER: True}, type=OUTBOX_TYPE)

@@ -7,19 +7,19 @@ from pathlib import Path
 
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
-from mtaq.deliver.requeue import AGAIN, WaitingMail, Wanted
-from mtaq.deliver.sweeping import SweepLock
-from mtaq.model.parcel import Scanned, Waiting
+from mtaq.deliver.delays.auto_requeue import SweepLock
+from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail, RequeueFilter
+from mtaq.model.queue_message import ScanCounts, ScannedMessage
 
 
 async def flush_deferred(
     broker: Broker,
     settings: Settings,
-    selection: Wanted,
+    selection: RequeueFilter,
     *,
     dry_run: bool = False,
     on_wait: Callable[[], None] = lambda: None,
-) -> Scanned:
+) -> ScanCounts:
     """Move the selected messages from the delay queues to the outbox. Rate limits and pauses still apply.
 
     Args:
@@ -28,11 +28,13 @@ async def flush_deferred(
     """
     matches = 0
 
-    def count_match(message: Waiting) -> None:
+    def count_match(message: ScannedMessage) -> None:
         nonlocal matches
-        matches += selection.covers(WaitingMail(message))
+        matches += selection.matches(QueuedMail(message))
 
-    visit = count_match if dry_run else selection.choose
-    async with SweepLock(Path(settings.process.run_directory)).held(on_wait):
-        result = await broker.scan(settings.queues.rabbitmq_outbox, visit, delayed=True, again=AGAIN)
-    return Scanned(result.seen, matches) if dry_run else result
+    visit = count_match if dry_run else selection.select
+    async with SweepLock(Path(settings.process.run_directory)).acquire(on_wait):
+        result = await broker.scan(
+            settings.queues.rabbitmq_outbox, visit, delayed=True, republish_headers=REPUBLISH_HEADERS
+        )
+    return ScanCounts(result.seen, matches) if dry_run else result

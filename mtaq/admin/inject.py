@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
-from mtaq.deliver.ending import HostFailure
-from mtaq.deliver.intake import check_queues, paths_of
+from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.intake import parse_envelope, validate_result_queues
 from mtaq.model.errors import BadMessage
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.outbox import decode_outbox, encode_outbox
-from mtaq.model.parcel import OUTBOX_TYPE, Parcel
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
 
 PUBLISH_TIMEOUT_S = 30.0
@@ -26,7 +26,7 @@ class Injection(NamedTuple):
 
     message_id: str
     recipient: str
-    parcel: Parcel
+    queue_message: QueueMessage
 
 
 class InvalidEnvelope(BadMessage):
@@ -46,19 +46,19 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
         BadMessage: The message is invalid; ``InvalidEnvelope`` if the problem is an address.
     """
     message = decode_outbox(body)
-    check_queues(message, settings.queues.rabbitmq_outbox)
+    validate_result_queues(message, settings.queues.rabbitmq_outbox)
     try:
-        paths_of(message, settings.deliver)
+        parse_envelope(message, settings.deliver)
     except HostFailure as error:
-        raise InvalidEnvelope(error.ending.description) from error
+        raise InvalidEnvelope(error.result.description) from error
     message_id = message.message_id or new_message_id(settings)
-    parcel = Parcel(
+    queue_message = QueueMessage(
         body=encode_outbox(message, {} if message.message_id else {"message-id": message_id}),
         type=OUTBOX_TYPE,
         correlation_id=message_id if len(message_id.encode()) <= _MAX_ID_BYTES else "",
         priority=min(max(message.priority, 0), _MAX_PRIORITY),
     )
-    return Injection(message_id, message.recipient, parcel)
+    return Injection(message_id, message.recipient, queue_message)
 
 
 async def inject_message(broker: Broker, settings: Settings, injection: Injection) -> None:
@@ -67,4 +67,4 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
     Raises:
         BrokerError: The broker did not confirm the message.
     """
-    await broker.publish(settings.queues.rabbitmq_outbox, injection.parcel, timeout_s=PUBLISH_TIMEOUT_S)
+    await broker.publish(settings.queues.rabbitmq_outbox, injection.queue_message, timeout_s=PUBLISH_TIMEOUT_S)

@@ -10,17 +10,17 @@ import email.policy
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from mtaq.deliver.requeue import Cause, WaitingMail
+from mtaq.deliver.delays.requeue import DelayReason, QueuedMail
 from mtaq.mime.markup import text_of_html
-from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, is_stored, shown_content_of
+from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, get_inline_content, is_stored
 from mtaq.model.errors import BadMessage
 from mtaq.model.masking import mask_invalid_json
-from mtaq.model.parcel import Waiting
+from mtaq.model.queue_message import ScannedMessage
 
 #: How much of the content is parsed to find the subject and body text.
 _MAX_PARSED_BYTES = 256 * 1024
 
-_DELAY_REASONS: Mapping[Cause, str] = {
+_DELAY_REASONS: Mapping[DelayReason, str] = {
     "throttle": "rate limited",
     "full": "queued behind other mail for the same site",
     "pause": "paused",
@@ -47,13 +47,13 @@ class MessagePreview(NamedTuple):
     text: str
 
 
-def preview_message(waiting: Waiting) -> MessagePreview:
+def preview_message(queued: ScannedMessage) -> MessagePreview:
     """Summarise a queued message."""
-    mail = WaitingMail(waiting)
+    mail = QueuedMail(queued)
     subject, author, text = (
         _parse_content(mail.properties)
         if mail.properties
-        else ("", "", mask_invalid_json(waiting.body.decode(errors="replace")))
+        else ("", "", mask_invalid_json(queued.body.decode(errors="replace")))
     )
     facts = {name: str(value) for name, value in _collect_facts(mail, author) if value not in ("", None)}
     return MessagePreview(subject, facts, text)
@@ -70,26 +70,26 @@ def _redact_value(name: str, value: Any) -> Any:
     return "(hidden)" if name in _SECRET_PROPERTIES else value
 
 
-def _collect_facts(mail: WaitingMail, author: str) -> Iterator[tuple[str, object]]:
-    properties, waiting = mail.properties, mail.waiting
+def _collect_facts(mail: QueuedMail, author: str) -> Iterator[tuple[str, object]]:
+    properties, queued = mail.properties, mail.raw
     yield "from", properties.get("envelope")
     yield "author", author
     yield "to", mail.recipient
     yield "id", mail.id
     connection = properties.get("connection")
     client = connection.get("remote-ip") if isinstance(connection, dict) else None
-    yield "received", " from ".join(str(each) for each in (properties.get("received"), client) if each)
+    yield "received", " from ".join(str(part) for part in (properties.get("received"), client) if part)
     results = properties.get("results")
     if isinstance(results, list) and results and isinstance(results[-1], dict):
         names = ("time", "state", "result", "code", "status", "description")
         yield "attempts", len(results)
         yield "last", " ".join(str(results[-1][name]) for name in names if name in results[-1])
     refused = properties.get("refused")
-    yield "why here", waiting.headers.get("reason") or (refused.get("reason") if isinstance(refused, dict) else None)
+    yield "why here", queued.headers.get("reason") or (refused.get("reason") if isinstance(refused, dict) else None)
     if is_stored(properties):
         yield "content", f"mtaq store get {properties['key']}"
-    if waiting.delay_s > 0:
-        yield "waits", f"{_format_duration(waiting.delay_s)}: {_DELAY_REASONS[mail.cause]}"
+    if queued.delay_s > 0:
+        yield "waits", f"{_format_duration(queued.delay_s)}: {_DELAY_REASONS[mail.cause]}"
 
 
 def _format_duration(seconds: float) -> str:
@@ -106,7 +106,7 @@ def _parse_content(properties: Mapping[str, Any]) -> tuple[str, str, str]:
         text = mime.get("text") or text_of_html(str(mime.get("html") or mime.get("content") or ""))
         return str(mime.get("subject", "")), str(mime.get("from", "")), str(text)
     try:
-        content = shown_content_of(properties)[:_MAX_PARSED_BYTES]
+        content = get_inline_content(properties)[:_MAX_PARSED_BYTES]
     except BadMessage:
         extracted = properties.get("extracted")  # results usually omit the content
         headers = extracted if isinstance(extracted, dict) else {}

@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
-from mtaq.letters.letter import stored_keys
 from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
 from mtaq.model.errors import BadMessage, ContentLost, UnconfirmedPublish
-from mtaq.model.parcel import Parcel, Waiting
+from mtaq.model.queue_message import QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, utc_now
 from mtaq.store.content import MessageStore
+from mtaq.templating.render import attachment_keys
 
 _PUBLISH_TIMEOUT_S = 60.0
 #: These identify a plain message, which can also have a ``body`` property (``8bitmime``).
@@ -32,24 +32,24 @@ _MESSAGE_PROPERTIES = frozenset(("recipient", "envelope", "key", *CONTENT_PROPER
 _NO_STORE = "its content belongs in a message store, but storage-address is not set"
 
 
-def to_line(waiting: Waiting, origin: str, now: datetime, stored: Mapping[str, bytes]) -> bytes:
+def format_export_line(queued: ScannedMessage, origin: str, now: datetime, stored: Mapping[str, bytes]) -> bytes:
     """Encode a message and its *stored* objects. A message without an ID gets one, so that imports can be repeated."""
     line: dict[str, Any] = {
         "from": origin,
-        "id": waiting.publish_id or str(uuid.uuid4()),
-        "correlation-id": waiting.correlation_id,
-        "type": waiting.type,
-        "priority": waiting.priority,
-        "headers": dict(waiting.headers),
+        "id": queued.publish_id or str(uuid.uuid4()),
+        "correlation-id": queued.correlation_id,
+        "type": queued.type,
+        "priority": queued.priority,
+        "headers": dict(queued.headers),
     }
-    if waiting.others:
-        line["amqp"] = base64.b64encode(waiting.others).decode()
-    if waiting.delay_s > 0:
-        line["due"] = format_time(now + timedelta(seconds=waiting.delay_s + 1))  # whole seconds, and never early
+    if queued.extra_properties:
+        line["amqp"] = base64.b64encode(queued.extra_properties).decode()
+    if queued.delay_s > 0:
+        line["due"] = format_time(now + timedelta(seconds=queued.delay_s + 1))  # whole seconds, and never early
     try:
-        line["body"] = waiting.body.decode()
+        line["body"] = queued.body.decode()
     except UnicodeDecodeError:
-        line["body-base64"] = base64.b64encode(waiting.body).decode()
+        line["body-base64"] = base64.b64encode(queued.body).decode()
     if stored:
         line["stored"] = {name: base64.b64encode(content).decode() for name, content in stored.items()}
     return json.dumps(line).encode() + b"\n"
@@ -66,12 +66,12 @@ class ExportedMessage(NamedTuple):
     """
 
     origin: str
-    parcel: Parcel
+    queue_message: QueueMessage
     due: datetime | None
     stored: Mapping[str, bytes]
 
 
-def read_line(text: bytes) -> ExportedMessage:
+def parse_export_line(text: bytes) -> ExportedMessage:
     """Parse a line written by ``format_export_line``.
 
     Raises:
@@ -90,31 +90,36 @@ def read_line(text: bytes) -> ExportedMessage:
         if not all(isinstance(value, str) for value in texts) or not 0 <= int(priority) <= 255:
             raise ValueError("from, id, correlation-id and type must be strings, and priority must be 0 to 255")
         due = parse_time(line["due"]) if "due" in line else None
-        others = base64.b64decode(line.get("amqp", ""), validate=True)
+        amqp_properties = base64.b64decode(line.get("amqp", ""), validate=True)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
         problem = f"{type(error).__name__}: {error}"  # repr(error) would include the whole line
         raise BadMessage(
             f"truncated or invalid line; expected the output of mtaq queue export ({problem[:200]})"
         ) from error
-    origin, publish_id, correlation_id, kind = texts
-    parcel = Parcel(
-        body=body, type=kind, correlation_id=correlation_id, publish_id=publish_id or None, priority=int(priority),
-        headers=headers, others=others,
-    )  # fmt: skip
-    return ExportedMessage(origin, parcel, due, stored)
+    origin, publish_id, correlation_id, message_type = texts
+    queue_message = QueueMessage(
+        body=body,
+        type=message_type,
+        correlation_id=correlation_id,
+        publish_id=publish_id or None,
+        priority=int(priority),
+        headers=headers,
+        extra_properties=amqp_properties,
+    )
+    return ExportedMessage(origin, queue_message, due, stored)
 
 
-def read_stored_content(waiting: Waiting, store: MessageStore | None) -> dict[str, bytes]:
+def read_stored_content(queued: ScannedMessage, store: MessageStore | None) -> dict[str, bytes]:
     """Return the objects that a message refers to, by name. Blocks.
 
     Raises:
         StoreError: An object is missing or damaged, or the store is unavailable.
     """
     contents = {}
-    for key in _referenced_keys(waiting.body, waiting.type):
+    for key in _referenced_keys(queued.body, queued.type):
         if store is None:
             raise ContentLost(_NO_STORE)
-        contents[key.name] = b"".join(store.blocks(key))
+        contents[key.name] = b"".join(store.iter_blocks(key))
     return contents
 
 
@@ -124,12 +129,12 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
     Raises:
         StoreError: An object cannot be restored, so the message must not be published.
     """
-    for key in _referenced_keys(message.parcel.body, message.parcel.type):
+    for key in _referenced_keys(message.queue_message.body, message.queue_message.type):
         if store is None:
             raise ContentLost(_NO_STORE)
         content = message.stored.get(key.name)
         if content is None:
-            store.objects.size(key.name)  # raises if the object is missing
+            store.backend.size(key.name)  # raises if the object is missing
         elif key.sha256:
             if hashlib.sha256(content).hexdigest() != key.sha256:
                 raise ContentLost(f"the exported content of {key.name} is damaged")
@@ -141,7 +146,7 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
 def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) -> None:
     """Restore an object named by a script. An existing one is never overwritten, because queued mail may use it."""
     try:
-        existing = b"".join(store.blocks(key))
+        existing = b"".join(store.iter_blocks(key))
     except ContentLost:
         store.write(key.name, content)
         return
@@ -157,7 +162,7 @@ def _referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
         return []
     if not isinstance(properties, dict):
         return []
-    texts = stored_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
+    texts = attachment_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
     if is_stored(properties) and isinstance(properties["key"], str):
         texts.append(properties["key"])
     keys = []
@@ -173,21 +178,21 @@ def fingerprint(publish_id: str, body: bytes) -> bytes:
     return hashlib.blake2b(publish_id.encode(errors="replace") + b"\0" + body, digest_size=16).digest()
 
 
-async def publish_exported(broker: Broker, queue: str, lines: Sequence[ExportedMessage]) -> None:
+async def publish_exported(broker: Broker, queue: str, messages: Sequence[ExportedMessage]) -> None:
     """Publish the messages to *queue* concurrently, and wait for all publisher confirms."""
     now = utc_now()
 
-    async def publish(line: ExportedMessage) -> None:
-        delay_s = 0.0 if line.due is None else max(0.0, (line.due - now).total_seconds())
+    async def publish(message: ExportedMessage) -> None:
+        delay_s = 0.0 if message.due is None else max(0.0, (message.due - now).total_seconds())
         try:
-            await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
+            await broker.publish(queue, message.queue_message, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
         except UnconfirmedPublish:
             if not delay_s:
                 raise
             # The queue has no delay queues. Delivery still honors the due time in the JSON.
-            await broker.publish(queue, line.parcel, timeout_s=_PUBLISH_TIMEOUT_S)
+            await broker.publish(queue, message.queue_message, timeout_s=_PUBLISH_TIMEOUT_S)
 
-    results = await asyncio.gather(*(publish(line) for line in lines), return_exceptions=True)
+    results = await asyncio.gather(*(publish(message) for message in messages), return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):
             raise result

@@ -17,12 +17,12 @@ from mtaq.admin.inject import Injection, inject_message, new_message_id, prepare
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import archive_queues
 from mtaq.config import Settings
-from mtaq.deliver.requeue import WaitingMail
+from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.codec import is_stored
 from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable, UnconfirmedPublish
-from mtaq.model.parcel import INBOX_TYPE, Waiting
+from mtaq.model.queue_message import INBOX_TYPE, ScannedMessage
 from mtaq.model.stored_key import parse_key
-from mtaq.store.content import store_for
+from mtaq.store.content import open_message_store
 
 #: How many messages of each queue are searched, oldest first.
 MAX_SCANNED = 20_000
@@ -88,7 +88,7 @@ async def resend_messages(
             if not dry_run:
                 await inject_message(broker, settings, injection)
             del pending[id]
-            note = "as originally received, without your script's changes" if copy.waiting.type == INBOX_TYPE else ""
+            note = "as originally received, without your script's changes" if copy.raw.type == INBOX_TYPE else ""
             results.append(ResendResult(id, injection.message_id, note))
     not_found = _CONTENT_GONE
     if truncated:
@@ -96,14 +96,14 @@ async def resend_messages(
     return [*results, *(ResendResult(id, note=reason or not_found) for id, reason in pending.items())]
 
 
-async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> tuple[dict[str, WaitingMail], int]:
+async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> tuple[dict[str, QueuedMail], int]:
     """Return the first copy in *queue* of each pending message, and the number of messages scanned."""
-    copies: dict[str, WaitingMail] = {}
+    copies: dict[str, QueuedMail] = {}
     total_bytes = 0
 
-    def collect(message: Waiting) -> None:
+    def collect(message: ScannedMessage) -> None:
         nonlocal total_bytes
-        mail = WaitingMail(message)
+        mail = QueuedMail(message)
         id = message.correlation_id or mail.id
         if id not in pending or id in copies:
             return
@@ -113,7 +113,7 @@ async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> t
         else:
             copies[id] = mail
 
-    result = await broker.scan(queue, collect, most=MAX_SCANNED)
+    result = await broker.scan(queue, collect, limit=MAX_SCANNED)
     return copies, result.seen
 
 
@@ -123,8 +123,8 @@ async def _requeue_dead_letters(
     """Requeue the pending messages that are dead letters, and remove them from *pending*."""
     queues, selected = settings.queues, []
 
-    def select(message: Waiting) -> bool:
-        id = WaitingMail(message).id
+    def select(message: ScannedMessage) -> bool:
+        id = QueuedMail(message).id
         if id not in pending:
             return False
         selected.append(id)
@@ -133,7 +133,7 @@ async def _requeue_dead_letters(
     result = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, select, dry_run=dry_run)
     for id in selected:
         pending.pop(id, None)
-    if result.refused:
+    if result.rejected:
         return [ResendResult(id, note="it could not be moved out of the dead-letter queue") for id in selected]
     return [ResendResult(id, id, "it was a dead letter and returns to its original queue") for id in selected]
 
@@ -158,7 +158,7 @@ async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> 
 
 
 async def _check_stored_content(key: Any, settings: Settings) -> None:
-    store = store_for(settings.storage)
+    store = open_message_store(settings.storage)
     if store is None:
         raise BadMessage("its content is in a message store, but storage-address is not set")
     try:

@@ -65,14 +65,14 @@ def parse_addresses(text: str) -> BrokerAddress:
     """
     parts = [part.strip() for part in text.split(",")]
     if parts[0].startswith("embedded:"):
-        return _embedded(parts)
-    clusters = [_cluster(part, position) for position, part in enumerate(parts, 1)]
-    first = clusters[0]
-    for position, other in enumerate(clusters[1:], 2):
-        if _login(other) != _login(first):
-            raise _mistake("cluster nodes may differ only in host and port", position)
+        return _parse_embedded(parts)
+    addresses = [_parse_node(part, position) for position, part in enumerate(parts, 1)]
+    first = addresses[0]
+    for position, other in enumerate(addresses[1:], 2):
+        if _shared_settings(other) != _shared_settings(first):
+            raise _address_error("cluster nodes may differ only in host and port", position)
     return RabbitMQAddress(
-        nodes=tuple(node for cluster in clusters for node in cluster.nodes),
+        nodes=tuple(node for address in addresses for node in address.nodes),
         tls=first.tls,
         user=first.user,
         password=first.password,
@@ -81,52 +81,52 @@ def parse_addresses(text: str) -> BrokerAddress:
     )
 
 
-def _embedded(parts: list[str]) -> EmbeddedAddress:
+def _parse_embedded(parts: list[str]) -> EmbeddedAddress:
     if len(parts) > 1:
-        raise _mistake("the embedded queue cannot be combined with other addresses", 2)
-    split = _split(parts[0], 1)
-    if split.netloc or not split.path.startswith("/") or split.query or split.fragment:
-        raise _mistake("expected embedded:///path/to/directory, with three slashes", 1)
-    return EmbeddedAddress(Path(unquote(split.path)))
+        raise _address_error("the embedded queue cannot be combined with other addresses", 2)
+    url = _split_url(parts[0], 1)
+    if url.netloc or not url.path.startswith("/") or url.query or url.fragment:
+        raise _address_error("expected embedded:///path/to/directory, with three slashes", 1)
+    return EmbeddedAddress(Path(unquote(url.path)))
 
 
-def _cluster(text: str, position: int) -> RabbitMQAddress:
-    split = _split(text, position)
-    if split.scheme not in _DEFAULT_PORTS or not split.hostname or split.fragment:
-        raise _mistake(_EXPECTED, position)
-    if "/" in split.path[1:]:
-        raise _mistake("a slash in a virtual host name must be written as %2F", position)
+def _parse_node(text: str, position: int) -> RabbitMQAddress:
+    url = _split_url(text, position)
+    if url.scheme not in _DEFAULT_PORTS or not url.hostname or url.fragment:
+        raise _address_error(_EXPECTED, position)
+    if "/" in url.path[1:]:
+        raise _address_error("a slash in a virtual host name must be written as %2F", position)
     return RabbitMQAddress(
-        nodes=((split.hostname, _port(split, position)),),
-        tls=split.scheme == "amqps",
-        user=unquote(split.username) if split.username is not None else "guest",
-        password=unquote(split.password) if split.password is not None else "guest",
-        vhost=unquote(split.path[1:]) or "/",
-        parameters=tuple(parse_qsl(split.query, keep_blank_values=True)),
+        nodes=((url.hostname, _parse_port(url, position)),),
+        tls=url.scheme == "amqps",
+        user=unquote(url.username) if url.username is not None else "guest",
+        password=unquote(url.password) if url.password is not None else "guest",
+        vhost=unquote(url.path[1:]) or "/",
+        parameters=tuple(parse_qsl(url.query, keep_blank_values=True)),
     )
 
 
-def _split(text: str, position: int) -> SplitResult:
+def _split_url(text: str, position: int) -> SplitResult:
     try:
         return urlsplit(text)
     except ValueError:
-        raise _mistake(_EXPECTED, position) from None
+        raise _address_error(_EXPECTED, position) from None
 
 
-def _port(split: SplitResult, position: int) -> int:
+def _parse_port(url: SplitResult, position: int) -> int:
     try:
-        port = split.port
+        port = url.port
     except ValueError:
-        raise _mistake("the port must be a number from 1 to 65535", position) from None
+        raise _address_error("the port must be a number from 1 to 65535", position) from None
     if port == 0:
-        raise _mistake("the port must be a number from 1 to 65535", position)
-    return port if port is not None else _DEFAULT_PORTS[split.scheme]
+        raise _address_error("the port must be a number from 1 to 65535", position)
+    return port if port is not None else _DEFAULT_PORTS[url.scheme]
 
 
-def _login(address: RabbitMQAddress) -> tuple[object, ...]:
+def _shared_settings(address: RabbitMQAddress) -> tuple[object, ...]:
     return (address.tls, address.user, address.password, address.vhost, address.parameters)
 
 
-def _mistake(problem: str, position: int) -> ConfigError:
-    where = f"address {position}: " if position > 1 else ""
-    return ConfigError(where + problem, key=_KEY)
+def _address_error(problem: str, position: int) -> ConfigError:
+    prefix = f"address {position}: " if position > 1 else ""
+    return ConfigError(prefix + problem, key=_KEY)

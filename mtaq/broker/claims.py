@@ -23,16 +23,16 @@ from pathlib import Path
 from mtaq.broker.file_locks import RangeLocks, open_private
 
 #: Size of the duplicate bitmap, and the number of marks after which it is cleared.
-_TWINS = 1 << 23
-_MOST_TWINS = _TWINS // 8
+_DUPLICATE_BITS = 1 << 23
+_MAX_DUPLICATE_MARKS = _DUPLICATE_BITS // 8
 _COUNT_BYTES = 8
 #: Slots in the sending table; only a few thousand are in use at once.
-_SENDING = 1 << 20
+_SENDING_SLOTS = 1 << 20
 #: Slots in the table of consumed keys, each a four-byte fingerprint.
-_HERE = 1 << 20
+_CONSUMED_SLOTS = 1 << 20
 #: A slot in the table of identical messages (fingerprint and count), and the number of slots.
-_EQUAL = struct.Struct("<4sI")
-_EQUALS = 1 << 20
+_COUNTER_SLOT = struct.Struct("<4sI")
+_COUNTER_SLOTS = 1 << 20
 
 
 class Claims:
@@ -41,12 +41,12 @@ class Claims:
     def __init__(self, path: Path) -> None:
         self._locks = RangeLocks(path)
         self._held: set[int] = set()
-        self._twins = _shared_bytes(path.with_name(f"{path.name}.twins"), _COUNT_BYTES + _TWINS // 8)
-        self._sending = _shared_bytes(path.with_name(f"{path.name}.sending"), _SENDING)
-        self._here = _shared_bytes(path.with_name(f"{path.name}.here"), _HERE * 4)
-        self._equal = _shared_bytes(path.with_name(f"{path.name}.equal"), _EQUALS * _EQUAL.size)
+        self._duplicates = _map_shared_file(path.with_name(f"{path.name}.twins"), _COUNT_BYTES + _DUPLICATE_BITS // 8)
+        self._sending = _map_shared_file(path.with_name(f"{path.name}.sending"), _SENDING_SLOTS)
+        self._consumed = _map_shared_file(path.with_name(f"{path.name}.here"), _CONSUMED_SLOTS * 4)
+        self._counters = _map_shared_file(path.with_name(f"{path.name}.equal"), _COUNTER_SLOTS * _COUNTER_SLOT.size)
 
-    def take(self, key: bytes) -> bool:
+    def try_claim(self, key: bytes) -> bool:
         """Claim *key*, a 32-byte digest; return false if any process, including this one, holds it."""
         offset = int.from_bytes(key[:8], "big") >> 2
         if offset in self._held or not self._locks.try_lock(offset):
@@ -60,68 +60,70 @@ class Claims:
         self._held.remove(offset)
         self._locks.unlock(offset)
 
-    def expect_twin(self, key: bytes) -> None:
+    def mark_possible_duplicate(self, key: bytes) -> None:
         """Record for all processes that another copy of *key* may exist."""
-        number = int.from_bytes(key[8:16], "big") % _TWINS
-        place, bit = _COUNT_BYTES + (number >> 3), 1 << (number & 7)
-        if self._twins[place] & bit:
+        bit_index = int.from_bytes(key[8:16], "big") % _DUPLICATE_BITS
+        offset, bit = _COUNT_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
+        if self._duplicates[offset] & bit:
             return
-        count = int.from_bytes(self._twins[:_COUNT_BYTES], "little") + 1
-        if count > _MOST_TWINS:
-            self._twins[:] = bytes(len(self._twins))
+        count = int.from_bytes(self._duplicates[:_COUNT_BYTES], "little") + 1
+        if count > _MAX_DUPLICATE_MARKS:
+            self._duplicates[:] = bytes(len(self._duplicates))
             count = 1
-        self._twins[:_COUNT_BYTES] = count.to_bytes(_COUNT_BYTES, "little")
-        self._twins[place] |= bit
+        self._duplicates[:_COUNT_BYTES] = count.to_bytes(_COUNT_BYTES, "little")
+        self._duplicates[offset] |= bit
 
-    def expects_twin(self, key: bytes) -> bool:
+    def may_have_duplicate(self, key: bytes) -> bool:
         """Return whether another copy may exist. False positives are possible."""
-        number = int.from_bytes(key[8:16], "big") % _TWINS
-        place, bit = _COUNT_BYTES + (number >> 3), 1 << (number & 7)
-        return bool(self._twins[place] & bit)
+        bit_index = int.from_bytes(key[8:16], "big") % _DUPLICATE_BITS
+        offset, bit = _COUNT_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
+        return bool(self._duplicates[offset] & bit)
 
-    def note_sending(self, key: bytes) -> None:
+    def mark_sending(self, key: bytes) -> None:
         """Record that the message's content is being transmitted."""
-        self._sending[int.from_bytes(key[16:24], "big") % _SENDING] = 1
+        self._sending[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 1
 
-    def note_sent(self, key: bytes) -> None:
+    def clear_sending(self, key: bytes) -> None:
         """Clear the sending mark once the outcome is journaled."""
-        self._sending[int.from_bytes(key[16:24], "big") % _SENDING] = 0
+        self._sending[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 0
 
     def was_sending(self, key: bytes) -> bool:
         """Return whether transmission began without an outcome being journaled (error rate about one in a million)."""
-        return bool(self._sending[int.from_bytes(key[16:24], "big") % _SENDING])
+        return bool(self._sending[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS])
 
-    def note_here(self, key: bytes) -> bool:
+    def mark_consumed(self, key: bytes) -> bool:
         """Record that this host consumed *key*; return whether it had done so before."""
-        place = int.from_bytes(key[28:32], "big") % _HERE * 4
-        known = self._here[place : place + 4] == key[24:28]
-        self._here[place : place + 4] = key[24:28]
-        return known
+        offset = int.from_bytes(key[28:32], "big") % _CONSUMED_SLOTS * 4
+        seen_before = self._consumed[offset : offset + 4] == key[24:28]
+        self._consumed[offset : offset + 4] = key[24:28]
+        return seen_before
 
-    def count(self, key: bytes) -> None:
+    def increment_count(self, key: bytes) -> None:
         """Count one more message under *key*."""
-        _EQUAL.pack_into(self._equal, _equal(key), key[24:28], (self.counted(key) + 1) & 0xFFFFFFFF)
+        _COUNTER_SLOT.pack_into(
+            self._counters, _counter_offset(key), key[24:28], (self.get_count(key) + 1) & 0xFFFFFFFF
+        )
 
-    def counted(self, key: bytes) -> int:
+    def get_count(self, key: bytes) -> int:
         """Return the number of messages counted under *key*, or 0 if its slot was reused."""
-        owner, count = _EQUAL.unpack_from(self._equal, _equal(key))
-        return int(count) if owner == key[24:28] else 0
+        fingerprint, count = _COUNTER_SLOT.unpack_from(self._counters, _counter_offset(key))
+        return int(count) if fingerprint == key[24:28] else 0
 
     def close(self) -> None:
         """Release all claims and close the tables."""
-        self._here.close()
-        self._equal.close()
-        self._twins.close()
+        self._consumed.close()
+        self._counters.close()
+        self._duplicates.close()
         self._sending.close()
         self._held.clear()
         self._locks.close()
 
 
-def _equal(key: bytes) -> int:
-    return int.from_bytes(key[28:32], "big") % _EQUALS * _EQUAL.size
+def _counter_offset(key: bytes) -> int:
+    return int.from_bytes(key[28:32], "big") % _COUNTER_SLOTS * _COUNTER_SLOT.size
 
 
-def _shared_bytes(path: Path, size: int) -> mmap.mmap:
+def _map_shared_file(path: Path, size: int) -> mmap.mmap:
     """Map a fully preallocated file; writing to a sparse mapping on a full disk would raise SIGBUS."""
     fd = open_private(path)
     try:

@@ -21,10 +21,10 @@ async def connection(settings: Settings) -> AsyncIterator[Broker]:
     Raises:
         BrokerUnavailable: The broker is unreachable.
     """
-    from mtaq.broker.setup import broker_for  # slow to import, and not needed for --help
+    from mtaq.broker.setup import create_broker  # slow to import, and not needed for --help
 
     logging.getLogger().addHandler(logging.NullHandler())  # our errors already include the library's messages
-    broker = broker_for(settings, "command line")
+    broker = create_broker(settings, "command line")
     try:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):

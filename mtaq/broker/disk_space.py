@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 #: The reserve is the disk size divided by this number, up to the maximum.
-_PART = 8
-_MOST_BYTES = 256 << 20
+_RESERVE_DIVISOR = 8
+_MAX_RESERVE_BYTES = 256 << 20
 
 
 class DiskSpace(NamedTuple):
@@ -27,14 +27,16 @@ class DiskSpace(NamedTuple):
     reserve_bytes: int
 
     @property
-    def is_short(self) -> bool:
+    def is_low(self) -> bool:
         """Whether free space is near or below the reserve."""
         return self.free_bytes < self.reserve_bytes * 5 // 4
 
 
-def look_at_disk(folder: Path) -> DiskSpace:
+def measure_disk_space(directory: Path) -> DiskSpace:
     """Measure the file system that contains *directory*."""
-    found = os.statvfs(folder)
-    if not found.f_blocks:  # the file system does not report its size
+    stats = os.statvfs(directory)
+    if not stats.f_blocks:  # the file system does not report its size
         return DiskSpace(sys.maxsize, 0)
-    return DiskSpace(found.f_bavail * found.f_frsize, min(found.f_blocks * found.f_frsize // _PART, _MOST_BYTES))
+    return DiskSpace(
+        stats.f_bavail * stats.f_frsize, min(stats.f_blocks * stats.f_frsize // _RESERVE_DIVISOR, _MAX_RESERVE_BYTES)
+    )

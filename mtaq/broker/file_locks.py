@@ -30,14 +30,14 @@ def open_private(path: Path) -> int:
         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     os.fchmod(fd, 0o600)
     if os.geteuid() == 0:
-        folder = path.parent.stat()
-        os.fchown(fd, folder.st_uid, folder.st_gid)
+        directory_stat = path.parent.stat()
+        os.fchown(fd, directory_stat.st_uid, directory_stat.st_gid)
     return fd
 
 
 def try_lock_shared(fd: int, offset: int, size: int) -> bool:
     """Try to take a shared lock on *size* bytes; return whether it succeeded."""
-    return _try(fd, fcntl.F_RDLCK, offset, size)
+    return _try_lock(fd, fcntl.F_RDLCK, offset, size)
 
 
 def unlock_all(fd: int) -> None:
@@ -45,9 +45,9 @@ def unlock_all(fd: int) -> None:
     fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
 
 
-def _try(fd: int, kind: int, offset: int, size: int) -> bool:
+def _try_lock(fd: int, lock_type: int, offset: int, size: int) -> bool:
     try:
-        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, offset, size, 0))
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(lock_type, os.SEEK_SET, offset, size, 0))
     except OSError as error:
         if error.errno in (errno.EAGAIN, errno.EACCES):
             return False
@@ -66,7 +66,7 @@ class RangeLocks:
 
         Locking a byte that this object already holds succeeds.
         """
-        return _try(self._fd, fcntl.F_WRLCK, offset, 1)
+        return _try_lock(self._fd, fcntl.F_WRLCK, offset, 1)
 
     def unlock(self, offset: int) -> None:
         """Unlock the byte at *offset*, if it is held."""
@@ -74,9 +74,9 @@ class RangeLocks:
 
     def is_locked(self, offset: int) -> bool:
         """Return whether another holder has locked the byte at *offset*."""
-        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
-        answer = fcntl.fcntl(self._fd, fcntl.F_OFD_GETLK, asked)
-        return bool(_FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
+        request = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
+        response = fcntl.fcntl(self._fd, fcntl.F_OFD_GETLK, request)
+        return bool(_FLOCK.unpack(response)[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
         """Release all locks."""

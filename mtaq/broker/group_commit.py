@@ -18,8 +18,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from mtaq.model.errors import BrokerUnavailable, ConfigError
-from mtaq.model.parcel import BrokerState
-from mtaq.net.alarm import Alarm
+from mtaq.model.queue_message import BrokerState
+from mtaq.net.alarm import DeadlineTimer
 
 Op = TypeVar("Op")
 Result = TypeVar("Result")
@@ -27,23 +27,23 @@ _OpIn = TypeVar("_OpIn", contravariant=True)
 _ResultOut = TypeVar("_ResultOut", covariant=True)
 
 _RETRY_S = 0.5
-_CLOSE_S = 15.0
+_CLOSE_TIMEOUT_S = 15.0
 
 #: Called in the event loop with each new state and its reason, which is empty for UP.
 OnState = Callable[[BrokerState, str], None]
 
 
-class Store(Protocol[_OpIn, _ResultOut]):
+class BatchStore(Protocol[_OpIn, _ResultOut]):
     """A storage backend. All methods run in the commit thread; any exception is followed by ``close``."""
 
     @property
-    def patience_s(self) -> float:
+    def idle_timeout_s(self) -> float:
         """How long to wait for an operation before calling ``idle``."""
 
     def open(self) -> None:
         """Open the store and verify that it is writable."""
 
-    def carry_out(self, operations: Sequence[_OpIn]) -> Sequence[_ResultOut | Exception]:
+    def execute_batch(self, operations: Sequence[_OpIn]) -> Sequence[_ResultOut | Exception]:
         """Run *operations* in one synced transaction; return a result or exception for each."""
 
     def idle(self) -> None:
@@ -52,7 +52,7 @@ class Store(Protocol[_OpIn, _ResultOut]):
     def close(self) -> None:
         """Close the file after a failure; ``open`` will be called again."""
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         """Close the store permanently."""
 
 
@@ -71,7 +71,7 @@ class GroupCommit(Generic[Op, Result]):
 
     def __init__(
         self,
-        store: Store[Op, Result],
+        store: BatchStore[Op, Result],
         *,
         name: str,
         on_state: OnState | None = None,
@@ -92,10 +92,10 @@ class GroupCommit(Generic[Op, Result]):
         self._on_state = on_state
         self._max_operations = max_operations
         self._max_bytes = max_bytes
-        self._inbox: queue.SimpleQueue[_Item[Op, Result] | None] = queue.SimpleQueue()
-        self._owed: list[Op] = []
-        self._asked: dict[asyncio.Future[Result], tuple[float, float]] = {}  # (deadline, timeout_s)
-        self._alarm = Alarm(self._end_overdue)
+        self._pending: queue.SimpleQueue[_Item[Op, Result] | None] = queue.SimpleQueue()
+        self._posted: list[Op] = []
+        self._deadlines: dict[asyncio.Future[Result], tuple[float, float]] = {}  # (deadline, timeout_s)
+        self._timer = DeadlineTimer(self._expire_overdue)
         self.state = BrokerState.DOWN
         self._retry_at = 0.0
         self._accepting = False
@@ -110,7 +110,7 @@ class GroupCommit(Generic[Op, Result]):
         """
         self._loop = asyncio.get_running_loop()
         self._opened: asyncio.Future[None] = self._loop.create_future()
-        self._ended: asyncio.Future[None] = self._loop.create_future()
+        self._stopped: asyncio.Future[None] = self._loop.create_future()
         threading.Thread(target=self._run, name=self._name, daemon=True).start()
         await self._opened
         self._accepting = True
@@ -126,10 +126,10 @@ class GroupCommit(Generic[Op, Result]):
         if not self._accepting:
             raise BrokerUnavailable(f"{self._name} is not open")
         future: asyncio.Future[Result] = self._loop.create_future()
-        self._inbox.put(_Item(op, future, size_bytes))
+        self._pending.put(_Item(op, future, size_bytes))
         return future
 
-    async def ask(self, op: Op, *, timeout_s: float, size_bytes: int = 0) -> Result:
+    async def execute(self, op: Op, *, timeout_s: float, size_bytes: int = 0) -> Result:
         """Submit *op* and wait up to *timeout_s* for its result.
 
         Raises:
@@ -137,17 +137,17 @@ class GroupCommit(Generic[Op, Result]):
         """
         future = self.submit(op, size_bytes=size_bytes)
         deadline = self._loop.time() + timeout_s
-        self._asked[future] = deadline, timeout_s
-        self._alarm.set(deadline)
+        self._deadlines[future] = deadline, timeout_s
+        self._timer.set(deadline)
         try:
             return await future
         finally:
-            del self._asked[future]
+            del self._deadlines[future]
 
-    def _end_overdue(self, now: float) -> None:
-        for future, (deadline, timeout_s) in self._asked.items():
+    def _expire_overdue(self, now: float) -> None:
+        for future, (deadline, timeout_s) in self._deadlines.items():
             if deadline > now:
-                self._alarm.set(deadline)
+                self._timer.set(deadline)
             elif not future.done():
                 future.set_exception(
                     BrokerUnavailable(f"{self._name}: the write did not complete within {timeout_s:g} s")
@@ -155,18 +155,18 @@ class GroupCommit(Generic[Op, Result]):
 
     def post(self, op: Op) -> None:
         """Queue *op* without waiting. It is applied in order and retried until the process exits."""
-        self._inbox.put(_Item(op, None, 0))
+        self._pending.put(_Item(op, None, 0))
 
     async def close(self) -> None:
         """Flush queued operations and close the store, waiting at most 15 s."""
         if not self._accepting:
             return
         self._accepting = False
-        self._inbox.put(None)
+        self._pending.put(None)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSE_S):
-                await self._ended
-            self._alarm.cancel()
+            async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                await self._stopped
+            self._timer.cancel()
 
     # The commit thread.
 
@@ -174,52 +174,54 @@ class GroupCommit(Generic[Op, Result]):
         try:
             self._store.open()
         except Exception as error:
-            self._store.end()
-            self._call_soon(_settle, [(self._opened, self._failure(error))])
+            self._store.shutdown()
+            self._call_soon(_resolve_futures, [(self._opened, self._wrap_error(error))])
             return
         self.state = BrokerState.UP
-        self._call_soon(_settle, [(self._opened, None)])
+        self._call_soon(_resolve_futures, [(self._opened, None)])
         while not self._stopping:
-            self._carry_out(self._collect())
-        self._store.end()
+            self._process_batch(self._collect_batch())
+        self._store.shutdown()
         self.state = BrokerState.DOWN
-        self._call_soon(_settle, [(self._ended, None)])
+        self._call_soon(_resolve_futures, [(self._stopped, None)])
 
-    def _collect(self) -> list[_Item[Op, Result]]:
+    def _collect_batch(self) -> list[_Item[Op, Result]]:
         """Wait for an operation, then drain the queue up to the batch limits."""
         batch: list[_Item[Op, Result]] = []
         size_bytes = 0
-        patience_s = self._store.patience_s if self.state is BrokerState.UP else _RETRY_S
+        timeout_s = self._store.idle_timeout_s if self.state is BrokerState.UP else _RETRY_S
         with contextlib.suppress(queue.Empty):
-            item = self._inbox.get(timeout=patience_s) if patience_s else self._inbox.get_nowait()
+            item = self._pending.get(timeout=timeout_s) if timeout_s else self._pending.get_nowait()
             while item is not None:
                 batch.append(item)
                 size_bytes += item.size_bytes
                 if len(batch) >= self._max_operations or size_bytes >= self._max_bytes:
                     return batch
-                item = self._inbox.get_nowait()
+                item = self._pending.get_nowait()
             self._stopping = True
         return batch
 
-    def _carry_out(self, batch: list[_Item[Op, Result]]) -> None:
-        waiting = [item for item in batch if item.future is not None and not item.future.done()]
-        self._owed += [item.op for item in batch if item.future is None]
+    def _process_batch(self, batch: list[_Item[Op, Result]]) -> None:
+        awaited = [item for item in batch if item.future is not None and not item.future.done()]
+        self._posted += [item.op for item in batch if item.future is None]
         try:
-            results = self._write([*self._owed, *(item.op for item in waiting)])
+            results = self._write([*self._posted, *(item.op for item in awaited)])
         # Top-level handler: treat the whole batch as failed and keep the thread alive.
         except Exception as error:
-            self._call_soon(_settle, [(item.future, self._failure(error)) for item in waiting])
+            self._call_soon(_resolve_futures, [(item.future, self._wrap_error(error)) for item in awaited])
             return
-        done = results[len(self._owed) :]
-        self._owed = []
-        if waiting:
-            self._call_soon(_settle, [(item.future, result) for item, result in zip(waiting, done, strict=True)])
+        awaited_results = results[len(self._posted) :]
+        self._posted = []
+        if awaited:
+            self._call_soon(
+                _resolve_futures, [(item.future, result) for item, result in zip(awaited, awaited_results, strict=True)]
+            )
 
     def _write(self, operations: Sequence[Op]) -> Sequence[Result | Exception]:
         if self.state is BrokerState.DOWN and time.monotonic() < self._retry_at:
             raise BrokerUnavailable("a recent write failed; waiting to retry")
         try:
-            results = self._drive_store(operations)
+            results = self._call_store(operations)
         except Exception as error:
             self._store.close()
             self._retry_at = time.monotonic() + _RETRY_S
@@ -228,15 +230,15 @@ class GroupCommit(Generic[Op, Result]):
         self._change_state(BrokerState.UP, "")
         return results
 
-    def _drive_store(self, operations: Sequence[Op]) -> Sequence[Result | Exception]:
+    def _call_store(self, operations: Sequence[Op]) -> Sequence[Result | Exception]:
         if self.state is BrokerState.DOWN:
             self._store.open()
         if operations:
-            return self._store.carry_out(operations)
+            return self._store.execute_batch(operations)
         self._store.idle()
         return ()
 
-    def _failure(self, error: Exception) -> Exception:
+    def _wrap_error(self, error: Exception) -> Exception:
         if isinstance(error, ConfigError):
             return error
         failure = BrokerUnavailable(f"{self._name}: {error}")
@@ -254,7 +256,7 @@ class GroupCommit(Generic[Op, Result]):
             self._loop.call_soon_threadsafe(function, *args)
 
 
-def _settle(outcomes: Sequence[tuple[asyncio.Future[Any], object]]) -> None:
+def _resolve_futures(outcomes: Sequence[tuple[asyncio.Future[Any], object]]) -> None:
     for future, outcome in outcomes:
         if future.done():  # cancelled or timed out
             continue

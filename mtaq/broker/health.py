@@ -7,62 +7,62 @@ import time
 
 from mtaq.broker.port import Broker
 from mtaq.model.errors import BrokerError, BrokerUnavailable, UnconfirmedPublish
-from mtaq.model.parcel import BrokerState, Parcel, QueueSpec
+from mtaq.model.queue_message import BrokerState, QueueMessage, QueueSpec
+from mtaq.telemetry.event_types import BROKER_LOST, BROKER_RESTORED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import BROKER_LOST, BROKER_RESTORED
 
 #: Initial and maximum delay between connection attempts.
-CONNECT_FIRST_S = 0.5
-CONNECT_LAST_S = 5.0
+MIN_RECONNECT_DELAY_S = 0.5
+MAX_RECONNECT_DELAY_S = 5.0
 
 #: The queue for health probes, which discards its messages.
-TRIAL = QueueSpec(name="mtaq.trial", keeps_nothing=True)
+PROBE_QUEUE = QueueSpec(name="mtaq.trial", discards_messages=True)
 #: Probe after this long without a confirm. The timeout allows for a leader election.
-QUIET_S = 5.0
-TRIAL_S = 5.0
+PROBE_AFTER_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 
 
-class Outage:
+class OutageLog:
     """Logs a broker outage once per distinct reason, and its recovery."""
 
     def __init__(self, events: EventLog) -> None:
         self._events = events
         self._reason = ""
-        self._since_s = 0.0
+        self._started_at = 0.0
 
-    def began(self, broker: Broker, reason: str) -> None:
+    def record_down(self, broker: Broker, reason: str) -> None:
         """Record that the broker is unavailable."""
         if not self._reason:
-            self._since_s = time.monotonic()
+            self._started_at = time.monotonic()
         if reason != self._reason:
             self._events.write(BROKER_LOST, broker=broker.node, reason=reason)
             self._reason = reason
 
-    def ended(self, broker: Broker) -> None:
+    def record_up(self, broker: Broker) -> None:
         """Record that the broker is available, logging the recovery if it was down."""
         if self._reason:
-            duration_ms = round((time.monotonic() - self._since_s) * 1000)
+            duration_ms = round((time.monotonic() - self._started_at) * 1000)
             self._events.write(BROKER_RESTORED, broker=broker.node, duration_ms=duration_ms)
             self._reason = ""
 
 
-async def connected(broker: Broker, events: EventLog, outage: Outage | None = None) -> None:
+async def connect_with_retry(broker: Broker, events: EventLog, outage: OutageLog | None = None) -> None:
     """Start *broker*, retrying indefinitely. A caller that passes *outage* must report the recovery itself."""
-    mine = outage or Outage(events)
-    wait_s = CONNECT_FIRST_S
+    outage_log = outage or OutageLog(events)
+    wait_s = MIN_RECONNECT_DELAY_S
     while True:
         try:
             await broker.start()
             if outage is None:
-                mine.ended(broker)
+                outage_log.record_up(broker)
             return
         except BrokerUnavailable as error:
-            mine.began(broker, str(error))
+            outage_log.record_down(broker, str(error))
             await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, CONNECT_LAST_S)
+            wait_s = min(wait_s * 2, MAX_RECONNECT_DELAY_S)
 
 
-class BrokerWatch:
+class BrokerHealth:
     """Broker health for inbound SMTP: DOWN until the queues are declared, SILENT while nothing is confirmed.
 
     An open connection is not enough, because a quorum queue without a majority accepts publishes but never confirms
@@ -72,7 +72,7 @@ class BrokerWatch:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._opened = False
-        self._doubted_at = 0.0  # only later confirms prove that the broker works
+        self._suspect_since = 0.0  # only later confirms prove that the broker works
 
     @property
     def state(self) -> BrokerState:
@@ -80,36 +80,38 @@ class BrokerWatch:
         if not self._opened:
             return BrokerState.DOWN
         state = self._broker.state
-        return BrokerState.SILENT if state is BrokerState.UP and self._is_silent else state
+        return BrokerState.SILENT if state is BrokerState.UP and self._is_unresponsive else state
 
     @property
-    def _is_silent(self) -> bool:
-        return self._broker.answered_at < self._doubted_at
+    def _is_unresponsive(self) -> bool:
+        return self._broker.last_confirm_at < self._suspect_since
 
     async def open(self) -> None:
         """Wait until the broker answers a probe, then start reporting its state."""
-        self._doubted_at = asyncio.get_running_loop().time()
-        while self._is_silent:
-            await self._try()
-            if self._is_silent:
-                await asyncio.sleep(CONNECT_FIRST_S)
+        self._suspect_since = asyncio.get_running_loop().time()
+        while self._is_unresponsive:
+            await self._probe()
+            if self._is_unresponsive:
+                await asyncio.sleep(MIN_RECONNECT_DELAY_S)
         self._opened = True
 
     async def watch(self) -> None:
         """Monitor the broker until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(CONNECT_FIRST_S)
+            await asyncio.sleep(MIN_RECONNECT_DELAY_S)
             if self._broker.state is not BrokerState.UP:
-                self._doubted_at = loop.time()  # reconnecting alone does not prove recovery
-            elif self._is_silent or loop.time() - self._broker.answered_at >= QUIET_S:
-                await self._try()
+                self._suspect_since = loop.time()  # reconnecting alone does not prove recovery
+            elif self._is_unresponsive or loop.time() - self._broker.last_confirm_at >= PROBE_AFTER_S:
+                await self._probe()
 
-    async def _try(self) -> None:
-        asked_at = asyncio.get_running_loop().time()
+    async def _probe(self) -> None:
+        sent_at = asyncio.get_running_loop().time()
         try:
-            await self._broker.publish(TRIAL.name, Parcel(body=b"{}", type="mtaq.trial"), timeout_s=TRIAL_S)
+            await self._broker.publish(
+                PROBE_QUEUE.name, QueueMessage(body=b"{}", type="mtaq.trial"), timeout_s=PROBE_TIMEOUT_S
+            )
         except UnconfirmedPublish:  # the probe queue may be missing, but the broker did respond
-            self._doubted_at = 0.0
+            self._suspect_since = 0.0
         except BrokerError:
-            self._doubted_at = max(self._doubted_at, asked_at)
+            self._suspect_since = max(self._suspect_since, sent_at)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from mtaq.broker.file_locks import RangeLocks
 from mtaq.broker.group_commit import GroupCommit
-from mtaq.broker.sqlite_file import SqliteFile, make_private_folder
+from mtaq.broker.sqlite_file import SqliteFile, make_private_directory
 
 FORMAT_VERSION = 1
 _TIMEOUT_S = 30.0
@@ -42,18 +42,18 @@ class _Claim(NamedTuple):
 class IdempotencyKeys:
     """One process's access to the idempotency key store. Create it after forking."""
 
-    def __init__(self, folder: Path, *, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, directory: Path, *, clock: Callable[[], float] = time.time) -> None:
         """Create the store; no I/O happens until it is used.
 
         Args:
             directory: The database directory, created if missing.
             clock: Returns Unix time.
         """
-        self._folder = folder
+        self._directory = directory
         self._clock = clock
-        store = _ClaimStore(folder, clock)
-        self._engine: GroupCommit[_Claim, str] = GroupCommit(store, name=f"idempotency keys {folder}")
-        self._starting: asyncio.Task[None] | None = None
+        store = _ClaimStore(directory, clock)
+        self._committer: GroupCommit[_Claim, str] = GroupCommit(store, name=f"idempotency keys {directory}")
+        self._start_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Open the database if it exists, so that errors surface at startup.
@@ -62,8 +62,8 @@ class IdempotencyKeys:
             BrokerUnavailable: It cannot be opened.
             ConfigError: It was written by a newer version.
         """
-        if (self._folder / _FILE).exists():
-            await self._started()
+        if (self._directory / _FILE).exists():
+            await self._ensure_started()
 
     async def claim(self, key: bytes, owner: str, *, ttl_s: int) -> str:
         """Claim *key* (a 32-byte digest) for *owner* unless it is taken; return the actual owner.
@@ -75,28 +75,28 @@ class IdempotencyKeys:
             BrokerUnavailable: The claim's state is unknown.
             ConfigError: The database was written by a newer version.
         """
-        await self._started()
-        return await self._engine.ask(_Claim(key, owner, int(self._clock()) + ttl_s), timeout_s=_TIMEOUT_S)
+        await self._ensure_started()
+        return await self._committer.execute(_Claim(key, owner, int(self._clock()) + ttl_s), timeout_s=_TIMEOUT_S)
 
-    async def _started(self) -> None:
-        if self._starting is None or (self._starting.done() and self._starting.exception() is not None):
-            self._starting = asyncio.ensure_future(self._engine.start())
-        await asyncio.shield(self._starting)
+    async def _ensure_started(self) -> None:
+        if self._start_task is None or (self._start_task.done() and self._start_task.exception() is not None):
+            self._start_task = asyncio.ensure_future(self._committer.start())
+        await asyncio.shield(self._start_task)
 
     async def close(self) -> None:
         """Close the database."""
-        if self._starting is not None:
-            await asyncio.wait([self._starting])
-        await self._engine.close()
+        if self._start_task is not None:
+            await asyncio.wait([self._start_task])
+        await self._committer.close()
 
 
 class _ClaimStore:
     """The ``BatchStore`` for idempotency claims."""
 
-    patience_s = _PRUNE_EVERY_S
+    idle_timeout_s = _PRUNE_EVERY_S
 
-    def __init__(self, folder: Path, clock: Callable[[], float]) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
+        self._directory = directory
         self._clock = clock
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
@@ -104,23 +104,23 @@ class _ClaimStore:
 
     def open(self) -> None:
         if self._locks is None or self._file is None:
-            make_private_folder(self._folder)
-            self._locks = RangeLocks(self._folder / "locks")
-            self._file = SqliteFile(self._folder / _FILE, self._locks, schema=_SCHEMA, format_version=FORMAT_VERSION)
+            make_private_directory(self._directory)
+            self._locks = RangeLocks(self._directory / "locks")
+            self._file = SqliteFile(self._directory / _FILE, self._locks, schema=_SCHEMA, format_version=FORMAT_VERSION)
         self._file.open()
         self.idle()
 
-    def carry_out(self, operations: Sequence[_Claim]) -> Sequence[str]:
+    def execute_batch(self, operations: Sequence[_Claim]) -> Sequence[str]:
         assert self._file is not None, "not open"
         with self._file.transaction() as connection:
             self._prune(connection)
-            return [self._claim(connection, one) for one in operations]
+            return [self._claim(connection, claim) for claim in operations]
 
     def _claim(self, connection: sqlite3.Connection, claim: _Claim) -> str:
         query = "SELECT owner FROM claims WHERE key = ? AND expires_at > ?"
-        found = connection.execute(query, (claim.key, int(self._clock()))).fetchone()
-        if found is not None:
-            return str(found[0])
+        row = connection.execute(query, (claim.key, int(self._clock()))).fetchone()
+        if row is not None:
+            return str(row[0])
         connection.execute("INSERT OR REPLACE INTO claims VALUES (?, ?, ?)", claim)
         return claim.owner
 
@@ -140,7 +140,7 @@ class _ClaimStore:
         if self._file is not None:
             self._file.close()
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         self.close()
         if self._locks is not None:
             self._locks.close()

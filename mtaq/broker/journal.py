@@ -21,12 +21,12 @@ import orjson
 
 from mtaq.broker.file_locks import RangeLocks
 from mtaq.broker.group_commit import GroupCommit, OnState
-from mtaq.broker.sqlite_file import SqliteFile, make_private_folder
+from mtaq.broker.sqlite_file import SqliteFile, make_private_directory
 from mtaq.model.outcome import Outcome
 
 FORMAT_VERSION = 1
-KEEP_S = 7 * 86400
-KEEP_UNSETTLED_S = 60 * 86400
+RETENTION_S = 7 * 86400
+UNSETTLED_RETENTION_S = 60 * 86400
 _TIMEOUT_S = 30.0
 
 #: Keys are random, so a rowid table limits random writes to the index. Files created WITHOUT ROWID are compatible.
@@ -44,7 +44,7 @@ INSERT INTO probe VALUES (zeroblob(65536));
 _INSERT = "INSERT OR REPLACE INTO entries VALUES {}"
 _SETTLE = "UPDATE entries SET settled = 1 WHERE key IN ({})"
 #: Rows per statement. Each row count needs its own entry in Python's cache of 128 prepared statements.
-_MOST_ROWS = 50
+_MAX_ROWS = 50
 _PRUNE = """
     DELETE FROM entries WHERE key IN (
         SELECT key FROM entries WHERE recorded_at < ? AND (settled OR recorded_at < ?)
@@ -52,8 +52,8 @@ _PRUNE = """
 _PRUNE_ROWS = 1000
 _PRUNE_EVERY_S = 10.0
 #: Prune interval while there is a backlog, so that pruning keeps up with writes.
-_PRUNE_MORE_S = 0.1
-_PRUNE_FIRST_S = 3600.0
+_PRUNE_BACKLOG_INTERVAL_S = 0.1
+_FIRST_PRUNE_DELAY_S = 3600.0
 
 
 class JournalEntry(NamedTuple):
@@ -89,7 +89,7 @@ class Journal(GroupCommit[_Operation, JournalEntry | None]):
     """One process's access to the journal. Open it after forking."""
 
     def __init__(
-        self, folder: Path, *, on_state: OnState | None = None, clock: Callable[[], float] = time.time
+        self, directory: Path, *, on_state: OnState | None = None, clock: Callable[[], float] = time.time
     ) -> None:
         """Create the journal; no I/O happens until ``start``.
 
@@ -98,7 +98,7 @@ class Journal(GroupCommit[_Operation, JournalEntry | None]):
             on_state: Called when writes fail and when they recover.
             clock: Returns Unix time, for retention.
         """
-        super().__init__(_JournalStore(folder, clock), name=f"delivery journal {folder}", on_state=on_state)
+        super().__init__(_JournalStore(directory, clock), name=f"delivery journal {directory}", on_state=on_state)
 
     def record(self, key: bytes, outcome: Mapping[str, object], *, settled: bool = False) -> Awaitable[object]:
         """Durably record an outcome, replacing any earlier entry.
@@ -111,7 +111,7 @@ class Journal(GroupCommit[_Operation, JournalEntry | None]):
         Raises:
             BrokerUnavailable: The write failed.
         """
-        return self.ask(_Record(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
+        return self.execute(_Record(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
 
     def settle(self, key: bytes) -> None:
         """Mark an entry's publishes as confirmed, without waiting for the write."""
@@ -123,57 +123,61 @@ class Journal(GroupCommit[_Operation, JournalEntry | None]):
         Raises:
             BrokerUnavailable: The read failed, so it is unknown whether an entry exists.
         """
-        return self.ask(_LookUp(key), timeout_s=_TIMEOUT_S)
+        return self.execute(_LookUp(key), timeout_s=_TIMEOUT_S)
 
 
 class _JournalStore:
     """The ``BatchStore`` for the journal."""
 
-    patience_s = _PRUNE_EVERY_S
+    idle_timeout_s = _PRUNE_EVERY_S
 
-    def __init__(self, folder: Path, clock: Callable[[], float]) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
+        self._directory = directory
         self._clock = clock
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
-        self._prune_at = time.monotonic() + _PRUNE_FIRST_S
+        self._prune_at = time.monotonic() + _FIRST_PRUNE_DELAY_S
 
     def open(self) -> None:
         if self._locks is None or self._file is None:
-            make_private_folder(self._folder)
-            self._locks = RangeLocks(self._folder / "locks")
+            make_private_directory(self._directory)
+            self._locks = RangeLocks(self._directory / "locks")
             self._file = SqliteFile(
-                self._folder / "journal.db", self._locks, schema=_SCHEMA, format_version=FORMAT_VERSION
+                self._directory / "journal.db", self._locks, schema=_SCHEMA, format_version=FORMAT_VERSION
             )
         self._file.open()
         with self._file.transaction() as connection:
             connection.execute("UPDATE probe SET content = randomblob(65536)")
 
-    def carry_out(self, operations: Sequence[_Operation]) -> Sequence[JournalEntry | None]:
+    def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[JournalEntry | None]:
         assert self._file is not None, "not open"
-        if all(isinstance(one, _LookUp) for one in operations):
-            return self._do(self._file.connection, operations)
+        if all(isinstance(operation, _LookUp) for operation in operations):
+            return self._apply(self._file.connection, operations)
         with self._file.transaction() as connection:
             self._prune(connection)
-            return self._do(connection, operations)
+            return self._apply(connection, operations)
 
-    def _do(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[JournalEntry | None]:
+    def _apply(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[JournalEntry | None]:
         """Apply *operations* in order, combining consecutive ones of the same type.
 
         Fewer statements matter because the thread must reacquire the GIL after each one.
         """
         results: list[JournalEntry | None] = []
-        for kind, neighbours in groupby(operations, type):
-            while some := list(islice(neighbours, _MOST_ROWS)):
-                if kind is _LookUp:
-                    results += [_entry(connection, one.key) for one in some]
+        for operation_type, group in groupby(operations, type):
+            while chunk := list(islice(group, _MAX_ROWS)):
+                if operation_type is _LookUp:
+                    results += [_read_entry(connection, operation.key) for operation in chunk]
                     continue
-                if kind is _Record:
-                    now, rows = int(self._clock()), ",".join(["(?, ?, ?, ?)"] * len(some))
-                    connection.execute(_INSERT.format(rows), [value for one in some for value in (*one, now)])
+                if operation_type is _Record:
+                    now, placeholders = int(self._clock()), ",".join(["(?, ?, ?, ?)"] * len(chunk))
+                    connection.execute(
+                        _INSERT.format(placeholders), [value for operation in chunk for value in (*operation, now)]
+                    )
                 else:
-                    connection.execute(_SETTLE.format(",".join("?" * len(some))), [one.key for one in some])
-                results += [None] * len(some)
+                    connection.execute(
+                        _SETTLE.format(",".join("?" * len(chunk))), [operation.key for operation in chunk]
+                    )
+                results += [None] * len(chunk)
         return results
 
     def idle(self) -> None:
@@ -184,21 +188,23 @@ class _JournalStore:
     def _prune(self, connection: sqlite3.Connection) -> None:
         """Delete up to 1,000 old entries, keeping the transaction short."""
         if (now := time.monotonic()) >= self._prune_at:
-            today = int(self._clock())
-            pruned = connection.execute(_PRUNE, (today - KEEP_S, today - KEEP_UNSETTLED_S, _PRUNE_ROWS)).rowcount
+            wall_time = int(self._clock())
+            pruned = connection.execute(
+                _PRUNE, (wall_time - RETENTION_S, wall_time - UNSETTLED_RETENTION_S, _PRUNE_ROWS)
+            ).rowcount
             connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self._prune_at = now + (_PRUNE_MORE_S if pruned == _PRUNE_ROWS else _PRUNE_EVERY_S)
+            self._prune_at = now + (_PRUNE_BACKLOG_INTERVAL_S if pruned == _PRUNE_ROWS else _PRUNE_EVERY_S)
 
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         self.close()
         if self._locks is not None:
             self._locks.close()
 
 
-def _entry(connection: sqlite3.Connection, key: bytes) -> JournalEntry | None:
-    found = connection.execute("SELECT data, settled FROM entries WHERE key = ?", (key,)).fetchone()
-    return None if found is None else JournalEntry(orjson.loads(found[0]), bool(found[1]))
+def _read_entry(connection: sqlite3.Connection, key: bytes) -> JournalEntry | None:
+    row = connection.execute("SELECT data, settled FROM entries WHERE key = ?", (key,)).fetchone()
+    return None if row is None else JournalEntry(orjson.loads(row[0]), bool(row[1]))

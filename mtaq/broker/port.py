@@ -11,7 +11,15 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, Protocol
 
-from mtaq.model.parcel import BrokerState, Consumed, Depth, Parcel, QueueSpec, Scanned, Waiting
+from mtaq.model.queue_message import (
+    BrokerState,
+    QueueDelivery,
+    QueueDepth,
+    QueueMessage,
+    QueueSpec,
+    ScanCounts,
+    ScannedMessage,
+)
 
 NO_HEADERS: Mapping[str, bool] = MappingProxyType({})
 
@@ -27,7 +35,7 @@ REMOVE: Final = Removal.REMOVE
 
 #: Returns the message to publish in place of a scanned one, or ``None`` to leave it. It runs in the event loop, so it
 #: must not block, and it must not raise on malformed messages.
-Choose = Callable[[Waiting], Parcel | Removal | None]
+ScanSelector = Callable[[ScannedMessage], QueueMessage | Removal | None]
 
 
 class Consumer(Protocol):
@@ -49,11 +57,11 @@ class Broker(Protocol):
         """The address without credentials. For a cluster: the failed node, or else the nodes in use."""
 
     @property
-    def trouble(self) -> str:
+    def failure_reason(self) -> str:
         """A description of the failure while ``state`` is not ``UP``."""
 
     @property
-    def answered_at(self) -> float:
+    def last_confirm_at(self) -> float:
         """Event loop time of the last publisher confirm or nack; ``-inf`` if none.
 
         It is ``inf`` for adapters whose ``state`` alone reflects their health.
@@ -77,7 +85,7 @@ class Broker(Protocol):
             BrokerUnavailable: No broker responded in time.
         """
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Publish a message, returning once it is confirmed by a majority or synced to disk.
 
         Args:
@@ -93,7 +101,7 @@ class Broker(Protocol):
             TooLarge: The message exceeds the broker's size limit.
         """
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> Consumer:
+    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> Consumer:
         """Call *on_message* for each message, with at most *prefetch* unacknowledged.
 
         The callback runs in the event loop and must not block; it can acknowledge at any time. Consumption resumes
@@ -103,13 +111,13 @@ class Broker(Protocol):
     async def scan(
         self,
         queue: str,
-        choose: Choose,
+        select: ScanSelector,
         *,
-        to: str | None = None,
+        destination: str | None = None,
         delayed: bool = False,
-        most: int | None = None,
-        again: Mapping[str, bool] = NO_HEADERS,
-    ) -> Scanned:
+        limit: int | None = None,
+        republish_headers: Mapping[str, bool] = NO_HEADERS,
+    ) -> ScanCounts:
         """Pass each waiting message to *select*, and replace it with the returned message, due immediately.
 
         The replacement is confirmed before the original is removed, so a crash can duplicate a message but never lose
@@ -130,7 +138,7 @@ class Broker(Protocol):
             UnconfirmedPublish: A queue does not exist.
         """
 
-    async def depths(self, queues: Sequence[str]) -> Mapping[str, Depth | None]:
+    async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, or ``None`` for missing queues.
 
         Raises:
@@ -152,7 +160,7 @@ class Broker(Protocol):
             BrokerUnavailable: The send failed or timed out.
         """
 
-    def subscribe(self, exchange: str, on_notice: Callable[[bytes], None]) -> Consumer:
+    def subscribe(self, exchange: str, on_broadcast: Callable[[bytes], None]) -> Consumer:
         """Call *on_broadcast* in the event loop with each broadcast's body; it must not block.
 
         Each time the subscription starts or reconnects, it gets an empty body to signal that broadcasts may have been

@@ -7,19 +7,19 @@ import contextlib
 
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
-from mtaq.broker.health import CONNECT_FIRST_S, CONNECT_LAST_S, TRIAL, Outage, connected
+from mtaq.broker.health import MAX_RECONNECT_DELAY_S, MIN_RECONNECT_DELAY_S, PROBE_QUEUE, OutageLog, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerUnavailable, TopologyMismatch
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
+from mtaq.telemetry.event_types import QUEUE_FEW_MEMBERS
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import QUEUE_FEW_MEMBERS
 
 #: The smallest quorum that survives the loss of one member.
-ENOUGH_MEMBERS = 3
+MIN_QUORUM_MEMBERS = 3
 
 #: Wait after declaring: a node killed within a second of creating a quorum queue restarts with it empty.
-SETTLE_S = 3.0
+POST_DECLARE_DELAY_S = 3.0
 
 
 def is_embedded(settings: Settings) -> bool:
@@ -27,7 +27,7 @@ def is_embedded(settings: Settings) -> bool:
     return isinstance(parse_addresses(",".join(settings.queues.rabbitmq_address)), EmbeddedAddress)
 
 
-def broker_for(settings: Settings, name: str, *, settle_within_s: float = 0.0) -> Broker:
+def create_broker(settings: Settings, name: str, *, settle_within_s: float = 0.0) -> Broker:
     """Create an unconnected broker; *name* appears in RabbitMQ's management UI."""
     queues = settings.queues
     return open_broker(
@@ -56,7 +56,7 @@ def broker_max_bytes(settings: Settings) -> int | None:
     return None if is_embedded(settings) else settings.queues.rabbitmq_maxsize
 
 
-def topology(settings: Settings) -> list[QueueSpec]:
+def required_queues(settings: Settings) -> list[QueueSpec]:
     """Return the distinct queues that the settings require."""
     queues = settings.queues
     dead = queues.rabbitmq_dead
@@ -92,36 +92,36 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
     Raises:
         TopologyMismatch: A queue exists with different arguments.
     """
-    outage, wait_s = Outage(events), CONNECT_FIRST_S
+    outage, wait_s = OutageLog(events), MIN_RECONNECT_DELAY_S
     while True:
-        broker = broker_for(settings, "topology")
+        broker = create_broker(settings, "topology")
         try:
-            await connected(broker, events, outage)
-            created = await broker.declare(topology(settings))
-            await tell_few_members(settings, broker, events)
-            outage.ended(broker)
+            await connect_with_retry(broker, events, outage)
+            created = await broker.declare(required_queues(settings))
+            await warn_if_under_replicated(settings, broker, events)
+            outage.record_up(broker)
             if settings.queues.rabbitmq_declare and not is_embedded(settings):
                 with contextlib.suppress(TopologyMismatch):  # the probe queue is optional
-                    await broker.declare([TRIAL])
+                    await broker.declare([PROBE_QUEUE])
             break
         except BrokerUnavailable as error:
-            outage.began(broker, str(error))
+            outage.record_down(broker, str(error))
             await asyncio.sleep(wait_s)
-            wait_s = min(wait_s * 2, CONNECT_LAST_S)
+            wait_s = min(wait_s * 2, MAX_RECONNECT_DELAY_S)
         finally:
             await broker.close()
     if created and not is_embedded(settings):
-        await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(POST_DECLARE_DELAY_S)
 
 
-async def tell_few_members(settings: Settings, broker: Broker, events: EventLog) -> None:
+async def warn_if_under_replicated(settings: Settings, broker: Broker, events: EventLog) -> None:
     """Log queues that cannot survive a node failure, if several nodes are configured."""
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
     if isinstance(address, EmbeddedAddress) or len(address.nodes) == 1:
         return
     queues: dict[frozenset[str], list[str]] = {}
-    for queue, members in (await broker.members([spec.name for spec in topology(settings)])).items():
-        if len(members) < ENOUGH_MEMBERS:
+    for queue, members in (await broker.members([spec.name for spec in required_queues(settings)])).items():
+        if len(members) < MIN_QUORUM_MEMBERS:
             queues.setdefault(members, []).append(queue)
     for members, names in queues.items():
         events.write(QUEUE_FEW_MEMBERS, queue=", ".join(names), reason=f"only on {', '.join(sorted(members))}")

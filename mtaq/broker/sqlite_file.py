@@ -19,12 +19,12 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from mtaq.broker.disk_space import look_at_disk
+from mtaq.broker.disk_space import measure_disk_space
 from mtaq.broker.file_locks import RangeLocks, open_private
 from mtaq.broker.sqlite_guard import SqliteGuard
 from mtaq.model.errors import ConfigError
 
-_WRITE, _TURN = 0, 1  # lock file offsets; callers may use those from FIRST_FREE_BYTE up
+_WRITE_LOCK, _TURNSTILE_LOCK = 0, 1  # lock file offsets; callers may use those from FIRST_FREE_BYTE up
 FIRST_FREE_BYTE = 2**32
 
 #: SQLite's own lock timeout, which only matters with an external sqlite3 shell or during recovery.
@@ -38,31 +38,31 @@ _PRAGMAS = (
 )
 
 #: Files open in this process, and files that its parent had open at the fork.
-_OPEN: Counter[Path] = Counter()
-_INHERITED: set[Path] = set()
+_OPEN_FILES: Counter[Path] = Counter()
+_INHERITED_FILES: set[Path] = set()
 #: WAL size limits, further capped to a fraction of the disk reserve.
-_LOG_PAGES, _LOG_BYTES, _PAGE_BYTES = 4000, 64 << 20, 4096
+_MAX_WAL_PAGES, _MAX_WAL_BYTES, _PAGE_BYTES = 4000, 64 << 20, 4096
 
 
-def _forked() -> None:
-    _INHERITED.update(+_OPEN)  # unary plus drops closed files
-    _OPEN.clear()
+def _after_fork() -> None:
+    _INHERITED_FILES.update(+_OPEN_FILES)  # unary plus drops closed files
+    _OPEN_FILES.clear()
 
 
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class SqliteFile:
     """One process's connection to a database. Only the thread that opened it may use it."""
 
     def __init__(
-        self, path: Path, locks: RangeLocks, *, schema: str, format_version: int, wait_s: float = 10.0
+        self, path: Path, locks: RangeLocks, *, schema: str, format_version: int, lock_timeout_s: float = 10.0
     ) -> None:
         self._path = path
         self._locks = locks
         self._schema = schema
         self._format_version = format_version
-        self._wait_s = wait_s
+        self._lock_timeout_s = lock_timeout_s
         self._connection: sqlite3.Connection | None = None
         self._guard: SqliteGuard | None = None
 
@@ -80,18 +80,18 @@ class SqliteFile:
             sqlite3.Error, OSError: It cannot be opened.
         """
         path = self._path.resolve()
-        if path in _INHERITED:  # SQLite would reuse the parent's lock state and lose messages
+        if path in _INHERITED_FILES:  # SQLite would reuse the parent's lock state and lose messages
             raise ConfigError(
                 "this process was forked while its parent had the queue open; connect only after the fork, or use "
                 "the 'spawn' start method",
                 source=str(self._path),
             )
-        with self._turn():
+        with self._write_lock():
             if not self._path.exists():  # closing an existing file would drop this process's SQLite locks
                 os.close(open_private(self._path))
             connection = sqlite3.connect(self._path, timeout=_BUSY_TIMEOUT_MS / 1000, isolation_level=None)
             try:
-                for pragma in (*_PRAGMAS, *_log_limits(self._path.parent)):
+                for pragma in (*_PRAGMAS, *_wal_limit_pragmas(self._path.parent)):
                     connection.execute(f"PRAGMA {pragma}").fetchall()
                 self._check_format(connection)
                 self._guard = SqliteGuard(self._path)
@@ -99,17 +99,17 @@ class SqliteFile:
                 connection.close()
                 raise
         self._connection = connection
-        _OPEN[path] += 1
+        _OPEN_FILES[path] += 1
 
     def _check_format(self, connection: sqlite3.Connection) -> None:
-        found = connection.execute("PRAGMA user_version").fetchone()[0]
-        if found > self._format_version:
+        version = connection.execute("PRAGMA user_version").fetchone()[0]
+        if version > self._format_version:
             raise ConfigError(
-                f"has format {found}, written by a newer mtaq; this version supports formats up to "
+                f"has format {version}, written by a newer mtaq; this version supports formats up to "
                 f"{self._format_version}: upgrade mtaq, or use another directory",
                 source=str(self._path),
             )
-        if found == 0:
+        if version == 0:
             connection.executescript(f"BEGIN; {self._schema}; PRAGMA user_version = {self._format_version}; COMMIT")
 
     @contextlib.contextmanager
@@ -119,7 +119,7 @@ class SqliteFile:
         If the commit itself fails, its changes may still appear when the file is reopened.
         """
         connection = self.connection
-        with self._turn():
+        with self._write_lock():
             connection.execute("BEGIN IMMEDIATE")
             try:
                 yield connection
@@ -131,27 +131,27 @@ class SqliteFile:
 
     def checkpoint(self) -> None:
         """Checkpoint the WAL, which also truncates vacuumed pages from the database."""
-        with self._turn():
+        with self._write_lock():
             self.connection.execute("PRAGMA wal_checkpoint").fetchall()
 
     @contextlib.contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _write_lock(self) -> Iterator[None]:
         """Hold the write lock. The next writer waits holding the turnstile, so it cannot be overtaken."""
-        deadline = time.monotonic() + self._wait_s
-        self._wait_for(_TURN, deadline)
+        deadline = time.monotonic() + self._lock_timeout_s
+        self._acquire(_TURNSTILE_LOCK, deadline)
         try:
-            self._wait_for(_WRITE, deadline)
+            self._acquire(_WRITE_LOCK, deadline)
         finally:
-            self._locks.unlock(_TURN)
+            self._locks.unlock(_TURNSTILE_LOCK)
         try:
             yield
         finally:
-            self._locks.unlock(_WRITE)
+            self._locks.unlock(_WRITE_LOCK)
 
-    def _wait_for(self, byte: int, deadline: float) -> None:
-        while not self._locks.try_lock(byte):
+    def _acquire(self, offset: int, deadline: float) -> None:
+        while not self._locks.try_lock(offset):
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{self._path} has been locked by another process for {self._wait_s:.0f} s")
+                raise TimeoutError(f"{self._path} has been locked by another process for {self._lock_timeout_s:.0f} s")
             time.sleep(0.0005)
 
     def close(self) -> None:
@@ -159,13 +159,13 @@ class SqliteFile:
         if self._connection is None:
             return
         connection, self._connection = self._connection, None
-        _OPEN[self._path.resolve()] -= 1
-        with contextlib.suppress(TimeoutError), self._turn():  # closing the last connection checkpoints
-            self._let_go(connection)
+        _OPEN_FILES[self._path.resolve()] -= 1
+        with contextlib.suppress(TimeoutError), self._write_lock():  # closing the last connection checkpoints
+            self._close_connection(connection)
             return
-        self._let_go(connection)
+        self._close_connection(connection)
 
-    def _let_go(self, connection: sqlite3.Connection) -> None:
+    def _close_connection(self, connection: sqlite3.Connection) -> None:
         guard, self._guard = self._guard, None
         if guard is not None:
             guard.release()
@@ -176,21 +176,21 @@ class SqliteFile:
                 guard.close()
 
 
-def _log_limits(folder: Path) -> tuple[str, str]:
-    reserve_bytes = look_at_disk(folder).reserve_bytes
-    pages = min(_LOG_PAGES, max(1, reserve_bytes // 16 // _PAGE_BYTES))
-    return f"wal_autocheckpoint = {pages}", f"journal_size_limit = {min(_LOG_BYTES, reserve_bytes // 4)}"
+def _wal_limit_pragmas(directory: Path) -> tuple[str, str]:
+    reserve_bytes = measure_disk_space(directory).reserve_bytes
+    pages = min(_MAX_WAL_PAGES, max(1, reserve_bytes // 16 // _PAGE_BYTES))
+    return f"wal_autocheckpoint = {pages}", f"journal_size_limit = {min(_MAX_WAL_BYTES, reserve_bytes // 4)}"
 
 
-def make_private_folder(path: Path) -> None:
+def make_private_directory(path: Path) -> None:
     """Create *path* with mode 0700, and any missing parents."""
     try:
         path.mkdir(parents=True, mode=0o700)
     except FileExistsError:
         return
     path.chmod(0o700)
-    above = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    parent_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(above)  # make the new directory entry durable
+        os.fsync(parent_fd)  # make the new directory entry durable
     finally:
-        os.close(above)
+        os.close(parent_fd)

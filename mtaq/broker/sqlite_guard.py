@@ -16,9 +16,9 @@ from mtaq.broker.file_locks import try_lock_shared, unlock_all
 
 #: Lock offsets from SQLite's file format: the database's shared range and the ``-shm`` "dead man's switch".
 _SHARED_FIRST, _SHARED_SIZE = 2**30 + 2, 510
-_IN_USE = 128
+_IN_USE_OFFSET = 128
 #: Only an external sqlite3 shell that is closing the file can conflict, and only for milliseconds.
-_WAIT_S = 5.0
+_LOCK_TIMEOUT_S = 5.0
 
 
 class SqliteGuard:
@@ -27,12 +27,12 @@ class SqliteGuard:
     def __init__(self, path: Path) -> None:
         self._fds: list[int] = []
         try:
-            for name, first, size in (
+            for name, offset, size in (
                 (path, _SHARED_FIRST, _SHARED_SIZE),
-                (path.with_name(f"{path.name}-shm"), _IN_USE, 1),
+                (path.with_name(f"{path.name}-shm"), _IN_USE_OFFSET, 1),
             ):
                 self._fds.append(os.open(name, os.O_RDWR | os.O_CLOEXEC))
-                _lock(self._fds[-1], first, size)
+                _lock(self._fds[-1], offset, size)
         except BaseException:
             self.close()
             raise
@@ -49,9 +49,9 @@ class SqliteGuard:
         self._fds.clear()
 
 
-def _lock(fd: int, first: int, size: int) -> None:
-    deadline = time.monotonic() + _WAIT_S
-    while not try_lock_shared(fd, first, size):
+def _lock(fd: int, offset: int, size: int) -> None:
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    while not try_lock_shared(fd, offset, size):
         if time.monotonic() > deadline:
-            raise TimeoutError(f"another program has locked the file for {_WAIT_S:.0f} s")
+            raise TimeoutError(f"another program has locked the file for {_LOCK_TIMEOUT_S:.0f} s")
         time.sleep(0.001)

@@ -12,69 +12,90 @@ from typing import NamedTuple
 from mtaq.cli.main import build_full_parser
 from mtaq.config.table import OPTIONS
 
-WITH_KEYS = ("run", "receive", "deliver", "config check", "config show")
+COMMANDS_WITH_CONFIG_KEYS = ("run", "receive", "deliver", "config check", "config show")
 """The commands for which configuration keys are completed too. Others accept them but rarely need them."""
 
 
-class Word(NamedTuple):
+class CompletionCandidate(NamedTuple):
     """A completion candidate with an optional description."""
 
     text: str
-    about: str = ""
+    description: str = ""
 
 
-def words_after() -> dict[str, list[Word]]:
+def candidates_by_prefix() -> dict[str, list[CompletionCandidate]]:
     """Return the candidates for each command prefix, such as ``""``, ``pool`` and ``pool add``."""
-    return dict(_words("", build_full_parser()))
+    return dict(_collect_candidates("", build_full_parser()))
 
 
-def _words(typed: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, list[Word]]]:
+def _collect_candidates(
+    prefix: str, parser: argparse.ArgumentParser
+) -> Iterator[tuple[str, list[CompletionCandidate]]]:
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            abouts = {choice.dest: choice.help or "" for choice in action._choices_actions}
-            yield typed, [Word(verb, abouts.get(verb, "")) for verb in action.choices]
-            for verb, below in action.choices.items():
-                yield from _words(f"{typed} {verb}".strip(), below)
+            descriptions = {choice.dest: choice.help or "" for choice in action._choices_actions}
+            yield prefix, [CompletionCandidate(command, descriptions.get(command, "")) for command in action.choices]
+            for command, subparser in action.choices.items():
+                yield from _collect_candidates(f"{prefix} {command}".strip(), subparser)
             return
-    options = [Word(name) for action in parser._actions for name in action.option_strings if name.startswith("--")]
-    keys = [Word(f"--{key}=") for key, row in OPTIONS.items() if not row.obsolete] if typed in WITH_KEYS else []
-    shells = [
-        Word(str(choice)) for action in parser._actions for choice in action.choices or () if typed == "completion"
+    options = [
+        CompletionCandidate(name)
+        for action in parser._actions
+        for name in action.option_strings
+        if name.startswith("--")
     ]
-    yield typed, shells or options + keys
+    keys = (
+        [CompletionCandidate(f"--{key}=") for key, row in OPTIONS.items() if not row.obsolete]
+        if prefix in COMMANDS_WITH_CONFIG_KEYS
+        else []
+    )
+    shells = [
+        CompletionCandidate(str(choice))
+        for action in parser._actions
+        for choice in action.choices or ()
+        if prefix == "completion"
+    ]
+    yield prefix, shells or options + keys
 
 
 def render_bash() -> str:
     """Return the script for bash."""
-    return _BASH.replace("CASES\n", _cases(lambda word: word.text, "found='{}'"))
+    return _BASH.replace("CASES\n", _render_cases(lambda candidate: candidate.text, "found='{}'"))
 
 
 def render_zsh() -> str:
     """Return the script for zsh."""
 
-    def entry(word: Word) -> str:
-        return _quoted(f"{word.text}:{word.about.replace(':', chr(92) + ':')}" if word.about else word.text)
+    def format_candidate(candidate: CompletionCandidate) -> str:
+        return _shell_quote(
+            f"{candidate.text}:{candidate.description.replace(':', chr(92) + ':')}"
+            if candidate.description
+            else candidate.text
+        )
 
-    return _ZSH.replace("CASES\n", _cases(entry, "found=({})"))
+    return _ZSH.replace("CASES\n", _render_cases(format_candidate, "found=({})"))
 
 
 def render_fish() -> str:
     """Return the script for fish."""
     lines = []
-    for typed, words in words_after().items():
-        listed = " ".join(_quoted(f"{word.text}\t{word.about}" if word.about else word.text) for word in words)
-        lines.append(f"        case '{typed}'\n            printf '%s\\n' {listed}\n")
+    for prefix, candidates in candidates_by_prefix().items():
+        joined = " ".join(
+            _shell_quote(f"{candidate.text}\t{candidate.description}" if candidate.description else candidate.text)
+            for candidate in candidates
+        )
+        lines.append(f"        case '{prefix}'\n            printf '%s\\n' {joined}\n")
     return _FISH.replace("CASES\n", "".join(lines))
 
 
-def _cases(entry: Callable[[Word], str], assign: str) -> str:
+def _render_cases(format_candidate: Callable[[CompletionCandidate], str], assignment_template: str) -> str:
     return "".join(
-        f"        '{typed}') {assign.format(' '.join(map(entry, words)))} ;;\n"
-        for typed, words in words_after().items()
+        f"        '{prefix}') {assignment_template.format(' '.join(map(format_candidate, candidates)))} ;;\n"
+        for prefix, candidates in candidates_by_prefix().items()
     )
 
 
-def _quoted(text: str) -> str:
+def _shell_quote(text: str) -> str:
     return "'" + text.replace("'", "’") + "'"
 
 

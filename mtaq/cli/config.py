@@ -6,38 +6,44 @@ import argparse
 import sys
 from collections.abc import Callable
 
-from mtaq.cli import exits
+from mtaq.cli.checks.users_files import check_users_files
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
-from mtaq.cli.users_files import check_users_files
 from mtaq.config import Settings
 from mtaq.config.render import render_effective, render_example, render_reference
 from mtaq.diagnostics.directories import find_directory_problems
+from mtaq.runtime import exits
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register ``config`` and its subcommands."""
     parser = subparsers.add_parser("config", help="check, show and document the configuration")
-    verbs = parser.add_subparsers(metavar="COMMAND", required=True)
-    _add_reading(
-        verbs, "check", _check, "validate the configuration and report all errors; exit status 78 if there are any"
+    commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    _add_settings_command(
+        commands, "check", _check, "validate the configuration and report all errors; exit status 78 if there are any"
     )
-    _add_reading(verbs, "show", _show, "print the effective values and where each came from; passwords are masked")
-    _add_printing(verbs, "example", _example, "print a configuration file with every key")
-    _add_printing(verbs, "docs", _docs, "print the reference of all keys")
+    _add_settings_command(
+        commands, "show", _show, "print the effective values and where each came from; passwords are masked"
+    )
+    _add_static_command(commands, "example", _example, "print a configuration file with every key")
+    _add_static_command(commands, "docs", _docs, "print the reference of all keys")
 
 
-Verb = Callable[[argparse.Namespace], int]
+CommandHandler = Callable[[argparse.Namespace], int]
 
 
-def _add_reading(verbs: Subparsers[argparse.ArgumentParser], name: str, func: Verb, words: str) -> None:
-    parser = verbs.add_parser(name, help=words, description=words)
+def _add_settings_command(
+    commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str
+) -> None:
+    parser = commands.add_parser(name, help=summary, description=summary)
     add_settings_arguments(parser)
     parser.set_defaults(func=func, reports_keys=True)  # report unknown command-line keys with the other errors
 
 
-def _add_printing(verbs: Subparsers[argparse.ArgumentParser], name: str, func: Verb, words: str) -> None:
-    verbs.add_parser(name, help=words, description=words).set_defaults(func=func)
+def _add_static_command(
+    commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str
+) -> None:
+    commands.add_parser(name, help=summary, description=summary).set_defaults(func=func)
 
 
 def _check(args: argparse.Namespace) -> int:
@@ -47,26 +53,26 @@ def _check(args: argparse.Namespace) -> int:
         print(*problems, sep="\n", file=sys.stderr)
     if not check_users_files(settings) or problems:
         return exits.CONFIG
-    unsigned = _unsigned_reports(settings)
-    if unsigned is not None:
-        print(f"warning: rabbitmq-tls-reports: reports are not sent, since {unsigned}", file=sys.stderr)
+    signing_warning = _check_tls_report_signing(settings)
+    if signing_warning is not None:
+        print(f"warning: rabbitmq-tls-reports: reports are not sent, since {signing_warning}", file=sys.stderr)
     print("the configuration is valid")
     return exits.OK
 
 
-def _unsigned_reports(settings: Settings) -> str | None:
+def _check_tls_report_signing(settings: Settings) -> str | None:
     """Return a warning if TLS reports would lack their required DKIM signature (RFC 8460 §3), else ``None``."""
     queues, deliver = settings.queues, settings.deliver
     domain = (deliver.tls_report_from or "").rpartition("@")[2] or settings.reception.smtp_hostname
     if queues.rabbitmq_tls_reports != queues.rabbitmq_outbox or domain is None:
         return None
-    from mtaq.cli.state import read_if_there  # the other subcommands need no database
+    from mtaq.cli.helpers import read_database_if_available  # the other subcommands need no database
     from mtaq.model.times import utc_now
-    from mtaq.state.patterns import covering
+    from mtaq.state.patterns import covering_domains
 
-    keys = read_if_there(settings, lambda database: database.entries("dkim_keys")) or []
-    signed = {name for key in keys if not key.is_over(utc_now()) for name in key.signs}
-    if signed.isdisjoint(covering(domain.lower())):
+    keys = read_database_if_available(settings, lambda database: database.list_rules("dkim_keys")) or []
+    signed_domains = {name for key in keys if not key.is_expired(utc_now()) for name in key.signs}
+    if signed_domains.isdisjoint(covering_domains(domain.lower())):
         return f"no DKIM key signs for {domain}; create one with `mtaq dkim generate {domain} SELECTOR`"
     return None
 

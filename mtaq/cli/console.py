@@ -10,28 +10,28 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from mtaq.cli import exits
-from mtaq.cli.logs import open_log
-from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.run import CONSOLE_MISSING, become_user, make_folders
+from mtaq.cli.run import CONSOLE_MISSING, become_user, create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
-from mtaq.net.control import Control
+from mtaq.net.control import ControlChannel
+from mtaq.runtime import exits
+from mtaq.runtime.logs import open_log
+from mtaq.runtime.loop import run_in_loop
 from mtaq.telemetry.events import EventLog
 
 if TYPE_CHECKING:
     from mtaq.net.listeners import Listener
 
 #: Used when `www-port` is not set.
-PORT = 8485
+DEFAULT_PORT = 8485
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``console`` command."""
-    words = "run only the web console"
-    parser = subparsers.add_parser("console", help=words, description=words)
+    summary = "run only the web console"
+    parser = subparsers.add_parser("console", help=summary, description=summary)
     add_settings_arguments(parser)
     parser.set_defaults(func=_console)
 
@@ -51,14 +51,14 @@ def _console(args: argparse.Namespace) -> int:
             else bind([console.listen_ip], [console.www_secure_port], implicit_tls=True)
         )
         if not listeners or console.www_port is not None:
-            listeners += bind([console.listen_ip], [console.www_port or PORT])
-        make_folders(settings)
+            listeners += bind([console.listen_ip], [console.www_port or DEFAULT_PORT])
+        create_directories(settings)
         become_user(settings.process.user)
         print(f"{'https' if listeners[0].implicit_tls else 'http'}://{listeners[0]}/", flush=True)
         run_in_loop(_serve(settings, listeners))
     except OSError as error:
-        print(f"mtaq console: {exits.explain(error)}", file=sys.stderr)
-        return exits.of_os_error(error)
+        print(f"mtaq console: {exits.format_os_error(error)}", file=sys.stderr)
+        return exits.status_for_os_error(error)
     return exits.OK
 
 
@@ -71,8 +71,8 @@ async def _serve(settings: Settings, listeners: list[Listener]) -> None:
     await WebConsole(settings, open_log(settings, clock=utc_now)).run(listeners, stop)
 
 
-async def obey(
-    control: Control, settings: Settings, first: dict[str, Any], events: EventLog, stop: asyncio.Event
+async def run_console_worker(
+    control: ControlChannel, settings: Settings, startup: dict[str, Any], events: EventLog, stop: asyncio.Event
 ) -> None:
     """Run the console as a worker until the supervisor stops it or exits."""
     from mtaq.console.main import WebConsole
@@ -83,10 +83,10 @@ async def obey(
             pass
         stop.set()
 
-    listening = asyncio.create_task(listen())
-    listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in first["listeners"]]
+    listen_task = asyncio.create_task(listen())
+    listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in startup["listeners"]]
     await WebConsole(settings, events).run(listeners, stop)
-    listening.cancel()
+    listen_task.cancel()
     with suppress(asyncio.CancelledError):
-        await listening
+        await listen_task
     control.close()

@@ -8,13 +8,13 @@ import sys
 import textwrap
 from importlib.resources import files
 
-from mtaq.cli import exits
+from mtaq.cli.commands import COMMAND_GROUPS, COMMANDS
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.verbs import GROUPS, VERBS
+from mtaq.runtime import exits
 
 SHELLS = ("bash", "zsh", "fish")
 
-_HEAD = """\
+_HEADER = """\
 usage: mtaq [--config PATH] COMMAND ...
        mtaq help COMMAND
 
@@ -24,26 +24,26 @@ An open-source mail relay that uses RabbitMQ for its queues.
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``help`` and ``completion`` commands."""
-    words = VERBS["help"].words
-    parser = subparsers.add_parser("help", help=words, description=words)
+    summary = COMMANDS["help"].summary
+    parser = subparsers.add_parser("help", help=summary, description=summary)
     parser.add_argument("verbs", metavar="COMMAND", nargs="*", help="a command, optionally followed by a subcommand")
     parser.set_defaults(func=_help)
-    words = VERBS["completion"].words
-    parser = subparsers.add_parser("completion", help=words, description=words)
+    summary = COMMANDS["completion"].summary
+    parser = subparsers.add_parser("completion", help=summary, description=summary)
     parser.add_argument("shell", metavar="SHELL", choices=SHELLS, help=", ".join(SHELLS))
     parser.set_defaults(func=_completion)
 
 
-def overview() -> str:
+def format_overview() -> str:
     """Return the list of commands, wrapped to the terminal width."""
     width = min(shutil.get_terminal_size().columns, 120)
-    column = max(map(len, VERBS)) + 4
-    lines = [_HEAD]
-    for heading, verbs in GROUPS.items():
+    column = max(map(len, COMMANDS)) + 4
+    lines = [_HEADER]
+    for heading, commands in COMMAND_GROUPS.items():
         lines.append(f"{heading}:")
-        for name, verb in verbs.items():
-            first = f"  {name}".ljust(column)
-            lines.append(textwrap.fill(verb.words, width, initial_indent=first, subsequent_indent=" " * column))
+        for name, command in commands.items():
+            prefix = f"  {name}".ljust(column)
+            lines.append(textwrap.fill(command.summary, width, initial_indent=prefix, subsequent_indent=" " * column))
         lines.append("")
     return "\n".join(lines)
 
@@ -53,7 +53,7 @@ def _help(args: argparse.Namespace) -> int:
         from mtaq.cli.main import main
 
         return main([*args.verbs, "--help"])
-    sys.stdout.write(overview())
+    sys.stdout.write(format_overview())
     return exits.OK
 
 

@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from importlib.resources import files
 from pathlib import Path
 
-from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
+from mtaq.runtime import exits
 
-USER = "mtaq"
+SERVICE_USER = "mtaq"
 
-LINKS = (
+LINKED_FILES = (
     "bin/mtaq",
     "share/man/man1/mtaq.1",
     "share/bash-completion/completions/mtaq",
@@ -29,10 +29,10 @@ LINKS = (
 )
 """Files in the virtual environment that are linked into /usr/local, where shells and ``man`` find them."""
 
-_OWN_PLACES = {"/var/lib/mtaq/queue": "/queue", "/var/lib/mtaq": "/data", "/var/log/mtaq": "", "/run/mtaq": "/run"}
+_LOCAL_PATHS = {"/var/lib/mtaq/queue": "/queue", "/var/lib/mtaq": "/data", "/var/log/mtaq": "", "/run/mtaq": "/run"}
 """Maps system paths in the configuration template to subdirectories of a local installation."""
 
-_NEXT = """
+_NEXT_STEPS = """
 Set smtp-range in {configuration} to the clients that may relay. Then run:
     {mtaq} config check
     {start}"""
@@ -40,8 +40,8 @@ Set smtp-range in {configuration} to the clients that may relay. Then run:
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``init`` command."""
-    words = "create an initial configuration, a systemd unit and directories; never overwrites files"
-    parser = subparsers.add_parser("init", help=words, description=words)
+    summary = "create an initial configuration, a systemd unit and directories; never overwrites files"
+    parser = subparsers.add_parser("init", help=summary, description=summary)
     add = parser.add_argument
     add(
         "folder", metavar="DIRECTORY", nargs="?", type=Path,
@@ -60,116 +60,127 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _init(args: argparse.Namespace) -> int:
     try:
-        return _own(args.folder.absolute(), script=args.script) if args.folder else _system(args.root, args.script)
+        return (
+            _init_local(args.folder.absolute(), script=args.script)
+            if args.folder
+            else _init_system(args.root, args.script)
+        )
     except OSError as error:
-        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
-        return exits.of_os_error(error)
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
+        return exits.status_for_os_error(error)
 
 
-def _system(root: Path, script: bool) -> int:
-    inside = root == Path("/")
-    if inside and os.geteuid() != 0:
+def _init_system(root: Path, script: bool) -> int:
+    is_live_system = root == Path("/")
+    if is_live_system and os.geteuid() != 0:
         print("mtaq: a system-wide setup requires root; for a local one, run: mtaq init DIRECTORY", file=sys.stderr)
         return exits.NO_PERMISSION
-    owner = _owner(root)
+    owner = _find_service_user(root)
     if owner is None:
         print(
-            f"mtaq: there is no user {USER}; create it first:\n    useradd --system --user-group --no-create-home "
-            f"--home-dir /var/lib/mtaq --shell /usr/sbin/nologin {USER}",
+            f"mtaq: there is no user {SERVICE_USER}; "
+            "create it first:\n    useradd --system --user-group --no-create-home "
+            f"--home-dir /var/lib/mtaq --shell /usr/sbin/nologin {SERVICE_USER}",
             file=sys.stderr,
         )
         return exits.CONFIG
-    etc, program = root / "etc", _program()
+    etc, program = root / "etc", _executable_path()
     for name in ("var/lib/mtaq", "var/log/mtaq"):
-        _make_folder(root / name, 0o750, owner)
-    _make_folder(etc / "mtaq", 0o755)
+        _create_directory(root / name, 0o750, owner)
+    _create_directory(etc / "mtaq", 0o755)
     # The file will contain passwords, so only root and the service user may read it.
-    _write(etc / "mtaq" / "mtaq.conf", _configuration(script=script), 0o640, owner)
-    _write(etc / "systemd" / "system" / "mtaq.service", _unit("mtaq.service", program))
-    _write(etc / "logrotate.d" / "mtaq", _shared("mtaq.logrotate"))
+    _write_if_missing(etc / "mtaq" / "mtaq.conf", _render_configuration(script=script), 0o640, owner)
+    _write_if_missing(etc / "systemd" / "system" / "mtaq.service", _render_unit("mtaq.service", program))
+    _write_if_missing(etc / "logrotate.d" / "mtaq", _read_shared_file("mtaq.logrotate"))
     if script:
-        _write(etc / "mtaq" / "inbox_to_outbox.py", _script())
-        _write(etc / "systemd" / "system" / "mtaq-script.service", _unit("mtaq-script.service", program))
+        _write_if_missing(etc / "mtaq" / "inbox_to_outbox.py", _read_example_script())
+        _write_if_missing(
+            etc / "systemd" / "system" / "mtaq-script.service", _render_unit("mtaq-script.service", program)
+        )
     prefix = program.parent.parent
-    for name in LINKS:
+    for name in LINKED_FILES:
         if (prefix / name).exists() and prefix not in (Path("/usr"), Path("/usr/local")):
-            _link(root / "usr/local" / name, prefix / name)
+            _link_if_missing(root / "usr/local" / name, prefix / name)
     units = "mtaq mtaq-script" if script else "mtaq"
     start = f"systemctl daemon-reload && systemctl enable --now {units}"
-    print(_NEXT.format(configuration="/etc/mtaq/mtaq.conf", mtaq="mtaq", start=start))
+    print(_NEXT_STEPS.format(configuration="/etc/mtaq/mtaq.conf", mtaq="mtaq", start=start))
     return exits.OK
 
 
-def _own(folder: Path, *, script: bool) -> int:
-    if re.search(r"[\s#,]", str(folder)):
+def _init_local(directory: Path, *, script: bool) -> int:
+    if re.search(r"[\s#,]", str(directory)):
         print(
             "mtaq: the directory path is used in the configuration and must not contain spaces, commas or #",
             file=sys.stderr,
         )
         return exits.USAGE
-    text = _configuration(script=script).replace("smtp-port: 25\n", "smtp-port: 2525\n").replace("user: mtaq\n", "")
-    for place, name in _OWN_PLACES.items():
-        text = text.replace(place, f"{folder}{name}")
-    _make_folder(folder, 0o700)
-    configuration, program = folder / "mtaq.conf", _program()
-    _write(configuration, text, 0o600)
+    text = (
+        _render_configuration(script=script).replace("smtp-port: 25\n", "smtp-port: 2525\n").replace("user: mtaq\n", "")
+    )
+    for system_path, name in _LOCAL_PATHS.items():
+        text = text.replace(system_path, f"{directory}{name}")
+    _create_directory(directory, 0o700)
+    configuration, program = directory / "mtaq.conf", _executable_path()
+    _write_if_missing(configuration, text, 0o600)
     if script:
-        _write(folder / "inbox_to_outbox.py", _script())
+        _write_if_missing(directory / "inbox_to_outbox.py", _read_example_script())
     mtaq = f"{program} --config {configuration}"
     start = f"{mtaq} run"
     if script:
         python = program.with_name("python")
-        start += f"\n    {python} {folder / 'inbox_to_outbox.py'} --address embedded://{folder / 'queue'}"
-    print(_NEXT.format(configuration=configuration, mtaq=mtaq, start=start))
+        start += f"\n    {python} {directory / 'inbox_to_outbox.py'} --address embedded://{directory / 'queue'}"
+    print(_NEXT_STEPS.format(configuration=configuration, mtaq=mtaq, start=start))
     return exits.OK
 
 
-def _owner(root: Path) -> tuple[int, int] | None:
+def _find_service_user(root: Path) -> tuple[int, int] | None:
     """Return the UID and GID of the service user on the system at *root*, or ``None`` if there is no such user."""
     if root == Path("/"):
         try:
-            entry = pwd.getpwnam(USER)
+            entry = pwd.getpwnam(SERVICE_USER)
         except KeyError:
             return None
         return entry.pw_uid, entry.pw_gid
-    return next(_listed(root / "etc/passwd"), None)
+    return next(_scan_passwd(root / "etc/passwd"), None)
 
 
-def _listed(path: Path) -> Iterator[tuple[int, int]]:
+def _scan_passwd(path: Path) -> Iterator[tuple[int, int]]:
     for line in path.read_text(encoding="utf-8").splitlines() if path.exists() else ():
         fields = line.split(":")
-        if fields[0] == USER and len(fields) > 3:
+        if fields[0] == SERVICE_USER and len(fields) > 3:
             yield int(fields[2]), int(fields[3])
 
 
-def _program() -> Path:
+def _executable_path() -> Path:
     """Return the path that mtaq was invoked by, without resolving symlinks to a specific version."""
-    called = Path(sys.argv[0]).absolute()
+    invoked_path = Path(sys.argv[0]).absolute()
     return (
-        called if called.name == "mtaq" and os.access(called, os.X_OK) else Path(sysconfig.get_path("scripts"), "mtaq")
+        invoked_path
+        if invoked_path.name == "mtaq" and os.access(invoked_path, os.X_OK)
+        else Path(sysconfig.get_path("scripts"), "mtaq")
     )
 
 
-def _configuration(*, script: bool) -> str:
-    text = _shared("first.conf")
+def _render_configuration(*, script: bool) -> str:
+    text = _read_shared_file("first.conf")
     if script:
         text = re.sub(r"# Received mail is delivered immediately.*\nrabbitmq-inbox: outbox\n\n", "", text)
     return text
 
 
-def _unit(name: str, program: Path) -> str:
-    return _shared(name).replace("/opt/mtaq/bin", str(program.parent))
+def _render_unit(name: str, program: Path) -> str:
+    return _read_shared_file(name).replace("/opt/mtaq/bin", str(program.parent))
 
 
-def _script() -> str:
+def _read_example_script() -> str:
     return files("mtaq").joinpath("examples", "inbox_to_outbox.py").read_text(encoding="utf-8")
 
 
-def _shared(name: str) -> str:
+def _read_shared_file(name: str) -> str:
     return files("mtaq").joinpath("share", name).read_text(encoding="utf-8")
 
 
-def _make_folder(path: Path, mode: int, owner: tuple[int, int] | None = None) -> None:
+def _create_directory(path: Path, mode: int, owner: tuple[int, int] | None = None) -> None:
     if path.is_dir():
         print(f"kept   {path}/")
         return
@@ -179,7 +190,7 @@ def _make_folder(path: Path, mode: int, owner: tuple[int, int] | None = None) ->
     print(f"made   {path}/")
 
 
-def _write(path: Path, text: str, mode: int = 0o644, owner: tuple[int, int] | None = None) -> None:
+def _write_if_missing(path: Path, text: str, mode: int = 0o644, owner: tuple[int, int] | None = None) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
@@ -194,7 +205,7 @@ def _write(path: Path, text: str, mode: int = 0o644, owner: tuple[int, int] | No
     print(f"wrote  {path}")
 
 
-def _link(path: Path, target: Path) -> None:
+def _link_if_missing(path: Path, target: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
         path.symlink_to(target)

@@ -14,13 +14,13 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from mtaq.cli import exits
+from mtaq.cli.commands import COMMANDS
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
-from mtaq.cli.verbs import VERBS
 from mtaq.config import Settings
-from mtaq.net.control_socket import TIMEOUT_S, ask
+from mtaq.net.control_socket import TIMEOUT_S, send_control_request
 from mtaq.net.run_directory import RunningSupervisor, find_supervisors
+from mtaq.runtime import exits
 
 _CONNECT_RETRY_S = 0.1
 
@@ -28,7 +28,7 @@ _CONNECT_RETRY_S = 0.1
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``reload``, ``health`` and ``status`` commands."""
     for name, function in (("reload", _reload), ("health", _health), ("status", _status)):
-        parser = subparsers.add_parser(name, help=VERBS[name].words, description=VERBS[name].words)
+        parser = subparsers.add_parser(name, help=COMMANDS[name].summary, description=COMMANDS[name].summary)
         add_settings_arguments(parser)
         parser.set_defaults(func=function)
 
@@ -38,7 +38,7 @@ def supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:
     try:
         return find_supervisors(run_directory)
     except PermissionError as error:
-        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
         sys.exit(exits.NO_PERMISSION)
 
 
@@ -47,7 +47,7 @@ def _send_command(supervisor: RunningSupervisor, command: str) -> dict[str, Any]
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:
-            return asyncio.run(ask(supervisor.socket, command=command))
+            return asyncio.run(send_control_request(supervisor.socket, command=command))
         except (FileNotFoundError, ConnectionRefusedError):
             if time.monotonic() > deadline:
                 raise
@@ -99,7 +99,7 @@ def _status(args: argparse.Namespace) -> int:
     except PermissionError:  # only the owner may use the control socket
         return _query_ready(settings)
     except OSError as error:
-        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
         return exits.UNAVAILABLE
     if any("error" in report for report in reports):  # an older release
         return _query_ready(settings)
@@ -120,8 +120,8 @@ def _query_ready(settings: Settings) -> int:
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(address.host, address.host)  # noqa: S104 - compared, not bound
     url = f"http://{f'[{host}]' if ':' in host else host}:{address.port}/ready"
     try:
-        with urllib.request.urlopen(url, timeout=5) as answer:
-            report = json.load(answer)
+        with urllib.request.urlopen(url, timeout=5) as response:
+            report = json.load(response)
     except urllib.error.HTTPError as error:
         print(error.read().decode("utf-8", "replace"))
         return exits.UNAVAILABLE

@@ -11,14 +11,14 @@ from collections.abc import Iterable, Sequence
 from importlib import import_module
 from pathlib import Path
 
-from mtaq.cli import exits
-from mtaq.cli.parser import Parser, did_you_mean, verb_first
-from mtaq.cli.verbs import VERBS
+from mtaq.cli.commands import COMMANDS
+from mtaq.cli.parser import Parser, did_you_mean, move_command_first
+from mtaq.runtime import exits
 from mtaq.version import __version__
 
-__all__ = ["VERBS", "build_full_parser", "build_parser", "main"]
+__all__ = ["COMMANDS", "build_full_parser", "build_parser", "main"]
 
-CALLED_AS: dict[str, tuple[str, ...]] = {
+SYMLINK_ARGUMENTS: dict[str, tuple[str, ...]] = {
     "sendmail": ("send", "--as-sendmail"),
     "mailq": ("send", "-bp"),
     "newaliases": ("send", "-bi"),
@@ -28,11 +28,11 @@ CALLED_AS: dict[str, tuple[str, ...]] = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run ``mtaq`` with *argv* (default: ``sys.argv``) and return the exit status."""
-    arguments = list(argv) if argv is not None else [*CALLED_AS.get(Path(sys.argv[0]).name, ()), *sys.argv[1:]]
+    arguments = list(argv) if argv is not None else [*SYMLINK_ARGUMENTS.get(Path(sys.argv[0]).name, ()), *sys.argv[1:]]
     try:
         return _run(arguments)
-    except SystemExit as end:
-        return _status(end.code)
+    except SystemExit as system_exit:
+        return _exit_status(system_exit.code)
     except KeyboardInterrupt:
         return exits.INTERRUPTED
     except BrokenPipeError:
@@ -42,17 +42,19 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(arguments: list[str]) -> int:
-    arguments = verb_first(arguments)
-    verb = arguments[0] if arguments else ""
-    if verb in ("-h", "--help"):
+    arguments = move_command_first(arguments)
+    command = arguments[0] if arguments else ""
+    if command in ("-h", "--help"):
         arguments = ["help"]
-    elif verb and not verb.startswith("-") and verb not in VERBS:
-        build_parser(()).error(f"unknown command {verb!r}{did_you_mean(verb, VERBS)} (see `mtaq help`)")
-    parser = build_parser([VERBS[arguments[0]].module] if arguments and arguments[0] in VERBS else ())
-    args, rest = parser.parse_known_args(arguments)
-    if rest and not (getattr(args, "takes_overrides", False) and all(_is_override(argument) for argument in rest)):
-        parser.error(f"unknown arguments: {' '.join(map(_name_only, rest))}")
-    args.overrides = tuple(rest)
+    elif command and not command.startswith("-") and command not in COMMANDS:
+        build_parser(()).error(f"unknown command {command!r}{did_you_mean(command, COMMANDS)} (see `mtaq help`)")
+    parser = build_parser([COMMANDS[arguments[0]].module] if arguments and arguments[0] in COMMANDS else ())
+    args, extra_arguments = parser.parse_known_args(arguments)
+    if extra_arguments and not (
+        getattr(args, "takes_overrides", False) and all(_is_override(argument) for argument in extra_arguments)
+    ):
+        parser.error(f"unknown arguments: {' '.join(map(_option_name, extra_arguments))}")
+    args.overrides = tuple(extra_arguments)
     status: int = args.func(args)
     sys.stdout.flush()
     return status
@@ -70,19 +72,19 @@ def build_parser(modules: Iterable[str]) -> Parser:
 
 def build_full_parser() -> Parser:
     """Build the parser with every command, for generating documentation."""
-    return build_parser(dict.fromkeys(verb.module for verb in VERBS.values()))
+    return build_parser(dict.fromkeys(command.module for command in COMMANDS.values()))
 
 
 def _is_override(argument: str) -> bool:
     return argument.startswith("--") and len(argument) > 2
 
 
-def _name_only(argument: str) -> str:
+def _option_name(argument: str) -> str:
     # The value may be a password.
     return argument.partition("=")[0]
 
 
-def _status(code: object) -> int:
+def _exit_status(code: object) -> int:
     if code is None:
         return exits.OK
     if isinstance(code, int):

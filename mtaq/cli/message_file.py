@@ -5,30 +5,30 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from mtaq.cli import exits
 from mtaq.model.table import encoding_of
+from mtaq.runtime import exits
 
-_MOST_BYTES = 256 * 1024 * 1024
+_MAX_BYTES = 256 * 1024 * 1024
 
 
-def read_message(file: str, verb: str) -> bytes:
+def read_message(file: str, command: str) -> bytes:
     """Return the content of *file* (``-`` for standard input) as UTF-8, or exit if it cannot be read."""
     try:
         if file == "-":
-            body = sys.stdin.buffer.read(_MOST_BYTES + 1)
+            body = sys.stdin.buffer.read(_MAX_BYTES + 1)
         else:
-            with Path(file).open("rb") as opened:
-                body = opened.read(_MOST_BYTES + 1)
+            with Path(file).open("rb") as stream:
+                body = stream.read(_MAX_BYTES + 1)
     except OSError as error:
-        print(f"mtaq {verb}: {exits.explain(error)}", file=sys.stderr)
+        print(f"mtaq {command}: {exits.format_os_error(error)}", file=sys.stderr)
         sys.exit(exits.NO_INPUT)
-    if len(body) > _MOST_BYTES:
-        print(f"mtaq {verb}: {file}: larger than {_MOST_BYTES} bytes", file=sys.stderr)
+    if len(body) > _MAX_BYTES:
+        print(f"mtaq {command}: {file}: larger than {_MAX_BYTES} bytes", file=sys.stderr)
         sys.exit(exits.DATA)
     if (encoding := encoding_of(body)) is None:
         return body
     try:
         return body.decode(encoding).encode()  # JSON is UTF-8 without a byte order mark (RFC 8259 §8.1)
     except UnicodeError as error:
-        print(f"mtaq {verb}: {file}: {error}; save the file as UTF-8", file=sys.stderr)
+        print(f"mtaq {command}: {file}: {error}; save the file as UTF-8", file=sys.stderr)
         sys.exit(exits.DATA)

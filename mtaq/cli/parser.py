@@ -13,40 +13,40 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
-from mtaq.cli import exits
+from mtaq.runtime import exits
 
 Subparsers = argparse._SubParsersAction  # the library has no public name for what add_subparsers returns
 """The argument type of each command module's ``add_parser``."""
 
-HABITS = {"delete": "remove", "del": "remove", "rm": "remove", "ls": "list"}
+COMMAND_ALIASES = {"delete": "remove", "del": "remove", "rm": "remove", "ls": "list"}
 """Common alternative names for subcommands."""
 
 
-def did_you_mean(word: str, known: Iterable[str]) -> str:
+def did_you_mean(word: str, candidates: Iterable[str]) -> str:
     """Return a "did you mean" suffix for an error message, or an empty string if no candidate is close."""
-    bare = {name.lstrip("-"): name for name in known}
-    meant = difflib.get_close_matches(word.lstrip("-"), list(bare), n=1)
-    return f"; did you mean {bare[meant[0]]}?" if meant else ""
+    by_bare_name = {name.lstrip("-"): name for name in candidates}
+    matches = difflib.get_close_matches(word.lstrip("-"), list(by_bare_name), n=1)
+    return f"; did you mean {by_bare_name[matches[0]]}?" if matches else ""
 
 
-def verb_first(arguments: Sequence[str]) -> list[str]:
+def move_command_first(arguments: Sequence[str]) -> list[str]:
     """Move the command in front of any leading settings, so that its own parser receives them."""
     count = 0
-    while count < len(arguments) and arguments[count].startswith("--") and arguments[count] not in _OWN:
+    while count < len(arguments) and arguments[count].startswith("--") and arguments[count] not in _TOP_LEVEL_OPTIONS:
         count += 2 if arguments[count] == "--config" else 1
     return [*arguments[count : count + 1], *arguments[:count], *arguments[count + 1 :]]
 
 
-_OWN = ("--", "--help", "--version")
+_TOP_LEVEL_OPTIONS = ("--", "--help", "--version")
 
 
-class _Verbs(argparse._SubParsersAction):  # type: ignore[type-arg]  # not generic at runtime
+class _CommandsAction(argparse._SubParsersAction):  # type: ignore[type-arg]  # not generic at runtime
     """A subparsers action that also accepts ``COMMAND_ALIASES``."""
 
-    def meant(self, word: str) -> str:
+    def resolve_alias(self, word: str) -> str:
         """Return the subcommand that *word* is an alias for, or *word* itself."""
-        habit = HABITS.get(word, word)
-        return habit if word not in self.choices and habit in self.choices else word
+        alias = COMMAND_ALIASES.get(word, word)
+        return alias if word not in self.choices and alias in self.choices else word
 
     def __call__(
         self,
@@ -56,7 +56,7 @@ class _Verbs(argparse._SubParsersAction):  # type: ignore[type-arg]  # not gener
         option_string: str | None = None,
     ) -> None:
         assert isinstance(values, list), "expected a subcommand and its arguments"
-        super().__call__(parser, namespace, [self.meant(values[0]), *values[1:]], option_string)
+        super().__call__(parser, namespace, [self.resolve_alias(values[0]), *values[1:]], option_string)
 
 
 class Parser(argparse.ArgumentParser):
@@ -66,7 +66,7 @@ class Parser(argparse.ArgumentParser):
         """Initialize like ``ArgumentParser``. *rewrite* preprocesses arguments that argparse cannot parse directly."""
         super().__init__(*args, **{"allow_abbrev": False, **kwargs})
         self._rewrite = rewrite
-        self.register("action", "parsers", _Verbs)
+        self.register("action", "parsers", _CommandsAction)
 
     def error(self, message: str) -> NoReturn:
         """Print a usage error and exit with status 64."""
@@ -82,20 +82,20 @@ class Parser(argparse.ArgumentParser):
             except ValueError as error:
                 self.error(str(error))
         if self._subparsers is not None:
-            arguments = verb_first(arguments)
+            arguments = move_command_first(arguments)
         else:
-            self._refuse_unknown_options(arguments)
+            self._reject_unknown_options(arguments)
         return super().parse_known_args(arguments, namespace)
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        if not isinstance(action, _Verbs):
+        if not isinstance(action, _CommandsAction):
             super()._check_value(action, value)
-        elif action.meant(value) not in action.choices:
-            habits = [habit for habit, verb in HABITS.items() if verb in action.choices]
-            hint = did_you_mean(value, [*action.choices, *habits])
+        elif action.resolve_alias(value) not in action.choices:
+            aliases = [alias for alias, command in COMMAND_ALIASES.items() if command in action.choices]
+            hint = did_you_mean(value, [*action.choices, *aliases])
             raise argparse.ArgumentError(None, f"unknown command {value!r}{hint} ({', '.join(action.choices)})")
 
-    def _refuse_unknown_options(self, arguments: Sequence[str]) -> None:
+    def _reject_unknown_options(self, arguments: Sequence[str]) -> None:
         """Exit if an option is neither defined by the command nor a configuration key."""
         if self.get_default("reports_keys"):
             return
@@ -107,10 +107,10 @@ class Parser(argparse.ArgumentParser):
                 continue
             if not self.get_default("takes_overrides"):
                 self.error(f"unknown option {name}{did_you_mean(name, self._option_string_actions)}")
-            from mtaq.config.table import is_key, nearest  # already loaded by commands that accept settings
+            from mtaq.config.table import is_key, suggest_key  # already loaded by commands that accept settings
 
             key = name.removeprefix("--").partition("@")[0]
             if not is_key(key):
                 hint = did_you_mean(name, self._option_string_actions)
-                meant = nearest(key)
-                self.error(f"unknown option {name}{hint or (f'; did you mean --{meant}?' if meant else '')}")
+                suggestion = suggest_key(key)
+                self.error(f"unknown option {name}{hint or (f'; did you mean --{suggestion}?' if suggestion else '')}")

@@ -9,31 +9,31 @@ import argparse
 import sys
 from pathlib import Path
 
-from mtaq.cli import exits
-from mtaq.cli.loop import run_in_loop
 from mtaq.cli.message_file import read_message
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error
 from mtaq.config import Settings
-from mtaq.deliver.contents import Contents, needs_store
-from mtaq.deliver.ending import HostFailure
-from mtaq.deliver.parking import NotYet
-from mtaq.letters.letter import write
+from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.contents import ContentLoader, needs_store
+from mtaq.deliver.delays.parking import Postponed
 from mtaq.mime.edit import edit_headers
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
-from mtaq.smtp.data import normalise_line_ends
-from mtaq.store.content import store_for
+from mtaq.runtime import exits
+from mtaq.runtime.loop import run_in_loop
+from mtaq.smtp.data import normalize_line_endings
+from mtaq.store.content import open_message_store
 from mtaq.telemetry.events import EventLog, open_sink
+from mtaq.templating.render import render_message
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``render`` command."""
-    words = "render a templated message as an .eml file without sending it"
-    parser = subparsers.add_parser("render", help=words, description=words)
+    summary = "render a templated message as an .eml file without sending it"
+    parser = subparsers.add_parser("render", help=summary, description=summary)
     parser.set_defaults(func=_render)
     parser.add_argument("file", metavar="FILE", help="an outbox message in JSON; - reads standard input")
     parser.add_argument("-o", "--output", metavar="FILE.eml", help="write to this file instead of standard output")
@@ -45,32 +45,32 @@ def _render(args: argparse.Namespace) -> int:
     try:
         message = decode_outbox(body)
         if needs_store(message):
-            content = run_in_loop(_with_stored(message, load_or_exit(args)))
+            content = run_in_loop(_load_full_content(message, load_or_exit(args)))
         else:
-            content = message.content if message.template is None else write(message, now=utc_now()).content
+            content = message.content if message.template is None else render_message(message, now=utc_now()).content
         if message.header_edits:
-            content = edit_headers(normalise_line_ends(content), message.header_edits, smtputf8=message.smtputf8)
+            content = edit_headers(normalize_line_endings(content), message.header_edits, smtputf8=message.smtputf8)
         if args.output is None:
             sys.stdout.buffer.write(content)
         else:
             Path(args.output).write_bytes(content)
     except OSError as error:
-        return print_error("render", exits.explain(error), exits.NO_INPUT)
+        return print_error("render", exits.format_os_error(error), exits.NO_INPUT)
     except (BadMessage, HostFailure) as error:
         return print_error("render", f"{args.file}: {error}", exits.DATA)
-    except NotYet:
+    except Postponed:
         return print_error("render", "the message store is unavailable; run: mtaq store check", exits.UNAVAILABLE)
     return exits.OK
 
 
-async def _with_stored(message: OutboxMessage, settings: Settings) -> bytes:
+async def _load_full_content(message: OutboxMessage, settings: Settings) -> bytes:
     """Return the full content of a message that refers to the message store."""
-    store = store_for(settings.storage)
+    store = open_message_store(settings.storage)
     events = EventLog(open_sink(["stderr"]), node=settings.process.server_id, clock=utc_now, level="error")
     try:
-        found = await Contents(store, settings.storage, events=events, clock=utc_now).find(message, "")
-        rest = [] if found.stored is None else [block async for block in found.stored.stream()]
-        return b"".join([found.content, *rest])
+        loaded = await ContentLoader(store, settings.storage, events=events, clock=utc_now).load(message, "")
+        blocks = [] if loaded.stored is None else [block async for block in loaded.stored.stream()]
+        return b"".join([loaded.content, *blocks])
     finally:
         if store is not None:
             await store.close()

@@ -16,15 +16,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit, load_settings
-from mtaq.config import Settings, with_shared_processors
+from mtaq.config import Settings, split_cpus_between_roles
 from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
 from mtaq.net.run_directory import register_supervisor
-from mtaq.store.folder import prepare_folder
+from mtaq.runtime import exits
+from mtaq.store.directory import prepare_directory
 
 if TYPE_CHECKING:
     from mtaq.net.listeners import Listener
@@ -34,7 +34,7 @@ CONSOLE_MISSING = describe_missing_extra("console")
 #: The worker roles that each command starts.
 ROLES = {"run": ("receive", "deliver"), "receive": ("receive",), "deliver": ("deliver",)}
 
-WORDS = {
+SUMMARIES = {
     "run": "receive and deliver mail until stopped",
     "receive": "run only the inbound SMTP server",
     "deliver": "run only outbound delivery",
@@ -43,21 +43,21 @@ WORDS = {
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the commands that run and control an instance."""
-    for verb, words in WORDS.items():
-        parser = subparsers.add_parser(verb, help=words, description=words)
+    for command, summary in SUMMARIES.items():
+        parser = subparsers.add_parser(command, help=summary, description=summary)
         add_settings_arguments(parser)
-        parser.set_defaults(func=lambda args, verb=verb: _serve(args, verb))
+        parser.set_defaults(func=lambda args, command=command: _serve(args, command))
 
 
-def _serve(args: argparse.Namespace, verb: str) -> int:
+def _serve(args: argparse.Namespace, command: str) -> int:
     def read(load: Callable[[argparse.Namespace], Settings]) -> Settings:
-        return with_shared_processors(load(args)) if len(ROLES[verb]) > 1 else load(args)
+        return split_cpus_between_roles(load(args)) if len(ROLES[command]) > 1 else load(args)
 
     settings = read(load_or_exit)
     # Imported late because it is slow, and many commands import this module.
     from mtaq.net.listeners import bind
 
-    roles = ROLES[verb]
+    roles = ROLES[command]
     # Block signals until the supervisor can handle them; an exception during an import could crash the process.
     signal.pthread_sigmask(signal.SIG_BLOCK, exits.SIGNALS)
     try:
@@ -67,21 +67,21 @@ def _serve(args: argparse.Namespace, verb: str) -> int:
             for ports, implicit_tls in ((settings.listen.smtp_port, False), (settings.listen.smtp_secure_port, True)):
                 enabled = [port for port in ports if settings.receive(port).smtp_enabled]
                 listeners += bind(settings.listen.smtp_ip, enabled, implicit_tls=implicit_tls)
-        console = console_listeners(settings) if verb == "run" else []
-        make_folders(settings)
+        console = console_listeners(settings) if command == "run" else []
+        create_directories(settings)
         become_user(settings.process.user)
         if problems := find_directory_problems(settings):
             print(*(f"mtaq: {problem}" for problem in problems), sep="\n", file=sys.stderr)
             return exits.NO_PERMISSION
         check_certificates(settings)
-        with register_supervisor(Path(settings.process.run_directory), verb) as name:
+        with register_supervisor(Path(settings.process.run_directory), command) as name:
             return _supervise(settings, partial(read, load_settings), name, roles, listeners, console)
     except ConfigError as error:
         print(error, file=sys.stderr)
         return exits.CONFIG
     except OSError as error:
-        print(f"mtaq: {exits.explain(error)}", file=sys.stderr)
-        return exits.of_os_error(error)
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
+        return exits.status_for_os_error(error)
 
 
 def console_listeners(settings: Settings) -> list[Listener]:
@@ -90,16 +90,18 @@ def console_listeners(settings: Settings) -> list[Listener]:
 
     console = settings.console
     ports = [(console.www_port, False), (console.www_secure_port, True)]
-    wanted = [(port, is_secure) for port, is_secure in ports if port is not None]
-    if wanted and (find_spec("fastapi") is None or find_spec("uvicorn") is None):
+    configured_ports = [(port, is_secure) for port, is_secure in ports if port is not None]
+    if configured_ports and (find_spec("fastapi") is None or find_spec("uvicorn") is None):
         print(f"warning: www-port: {CONSOLE_MISSING}", file=sys.stderr)
         return []
     try:
         return [
-            each for port, is_secure in wanted for each in listen([console.listen_ip], [port], implicit_tls=is_secure)
+            listener
+            for port, is_secure in configured_ports
+            for listener in listen([console.listen_ip], [port], implicit_tls=is_secure)
         ]
     except OSError as error:
-        print(f"warning: www-port: {exits.explain(error)}; the console is disabled", file=sys.stderr)
+        print(f"warning: www-port: {exits.format_os_error(error)}; the console is disabled", file=sys.stderr)
         return []
 
 
@@ -112,11 +114,11 @@ def _supervise(
     console: list[Listener],
 ) -> int:
     # Processes share metrics through files. prometheus_client reads this variable when it is first imported.
-    folder = Path(settings.process.run_directory) / f"metrics-{name}"
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(mode=0o700)
-    os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(folder)
-    from mtaq.cli.supervisor import supervise
+    directory = Path(settings.process.run_directory) / f"metrics-{name}"
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(mode=0o700)
+    os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
+    from mtaq.runtime.supervisor import supervise
 
     return asyncio.run(
         supervise(
@@ -125,7 +127,7 @@ def _supervise(
             roles=roles,
             listeners=listeners,
             reload=reload,
-            metrics_folder=str(folder),
+            metrics_directory=str(directory),
             console=console,
         )
     )
@@ -137,24 +139,24 @@ def raise_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def make_folders(settings: Settings) -> None:
+def create_directories(settings: Settings) -> None:
     """Create the data, run and message store directories, owned by the service user."""
     owner = pwd.getpwnam(settings.process.user) if settings.process.user else None
     data, store = settings.process.data_directory, settings.storage.storage_address
-    places = [("data-directory", data), ("run-directory", settings.process.run_directory)]
+    directories = [("data-directory", data), ("run-directory", settings.process.run_directory)]
     if store is not None and store.kind == "dir":
-        places.append(("storage-address", store.place))
-    for key, name in places:
-        folder = Path(name)
+        directories.append(("storage-address", store.location))
+    for key, name in directories:
+        directory = Path(name)
         try:
             if key == "storage-address":
-                prepare_folder(folder, Path(data, "message-store"))
+                prepare_directory(directory, Path(data, "message-store"))
             else:
-                folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-            if owner is not None and os.geteuid() == 0 and folder.exists():
-                os.chown(folder, owner.pw_uid, owner.pw_gid)
+                directory.mkdir(mode=0o750, parents=True, exist_ok=True)
+            if owner is not None and os.geteuid() == 0 and directory.exists():
+                os.chown(directory, owner.pw_uid, owner.pw_gid)
         except OSError as error:
-            raise OSError(error.errno, f"{key}: cannot create {folder}: {error.strerror}") from error
+            raise OSError(error.errno, f"{key}: cannot create {directory}: {error.strerror}") from error
 
 
 def become_user(name: str | None) -> None:

@@ -10,10 +10,10 @@ import os
 import sys
 from collections.abc import Sequence
 
-from mtaq.cli import exits
 from mtaq.config import DEFAULT_PATH, PATH_VARIABLE, ConfigErrors, Settings, load
+from mtaq.runtime import exits
 
-EVERY_KEY = "Any configuration key can be passed as an option: --key=value, or just --key for true."
+OVERRIDES_EPILOG = "Any configuration key can be passed as an option: --key=value, or just --key for true."
 
 
 def add_settings_arguments(parser: argparse.ArgumentParser) -> None:
@@ -25,7 +25,7 @@ def add_settings_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"configuration file; default: ${PATH_VARIABLE}, or {DEFAULT_PATH} if it exists",
     )
     parser.set_defaults(takes_overrides=True, overrides=())
-    parser.epilog = EVERY_KEY
+    parser.epilog = OVERRIDES_EPILOG
 
 
 def load_settings(args: argparse.Namespace) -> Settings:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from mtaq.cli import exits
+from mtaq.runtime import exits
 
 
 def print_error(command: str, problem: object, status: int = exits.OK) -> int:
@@ -13,8 +13,8 @@ def print_error(command: str, problem: object, status: int = exits.OK) -> int:
     return status
 
 
-def plain(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """Return *text* on one line, with control and bidirectional formatting characters replaced."""
     return "".join(
-        each if each.isprintable() else " " if each.isspace() else "\N{REPLACEMENT CHARACTER}" for each in text
+        char if char.isprintable() else " " if char.isspace() else "\N{REPLACEMENT CHARACTER}" for char in text
     )

@@ -7,15 +7,15 @@ import platform
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 
-from mtaq.cli import exits
 from mtaq.cli.parser import Subparsers
+from mtaq.runtime import exits
 from mtaq.version import __version__
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``version`` command."""
-    words = "print the version of mtaq, Python and the event loop"
-    subparsers.add_parser("version", help=words, description=words).set_defaults(func=_version)
+    summary = "print the version of mtaq, Python and the event loop"
+    subparsers.add_parser("version", help=summary, description=summary).set_defaults(func=_version)
 
 
 def _version(_args: argparse.Namespace) -> int:

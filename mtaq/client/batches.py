@@ -27,7 +27,7 @@ class MessageBatch(Sequence[Message]):
         self, messages: Sequence[Message], failed: Callable[[Sequence[Message], Exception], Awaitable[bool]]
     ) -> None:
         self._messages = messages
-        self._failed = failed
+        self._on_failure = failed
 
     @overload
     def __getitem__(self, index: int) -> Message: ...
@@ -46,12 +46,12 @@ class MessageBatch(Sequence[Message]):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        left = [message for message in self._messages if not message.is_settled]
-        if isinstance(error, Exception) and left:
-            return await self._failed(left, error)
-        for message in left:
+        unsettled = [message for message in self._messages if not message.is_settled]
+        if isinstance(error, Exception) and unsettled:
+            return await self._on_failure(unsettled, error)
+        for message in unsettled:
             if error is None:
                 message.ack()
             else:  # cancelled, interrupted: not the messages' fault
@@ -67,7 +67,7 @@ class BatchConsumption:
         self._messages = messages
         self._size = size
         self._wait_s = wait_s
-        self._halves: deque[Sequence[Message]] = deque()
+        self._retry_batches: deque[Sequence[Message]] = deque()
 
     def __aiter__(self) -> Self:
         return self
@@ -84,53 +84,53 @@ class BatchConsumption:
         Raises:
             BrokerError: There is no such queue.
         """
-        while self._halves and not self._messages.is_stopped:
-            half = [message for message in self._halves.popleft() if not message.consumed.is_stale]
+        while self._retry_batches and not self._messages.is_stopped:
+            half = [message for message in self._retry_batches.popleft() if not message.consumed.is_stale]
             if half:
-                return MessageBatch(half, self._failed)
+                return MessageBatch(half, self._handle_failure)
         messages = await self._collect()
         if not self._messages.is_stopped:
-            return MessageBatch(messages, self._failed)
-        _give_back(messages)
+            return MessageBatch(messages, self._handle_failure)
+        _requeue_all(messages)
         await self.aclose()
         return None
 
     async def aclose(self) -> None:
         """Stop consuming and requeue prefetched messages, for example after a ``break``."""
-        while self._halves:
-            _give_back(self._halves.popleft())
+        while self._retry_batches:
+            _requeue_all(self._retry_batches.popleft())
         await self._messages.aclose()
 
     async def _collect(self) -> Sequence[Message]:
         first = await self._messages.next()
         if first is None or first.tries:  # retry a failed message alone, so that it cannot fail others
             return [first] if first else []
-        messages, give_up = [first], asyncio.get_running_loop().time() + self._wait_s
+        messages, deadline = [first], asyncio.get_running_loop().time() + self._wait_s
         try:
-            while len(messages) < self._size and (message := await self._messages.next(give_up)) is not None:
+            while len(messages) < self._size and (message := await self._messages.next(deadline)) is not None:
                 if message.tries:
-                    self._halves.append([message])
+                    self._retry_batches.append([message])
                 else:
                     messages.append(message)
         except BaseException:
-            _give_back(messages)
+            _requeue_all(messages)
             raise
         return messages
 
-    async def _failed(self, messages: Sequence[Message], error: Exception) -> bool:
+    async def _handle_failure(self, messages: Sequence[Message], error: Exception) -> bool:
         """Handle *error* raised while processing *messages*; return whether the script should continue."""
         if len(messages) == 1:
             return await self._messages.failed(messages[0], error)
         if isinstance(error, BrokerUnavailable):
-            _give_back(messages[1:])
+            _requeue_all(messages[1:])
             return await self._messages.failed(messages[0], error)
         _log.warning("a batch of %d failed; retrying each half separately", len(messages), exc_info=error)
-        again = [self._messages.afresh(message) for message in messages]
-        middle = len(again) // 2
-        self._halves.extend((again[:middle], again[middle:]))
+        retries = [self._messages.afresh(message) for message in messages]
+        middle = len(retries) // 2
+        self._retry_batches.extend((retries[:middle], retries[middle:]))
         return True
 
 
-def _give_back(messages: Sequence[Message]) -> None:
+def _requeue_all(messages: Sequence[Message]) -> None:
     for message in messages:
         message.requeue()

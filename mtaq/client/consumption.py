@@ -25,26 +25,26 @@ from mtaq.broker.port import Consumer
 from mtaq.client.message import (
     DUE_HEADER,
     ORIGIN_HEADER,
-    OUR_HEADERS,
     REDELIVERED_HEADER,
+    RETRY_HEADERS,
     TRIES_HEADER,
-    Failed,
+    FailureHandler,
     Message,
 )
 from mtaq.model.errors import AccessRefused, BrokerError, BrokerUnavailable, StoreUnavailable, TopologyMismatch
-from mtaq.model.parcel import OUTBOX_TYPE, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
 
 #: Delay after a broker outage, and between checks for a missing queue.
-_PAUSE_S = 1.0
+_RETRY_DELAY_S = 1.0
 #: Retry delays after the first, second, … failure; long enough for a service that the script needs to restart.
-PAUSES_S = (1.0, 5.0, 30.0, 120.0)
+DEFAULT_RETRY_DELAYS_S = (1.0, 5.0, 30.0, 120.0)
 #: Maximum time a message that is not yet due may occupy a prefetch slot.
-_HOLD_S = 5.0
+_MAX_HOLD_S = 5.0
 
 _log = logging.getLogger("mtaq.client")
 
-MakeMessage = Callable[[Consumed, dict[str, Any], Failed], Message]
+MessageFactory = Callable[[QueueDelivery, dict[str, Any], FailureHandler], Message]
 
 
 class Consumption:
@@ -52,7 +52,7 @@ class Consumption:
 
     def __init__(
         self,
-        put: Callable[[str, Parcel], Awaitable[None]],
+        put: Callable[[str, QueueMessage], Awaitable[None]],
         broker: Broker,
         queue: str,
         *,
@@ -61,23 +61,23 @@ class Consumption:
         dead: str,
         wait_s: float,
         pauses_s: Sequence[float],
-        make: MakeMessage,
+        make: MessageFactory,
         store: MessageStore | None = None,
     ) -> None:
-        self._put = put
+        self._publish = put
         self._store = store
         self._broker = broker
         self._queue = queue
         self._prefetch = prefetch
-        self._tries = tries
-        self._dead = dead
+        self._max_tries = tries
+        self._dead_letter_queue = dead
         self._wait_s = wait_s
-        self._pauses_s = pauses_s
-        self._make = make
+        self._retry_delays_s = pauses_s
+        self._message_factory = make
         self._consumer: Consumer | None = None
-        self._arrived: asyncio.Queue[Consumed | None] = asyncio.Queue()
-        self._resting: dict[int, Consumed] = {}  # messages not yet due, keyed by id()
-        self._starting = asyncio.Lock()
+        self._prefetched: asyncio.Queue[QueueDelivery | None] = asyncio.Queue()
+        self._held: dict[int, QueueDelivery] = {}  # messages not yet due, keyed by id()
+        self._start_lock = asyncio.Lock()
         self._stopped = asyncio.Event()
 
     def __aiter__(self) -> Self:
@@ -100,61 +100,63 @@ class Consumption:
         Raises:
             BrokerError: The queue does not exist.
         """
-        async with self._starting:
+        async with self._start_lock:
             if self._consumer is None and not self._stopped.is_set():
                 await self._start()
         while not self._stopped.is_set():
             try:
                 async with asyncio.timeout_at(give_up):
-                    consumed = await self._arrived.get()
+                    delivery = await self._prefetched.get()
             except TimeoutError:
                 return None
             if self._stopped.is_set():
-                self._arrived.put_nowait(consumed)  # wakes the next task, or is requeued below
-            elif consumed is not None and not await self._rests(consumed):
-                message = await self._understood(consumed)
+                self._prefetched.put_nowait(delivery)  # wakes the next task, or is requeued below
+            elif delivery is not None and not await self._hold_if_not_due(delivery):
+                message = await self._parse_or_dead_letter(delivery)
                 if message is not None:
                     return message
-        await self._give_back()
+        await self._requeue_prefetched()
         return None
 
-    async def _rests(self, consumed: Consumed) -> bool:
+    async def _hold_if_not_due(self, delivery: QueueDelivery) -> bool:
         """Withhold a message that is stale or not yet due; return whether it was withheld."""
-        held = self._resting.pop(id(consumed), None) is not None
-        if consumed.is_stale:  # its connection was lost, so the broker will redeliver it
+        was_held = self._held.pop(id(delivery), None) is not None
+        if delivery.is_stale:  # its connection was lost, so the broker will redeliver it
             return True
-        due = consumed.headers.get(DUE_HEADER)
-        left_s = due / 1000 - time.time() if isinstance(due, int) else 0.0
-        if left_s <= 0:
+        due = delivery.headers.get(DUE_HEADER)
+        remaining_s = due / 1000 - time.time() if isinstance(due, int) else 0.0
+        if remaining_s <= 0:
             return False
-        if held:
-            message = Message(consumed, {}, self.failed)
-            headers = {name: value for name, value in consumed.headers.items() if name in OUR_HEADERS}
-            await self._settle(message, self._put(self._queue, _copy(message, headers, consumed.publish_id)))
+        if was_held:
+            message = Message(delivery, {}, self.failed)
+            headers = {name: value for name, value in delivery.headers.items() if name in RETRY_HEADERS}
+            await self._settle(
+                message, self._publish(self._queue, _copy_original(message, headers, delivery.publish_id))
+            )
         else:
-            self._resting[id(consumed)] = consumed
-            asyncio.get_running_loop().call_later(min(left_s, _HOLD_S), self._rested, consumed)
+            self._held[id(delivery)] = delivery
+            asyncio.get_running_loop().call_later(min(remaining_s, _MAX_HOLD_S), self._release_held, delivery)
         return True
 
-    def _rested(self, consumed: Consumed) -> None:
-        if id(consumed) in self._resting:  # otherwise it was requeued
-            self._arrived.put_nowait(consumed)
+    def _release_held(self, delivery: QueueDelivery) -> None:
+        if id(delivery) in self._held:  # otherwise it was requeued
+            self._prefetched.put_nowait(delivery)
 
     async def aclose(self) -> None:
         """Stop consuming and requeue prefetched messages, for example after a ``break``."""
         self.stop()
-        await self._give_back()
+        await self._requeue_prefetched()
 
     async def _start(self) -> None:
-        if await self._found():
+        if await self._wait_for_queue():
             self._consumer = self._broker.consume(
-                self._queue, prefetch=self._prefetch, on_message=self._arrived.put_nowait
+                self._queue, prefetch=self._prefetch, on_message=self._prefetched.put_nowait
             )
 
-    async def _found(self) -> bool:
+    async def _wait_for_queue(self) -> bool:
         """Wait for the queue to exist; return ``False`` if stopped first."""
-        give_up = asyncio.get_running_loop().time() + self._wait_s
-        waiting = False
+        deadline = asyncio.get_running_loop().time() + self._wait_s
+        has_warned = False
         while not self._stopped.is_set():
             try:
                 await self._broker.declare([QueueSpec(name=self._queue)])
@@ -162,57 +164,57 @@ class Consumption:
             except AccessRefused as error:
                 raise BrokerError(str(error)) from error
             except TopologyMismatch as error:
-                if asyncio.get_running_loop().time() >= give_up:
+                if asyncio.get_running_loop().time() >= deadline:
                     problem = f"there is no queue {self._queue!r}: `mtaq run` declares only the configured queues"
                     raise BrokerError(problem) from error
-            if not waiting:
+            if not has_warned:
                 _log.warning("there is no queue %r yet; waiting up to %g s for it", self._queue, self._wait_s)
-                waiting = True
+                has_warned = True
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopped.wait(), _PAUSE_S)
+                await asyncio.wait_for(self._stopped.wait(), _RETRY_DELAY_S)
         return False
 
     def stop(self) -> None:
         """End the iteration. Safe to call from inside the loop."""
         self._stopped.set()
-        self._arrived.put_nowait(None)
+        self._prefetched.put_nowait(None)
 
-    async def _give_back(self) -> None:
+    async def _requeue_prefetched(self) -> None:
         if self._consumer is not None:
             await self._consumer.stop()
-        while not self._arrived.empty():
-            if (consumed := self._arrived.get_nowait()) is not None:
-                self._resting.pop(id(consumed), None)
-                consumed.requeue()
-        while self._resting:
-            self._resting.popitem()[1].requeue()
-        self._arrived.put_nowait(None)
+        while not self._prefetched.empty():
+            if (delivery := self._prefetched.get_nowait()) is not None:
+                self._held.pop(id(delivery), None)
+                delivery.requeue()
+        while self._held:
+            self._held.popitem()[1].requeue()
+        self._prefetched.put_nowait(None)
 
-    async def _understood(self, consumed: Consumed) -> Message | None:
+    async def _parse_or_dead_letter(self, delivery: QueueDelivery) -> Message | None:
         try:
-            properties = orjson.loads(consumed.body)
+            properties = orjson.loads(delivery.body)
             if isinstance(properties, dict):
-                return self._made(consumed, properties)
+                return self._build_message(delivery, properties)
             reason = "a JSON object is expected"
         except orjson.JSONDecodeError as error:
             reason = f"not JSON: {error}"
-        await self.refuse(Message(consumed, {}, self.failed), reason)
+        await self.refuse(Message(delivery, {}, self.failed), reason)
         return None
 
-    def _made(self, consumed: Consumed, properties: dict[str, Any]) -> Message:
-        message = self._make(consumed, properties, self.failed)
+    def _build_message(self, delivery: QueueDelivery, properties: dict[str, Any]) -> Message:
+        message = self._message_factory(delivery, properties, self.failed)
         message.store = self._store
         return message
 
     def afresh(self, message: Message) -> Message:
         """Return an unmodified copy of *message* for another try."""
-        again = self._made(message.consumed, orjson.loads(message.consumed.body))
-        again.was_handed_out = True
-        return again
+        copy = self._build_message(message.consumed, orjson.loads(message.consumed.body))
+        copy.was_handed_out = True
+        return copy
 
     async def refuse(self, message: Message, reason: str) -> None:
         """Move an unparsable message to the dead-letter queue."""
-        await self._settle(message, self._bury(message, reason))
+        await self._settle(message, self._dead_letter(message, reason))
 
     async def failed(self, message: Message, error: Exception) -> bool:
         """Retry or dead-letter *message* after its block raised *error*.
@@ -221,14 +223,14 @@ class Consumption:
             Whether the script should continue. A rejected publish stops it, since that usually means a missing queue.
         """
         if isinstance(error, BrokerUnavailable | StoreUnavailable):
-            await self._wait_for_broker(message, error)
+            await self._requeue_and_back_off(message, error)
             return True
-        tried = message.tries + 1
-        _log.error("%r: try %d of %d failed", message, tried, self._tries, exc_info=error)
-        if tried < self._tries:
-            await self._settle(message, self._try_again(message, tried))
+        failures = message.tries + 1
+        _log.error("%r: try %d of %d failed", message, failures, self._max_tries, exc_info=error)
+        if failures < self._max_tries:
+            await self._settle(message, self._publish_retry(message, failures))
         else:
-            await self._settle(message, self._bury(message, f"{type(error).__name__}: {error}"))
+            await self._settle(message, self._dead_letter(message, f"{type(error).__name__}: {error}"))
         return not isinstance(error, BrokerError)
 
     async def _settle(self, message: Message, publish: Awaitable[None]) -> None:
@@ -236,43 +238,46 @@ class Consumption:
         try:
             await publish
         except BrokerUnavailable as error:
-            await self._wait_for_broker(message, error)
+            await self._requeue_and_back_off(message, error)
         except BaseException:
             message.requeue()
             raise
         else:
             message.ack()
 
-    async def _wait_for_broker(self, message: Message, error: BrokerUnavailable | StoreUnavailable) -> None:
+    async def _requeue_and_back_off(self, message: Message, error: BrokerUnavailable | StoreUnavailable) -> None:
         _log.warning("requeueing %r: %s", message, error)
         message.requeue()
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _try_again(self, message: Message, tried: int) -> None:
+    async def _publish_retry(self, message: Message, failures: int) -> None:
         headers: dict[str, str | int | bool] = {
-            TRIES_HEADER: tried,
+            TRIES_HEADER: failures,
             REDELIVERED_HEADER: True,
             ORIGIN_HEADER: message.origin,
         }
-        if self._pauses_s:
-            pause_s = self._pauses_s[min(tried, len(self._pauses_s)) - 1]
-            headers[DUE_HEADER] = int((time.time() + pause_s) * 1000)
-        copy = _copy(message, headers, message.derived_id(self._queue, f"try {tried}"))
-        await self._put(self._queue, copy)
+        if self._retry_delays_s:
+            delay_s = self._retry_delays_s[min(failures, len(self._retry_delays_s)) - 1]
+            headers[DUE_HEADER] = int((time.time() + delay_s) * 1000)
+        copy = _copy_original(message, headers, message.derived_id(self._queue, f"try {failures}"))
+        await self._publish(self._queue, copy)
 
-    async def _bury(self, message: Message, reason: str) -> None:
+    async def _dead_letter(self, message: Message, reason: str) -> None:
         headers = {"reason": reason[:1000], "queue": self._queue}
-        await self._put(self._dead, _copy(message, headers, message.derived_id(self._dead, "dead")))
+        await self._publish(
+            self._dead_letter_queue,
+            _copy_original(message, headers, message.derived_id(self._dead_letter_queue, "dead")),
+        )
 
 
-def _copy(message: Message, headers: Mapping[str, str | int | bool], publish_id: str | None) -> Parcel:
+def _copy_original(message: Message, headers: Mapping[str, str | int | bool], publish_id: str | None) -> QueueMessage:
     """Copy the message as it was received, ignoring the script's changes."""
-    consumed = message.consumed
-    return Parcel(
-        body=consumed.body,
-        type=consumed.type or OUTBOX_TYPE,
-        correlation_id=consumed.correlation_id,
+    delivery = message.consumed
+    return QueueMessage(
+        body=delivery.body,
+        type=delivery.type or OUTBOX_TYPE,
+        correlation_id=delivery.correlation_id,
         publish_id=publish_id,
-        priority=consumed.priority,
+        priority=delivery.priority,
         headers={**message.trace, **headers},
     )

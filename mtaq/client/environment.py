@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from mtaq.config.errors import Findings
+from mtaq.config.errors import ConfigProblems
 from mtaq.config.reader import PATH_VARIABLE, read_file
 
-_KEY = "MTAQ_RABBITMQ_ADDRESS"
-_STORAGE_KEY = "MTAQ_STORAGE_ADDRESS"
-_DEFAULT = "amqp://guest:guest@localhost/"
+_BROKER_VARIABLE = "MTAQ_RABBITMQ_ADDRESS"
+_STORAGE_VARIABLE = "MTAQ_STORAGE_ADDRESS"
+_DEFAULT_ADDRESS = "amqp://guest:guest@localhost/"
 
 
 def address_from_environment() -> str:
@@ -21,7 +21,7 @@ def address_from_environment() -> str:
     Raises:
         OSError: The file cannot be read.
     """
-    return _value(_KEY) or _DEFAULT
+    return _read_variable(_BROKER_VARIABLE) or _DEFAULT_ADDRESS
 
 
 def storage_from_environment() -> str:
@@ -33,15 +33,15 @@ def storage_from_environment() -> str:
     Raises:
         OSError: The file that ``MTAQ_STORAGE_ADDRESS_FILE`` names cannot be read.
     """
-    return _value(_STORAGE_KEY) or _read_config_key("storage-address")
+    return _read_variable(_STORAGE_VARIABLE) or _read_config_key("storage-address")
 
 
 def _read_config_key(key: str) -> str:
     path = os.environ.get(PATH_VARIABLE)
-    assignments = read_file(path, Findings()) if path else []  # the relay reports errors in its file
+    assignments = read_file(path, ConfigProblems()) if path else []  # the relay reports errors in its file
     return next((assignment.text for assignment in assignments if assignment.key == key), "")
 
 
-def _value(key: str) -> str:
-    file = os.environ.get(f"{key}_FILE")
-    return os.environ.get(key) or (Path(file).read_text(encoding="utf-8").strip() if file else "")
+def _read_variable(variable: str) -> str:
+    file = os.environ.get(f"{variable}_FILE")
+    return os.environ.get(variable) or (Path(file).read_text(encoding="utf-8").strip() if file else "")

@@ -16,13 +16,13 @@ from io import BytesIO
 from itertools import chain
 from typing import Any
 
-from mtaq.mime.addresses import addresses_in
-from mtaq.mime.headers import fields, header_end, noted_names
-from mtaq.mime.received import missing_fields
-from mtaq.mime.recipients import mailboxes_in, recipients_of
-from mtaq.mime.tidy import without_hidden
-from mtaq.mime.words import text_of
-from mtaq.model.codec import content_property
+from mtaq.mime.addresses import extract_addresses
+from mtaq.mime.headers import find_special_headers, header_end, iter_fields
+from mtaq.mime.received import build_missing_headers
+from mtaq.mime.recipients import extract_recipients, parse_mailboxes
+from mtaq.mime.tidy import remove_hidden_headers
+from mtaq.mime.words import decode_header_bytes
+from mtaq.model.codec import encode_content
 from mtaq.model.identity import recipient_id, transaction_id
 from mtaq.smtp.grammar import parse_mailbox
 
@@ -34,7 +34,7 @@ _SENDER_FIELDS = (b"resent-sender", b"resent-from", b"sender", b"from")
 _ADDRESS_FIELDS = ("From", "Sender", "Reply-To", "To", "Cc", "Bcc")
 
 
-def outbox_messages(
+def build_outbox_messages(
     mail: EmailMessage | bytes,
     recipients: Iterable[str] | None,
     envelope: str | None,
@@ -51,62 +51,64 @@ def outbox_messages(
         properties: Additional JSON properties.
         random: ``RANDOM_BYTES`` random bytes for the message ID.
     """
-    content = mail if isinstance(mail, bytes) else _flat(mail)
+    content = mail if isinstance(mail, bytes) else _serialize(mail)
     if recipients is None:
-        written = recipients_of(content)
+        mailboxes = extract_recipients(content)
     else:
-        given = [recipients] if isinstance(recipients, str) else recipients
-        written = [mailbox for text in given for mailbox in mailboxes_in(text)]
-    people = list(dict.fromkeys(str(parse_mailbox(one, strict=False, smtputf8=True)) for one in written))
-    if not people:
+        texts = [recipients] if isinstance(recipients, str) else recipients
+        mailboxes = [mailbox for text in texts for mailbox in parse_mailboxes(text)]
+    addresses = list(
+        dict.fromkeys(str(parse_mailbox(raw_address, strict=False, smtputf8=True)) for raw_address in mailboxes)
+    )
+    if not addresses:
         raise ValueError("no recipients: pass them as an argument, or set To, Cc or Bcc")
     if envelope is None:
-        envelope = _sender(content)
+        envelope = _find_sender(content)
     elif envelope:
         envelope = str(parse_mailbox(envelope, strict=False, smtputf8=True))
     transaction = transaction_id(_SENDER_ID, now=now, random=random)
-    identity = f"{transaction}@{(envelope or people[0]).rpartition('@')[2]}"
-    missing = missing_fields(content, noted_names(content), now=now, message_id=identity)
-    name, text = content_property(b"".join((*missing.values(), without_hidden(content))))
+    message_id = f"{transaction}@{(envelope or addresses[0]).rpartition('@')[2]}"
+    missing = build_missing_headers(content, find_special_headers(content), now=now, message_id=message_id)
+    name, text = encode_content(b"".join((*missing.values(), remove_hidden_headers(content))))
     shared = {"envelope": envelope, name: text, **properties}
     # Python writes non-ASCII headers only for international addresses. Raw bytes are the script's responsibility.
     is_international = content is not mail and not content[: header_end(content)].isascii()
-    if is_international or not "".join((envelope, *people)).isascii():
+    if is_international or not "".join((envelope, *addresses)).isascii():
         shared.setdefault("smtputf8", True)
     return [
         {**shared, "recipient": recipient, "message-id": recipient_id(transaction, number)}
-        for number, recipient in enumerate(people, 1)
+        for number, recipient in enumerate(addresses, 1)
     ]
 
 
-def _flat(mail: EmailMessage) -> bytes:
+def _serialize(mail: EmailMessage) -> bytes:
     if not isinstance(mail.policy, EmailPolicy):
-        mail = _with_readable_addresses(mail)
+        mail = _encode_display_names(mail)
     values = chain.from_iterable(mail.get_all(name, ()) for name in ("from", "sender", "to", "cc", "bcc"))
     addresses = chain.from_iterable(getattr(value, "addresses", ()) for value in values)
     # Python would turn a non-ASCII address into an encoded-word, which is undeliverable (RFC 2047 §5).
     international = any(not address.addr_spec.isascii() for address in addresses)
-    octets = BytesIO()
+    buffer = BytesIO()
     policy = mail.policy.clone(utf8=True) if international and isinstance(mail.policy, EmailPolicy) else mail.policy
-    BytesGenerator(octets, mangle_from_=False, policy=policy).flatten(mail, linesep="\r\n")
-    return octets.getvalue()
+    BytesGenerator(buffer, mangle_from_=False, policy=policy).flatten(mail, linesep="\r\n")
+    return buffer.getvalue()
 
 
-def _with_readable_addresses(mail: EmailMessage) -> EmailMessage:
+def _encode_display_names(mail: EmailMessage) -> EmailMessage:
     """Encode display names separately; legacy classes such as ``MIMEText`` would encode the address too."""
-    written = {name: ", ".join(map(str, mail.get_all(name, ()))) for name in _ADDRESS_FIELDS}
-    odd = {name: text for name, text in written.items() if not text.isascii()}
-    if odd:
+    headers = {name: ", ".join(map(str, mail.get_all(name, ()))) for name in _ADDRESS_FIELDS}
+    non_ascii = {name: text for name, text in headers.items() if not text.isascii()}
+    if non_ascii:
         mail = deepcopy(mail)
-    for name, text in odd.items():
+    for name, text in non_ascii.items():
         del mail[name]
         mail[name] = ", ".join(map(formataddr, getaddresses([text])))
     return mail
 
 
-def _sender(content: bytes) -> str:
-    found = {field.name.lower(): field.value for field in fields(content, whole=True)}
+def _find_sender(content: bytes) -> str:
+    headers = {field.name.lower(): field.value for field in iter_fields(content, unlimited=True)}
     for name in _SENDER_FIELDS:
-        for address in addresses_in(text_of(found.get(name, b""))):
+        for address in extract_addresses(decode_header_bytes(headers.get(name, b""))):
             return str(parse_mailbox(address, strict=False, smtputf8=True))
     raise ValueError("no address in Sender or From: pass the envelope sender as envelope=")

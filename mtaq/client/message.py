@@ -17,13 +17,13 @@ from typing import Any, Self
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     STORED_PROPERTIES,
-    content_of,
-    content_property,
+    decode_content,
+    encode_content,
+    get_stored_header,
     is_stored,
-    stored_header_of,
 )
 from mtaq.model.errors import BadMessage
-from mtaq.model.parcel import SCRIPT_HEADER, TRACE_HEADER, Consumed
+from mtaq.model.queue_message import SCRIPT_HEADER, TRACE_HEADER, QueueDelivery
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore
 
@@ -32,12 +32,12 @@ TRIES_HEADER = "tries"  #: how many times its consumer has failed
 ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy
 REDELIVERED_HEADER = "redelivered"  #: an earlier copy may have been acted on
 DUE_HEADER = "due"  #: retry time, in Unix milliseconds
-OUR_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
+RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
 
 _NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
 #: Called with the exception raised in a message's block; returns whether to suppress it.
-Failed = Callable[["Message", Exception], Awaitable[bool]]
+FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
 
 
 class Message(MutableMapping[str, Any]):
@@ -48,14 +48,14 @@ class Message(MutableMapping[str, Any]):
     first such call has an effect.
     """
 
-    def __init__(self, consumed: Consumed, properties: dict[str, Any], failed: Failed) -> None:
+    def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
         self._properties = properties
-        self._failed = failed
+        self._on_failure = failed
         self._settled = False
-        self._published = 0
+        self._publish_count = 0
         self.was_handed_out = False  #: already processed by this script in a batch that failed
-        self._taken_ms = int(time.time() * 1000)
+        self._received_ms = int(time.time() * 1000)
         self.store: MessageStore | None = None  #: holds content that is not inline in the JSON
 
     def __getitem__(self, name: str) -> Any:
@@ -102,7 +102,7 @@ class Message(MutableMapping[str, Any]):
     def content(self, content: bytes) -> None:
         for name in (*CONTENT_PROPERTIES, *STORED_PROPERTIES):
             self._properties.pop(name, None)
-        name, value = content_property(content)
+        name, value = encode_content(content)
         self._properties[name] = value
         if "size" in self._properties:
             self._properties["size"] = len(content)
@@ -112,20 +112,20 @@ class Message(MutableMapping[str, Any]):
 
         Corrupt content raises an error instead of yielding the last chunk.
         """
-        stored = self._stored()
+        stored = self._stored_content()
         if stored is None:
-            yield content_of(self._properties)
+            yield decode_content(self._properties)
         else:
             header, store, key = stored
             if header:
                 yield header
-            yield from store.blocks(key)
+            yield from store.iter_blocks(key)
 
     async def stream(self) -> AsyncIterator[bytes]:
         """Yield the content in chunks; the async version of ``blocks``."""
-        stored = self._stored()
+        stored = self._stored_content()
         if stored is None:
-            yield content_of(self._properties)
+            yield decode_content(self._properties)
             return
         header, store, key = stored
         if header:
@@ -133,7 +133,7 @@ class Message(MutableMapping[str, Any]):
         async for block in store.stream(key):
             yield block
 
-    def _stored(self) -> tuple[bytes, MessageStore, StoredKey] | None:
+    def _stored_content(self) -> tuple[bytes, MessageStore, StoredKey] | None:
         """Return the headers, store and key of stored content, or ``None`` if the content is inline."""
         properties = self._properties
         if not is_stored(properties):
@@ -141,7 +141,7 @@ class Message(MutableMapping[str, Any]):
         if self.store is None:
             problem = "its content is in the message store; set MTAQ_STORAGE_ADDRESS, or connect(…, storage=…)"
             raise BadMessage(problem)
-        header = stored_header_of(properties)
+        header = get_stored_header(properties)
         try:
             key = parse_key(str(properties["key"]))
         except ValueError as error:
@@ -192,8 +192,8 @@ class Message(MutableMapping[str, Any]):
     @property
     def times(self) -> str:
         """The ``SCRIPT_HEADER`` value: the time the first script received the message, and the current time."""
-        taken = str(self.consumed.headers.get(SCRIPT_HEADER) or self._taken_ms).partition("-")[0]
-        return f"{taken}-{int(time.time() * 1000)}"
+        received_ms = str(self.consumed.headers.get(SCRIPT_HEADER) or self._received_ms).partition("-")[0]
+        return f"{received_ms}-{int(time.time() * 1000)}"
 
     @property
     def is_settled(self) -> bool:
@@ -218,8 +218,8 @@ class Message(MutableMapping[str, Any]):
         The ID is derived from the origin, queue and sequence number, so a script that crashes between publish and ack
         gives the duplicate the same ID.
         """
-        self._published += 1
-        return self.derived_id(queue, str(self._published))
+        self._publish_count += 1
+        return self.derived_id(queue, str(self._publish_count))
 
     def derived_id(self, queue: str, purpose: str) -> str | None:
         """Return an AMQP message_id derived from ``origin``, or ``None`` if the origin is unknown."""
@@ -229,12 +229,12 @@ class Message(MutableMapping[str, Any]):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         if error is None:
             self.ack()
         elif not isinstance(error, Exception):  # cancelled, interrupted: not the message's fault
             self.requeue()
         elif not self._settled:
-            return await self._failed(self, error)
+            return await self._on_failure(self, error)
         return False

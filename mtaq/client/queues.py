@@ -22,28 +22,28 @@ import orjson
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client.batches import BatchConsumption
-from mtaq.client.consumption import PAUSES_S, Consumption, MakeMessage
+from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption, MessageFactory
 from mtaq.client.environment import storage_from_environment
-from mtaq.client.mail import outbox_messages
+from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import REDELIVERED_HEADER, Message
 from mtaq.client.results import DeliveryResult
 from mtaq.config.storage import storage_address
 from mtaq.mime.headers import body_start
-from mtaq.model.codec import CONTENT_PROPERTIES, content_of, stored_properties
+from mtaq.model.codec import CONTENT_PROPERTIES, decode_content, stored_properties
+from mtaq.model.coercion import coerce_properties
 from mtaq.model.errors import BadMessage, ConfigError
 from mtaq.model.identity import RANDOM_BYTES
-from mtaq.model.parcel import OUTBOX_TYPE, SCRIPT_HEADER, Parcel
-from mtaq.model.spellings import published_form
-from mtaq.model.stored_key import new_name
+from mtaq.model.queue_message import OUTBOX_TYPE, SCRIPT_HEADER, QueueMessage
+from mtaq.model.stored_key import new_object_name
 from mtaq.store.content import MessageStore
 
 #: The RabbitMQ 3.x message size limit; a broker with a lower limit rejects the publish.
 _MAX_SIZE_BYTES = 128 << 20
 #: Larger messages go to the message store: RabbitMQ 4 accepts 16 MB by default.
-_LARGE_BYTES = 8 << 20
+_STORE_THRESHOLD_BYTES = 8 << 20
 _STORE_THREADS = 4
 #: Number of a message's recipients published concurrently.
-_SENT_AT_ONCE = 100
+_MAX_CONCURRENT_PUBLISHES = 100
 
 
 @contextlib.asynccontextmanager
@@ -70,7 +70,7 @@ async def connect(
         max_size_bytes=_MAX_SIZE_BYTES,
         name="mtaq.client",
     )
-    store = _store_at(storage_from_environment() if storage is None else storage, timeout_s)
+    store = _open_store(storage_from_environment() if storage is None else storage, timeout_s)
     broker = open_broker(options)
     await broker.start()
     try:
@@ -81,7 +81,7 @@ async def connect(
             await store.close()
 
 
-def _store_at(address: str, timeout_s: float) -> MessageStore | None:
+def _open_store(address: str, timeout_s: float) -> MessageStore | None:
     if not address:
         return None
     try:
@@ -112,7 +112,7 @@ class Queues:
 
     @overload
     def consume(
-        self, queue: str, *, batch: None = None, make: MakeMessage = Message, **options: Unpack[ConsumeOptions]
+        self, queue: str, *, batch: None = None, make: MessageFactory = Message, **options: Unpack[ConsumeOptions]
     ) -> Consumption: ...
     @overload
     def consume(
@@ -121,7 +121,7 @@ class Queues:
         *,
         batch: int,
         batch_wait_s: float = 1.0,
-        make: MakeMessage = Message,
+        make: MessageFactory = Message,
         **options: Unpack[ConsumeOptions],
     ) -> BatchConsumption: ...
     def consume(
@@ -132,10 +132,10 @@ class Queues:
         tries: int = 5,
         dead: str = "dead",
         wait_s: float = 60.0,
-        pauses_s: Sequence[float] = PAUSES_S,
+        pauses_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
         batch: int | None = None,
         batch_wait_s: float = 1.0,
-        make: MakeMessage = Message,
+        make: MessageFactory = Message,
     ) -> Consumption | BatchConsumption:
         """Consume *queue* with ``async for``. Several tasks may share the iterator.
 
@@ -171,7 +171,7 @@ class Queues:
         return consumption if batch is None else BatchConsumption(consumption, size=batch, wait_s=batch_wait_s)
 
     async def results(
-        self, queue: str = "results", *, make: MakeMessage = Message, **options: Unpack[ConsumeOptions]
+        self, queue: str = "results", *, make: MessageFactory = Message, **options: Unpack[ConsumeOptions]
     ) -> AsyncGenerator[DeliveryResult, None]:
         """Consume delivery results from a result queue. Process each one in an ``async with`` block.
 
@@ -211,12 +211,12 @@ class Queues:
             UnconfirmedPublish: The queue is missing or does not support delays, or the message is too large.
             StoreUnavailable: The content could not be written to the message store.
         """
-        parcel = _parcel(queue, message, priority)
-        if self._store is not None and len(parcel.body) > _LARGE_BYTES:
-            parcel = replace(parcel, body=await _without_content(parcel, self._store))
+        queue_message = _build_queue_message(queue, message, priority)
+        if self._store is not None and len(queue_message.body) > _STORE_THRESHOLD_BYTES:
+            queue_message = replace(queue_message, body=await _offload_content(queue_message, self._store))
         if delay > 0:  # a broker crash as the delay expires can duplicate the message
-            parcel = replace(parcel, headers={**parcel.headers, REDELIVERED_HEADER: True})
-        await self.put(queue, parcel, delay_s=delay)
+            queue_message = replace(queue_message, headers={**queue_message.headers, REDELIVERED_HEADER: True})
+        await self.put(queue, queue_message, delay_s=delay)
 
     async def send(
         self,
@@ -247,7 +247,7 @@ class Queues:
             ValueError: There are no recipients, or an address is invalid. Nothing was queued.
             BrokerError: See ``publish``. Some recipients may have been queued.
         """
-        messages = outbox_messages(
+        messages = build_outbox_messages(
             mail,
             recipients,
             envelope,
@@ -255,15 +255,15 @@ class Queues:
             now=datetime.now(UTC),
             random=os.urandom(RANDOM_BYTES),
         )
-        for start in range(0, len(messages), _SENT_AT_ONCE):
-            some = messages[start : start + _SENT_AT_ONCE]
-            publishes = (self.publish(outbox, message, delay=delay) for message in some)
-            for ended in await asyncio.gather(*publishes, return_exceptions=True):
-                if ended is not None:
-                    raise ended
+        for start in range(0, len(messages), _MAX_CONCURRENT_PUBLISHES):
+            chunk = messages[start : start + _MAX_CONCURRENT_PUBLISHES]
+            publishes = (self.publish(outbox, message, delay=delay) for message in chunk)
+            for error in await asyncio.gather(*publishes, return_exceptions=True):
+                if error is not None:
+                    raise error
         return [message["message-id"] for message in messages]
 
-    async def put(self, queue: str, parcel: Parcel, *, delay_s: float = 0.0) -> None:
+    async def put(self, queue: str, parcel: QueueMessage, *, delay_s: float = 0.0) -> None:
         """Publish an already encoded queue message."""
         await self._broker.publish(queue, parcel, timeout_s=self._timeout_s, delay_s=delay_s)
 
@@ -278,48 +278,48 @@ class Queues:
         loop = asyncio.get_running_loop()
 
         def stop() -> None:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                loop.remove_signal_handler(number)
+            for signum in (signal.SIGINT, signal.SIGTERM):
+                loop.remove_signal_handler(signum)
             self.stop()
 
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, stop)
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(signum, stop)
 
 
-async def _without_content(parcel: Parcel, store: MessageStore) -> bytes:
+async def _offload_content(queue_message: QueueMessage, store: MessageStore) -> bytes:
     """Move the content to *store* and return the new JSON. Templates and already stored messages are unchanged."""
-    properties = orjson.loads(parcel.body)
+    properties = orjson.loads(queue_message.body)
     if (
         "data" in properties
         or "key" in properties
         or properties.get("inlinecss")
         or not isinstance(properties.get("mime", ""), str)
     ):
-        return parcel.body
+        return queue_message.body
     try:
-        content = content_of(properties)
+        content = decode_content(properties)
     except BadMessage:
-        return parcel.body
+        return queue_message.body
     # Named after the content: a republished message stays identical, and recipients share one object.
-    name = new_name(await store.store_id(), hashlib.sha256(content).hexdigest())
+    name = new_object_name(await store.store_id(), hashlib.sha256(content).hexdigest())
     key = await store.put(content, header_bytes=body_start(content), copies=1, name=name)
-    for each in CONTENT_PROPERTIES:
-        properties.pop(each, None)
+    for property_name in CONTENT_PROPERTIES:
+        properties.pop(property_name, None)
     return orjson.dumps(properties | stored_properties(content[: key.header_bytes], str(key)))
 
 
-def _parcel(queue: str, message: Message | Mapping[str, Any], priority: int | None) -> Parcel:
-    priority = _priority(message) if priority is None else operator.index(priority)  # accepts NumPy integers
+def _build_queue_message(queue: str, message: Message | Mapping[str, Any], priority: int | None) -> QueueMessage:
+    priority = _effective_priority(message) if priority is None else operator.index(priority)  # accepts NumPy integers
     message_id = message.get("message-id")
     correlation_id = message_id if isinstance(message_id, str) else ""
     if not isinstance(message, Message):
-        return Parcel(
+        return QueueMessage(
             body=orjson.dumps(dict(message)), type=OUTBOX_TYPE, correlation_id=correlation_id, priority=priority
         )
     headers = message.trace | {SCRIPT_HEADER: message.times}
     if message.redelivered:
         headers[REDELIVERED_HEADER] = True
-    return Parcel(
+    return QueueMessage(
         body=orjson.dumps(dict(message)),
         type=OUTBOX_TYPE,
         correlation_id=correlation_id or message.consumed.correlation_id,
@@ -329,8 +329,8 @@ def _parcel(queue: str, message: Message | Mapping[str, Any], priority: int | No
     )
 
 
-def _priority(message: Message | Mapping[str, Any]) -> int:
-    wished = published_form({"priority": message.get("priority")}).get("priority")
-    if isinstance(wished, int):
-        return min(max(wished, 0), 255)
+def _effective_priority(message: Message | Mapping[str, Any]) -> int:
+    requested = coerce_properties({"priority": message.get("priority")}).get("priority")
+    if isinstance(requested, int):
+        return min(max(requested, 0), 255)
     return message.consumed.priority if isinstance(message, Message) else 0

@@ -10,7 +10,7 @@ from typing import Any, Literal, Self, cast, get_args
 
 from mtaq.client.message import Message
 from mtaq.model.errors import BadMessage
-from mtaq.model.parcel import OUTCOME_HEADER
+from mtaq.model.queue_message import OUTCOME_HEADER
 from mtaq.model.times import parse_time
 
 State = Literal["delivered", "deferred", "failed"]
@@ -66,7 +66,7 @@ class DeliveryResult:
             last = message["results"][-1]
             return cls(
                 recipient=message.recipient,
-                state=_state(message, last),
+                state=_delivery_state(message, last),
                 code=last.get("code") or 0,
                 text=last.get("description") or "",
                 category=last.get("category") or "",
@@ -84,18 +84,18 @@ class DeliveryResult:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        return await self.message.__aexit__(kind, error, trace)
+        return await self.message.__aexit__(exc_type, error, traceback)
 
 
-def _state(message: Message, last: Mapping[str, Any]) -> State:
-    said = message.consumed.headers.get(OUTCOME_HEADER)
+def _delivery_state(message: Message, last: Mapping[str, Any]) -> State:
+    outcome = message.consumed.headers.get(OUTCOME_HEADER)
     for state in get_args(State):
-        if state == said:
+        if state == outcome:
             return cast(State, state)
     if last["result"] == "accepted":
         return "delivered"
     # No outcome header. ``nextattempt`` stays in the JSON after the final attempt, so compare the times.
-    again = (message.get("nextattempt") or {}).get("time")
-    return "deferred" if again and parse_time(again) > parse_time(last["time"]) else "failed"
+    next_attempt_at = (message.get("nextattempt") or {}).get("time")
+    return "deferred" if next_attempt_at and parse_time(next_attempt_at) > parse_time(last["time"]) else "failed"

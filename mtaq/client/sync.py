@@ -19,16 +19,16 @@ from mtaq.client import batches as async_batches
 from mtaq.client import message as async_message
 from mtaq.client import queues as async_queues
 from mtaq.client import results as async_results
-from mtaq.client.consumption import PAUSES_S, Consumption
+from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption
 from mtaq.client.environment import address_from_environment
-from mtaq.model.parcel import Consumed
+from mtaq.model.queue_message import QueueDelivery
 
 __all__ = ["DeliveryResult", "Message", "MessageBatch", "Queues", "address_from_environment", "connect"]
 
 T = TypeVar("T")
 
 
-class _Loop:
+class _LoopThread:
     """An event loop in a thread."""
 
     def __init__(self) -> None:
@@ -56,24 +56,28 @@ class _Loop:
 
     def close(self) -> None:
         """Cancel any remaining tasks and stop the thread."""
-        asyncio.run_coroutine_threadsafe(_cancel_the_rest(), self._loop).result()
+        asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
 
-async def _cancel_the_rest() -> None:
-    rest = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in rest:
+async def _cancel_other_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
         task.cancel()
-    await asyncio.gather(*rest, return_exceptions=True)
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Message(async_message.Message):
     """Synchronous ``mtaq.client.Message``, for use in ``with message:``."""
 
     def __init__(
-        self, loop: _Loop, consumed: Consumed, properties: dict[str, Any], failed: async_message.Failed
+        self,
+        loop: _LoopThread,
+        consumed: QueueDelivery,
+        properties: dict[str, Any],
+        failed: async_message.FailureHandler,
     ) -> None:
         super().__init__(consumed, properties, failed)
         self._loop = loop
@@ -90,15 +94,15 @@ class Message(async_message.Message):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        return self._loop.run(super().__aexit__(kind, error, trace))
+        return self._loop.run(super().__aexit__(exc_type, error, traceback))
 
 
 class MessageBatch(Sequence[Message]):
     """Synchronous ``mtaq.client.MessageBatch``, for use in ``with batch:``."""
 
-    def __init__(self, loop: _Loop, batch: async_batches.MessageBatch) -> None:
+    def __init__(self, loop: _LoopThread, batch: async_batches.MessageBatch) -> None:
         self._loop = loop
         self._batch = batch
 
@@ -116,9 +120,9 @@ class MessageBatch(Sequence[Message]):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        return self._loop.run(self._batch.__aexit__(kind, error, trace))
+        return self._loop.run(self._batch.__aexit__(exc_type, error, traceback))
 
 
 class DeliveryResult(async_results.DeliveryResult):
@@ -130,15 +134,15 @@ class DeliveryResult(async_results.DeliveryResult):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        return self.message.__exit__(kind, error, trace)
+        return self.message.__exit__(exc_type, error, traceback)
 
 
 class Queues:
     """Synchronous ``mtaq.client.Queues``."""
 
-    def __init__(self, loop: _Loop, queues: async_queues.Queues) -> None:
+    def __init__(self, loop: _LoopThread, queues: async_queues.Queues) -> None:
         self._loop = loop
         self._queues = queues
 
@@ -158,7 +162,7 @@ class Queues:
         tries: int = 5,
         dead: str = "dead",
         wait_s: float = 60.0,
-        pauses_s: Sequence[float] = PAUSES_S,
+        pauses_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
         batch: int | None = None,
         batch_wait_s: float = 1.0,
     ) -> Iterator[Any]:
@@ -170,17 +174,17 @@ class Queues:
             "wait_s": wait_s,
             "pauses_s": pauses_s,
         }
-        make = functools.partial(Message, self._loop)
+        factory = functools.partial(Message, self._loop)
 
         async def start() -> Consumption | async_batches.BatchConsumption:
             if batch is None:
-                return self._queues.consume(queue, make=make, **options)
-            return self._queues.consume(queue, batch=batch, batch_wait_s=batch_wait_s, make=make, **options)
+                return self._queues.consume(queue, make=factory, **options)
+            return self._queues.consume(queue, batch=batch, batch_wait_s=batch_wait_s, make=factory, **options)
 
         consumption = self._loop.run(start())
         try:
-            while (found := self._loop.run(consumption.next())) is not None:
-                yield MessageBatch(self._loop, found) if isinstance(found, async_batches.MessageBatch) else found
+            while (item := self._loop.run(consumption.next())) is not None:
+                yield MessageBatch(self._loop, item) if isinstance(item, async_batches.MessageBatch) else item
         finally:
             if self._loop.is_open:  # otherwise closing the connection has requeued everything
                 self._loop.run(consumption.aclose())
@@ -191,11 +195,11 @@ class Queues:
         """Iterate over delivery results; see ``mtaq.client.Queues.results``."""
         results = self._queues.results(queue, make=functools.partial(Message, self._loop), **options)
 
-        async def following() -> async_results.DeliveryResult | None:
+        async def next_result() -> async_results.DeliveryResult | None:
             return await anext(results, None)
 
         try:
-            while (result := self._loop.run(following())) is not None:
+            while (result := self._loop.run(next_result())) is not None:
                 yield DeliveryResult.of(result.message)
         finally:
             if self._loop.is_open:
@@ -223,8 +227,8 @@ class Queues:
         **properties: Any,
     ) -> list[str]:
         """Queue an email for delivery; see ``mtaq.client.Queues.send``."""
-        sending = self._queues.send(mail, recipients, envelope=envelope, outbox=outbox, delay=delay, **properties)
-        return self._loop.run(sending)
+        coroutine = self._queues.send(mail, recipients, envelope=envelope, outbox=outbox, delay=delay, **properties)
+        return self._loop.run(coroutine)
 
     def stop(self) -> None:
         """Stop consuming. Safe to call from signal handlers and other threads."""
@@ -232,15 +236,15 @@ class Queues:
 
     def stop_on_signals(self) -> None:
         """Call ``stop`` on the first SIGINT or SIGTERM. Must be called from the main thread."""
-        usual = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+        previous_handlers = {signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)}
 
         def stop(_number: int, _frame: object) -> None:
-            for number, handler in usual.items():
-                signal.signal(number, handler)
+            for signum, handler in previous_handlers.items():
+                signal.signal(signum, handler)
             self.stop()
 
-        for number in usual:
-            signal.signal(number, stop)
+        for signum in previous_handlers:
+            signal.signal(signum, stop)
 
 
 @contextlib.contextmanager
@@ -248,13 +252,13 @@ def connect(
     address: str, *, timeout_s: float = 30.0, verify: bool = True, storage: str | None = None
 ) -> Iterator[Queues]:
     """Connect to the broker in a ``with`` block; see ``mtaq.client.connect``."""
-    loop = _Loop()
-    connecting = async_queues.connect(address, timeout_s=timeout_s, verify=verify, storage=storage)
+    loop = _LoopThread()
+    connection = async_queues.connect(address, timeout_s=timeout_s, verify=verify, storage=storage)
     try:
-        queues = loop.run(connecting.__aenter__())
+        queues = loop.run(connection.__aenter__())
         try:
             yield Queues(loop, queues)
         finally:
-            loop.run(connecting.__aexit__(None, None, None))
+            loop.run(connection.__aexit__(None, None, None))
     finally:
         loop.close()

@@ -3,13 +3,21 @@
 from mtaq.config.addresses import HostPort
 from mtaq.config.delivery import DeliverOptions, DnsOptions, Security, TlsPolicyName
 from mtaq.config.errors import ConfigErrors
-from mtaq.config.loading import DEFAULT_PATH, check_merged, load, load_some
+from mtaq.config.inbound import ListenOptions, ReceiveOptions, RelayPolicy, Strictness
+from mtaq.config.loading import DEFAULT_PATH, check_merged, load, load_keys
 from mtaq.config.process import LogFormat, LogLevel, LogOptions, ProcessOptions
 from mtaq.config.queues import Encoding, QueueOptions, QueueType
-from mtaq.config.ranges import Ranges
+from mtaq.config.ranges import IpRanges
 from mtaq.config.reader import PATH_VARIABLE
-from mtaq.config.reception import ListenOptions, ReceiveOptions, Relay, Strictness
-from mtaq.config.settings import ChangedKeys, Given, Raw, Settings, changed_keys, merge_live, with_shared_processors
+from mtaq.config.settings import (
+    ChangedKeys,
+    RawSettings,
+    RawValue,
+    Settings,
+    changed_keys,
+    merge_live,
+    split_cpus_between_roles,
+)
 from mtaq.config.values import DeliveryTimeouts
 
 __all__ = [
@@ -21,8 +29,8 @@ __all__ = [
     "DeliveryTimeouts",
     "DnsOptions",
     "Encoding",
-    "Given",
     "HostPort",
+    "IpRanges",
     "ListenOptions",
     "LogFormat",
     "LogLevel",
@@ -30,10 +38,10 @@ __all__ = [
     "ProcessOptions",
     "QueueOptions",
     "QueueType",
-    "Ranges",
-    "Raw",
+    "RawSettings",
+    "RawValue",
     "ReceiveOptions",
-    "Relay",
+    "RelayPolicy",
     "Security",
     "Settings",
     "Strictness",
@@ -41,7 +49,7 @@ __all__ = [
     "changed_keys",
     "check_merged",
     "load",
-    "load_some",
+    "load_keys",
     "merge_live",
-    "with_shared_processors",
+    "split_cpus_between_roles",
 ]

@@ -11,11 +11,11 @@ from ipaddress import ip_network
 from typing import NamedTuple
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
-from mtaq.config.ranges import EVERYTHING, LOOPBACK, Network, Ranges, plain_network
-from mtaq.config.values import integer, split
-from mtaq.model.ip import plain_address
+from mtaq.config.ranges import ALL_NETWORKS, LOOPBACK, IpRanges, Network, normalize_network
+from mtaq.config.values import integer, split_list
+from mtaq.model.ip import parse_unmapped_ip
 
-_port = integer(1, 65535)
+_parse_port = integer(1, 65535)
 _BROKER_PARAMETERS = ("cafile", "certfile", "keyfile")
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST_NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
@@ -30,59 +30,59 @@ class HostPort(NamedTuple):
 
 def port(text: str) -> int:
     """Parse a port number, 1-65535."""
-    return _port(text)
+    return _parse_port(text)
 
 
 def ports(text: str) -> tuple[int, ...]:
     """Parse ports and ranges such as ``25,2525,1024-1026``, keeping their order and dropping duplicates."""
-    found: list[int] = []
-    for item in split(text, ","):
+    result: list[int] = []
+    for item in split_list(text, ","):
         first, dash, last = (part.strip() for part in item.partition("-"))
-        low, high = _port(first), _port(last if dash else first)
+        low, high = _parse_port(first), _parse_port(last if dash else first)
         if low > high:
             raise ValueError(f"port range {item!r} is reversed; expected {high}-{low}")
-        found.extend(range(low, high + 1))
-    return tuple(dict.fromkeys(found))
+        result.extend(range(low, high + 1))
+    return tuple(dict.fromkeys(result))
 
 
 def ip_addresses(text: str) -> tuple[str, ...]:
     """Parse ``;``-separated IP addresses into canonical form (RFC 5952)."""
-    return tuple(dict.fromkeys(_ip_text(item) for item in split(text, ";")))
+    return tuple(dict.fromkeys(_parse_ip(item) for item in split_list(text, ";")))
 
 
-def _ip_text(text: str) -> str:
+def _parse_ip(text: str) -> str:
     try:
-        return str(plain_address(_without_brackets(text)))
+        return str(parse_unmapped_ip(_strip_brackets(text)))
     except ValueError:
         raise ValueError(f"{text!r} is not an IP address; expected addresses separated by ;") from None
 
 
-def ranges(text: str) -> Ranges:
+def ranges(text: str) -> IpRanges:
     """Parse ``;``-separated CIDR networks or IP addresses. An empty list matches nothing."""
-    return Ranges(_network(item) for item in split(text, ";"))
+    return IpRanges(_parse_network(item) for item in split_list(text, ";"))
 
 
-def mappable_ranges(text: str) -> Ranges:
+def mappable_ranges(text: str) -> IpRanges:
     """Like ``ranges``, but also accept the keyword ``non-loopback``."""
-    return Ranges(EVERYTHING, excluding=LOOPBACK) if text == "non-loopback" else ranges(text)
+    return IpRanges(ALL_NETWORKS, excluding=LOOPBACK) if text == "non-loopback" else ranges(text)
 
 
-def _network(text: str) -> Network:
+def _parse_network(text: str) -> Network:
     try:
-        return plain_network(text)
+        return normalize_network(text)
     except ValueError:
         try:
-            meant = ip_network(text, strict=False)
+            suggestion = ip_network(text, strict=False)
         except ValueError:
             raise ValueError(f"{text!r} is not a network; expected CIDR like 192.0.2.0/24, separated by ;") from None
-        raise ValueError(f"{text!r} has host bits set; expected {meant}") from None
+        raise ValueError(f"{text!r} has host bits set; expected {suggestion}") from None
 
 
 def host(text: str) -> str:
     """Parse a hostname or IP address, removing any brackets."""
-    bare = _without_brackets(text)
+    bare = _strip_brackets(text)
     try:
-        return str(plain_address(bare))
+        return str(parse_unmapped_ip(bare))
     except ValueError:
         if len(bare) > 253 or not _HOST_NAME.fullmatch(bare) or re.fullmatch("[0-9.]+", bare):
             raise ValueError(f"{text!r} is not a valid host; expected a hostname or an IP address") from None
@@ -99,13 +99,13 @@ def smtp_name(text: str) -> str:
     if text.startswith("[") and text.endswith("]"):
         tag, address = ("IPv6:", text[6:-1]) if text[1:6].lower() == "ipv6:" else ("", text[1:-1])
         try:
-            found = plain_address(address)
+            ip = parse_unmapped_ip(address)
         except ValueError:
             raise ValueError(
                 f"{text!r} is not an address literal; expected [192.0.2.1] or [IPv6:2001:db8::1]"
             ) from None
-        if (found.version == 6) == bool(tag):
-            return f"[{tag}{found}]"
+        if (ip.version == 6) == bool(tag):
+            return f"[{tag}{ip}]"
     elif len(text) <= 253 and _HOST_NAME.fullmatch(text) and not re.fullmatch("[0-9.]+", text):
         return text.rstrip(".").lower()
     raise ValueError(f"{text!r} is not a valid hostname; expected one like mail.example.com, or [192.0.2.1]")
@@ -113,45 +113,45 @@ def smtp_name(text: str) -> str:
 
 def nameservers(text: str) -> tuple[HostPort, ...]:
     """Parse comma-separated resolver IP addresses, each with an optional port (default 53)."""
-    found = []
-    for item in split(text, ","):
-        server = _host_port(item, default_port=53)
+    servers = []
+    for item in split_list(text, ","):
+        server = _parse_host_port(item, default_port=53)
         try:
-            found.append(HostPort(str(plain_address(server.host)), server.port))
+            servers.append(HostPort(str(parse_unmapped_ip(server.host)), server.port))
         except ValueError:
             raise ValueError(
                 f"{item!r} is not an IP address; expected one like 192.0.2.1, 192.0.2.1:5353 or [::1]:53"
             ) from None
-    return tuple(found)
+    return tuple(servers)
 
 
 def listen_address(text: str) -> HostPort:
     """Parse ``[ip:]port``. The IP address defaults to loopback."""
     host_text, colon, port_text = text.rpartition(":")
     if not colon:
-        return HostPort("127.0.0.1", _port(text))
-    return HostPort(_ip_text(host_text), _port(port_text))
+        return HostPort("127.0.0.1", _parse_port(text))
+    return HostPort(_parse_ip(host_text), _parse_port(port_text))
 
 
 def console_ip(text: str) -> str:
     """Parse the console's listen address; ``0.0.0.0`` and ``::`` mean all interfaces."""
     try:
-        return str(plain_address(_without_brackets(text)))
+        return str(parse_unmapped_ip(_strip_brackets(text)))
     except ValueError:
         raise ValueError(f"{text!r} is not an IP address; expected one like 127.0.0.1") from None
 
 
-def _host_port(text: str, *, default_port: int) -> HostPort:
+def _parse_host_port(text: str, *, default_port: int) -> HostPort:
     bracketed = re.fullmatch(r"\[([^\]]*)\](?::([0-9]+))?", text)
     if bracketed:
-        return HostPort(bracketed[1], _port(bracketed[2]) if bracketed[2] else default_port)
+        return HostPort(bracketed[1], _parse_port(bracketed[2]) if bracketed[2] else default_port)
     if text.count(":") == 1:
         host_text, _, port_text = text.partition(":")
-        return HostPort(host_text, _port(port_text))
+        return HostPort(host_text, _parse_port(port_text))
     return HostPort(text, default_port)
 
 
-def _without_brackets(text: str) -> str:
+def _strip_brackets(text: str) -> str:
     return text[1:-1] if text.startswith("[") and text.endswith("]") else text
 
 
@@ -161,28 +161,28 @@ def broker_addresses(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: The value is invalid. It is not echoed, since it may contain a password.
     """
-    found = split(text, ",")
-    if not found:
+    urls = split_list(text, ",")
+    if not urls:
         raise ValueError("no address given; expected amqp://user:password@host/vhost or embedded:///directory")
-    for number, address in enumerate(found, start=1):
+    for number, address in enumerate(urls, start=1):
         try:
             _check_broker_address(address)
         except ValueError as error:
-            which = f"address {number} of {len(found)}: " if len(found) > 1 else ""
-            raise ValueError(f"{which}{error}") from None
-    if len(found) > 1 and any(address.startswith("embedded:") for address in found):
+            prefix = f"address {number} of {len(urls)}: " if len(urls) > 1 else ""
+            raise ValueError(f"{prefix}{error}") from None
+    if len(urls) > 1 and any(address.startswith("embedded:") for address in urls):
         raise ValueError(
             "the embedded queue cannot be combined with other addresses; expected one embedded:/// "
             "URL, or only amqp URLs"
         )
-    if len({_but_host_and_port(address) for address in found}) > 1:
+    if len({_shared_url_parts(address) for address in urls}) > 1:
         raise ValueError(
             "cluster node URLs may differ only in host and port; expected the same credentials, vhost and parameters"
         )
-    return tuple(found)
+    return tuple(urls)
 
 
-def _but_host_and_port(address: str) -> tuple[str, str, str, str]:
+def _shared_url_parts(address: str) -> tuple[str, str, str, str]:
     parts = urlsplit(address)
     return parts.scheme, parts.netloc.rpartition("@")[0], parts.path.strip("/"), parts.query
 
@@ -190,14 +190,14 @@ def _but_host_and_port(address: str) -> tuple[str, str, str, str]:
 def _check_broker_address(address: str) -> None:
     try:
         parts = urlsplit(address)
-        has_port = parts.port != 0
+        is_port_valid = parts.port != 0
     except ValueError:
         raise ValueError("invalid URL or port; expected amqp://user:password@host:5672/vhost") from None
     if parts.scheme == "embedded":
         _check_embedded(address, parts)
     elif parts.scheme not in ("amqp", "amqps"):
         raise ValueError("unknown scheme; expected amqp://, amqps:// or embedded:/// (encode a comma as %2C)")
-    elif not parts.hostname or not has_port or "/" in parts.path[1:] or parts.fragment:
+    elif not parts.hostname or not is_port_valid or "/" in parts.path[1:] or parts.fragment:
         raise ValueError("expected amqp://user:password@host:port/vhost (encode / as %2F, ? as %3F, # as %23)")
     elif any(name not in _BROKER_PARAMETERS for name, _ in parse_qsl(parts.query, keep_blank_values=True)):
         raise ValueError("unknown query parameter; expected cafile, certfile or keyfile (encode a literal ? as %3F)")
@@ -212,13 +212,13 @@ def _check_embedded(address: str, parts: SplitResult) -> None:
 
 def mask_urls(text: str) -> str:
     """Mask the passwords in a list of URLs. Items that are not URLs are masked entirely."""
-    return ",".join(_mask_url(item) for item in split(text, ","))
+    return ",".join(_mask_url(item) for item in split_list(text, ","))
 
 
 def _mask_url(text: str) -> str:
     scheme, slashes, rest = text.partition("://")
-    credentials, at, place = rest.rpartition("@")
+    credentials, at, location = rest.rpartition("@")
     if not slashes:
         return "***"
     user, colon, _ = credentials.partition(":")
-    return f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{place}"
+    return f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{location}"

@@ -8,219 +8,237 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from mtaq.config.draft import Draft
-from mtaq.config.errors import Findings
+from mtaq.config.draft import DraftSettings
+from mtaq.config.errors import ConfigProblems
 from mtaq.config.file_checks import (
+    check_auth_backends,
     check_certificates,
-    check_client_authorities,
+    check_client_cas,
     check_hooks,
-    check_logins,
     check_spool,
     check_user,
 )
-from mtaq.model.parcel import is_part_of, urgent_queue
+from mtaq.model.queue_message import is_outbox_subqueue, urgent_queue
 
 #: RFC 6409 §3.1, RFC 8314 §3.3.
 SUBMISSION_PORTS = (587, 465)
 
 
-def check_ports(draft: Draft, findings: Findings) -> None:
+def check_ports(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that every ``@port`` override names a configured port and that no port is used twice."""
     listen, metrics = draft.settings.listen, draft.settings.process.metrics_port
-    for entry in draft.entries.values():
-        if entry.port is not None and entry.port not in draft.ports():
-            known = ", ".join(map(str, draft.ports())) or "none"
-            problem = f"port {entry.port} is neither in smtp-port nor in smtp-secure-port; expected one of: {known}"
-            findings.error(problem, source=entry.source, line=entry.line, key=entry.name)
+    for assignment in draft.assignments.values():
+        if assignment.port is not None and assignment.port not in draft.ports():
+            configured = ", ".join(map(str, draft.ports())) or "none"
+            problem = (
+                f"port {assignment.port} is neither in smtp-port nor in smtp-secure-port; expected one of: {configured}"
+            )
+            findings.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     for port in sorted(set(listen.smtp_port) & set(listen.smtp_secure_port)):
         problem = f"port {port} is also in smtp-port; expected each port in one of the lists"
-        draft.blame(findings, problem, "smtp-secure-port")
+        draft.report_error(findings, problem, "smtp-secure-port")
     if metrics is not None and metrics.port in draft.ports():
-        draft.blame(findings, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")
+        draft.report_error(findings, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")
 
 
-def check_console(draft: Draft, findings: Findings) -> None:
+def check_console(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that the console has its own port and is exposed only with authentication."""
     settings = draft.settings
     console, metrics = settings.console, settings.process.metrics_port
     if console.www_port is None:
         return
     if console.www_port in draft.ports() or (metrics is not None and metrics.port == console.www_port):
-        draft.blame(findings, f"port {console.www_port} is used by another option; expected another port", "www-port")
+        draft.report_error(
+            findings, f"port {console.www_port} is used by another option; expected another port", "www-port"
+        )
     if console.listen_ip != console.www_ip:
-        draft.advise(findings, f"www-auth is not set, so the console listens only on {console.listen_ip}", "www-ip")
+        draft.report_warning(
+            findings, f"www-auth is not set, so the console listens only on {console.listen_ip}", "www-ip"
+        )
 
 
-def check_archive(draft: Draft, findings: Findings) -> None:
+def check_archive(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that the archive queue is not used for anything else."""
     queues = draft.settings.queues
-    taken = {getattr(queues, key.replace("-", "_")): key for key in _QUEUES}
-    for port, options in draft.open_ports():
+    key_by_queue = {getattr(queues, key.replace("-", "_")): key for key in _QUEUES}
+    for port, options in draft.enabled_ports():
         name = options.smtp_archive.queue if options.smtp_archive else None
-        if name is not None and (name in taken or is_part_of(name, queues.rabbitmq_outbox)):
-            problem = f"queue {name} is {taken.get(name, 'part of the outbox')}; expected a dedicated queue"
-            draft.blame(findings, problem, "smtp-archive", port=port)
+        if name is not None and (name in key_by_queue or is_outbox_subqueue(name, queues.rabbitmq_outbox)):
+            problem = f"queue {name} is {key_by_queue.get(name, 'part of the outbox')}; expected a dedicated queue"
+            draft.report_error(findings, problem, "smtp-archive", port=port)
 
 
-def check_relay(draft: Draft, findings: Findings) -> None:
+def check_relay(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that ports which relay only for authenticated clients offer authentication."""
-    for port, options in draft.open_ports():
+    for port, options in draft.enabled_ports():
         if options.smtp_relay == "authenticated" and not options.smtp_auth and not options.smtp_tls_client_ca:
             problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
-            draft.blame(findings, problem, "smtp-relay", port=port)
+            draft.report_error(findings, problem, "smtp-relay", port=port)
 
 
-def check_submission(draft: Draft, findings: Findings) -> None:
+def check_submission(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that untrusted clients cannot use a submission port to bypass the MX port's checks (RFC 6409 §4.3)."""
-    for port, options in draft.open_ports():
-        can_log_in = bool(options.smtp_auth or options.smtp_tls_client_ca)
+    for port, options in draft.enabled_ports():
+        offers_auth = bool(options.smtp_auth or options.smtp_tls_client_ca)
         if options.smtp_auth_required:
-            if not can_log_in:
+            if not offers_auth:
                 problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
-                draft.blame(findings, problem, "smtp-auth-required", port=port)
-        elif (port in SUBMISSION_PORTS or (can_log_in and port != 25)) and options.smtp_range.covers_internet:
+                draft.report_error(findings, problem, "smtp-auth-required", port=port)
+        elif (port in SUBMISSION_PORTS or (offers_auth and port != 25)) and options.smtp_range.covers_internet:
             problem = (
                 f"port {port} accepts mail for local addresses without authentication; expected "
                 f"smtp-auth-required@{port}: true"
             )
-            draft.advise(findings, problem, "smtp-auth", "smtp-tls-client-ca", "smtp-range", port=port)
+            draft.report_warning(findings, problem, "smtp-auth", "smtp-tls-client-ca", "smtp-range", port=port)
 
 
-def check_open_relay(draft: Draft, findings: Findings) -> None:
+def check_open_relay(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Reject a configuration that would make mtaq an open relay."""
     if draft.settings.queues.rabbitmq_inbox != draft.settings.queues.rabbitmq_outbox:
         return
-    for port, options in draft.open_ports():
+    for port, options in draft.enabled_ports():
         if options.relay == "range" and options.smtp_range.covers_internet:
             problem = (
                 f"an open relay on port {port}: anyone may connect and the inbox is the outbox; expected a smaller "
                 "range, smtp-relay: none, or another rabbitmq-inbox"
             )
-            draft.blame(findings, problem, "smtp-range", port=port)
+            draft.report_error(findings, problem, "smtp-range", port=port)
 
 
-def check_persistence(draft: Draft, findings: Findings) -> None:
+def check_persistence(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Warn about non-persistent queues, which can lose accepted mail."""
     for name in ("rabbitmq-durable", "rabbitmq-persistent"):
-        entry = draft.entries.get(name)
-        if entry is not None and not getattr(draft.settings.queues, name.replace("-", "_")):
+        assignment = draft.assignments.get(name)
+        if assignment is not None and not getattr(draft.settings.queues, name.replace("-", "_")):
             problem = "queued mail is lost when RabbitMQ restarts; set this to true unless that is acceptable"
-            findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
+            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_proxies(draft: Draft, findings: Findings) -> None:
+def check_proxies(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Warn if anyone may send a PROXY header and so spoof their IP address."""
-    entry = draft.entries.get("smtp-proxy")
-    if entry is not None and draft.settings.reception.smtp_proxy.covers_internet:
+    assignment = draft.assignments.get("smtp-proxy")
+    if assignment is not None and draft.settings.reception.smtp_proxy.covers_internet:
         problem = "any client can spoof its IP address and bypass smtp-range; list only your own proxies"
-        findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
+        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_extract(draft: Draft, findings: Findings) -> None:
+def check_extract(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Warn if untrusted clients can choose queues, hosts and source IPs through x-mq headers."""
-    for port, options in draft.open_ports():
+    for port, options in draft.enabled_ports():
         names = (f"smtp-range@{port}", "smtp-range")
-        entry = next((draft.entries[name] for name in names if name in draft.entries), None)
-        if entry is not None and options.smtp_extract == "true" and options.smtp_range.covers_internet:
+        assignment = next((draft.assignments[name] for name in names if name in draft.assignments), None)
+        if assignment is not None and options.smtp_extract == "true" and options.smtp_range.covers_internet:
             problem = f"port {port} trusts x-mq headers from any client; expected smtp-extract: trusted or false"
-            findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
+            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_rejects(draft: Draft, findings: Findings) -> None:
+def check_rejects(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that the checks used for rejections and result headers are enabled."""
-    for port, options in draft.open_ports():
+    for port, options in draft.enabled_ports():
         for check in options.smtp_check_reject:
             if check not in options.smtp_check:
                 problem = f"{check} is not checked on port {port}; expected it in smtp-check as well"
-                draft.blame(findings, problem, "smtp-check-reject", port=port)
+                draft.report_error(findings, problem, "smtp-check-reject", port=port)
         if options.smtp_auth_results and not options.smtp_check:
-            draft.advise(findings, f"no checks are enabled on port {port}; expected smtp-check as well",
+            draft.report_warning(findings, f"no checks are enabled on port {port}; expected smtp-check as well",
                          "smtp-auth-results", port=port)  # fmt: skip
         if options.smtp_received_spf and not (options.smtp_auth_results and "spf" in options.smtp_check):
-            draft.advise(findings, f"no effect on port {port}; requires smtp-auth-results, and spf in smtp-check",
-                         "smtp-received-spf", port=port)  # fmt: skip
+            draft.report_warning(
+                findings,
+                f"no effect on port {port}; requires smtp-auth-results, and spf in smtp-check",
+                "smtp-received-spf",
+                port=port,
+            )
 
 
-def check_greeting(draft: Draft, findings: Findings) -> None:
+def check_greeting(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that clients cannot time out during the greeting delay."""
-    for port, options in draft.open_ports():
+    for port, options in draft.enabled_ports():
         if options.smtp_greeting_delay >= options.smtp_timeout:
             problem = (
                 f"sessions on port {port} time out after {options.smtp_timeout} s (smtp-timeout); expected a "
                 "shorter delay"
             )
-            draft.blame(findings, problem, "smtp-greeting-delay", port=port)
+            draft.report_error(findings, problem, "smtp-greeting-delay", port=port)
 
 
-def check_connections(draft: Draft, findings: Findings) -> None:
+def check_connections(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that the inbound and outbound connection limits do not exceed the total."""
     listen = draft.settings.listen
-    for key, cap in (
+    for key, limit in (
         ("smtp-connections-in", listen.smtp_connections_in),
         ("smtp-connections-out", listen.smtp_connections_out),
     ):
-        if cap is not None and cap > listen.smtp_connections:
-            problem = f"{cap} is more than smtp-connections, which is {listen.smtp_connections}; expected at most that"
-            draft.blame(findings, problem, key)
+        if limit is not None and limit > listen.smtp_connections:
+            problem = (
+                f"{limit} is more than smtp-connections, which is {listen.smtp_connections}; expected at most that"
+            )
+            draft.report_error(findings, problem, key)
 
 
-def check_queues(draft: Draft, findings: Findings) -> None:
+def check_queues(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check for queue name conflicts, such as results being published to the outbox."""
     queues = draft.settings.queues
     accepted = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
     for key in (*_MAY_BE_OUTBOX, *_NEVER_OUTBOX):
         name = getattr(queues, key.replace("-", "_")) or ""
         if name == queues.rabbitmq_outbox and key in _NEVER_OUTBOX:
-            draft.blame(findings, "is the outbox, so messages would be delivered again; expected another queue", key)
+            draft.report_error(
+                findings, "is the outbox, so messages would be delivered again; expected another queue", key
+            )
         elif name and key == "rabbitmq-refused" and name in accepted:
-            draft.blame(findings, "also receives accepted mail; expected a dedicated queue for rejected mail", key)
-        elif is_part_of(name, queues.rabbitmq_outbox):
-            own = f"{urgent_queue(queues.rabbitmq_outbox)} and {queues.rabbitmq_outbox}.delay.*"
-            draft.blame(findings, f"{own} are the outbox's urgent and delay queues; expected another name", key)
+            draft.report_error(
+                findings, "also receives accepted mail; expected a dedicated queue for rejected mail", key
+            )
+        elif is_outbox_subqueue(name, queues.rabbitmq_outbox):
+            reserved = f"{urgent_queue(queues.rabbitmq_outbox)} and {queues.rabbitmq_outbox}.delay.*"
+            draft.report_error(
+                findings, f"{reserved} are the outbox's urgent and delay queues; expected another name", key
+            )
 
 
-def check_queue_type(draft: Draft, findings: Findings) -> None:
+def check_queue_type(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that quorum queues are durable."""
     queues = draft.settings.queues
     if queues.rabbitmq_type == "quorum" and not queues.rabbitmq_durable:
         problem = "quorum queues are always durable; expected true, or rabbitmq-type: classic"
-        draft.blame(findings, problem, "rabbitmq-durable", "rabbitmq-type")
+        draft.report_error(findings, problem, "rabbitmq-durable", "rabbitmq-type")
 
 
-def check_smarthost(draft: Draft, findings: Findings) -> None:
+def check_smarthost(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that smarthost credentials are complete and that a smarthost is set."""
     deliver = draft.settings.deliver
     if (deliver.smarthost_username is None) != (deliver.smarthost_password is None):
         problem = "incomplete credentials; expected smarthost-username and smarthost-password, or neither"
-        draft.blame(findings, problem, "smarthost-password", "smarthost-username")
+        draft.report_error(findings, problem, "smarthost-password", "smarthost-username")
     elif deliver.smarthost_username is not None and deliver.smarthost is None:
-        draft.blame(
+        draft.report_error(
             findings, "credentials are set but there is no smarthost; expected smarthost as well", "smarthost-username"
         )
 
 
-def check_dane(draft: Draft, findings: Findings) -> None:
+def check_dane(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Warn if DANE is enabled without a trusted DNSSEC-validating resolver."""
-    entry, settings = draft.entries.get("delivery-tls-policies"), draft.settings
-    if entry is not None and "dane" in settings.deliver.delivery_tls_policies and not settings.dns.dns_trust_ad:
+    assignment, settings = draft.assignments.get("delivery-tls-policies"), draft.settings
+    if assignment is not None and "dane" in settings.deliver.delivery_tls_policies and not settings.dns.dns_trust_ad:
         problem = "dane has no effect without DNSSEC validation; expected dns-trust-ad: true as well"
-        findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
+        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_notices(draft: Draft, findings: Findings) -> None:
+def check_failure_reporting(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Warn if delivery failures are not reported anywhere (RFC 5321 §6.1)."""
     settings = draft.settings
-    if settings.notice_queue is None and not (settings.queues.rabbitmq_failure or settings.queues.rabbitmq_results):
+    if settings.dsn_queue is None and not (settings.queues.rabbitmq_failure or settings.queues.rabbitmq_results):
         problem = "delivery failures are not reported; set this to the outbox, or set rabbitmq-failure"
-        draft.advise(findings, problem, "rabbitmq-dsn")
+        draft.report_warning(findings, problem, "rabbitmq-dsn")
 
 
-def check_attempt_timeout(draft: Draft, findings: Findings) -> None:
+def check_attempt_timeout(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Warn if an attempt can outlast RabbitMQ's default consumer timeout of 30 minutes."""
-    entry = draft.entries.get("delivery-attempt-timeout")
-    if entry is not None and draft.settings.deliver.delivery_attempt_timeout > 1700:
+    assignment = draft.assignments.get("delivery-attempt-timeout")
+    if assignment is not None and draft.settings.deliver.delivery_attempt_timeout > 1700:
         problem = "close to or above RabbitMQ's consumer_timeout of 1800 seconds; raise that first"
-        findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
+        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
 _MAY_BE_OUTBOX = ("rabbitmq-inbox", "rabbitmq-local", "rabbitmq-dsn", "rabbitmq-tls-reports")
@@ -230,12 +248,12 @@ _NEVER_OUTBOX = (
 )  # fmt: skip
 _QUEUES = ("rabbitmq-outbox", *_MAY_BE_OUTBOX, *_NEVER_OUTBOX)
 
-CHECKS: tuple[tuple[tuple[str, ...], Callable[[Draft, Findings], None]], ...] = (
+CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], None]], ...] = (
     (("smtp-port", "smtp-secure-port", "metrics-port"), check_ports),
     (("smtp-port", "smtp-secure-port", "metrics-port", "www-port", "www-ip"), check_console),
     (("smtp-enabled", "smtp-certificate", "smtp-key", "user"), check_certificates),
-    (("smtp-enabled", "smtp-auth", "smtp-certificate", "smtp-key", "user"), check_logins),
-    (("smtp-enabled", "smtp-certificate", "smtp-tls-client-ca", "user"), check_client_authorities),
+    (("smtp-enabled", "smtp-auth", "smtp-certificate", "smtp-key", "user"), check_auth_backends),
+    (("smtp-enabled", "smtp-certificate", "smtp-tls-client-ca", "user"), check_client_cas),
     (("smtp-enabled", "smtp-hook", "smtp-pipeline", "user"), check_hooks),
     (("spool-directory", "spool-fail-directory", "user"), check_spool),
     (("smtp-enabled", "smtp-archive", *_QUEUES), check_archive),
@@ -263,7 +281,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[Draft, Findings], None]], ...] = 
     (("smtp-connections", "smtp-connections-in", "smtp-connections-out"), check_connections),
     (("rabbitmq-type", "rabbitmq-durable"), check_queue_type),
     (("smarthost", "smarthost-username", "smarthost-password"), check_smarthost),
-    (("rabbitmq-dsn", "rabbitmq-failure", "rabbitmq-results", "rabbitmq-outbox"), check_notices),
+    (("rabbitmq-dsn", "rabbitmq-failure", "rabbitmq-results", "rabbitmq-outbox"), check_failure_reporting),
     (("delivery-attempt-timeout",), check_attempt_timeout),
     (("delivery-tls-policies", "dns-trust-ad"), check_dane),
 )

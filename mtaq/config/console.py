@@ -9,16 +9,16 @@ from ipaddress import ip_address
 from typing import Literal, NamedTuple, get_args
 
 from mtaq.config.addresses import console_ip, port
-from mtaq.config.logins import Login, logins, mask_logins
+from mtaq.config.logins import AuthBackendConfig, auth_backends, mask_auth_backends
 from mtaq.config.mailboxes import cipher_string
 from mtaq.config.option import option
-from mtaq.config.values import absolute_path, optional, split
+from mtaq.config.values import absolute_path, optional, split_list
 
 Role = Literal["view", "operate", "admin"]
 ROLES: tuple[Role, ...] = get_args(Role)
 """In order of privilege: read-only; manage rules and queues and send mail; also manage tokens and keys."""
 
-_find_domain = re.compile(r"(?!-)[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63})+").fullmatch
+_is_domain = re.compile(r"(?!-)[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63})+").fullmatch
 
 
 class RoleRule(NamedTuple):
@@ -36,20 +36,20 @@ class RoleRule(NamedTuple):
 
 def role_rules(text: str) -> tuple[RoleRule, ...]:
     """Parse ``ann=admin, support*=view, carol=view@example.com+example.org``. The first match wins."""
-    found = []
-    for item in split(text, ","):
+    rules = []
+    for item in split_list(text, ","):
         pattern, equals, rest = (part.strip() for part in item.partition("="))
-        word, at, domains = rest.lower().partition("@")
-        role = next((role for role in ROLES if role == word), None)
+        role_name, at, domains = rest.lower().partition("@")
+        role = next((role for role in ROLES if role == role_name), None)
         names = tuple(domains.split("+")) if at else ()
-        if not pattern or not equals or role is None or not all(map(_find_domain, names)):
+        if not pattern or not equals or role is None or not all(map(_is_domain, names)):
             raise ValueError(
                 f"invalid role {item!r}; expected one like ann=admin, support*=view or carol=view@example.com"
             )
         if names and role != "view":
             raise ValueError(f"{item!r}: only the view role can be restricted to domains; expected {pattern}=view@…")
-        found.append(RoleRule(pattern, role, names))
-    return tuple(found)
+        rules.append(RoleRule(pattern, role, names))
+    return tuple(rules)
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.
@@ -60,17 +60,17 @@ class ConsoleOptions:
     """The web console and REST API. They run in a separate process and require the `console` extra."""
 
     www_port: int | None = option(
-        optional(port), "", words="no console", example="8485",
+        optional(port), "", default_doc="no console", example="8485",
         doc="HTTP port of the web console. `mtaq run` starts the console and restarts it if it exits; mail flow "
             "does not depend on it.")
     www_secure_port: int | None = option(
-        optional(port), "", words="no HTTPS", example="8486",
+        optional(port), "", default_doc="no HTTPS", example="8486",
         doc="HTTPS port of the web console. When set, `www-port` redirects to it.")
     www_ip: str = option(
         console_ip, "127.0.0.1",
         doc="IP address the web console listens on. Without `www-auth` it always listens on loopback only.")
-    www_auth: tuple[Login, ...] = option(
-        logins, "", words="no authentication, localhost only", secret=mask_logins,
+    www_auth: tuple[AuthBackendConfig, ...] = option(
+        auth_backends, "", default_doc="no authentication, localhost only", secret=mask_auth_backends,
         example="hardcoded://ann:secret,bob:secret",
         doc="Authentication backends for the console, with the same syntax as `smtp-auth`. Separate several with "
             "spaces; they are tried in order.")
@@ -86,7 +86,7 @@ class ConsoleOptions:
         optional(absolute_path), "", aliases=("www-privatekey",), example="/etc/ssl/console.key",
         doc="Private key for `www-certificate`, without a passphrase.")
     www_ciphers: str | None = option(
-        optional(cipher_string), "", words="OpenSSL's default", example="ECDHE+AESGCM:ECDHE+CHACHA20",
+        optional(cipher_string), "", default_doc="OpenSSL's default", example="ECDHE+AESGCM:ECDHE+CHACHA20",
         doc="OpenSSL cipher string for TLS 1.2 on `www-secure-port`; see `smtp-ciphers`.")
 
     def role_of(self, user: str) -> RoleRule | None:
@@ -94,11 +94,11 @@ class ConsoleOptions:
         return next((rule for rule in self.www_roles if fnmatchcase(user, rule.pattern)), None)
 
     @property
-    def needs_login(self) -> bool:
+    def requires_auth(self) -> bool:
         """Whether console authentication is enabled."""
         return bool(self.www_auth)
 
     @property
     def listen_ip(self) -> str:
         """The effective listen address: always loopback if authentication is disabled."""
-        return self.www_ip if self.needs_login or ip_address(self.www_ip).is_loopback else "127.0.0.1"
+        return self.www_ip if self.requires_auth or ip_address(self.www_ip).is_loopback else "127.0.0.1"

@@ -7,25 +7,25 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mtaq.config.addresses import HostPort, host, ip_addresses, nameservers, port, ports, sink_host
+from mtaq.config.inbound import Strictness
 from mtaq.config.mailboxes import mailbox
 from mtaq.config.option import option
-from mtaq.config.reception import Strictness
 from mtaq.config.values import (
     DeliveryTimeouts,
     boolean,
     choice,
     credential,
     delivery_timeouts,
-    exact_seconds,
+    fractional_seconds,
     integer,
     mask_all,
     optional,
     seconds,
     seconds_list,
     seconds_or_zero,
-    split,
+    split_list,
 )
-from mtaq.model.dsn import Ret, parse_notify_words
+from mtaq.model.dsn import Ret, parse_notify_keywords
 
 Security = Literal["optional", "opportunistic", "required", "verified"]
 _security: Callable[[str], Security] = choice("optional", "opportunistic", "required", "verified")
@@ -35,7 +35,7 @@ _tls_policy: Callable[[str], TlsPolicyName] = choice("dane", "mta-sts")
 
 def _tls_policies(text: str) -> tuple[TlsPolicyName, ...]:
     """Parse comma-separated TLS policy names, dropping duplicates."""
-    return tuple(dict.fromkeys(map(_tls_policy, split(text, ","))))
+    return tuple(dict.fromkeys(map(_tls_policy, split_list(text, ","))))
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.
@@ -47,7 +47,7 @@ class DeliverOptions:
     """Outbound routing, source IPs, TLS, retries and bounces."""
 
     smtp_default_ips: tuple[str, ...] = option(
-        ip_addresses, "", words="chosen by the kernel", unit="IP addresses, `;`", reload=True,
+        ip_addresses, "", default_doc="chosen by the kernel", unit="IP addresses, `;`", reload=True,
         aliases=("smtp-defaultips", "smtp-defaultip"), example="192.0.2.10;192.0.2.11",
         doc="Source IPs for messages that do not specify any.")
     smtp_sink_address: str | None = option(
@@ -66,7 +66,7 @@ class DeliverOptions:
         optional(credential), "", reload=True, secret=mask_all, example="change-me",
         doc="SMTP AUTH password for the smarthost. Set `MTAQ_SMARTHOST_PASSWORD_FILE` to read it from a file.")
     smarthost_security: Security | None = option(
-        optional(_security), "", words="the message's TLS level",
+        optional(_security), "", default_doc="the message's TLS level",
         reload=True, rfc="RFC 3207", example="verified",
         doc="TLS level for the smarthost; see `delivery-security`. With credentials, the minimum is `required`.")
     delivery_port: int = option(port, "25", reload=True, doc="Port of the recipients' MX hosts.")
@@ -89,7 +89,7 @@ class DeliverOptions:
         doc="Recipient domain TLS policies to enforce: `dane` (requires `dns-trust-ad`) and `mta-sts`. They can "
             "raise the level set by `delivery-security`, unless that is `optional`. Empty disables both.")
     tls_report_from: str | None = option(
-        optional(lambda text: str(mailbox(text))), "", words="postmaster at the server's hostname", reload=True,
+        optional(lambda text: str(mailbox(text))), "", default_doc="postmaster at the server's hostname", reload=True,
         rfc="RFC 8460 §5.3", example="tls-reports@example.com",
         doc="`From:` and contact address of TLS reports (TLS-RPT). Reports are sent only if its domain has a DKIM "
             "key (`mtaq dkim`).")
@@ -97,7 +97,7 @@ class DeliverOptions:
         seconds, "432000", unit="seconds", reload=True, aliases=("max-deliver-time",), rfc="RFC 5321 §4.5.4.1",
         doc="How long to keep retrying a message, counted from when it is first picked up from the outbox.")
     max_attempts: int = option(
-        integer(0, 1_000_000), "0", words="0 = unlimited", reload=True,
+        integer(0, 1_000_000), "0", default_doc="0 = unlimited", reload=True,
         doc="Maximum number of delivery attempts per message.")
     retry_interval: tuple[int, ...] = option(
         seconds_list, "600,600,1800,1800,3600,3600,7200", unit="seconds, `,`", reload=True, rfc="RFC 5321 §4.5.4.1",
@@ -112,7 +112,7 @@ class DeliverOptions:
         choice("strict", "loose"), "loose", reload=True, rfc="RFC 5321 §4.1.2",
         doc="Syntax check for the recipient of outbox messages; see `smtp-validate-address`.")
     dsn_notify: tuple[str, ...] = option(
-        parse_notify_words, "FAILURE", reload=True, rfc="RFC 3461 §4.1", example="FAILURE,DELAY",
+        parse_notify_keywords, "FAILURE", reload=True, rfc="RFC 3461 §4.1", example="FAILURE,DELAY",
         doc="Delivery status notifications (DSNs) to send when the sender gave no NOTIFY: `NEVER`, or any of "
             "`FAILURE`, `DELAY` and `SUCCESS`. They are published to `rabbitmq-dsn`.")
     dsn_ret: Ret = option(
@@ -120,7 +120,8 @@ class DeliverOptions:
         doc="How much of the original message a bounce includes when the sender gave no RET: `HDRS` (headers) or "
             "`FULL`. Messages over 1 MB are always reduced to their headers.")
     dsn_from: str | None = option(
-        optional(lambda text: str(mailbox(text))), "", words="MAILER-DAEMON at the server's hostname", reload=True,
+        optional(lambda text: str(mailbox(text))), "", default_doc="MAILER-DAEMON at the server's hostname",
+        reload=True,
         aliases=("dsn-envelope",),
         rfc="RFC 3464 §2", example="postmaster@example.com",
         doc="`From:` address of bounces and other DSNs. Their envelope sender is always null.")
@@ -157,14 +158,14 @@ class DnsOptions:
     """DNS resolvers, timeouts and caching."""
 
     dns_nameserver: tuple[HostPort, ...] = option(
-        nameservers, "", words="the system resolvers", unit="IP addresses with optional port, `,`",
+        nameservers, "", default_doc="the system resolvers", unit="IP addresses with optional port, `,`",
         example="192.0.2.53,[2001:db8::53]:5353", doc="Resolvers to use instead of those in /etc/resolv.conf.")
     dns_min_ttl: int = option(
         seconds_or_zero, "60", unit="seconds", doc="Minimum time to cache an answer; 0 uses the published TTL.")
     dns_timeout: float = option(
-        exact_seconds, "60", unit="seconds", doc="Timeout for a DNS lookup, including all retries.")
+        fractional_seconds, "60", unit="seconds", doc="Timeout for a DNS lookup, including all retries.")
     dns_interval: float = option(
-        exact_seconds, "3", unit="seconds", doc="Delay before an unanswered query is resent.")
+        fractional_seconds, "3", unit="seconds", doc="Delay before an unanswered query is resent.")
     dns_attempts: int = option(integer(1, 100), "5", doc="Maximum number of queries per lookup.")
     dns_capacity: int = option(integer(1, 100_000), "100", doc="Maximum concurrent lookups per process.")
     dns_rotate: bool = option(boolean, "true", doc="Distribute queries across the resolvers.")

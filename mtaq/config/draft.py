@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from mtaq.config.errors import Findings
+from mtaq.config.errors import ConfigProblems
+from mtaq.config.inbound import ReceiveOptions
 from mtaq.config.reader import Assignment
-from mtaq.config.reception import ReceiveOptions
 from mtaq.config.settings import Settings
 
 
 @dataclass(frozen=True)
-class Draft:
+class DraftSettings:
     """Settings that have been parsed but not yet validated.
 
     Attributes:
@@ -21,32 +21,32 @@ class Draft:
     """
 
     settings: Settings
-    entries: dict[str, Assignment]
+    assignments: dict[str, Assignment]
 
     def ports(self) -> list[int]:
         """Return all configured SMTP ports, including disabled ones."""
         return [*self.settings.listen.smtp_port, *self.settings.listen.smtp_secure_port]
 
-    def open_ports(self) -> Iterator[tuple[int, ReceiveOptions]]:
+    def enabled_ports(self) -> Iterator[tuple[int, ReceiveOptions]]:
         """Yield each enabled port with its options."""
         for port in self.ports():
             if self.settings.receive(port).smtp_enabled:
                 yield port, self.settings.receive(port)
 
-    def blame(self, findings: Findings, problem: str, *keys: str, port: int | None = None) -> None:
+    def report_error(self, findings: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
         """Report an error against the first of *keys* that is set, preferring its ``@port`` override."""
-        entry = self._entry(keys, port)
-        if entry is None:
+        assignment = self._find_assignment(keys, port)
+        if assignment is None:
             findings.error(problem, source="default", key=keys[0])
-        elif not any(error.key == entry.name and error.problem == problem for error in findings.errors):
-            findings.error(problem, source=entry.source, line=entry.line, key=entry.name)
+        elif not any(error.key == assignment.name and error.problem == problem for error in findings.errors):
+            findings.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
-    def advise(self, findings: Findings, problem: str, *keys: str, port: int | None = None) -> None:
+    def report_warning(self, findings: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
         """Report a warning against the first of *keys* that is set. Defaults never cause warnings."""
-        entry = self._entry(keys, port)
-        if entry is not None:
-            findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
+        assignment = self._find_assignment(keys, port)
+        if assignment is not None:
+            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
-    def _entry(self, keys: tuple[str, ...], port: int | None) -> Assignment | None:
+    def _find_assignment(self, keys: tuple[str, ...], port: int | None) -> Assignment | None:
         names = [name for key in keys for name in (f"{key}@{port}", key)]
-        return next((self.entries[name] for name in names if name in self.entries), None)
+        return next((self.assignments[name] for name in names if name in self.assignments), None)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from mtaq.model.errors import ConfigError, MtaqError
 
 #: Further errors are only counted.
-MOST_SHOWN = 20
+MAX_ERRORS_SHOWN = 20
 
 
 class ConfigErrors(MtaqError):
@@ -22,13 +22,13 @@ class ConfigErrors(MtaqError):
     def __init__(self, errors: Sequence[ConfigError], warnings: Sequence[str] = ()) -> None:
         self.errors = tuple(errors)
         self.warnings = tuple(warnings)
-        lines = [str(error) for error in self.errors[:MOST_SHOWN]]
-        if len(self.errors) > MOST_SHOWN:
-            lines.append(f"and {len(self.errors) - MOST_SHOWN} more errors")
+        lines = [str(error) for error in self.errors[:MAX_ERRORS_SHOWN]]
+        if len(self.errors) > MAX_ERRORS_SHOWN:
+            lines.append(f"and {len(self.errors) - MAX_ERRORS_SHOWN} more errors")
         super().__init__("\n".join(lines))
 
 
-class Findings:
+class ConfigProblems:
     """The errors and warnings collected while loading a configuration.
 
     Attributes:

@@ -12,20 +12,20 @@ from dataclasses import dataclass, field
 from typing import Literal, get_args
 from urllib.parse import unquote, urlsplit
 
-from mtaq.config.values import choice, exact_seconds, split
+from mtaq.config.values import choice, fractional_seconds, split_list
 
 #: RFC 5321 §4.5.3.2.2: clients wait five minutes for the reply to MAIL, and as long for RCPT.
-LONGEST_TIMEOUT_S = 300
+MAX_TIMEOUT_S = 300
 
 SanitizeLevel = Literal["strict", "basic", "relaxed"]
 
-_level: Callable[[str], SanitizeLevel] = choice(*get_args(SanitizeLevel))
-_FORMS = "expected python://module:object, exec:///path or http(s)://host/path"
-_STEPS = f"{_FORMS}, sanitize-html, sanitize-html=strict|basic|relaxed or parse-full"
+_parse_level: Callable[[str], SanitizeLevel] = choice(*get_args(SanitizeLevel))
+_EXPECTED_HOOK = "expected python://module:object, exec:///path or http(s)://host/path"
+_EXPECTED_STEP = f"{_EXPECTED_HOOK}, sanitize-html, sanitize-html=strict|basic|relaxed or parse-full"
 
 
 @dataclass(frozen=True, slots=True)
-class PythonCode:
+class PythonTarget:
     """A ``python://module:object`` hook.
 
     Attributes:
@@ -43,7 +43,7 @@ class PythonCode:
 
 
 @dataclass(frozen=True, slots=True)
-class Executable:
+class ExecTarget:
     """An ``exec:///path`` hook; *path* is absolute."""
 
     path: str
@@ -55,7 +55,7 @@ class Executable:
 
 
 @dataclass(frozen=True, slots=True)
-class WebService:
+class HttpTarget:
     """An ``http(s)://`` hook. *url* may contain a password and must not be printed."""
 
     url: str = field(repr=False)
@@ -88,7 +88,7 @@ class ParseFull:
         return "parse-full"
 
 
-HookTarget = PythonCode | Executable | WebService
+HookTarget = PythonTarget | ExecTarget | HttpTarget
 Step = HookTarget | SanitizeHtml | ParseFull
 
 
@@ -96,80 +96,80 @@ def hook(text: str) -> HookTarget:
     """Parse a hook URL."""
     scheme, slashes, rest = text.partition("://")
     if not slashes or scheme not in _PARSERS:
-        raise ValueError(f"not a hook; {_FORMS}")
+        raise ValueError(f"not a hook; {_EXPECTED_HOOK}")
     return _PARSERS[scheme](text, rest)
 
 
 def pipeline(text: str) -> tuple[Step, ...]:
     """Parse comma-separated pipeline steps. A literal comma is written ``%2C``."""
-    return tuple(_step(item) for item in split(text, ","))
+    return tuple(_parse_step(item) for item in split_list(text, ","))
 
 
-def _step(text: str) -> Step:
+def _parse_step(text: str) -> Step:
     name, equals, level = (part.strip() for part in text.partition("="))
     if name == "sanitize-html":
-        return SanitizeHtml(_level(level) if equals else "basic")
+        return SanitizeHtml(_parse_level(level) if equals else "basic")
     if text == "parse-full":
         return ParseFull()
     try:
         return hook(text)
     except ValueError as error:
-        raise ValueError(str(error).replace(_FORMS, _STEPS)) from None
+        raise ValueError(str(error).replace(_EXPECTED_HOOK, _EXPECTED_STEP)) from None
 
 
-def _python(_text: str, rest: str) -> PythonCode:
+def _parse_python(_text: str, rest: str) -> PythonTarget:
     module, colon, name = rest.partition(":")
     if not colon or not all(part.isidentifier() for part in (*module.split("."), *name.split("."))):
         raise ValueError("invalid module or object name; expected python://module:object")
-    return PythonCode(module, name)
+    return PythonTarget(module, name)
 
 
-def _executable(text: str, rest: str) -> Executable:
+def _parse_exec(text: str, rest: str) -> ExecTarget:
     path = unquote(rest, errors="surrogateescape")
     if not rest.startswith("/") or rest.endswith("/") or re.search("[?#]", rest) or not path.isprintable():
         raise ValueError("invalid program path; expected exec:///path (encode % as %25, ? as %3F, # as %23)")
-    return Executable(path)
+    return ExecTarget(path)
 
 
-def _web_service(text: str, _rest: str) -> WebService:
+def _parse_http(text: str, _rest: str) -> HttpTarget:
     try:
         parts = urlsplit(text)
-        usable = bool(parts.hostname) and parts.port != 0
+        is_valid = bool(parts.hostname) and parts.port != 0
     except ValueError:
-        usable = False
-    if not usable or not re.fullmatch(r"[!-~]+", text) or "#" in text:
+        is_valid = False
+    if not is_valid or not re.fullmatch(r"[!-~]+", text) or "#" in text:
         raise ValueError("invalid or non-ASCII URL; expected http(s)://user:password@host:port/path (encode @ as %40)")
-    return WebService(text)
+    return HttpTarget(text)
 
 
 _PARSERS: dict[str, Callable[[str, str], HookTarget]] = {
-    "python": _python,
-    "exec": _executable,
-    "http": _web_service,
-    "https": _web_service,
+    "python": _parse_python,
+    "exec": _parse_exec,
+    "http": _parse_http,
+    "https": _parse_http,
 }
 
 
 def hook_timeout(text: str) -> float:
     """Parse a hook timeout, which must not exceed the SMTP client timeout."""
-    timeout_s = exact_seconds(text)
-    if timeout_s > LONGEST_TIMEOUT_S:
-        raise ValueError(f"{text!r} is longer than clients wait; expected at most {LONGEST_TIMEOUT_S} seconds")
+    timeout_s = fractional_seconds(text)
+    if timeout_s > MAX_TIMEOUT_S:
+        raise ValueError(f"{text!r} is longer than clients wait; expected at most {MAX_TIMEOUT_S} seconds")
     return timeout_s
 
 
 def mask_hooks(text: str) -> str:
     """Mask passwords and query strings in a list of hooks or steps. Unrecognized items are masked entirely."""
-    return ",".join(_masked(item) for item in split(text, ","))
+    return ",".join(_mask_hook(item) for item in split_list(text, ","))
 
 
-def _masked(text: str) -> str:
+def _mask_hook(text: str) -> str:
     if re.fullmatch(r"(python|exec)://[^@?]*|[a-z-]+(=[a-z]*)?", text):
         return text
     scheme, slashes, rest = text.partition("://")
     if not slashes or scheme not in ("http", "https"):
         return "***"
-    before, question, _ = rest.partition("?")
-    credentials, at, place = before.rpartition("@")
+    base, question_mark, _ = rest.partition("?")
+    credentials, at, location = base.rpartition("@")
     user, colon, _ = credentials.partition(":")
-    return f"{scheme}://{user}{colon and ':***'}{at}{place}{question and '?***'}"
+    return f"{scheme}://{user}{colon and ':***'}{at}{location}{question_mark and '?***'}"

@@ -10,11 +10,11 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from mtaq.config.checks import CHECKS, check_open_relay
-from mtaq.config.draft import Draft
-from mtaq.config.errors import ConfigErrors, Findings
+from mtaq.config.draft import DraftSettings
+from mtaq.config.errors import ConfigErrors, ConfigProblems
 from mtaq.config.process import cpu_count
 from mtaq.config.reader import COMMAND_LINE, ENVIRONMENT, Assignment, read_command_line, read_environment, read_file
-from mtaq.config.settings import Given, Settings, build
+from mtaq.config.settings import RawValue, Settings, build_settings
 from mtaq.config.table import OPTIONS
 
 DEFAULT_PATH = "/etc/mtaq/mtaq.conf"
@@ -31,18 +31,20 @@ def load(*, path: str | None, environ: Mapping[str, str], overrides: Sequence[st
     Raises:
         ConfigErrors: The configuration is invalid.
     """
-    findings = Findings()
-    entries = _read(path, environ, overrides, findings)
-    broken = {entry.key for entry in entries if not _parses(entry, findings)}
-    effective = {entry.name: entry for entry in entries if entry.key not in broken}
+    findings = ConfigProblems()
+    assignments = _read_assignments(path, environ, overrides, findings)
+    invalid_keys = {assignment.key for assignment in assignments if not _validate_value(assignment, findings)}
+    effective = {assignment.name: assignment for assignment in assignments if assignment.key not in invalid_keys}
     _cap_processes(effective, findings)
-    settings = build({name: Given(entry.text, entry.origin) for name, entry in effective.items()})
-    _check(Draft(settings, effective), broken, findings)
-    _refuse_mistakes(findings)
+    settings = build_settings(
+        {name: RawValue(assignment.text, assignment.origin) for name, assignment in effective.items()}
+    )
+    _run_checks(DraftSettings(settings, effective), invalid_keys, findings)
+    _raise_if_errors(findings)
     return replace(settings, warnings=tuple(findings.warnings))
 
 
-def load_some(
+def load_keys(
     keys: Collection[str], *, path: str | None, environ: Mapping[str, str], overrides: Sequence[str]
 ) -> Settings:
     """Like ``load``, but read only *keys* and skip the consistency checks.
@@ -52,26 +54,32 @@ def load_some(
     Raises:
         ConfigErrors: One of *keys* has an invalid value, or a key is unknown (it may be a typo for one of them).
     """
-    findings = Findings()
-    entries = [entry for entry in _read(path, environ, overrides, findings) if entry.key in keys]
-    given = {entry.name: Given(entry.text, entry.origin) for entry in entries if _parses(entry, findings)}
-    _refuse_mistakes(findings)
-    return build(given)
+    findings = ConfigProblems()
+    assignments = [
+        assignment for assignment in _read_assignments(path, environ, overrides, findings) if assignment.key in keys
+    ]
+    raw_values = {
+        assignment.name: RawValue(assignment.text, assignment.origin)
+        for assignment in assignments
+        if _validate_value(assignment, findings)
+    }
+    _raise_if_errors(findings)
+    return build_settings(raw_values)
 
 
-def _read(
-    path: str | None, environ: Mapping[str, str], overrides: Sequence[str], findings: Findings
+def _read_assignments(
+    path: str | None, environ: Mapping[str, str], overrides: Sequence[str], findings: ConfigProblems
 ) -> list[Assignment]:
     return [
-        *read_file(path or DEFAULT_PATH, findings, may_be_absent=path is None),
+        *read_file(path or DEFAULT_PATH, findings, missing_ok=path is None),
         *read_environment(environ, findings),
         *read_command_line(overrides, findings),
     ]
 
 
-def _refuse_mistakes(findings: Findings) -> None:
+def _raise_if_errors(findings: ConfigProblems) -> None:
     if findings.errors:
-        errors = sorted(findings.errors, key=lambda error: (_rank(error.source), error.line or 0))
+        errors = sorted(findings.errors, key=lambda error: (_source_order(error.source), error.line or 0))
         raise ConfigErrors(errors, findings.warnings)
 
 
@@ -84,39 +92,44 @@ def check_merged(settings: Settings) -> None:
     Raises:
         ConfigErrors: The merged settings are an open relay.
     """
-    findings = Findings()
-    check_open_relay(Draft(settings, {name: _entry(name, given) for name, given in settings.given.items()}), findings)
+    findings = ConfigProblems()
+    check_open_relay(
+        DraftSettings(
+            settings, {name: _to_assignment(name, raw_value) for name, raw_value in settings.raw_values.items()}
+        ),
+        findings,
+    )
     if findings.errors:
         raise ConfigErrors(findings.errors)
 
 
-def _entry(name: str, given: Given) -> Assignment:
+def _to_assignment(name: str, raw_value: RawValue) -> Assignment:
     key, _, port = name.partition("@")
-    return Assignment(key, int(port) if port else None, given.text, given.origin)
+    return Assignment(key, int(port) if port else None, raw_value.text, raw_value.origin)
 
 
-def _parses(entry: Assignment, findings: Findings) -> bool:
+def _validate_value(assignment: Assignment, findings: ConfigProblems) -> bool:
     try:
-        OPTIONS[entry.key].parser(entry.text)
+        OPTIONS[assignment.key].parser(assignment.text)
     except ValueError as error:
-        findings.error(str(error), source=entry.source, line=entry.line, key=entry.name)
+        findings.error(str(error), source=assignment.source, line=assignment.line, key=assignment.name)
         return False
     return True
 
 
-def _cap_processes(effective: dict[str, Assignment], findings: Findings) -> None:
-    entry, available = effective.get("smtp-threads"), cpu_count()
-    if entry is not None and int(entry.text) > available:
-        problem = f"{entry.text} is more than the {available} CPUs available; using {available}"
-        findings.warn(problem, source=entry.source, line=entry.line, key=entry.key)
-        effective["smtp-threads"] = replace(entry, text=str(available))
+def _cap_processes(effective: dict[str, Assignment], findings: ConfigProblems) -> None:
+    assignment, available = effective.get("smtp-threads"), cpu_count()
+    if assignment is not None and int(assignment.text) > available:
+        problem = f"{assignment.text} is more than the {available} CPUs available; using {available}"
+        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.key)
+        effective["smtp-threads"] = replace(assignment, text=str(available))
 
 
-def _check(draft: Draft, broken: set[str], findings: Findings) -> None:
+def _run_checks(draft: DraftSettings, invalid_keys: set[str], findings: ConfigProblems) -> None:
     for keys, check in CHECKS:
-        if broken.isdisjoint(keys):
+        if invalid_keys.isdisjoint(keys):
             check(draft, findings)
 
 
-def _rank(source: str) -> int:
+def _source_order(source: str) -> int:
     return {ENVIRONMENT: 1, COMMAND_LINE: 2}.get(source, 0)

@@ -12,7 +12,7 @@ from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 
 @dataclass(frozen=True)
-class HardcodedLogin:
+class HardcodedAuthConfig:
     """``hardcoded://user:password,…``.
 
     Attributes:
@@ -23,7 +23,7 @@ class HardcodedLogin:
 
 
 @dataclass(frozen=True)
-class LdapLogin:
+class LdapAuthConfig:
     """``ldap(s)://host:port/base_dn``.
 
     Attributes:
@@ -38,7 +38,7 @@ class LdapLogin:
 
 
 @dataclass(frozen=True)
-class RadiusLogin:
+class RadiusAuthConfig:
     """``radius://identifier:secret@host:port``.
 
     Attributes:
@@ -53,7 +53,7 @@ class RadiusLogin:
 
 
 @dataclass(frozen=True)
-class SystemLogin:
+class SystemAuthConfig:
     """``users://user,pattern*``.
 
     Attributes:
@@ -64,7 +64,7 @@ class SystemLogin:
 
 
 @dataclass(frozen=True)
-class HttpLogin:
+class HttpAuthConfig:
     """``http(s)://host/path``.
 
     Attributes:
@@ -75,7 +75,7 @@ class HttpLogin:
 
 
 @dataclass(frozen=True)
-class FileLogin:
+class FileAuthConfig:
     """``file:///path``.
 
     Attributes:
@@ -86,7 +86,7 @@ class FileLogin:
 
 
 @dataclass(frozen=True)
-class ProgramLogin:
+class ExecAuthConfig:
     """``exec:///path``.
 
     Attributes:
@@ -96,114 +96,124 @@ class ProgramLogin:
     path: str
 
 
-Login = HardcodedLogin | LdapLogin | RadiusLogin | SystemLogin | HttpLogin | FileLogin | ProgramLogin
+AuthBackendConfig = (
+    HardcodedAuthConfig
+    | LdapAuthConfig
+    | RadiusAuthConfig
+    | SystemAuthConfig
+    | HttpAuthConfig
+    | FileAuthConfig
+    | ExecAuthConfig
+)
 """The configuration of one authentication backend."""
 
-_FORMS = "hardcoded://, ldap://, ldaps://, radius://, users://, http://, https://, file:/// or exec:///"
+_SCHEMES = "hardcoded://, ldap://, ldaps://, radius://, users://, http://, https://, file:/// or exec:///"
 _find_bad_escape = re.compile("%(?![0-9A-Fa-f]{2})").search
 _find_control = re.compile("[\\x00-\\x1f\\x7f-\\x9f]").search
-_PORTS = {"ldap": 389, "ldaps": 636, "radius": 1812}
+_DEFAULT_PORTS = {"ldap": 389, "ldaps": 636, "radius": 1812}
 
 
-def logins(text: str) -> tuple[Login, ...]:
+def auth_backends(text: str) -> tuple[AuthBackendConfig, ...]:
     """Parse space-separated backend URLs.
 
     Raises:
         ValueError: A URL is invalid. The message gives its position, never its text.
     """
-    forms = text.split()
-    return tuple(_numbered(form, number, len(forms)) for number, form in enumerate(forms, start=1))
+    urls = text.split()
+    return tuple(_parse_numbered_backend(url, number, len(urls)) for number, url in enumerate(urls, start=1))
 
 
-def _numbered(form: str, number: int, total: int) -> Login:
+def _parse_numbered_backend(url: str, number: int, total: int) -> AuthBackendConfig:
     try:
-        return _login(form)
+        return _parse_backend(url)
     except ValueError as error:
-        which = f"backend {number} of {total}: " if total > 1 else ""
-        raise ValueError(f"{which}{error}") from None
+        prefix = f"backend {number} of {total}: " if total > 1 else ""
+        raise ValueError(f"{prefix}{error}") from None
 
 
-def _login(form: str) -> Login:
-    scheme, slashes, rest = form.partition("://")
+def _parse_backend(url: str) -> AuthBackendConfig:
+    scheme, slashes, rest = url.partition("://")
     parse = _PARSERS.get(scheme)
     if not slashes or parse is None:
-        raise ValueError(f"unknown scheme; expected {_FORMS} (encode a space as %20)")
+        raise ValueError(f"unknown scheme; expected {_SCHEMES} (encode a space as %20)")
     return parse(scheme, rest)
 
 
-def _hardcoded(_scheme: str, rest: str) -> HardcodedLogin:
+def _parse_hardcoded(_scheme: str, rest: str) -> HardcodedAuthConfig:
     passwords: dict[str, str] = {}
     for item in rest.split(","):
         user, colon, password = item.partition(":")
         if not user or not colon or not password or ":" in password:
             raise ValueError("expected hardcoded://user:password,user2:password2 (encode , as %2C and : as %3A)")
-        if _decoded(user) in passwords:
+        if _percent_decode(user) in passwords:
             raise ValueError("a user is given twice; expected one password for each")
-        passwords[_decoded(user)] = _decoded(password)
-    return HardcodedLogin(tuple(passwords.items()))
+        passwords[_percent_decode(user)] = _percent_decode(password)
+    return HardcodedAuthConfig(tuple(passwords.items()))
 
 
-def _ldap(scheme: str, rest: str) -> LdapLogin:
-    parts = _parts(scheme, rest)
-    base_dn = _decoded(parts.path.removeprefix("/")) if len(parts.path) > 1 else ""
+def _parse_ldap(scheme: str, rest: str) -> LdapAuthConfig:
+    parts = _split_url(scheme, rest)
+    base_dn = _percent_decode(parts.path.removeprefix("/")) if len(parts.path) > 1 else ""
     if not parts.hostname or "@" in parts.netloc or "=" not in base_dn or parts.query or parts.fragment:
-        raise ValueError(f"expected {scheme}://host:{_PORTS[scheme]}/ou=people,dc=example,dc=com")
-    return LdapLogin(parts.hostname, parts.port or _PORTS[scheme], scheme == "ldaps", base_dn)
+        raise ValueError(f"expected {scheme}://host:{_DEFAULT_PORTS[scheme]}/ou=people,dc=example,dc=com")
+    return LdapAuthConfig(parts.hostname, parts.port or _DEFAULT_PORTS[scheme], scheme == "ldaps", base_dn)
 
 
-def _radius(scheme: str, rest: str) -> RadiusLogin:
-    parts = _parts(scheme, rest)
-    has_more = parts.path not in ("", "/") or parts.query or parts.fragment
-    if not parts.hostname or not parts.username or not parts.password or parts.netloc.count("@") > 1 or has_more:
+def _parse_radius(scheme: str, rest: str) -> RadiusAuthConfig:
+    parts = _split_url(scheme, rest)
+    has_extra_parts = parts.path not in ("", "/") or parts.query or parts.fragment
+    if not parts.hostname or not parts.username or not parts.password or parts.netloc.count("@") > 1 or has_extra_parts:
         raise ValueError("expected radius://identifier:secret@host:1812 (encode @ as %40, / as %2F, # as %23)")
-    identifier = _decoded(parts.username)
+    identifier = _percent_decode(parts.username)
     if len(identifier.encode()) > 253:
         raise ValueError("expected an identifier of at most 253 bytes")
-    return RadiusLogin(identifier, _decoded(parts.password), parts.hostname, parts.port or _PORTS[scheme])
+    return RadiusAuthConfig(
+        identifier, _percent_decode(parts.password), parts.hostname, parts.port or _DEFAULT_PORTS[scheme]
+    )
 
 
-def _users(_scheme: str, rest: str) -> SystemLogin:
-    patterns = tuple(_decoded(item) for item in rest.split(",") if item)
+def _parse_users(_scheme: str, rest: str) -> SystemAuthConfig:
+    patterns = tuple(_percent_decode(item) for item in rest.split(",") if item)
     if not patterns:
         raise ValueError("expected users://user1,user2,client*")
-    return SystemLogin(patterns)
+    return SystemAuthConfig(patterns)
 
 
-def _http(scheme: str, rest: str) -> HttpLogin:
-    parts = _parts(scheme, rest)
+def _parse_http(scheme: str, rest: str) -> HttpAuthConfig:
+    parts = _split_url(scheme, rest)
     if not parts.hostname or "@" in parts.netloc or parts.fragment or not f"{scheme}://{rest}".isascii():
         raise ValueError(f"expected {scheme}://host/path without credentials; the client's credentials are sent")
-    return HttpLogin(f"{scheme}://{rest}")
+    return HttpAuthConfig(f"{scheme}://{rest}")
 
 
-def _file(_scheme: str, rest: str) -> FileLogin:
-    return FileLogin(_path("file", rest))
+def _parse_file(_scheme: str, rest: str) -> FileAuthConfig:
+    return FileAuthConfig(_parse_path("file", rest))
 
 
-def _program(_scheme: str, rest: str) -> ProgramLogin:
-    return ProgramLogin(_path("exec", rest))
+def _parse_exec(_scheme: str, rest: str) -> ExecAuthConfig:
+    return ExecAuthConfig(_parse_path("exec", rest))
 
 
-def _path(scheme: str, rest: str) -> str:
+def _parse_path(scheme: str, rest: str) -> str:
     if not rest.startswith("/") or rest.endswith("/"):
         raise ValueError(f"expected {scheme}:/// and an absolute path: {scheme}:///etc/mtaq/users")
-    return _decoded(rest)
+    return _percent_decode(rest)
 
 
-_PARSERS: dict[str, Callable[[str, str], Login]] = {
-    "hardcoded": _hardcoded,
-    "ldap": _ldap,
-    "ldaps": _ldap,
-    "radius": _radius,
-    "users": _users,
-    "http": _http,
-    "https": _http,
-    "file": _file,
-    "exec": _program,
+_PARSERS: dict[str, Callable[[str, str], AuthBackendConfig]] = {
+    "hardcoded": _parse_hardcoded,
+    "ldap": _parse_ldap,
+    "ldaps": _parse_ldap,
+    "radius": _parse_radius,
+    "users": _parse_users,
+    "http": _parse_http,
+    "https": _parse_http,
+    "file": _parse_file,
+    "exec": _parse_exec,
 }
 
 
-def _parts(scheme: str, rest: str) -> SplitResult:
+def _split_url(scheme: str, rest: str) -> SplitResult:
     try:
         parts = urlsplit(f"{scheme}://{rest}")
         if parts.port != 0:
@@ -213,7 +223,7 @@ def _parts(scheme: str, rest: str) -> SplitResult:
     raise ValueError(f"expected {scheme}:// with a host and an optional port from 1 to 65535")
 
 
-def _decoded(text: str) -> str:
+def _percent_decode(text: str) -> str:
     """Decode ``%XX`` escapes, rejecting control characters."""
     if _find_bad_escape(text):
         raise ValueError("invalid percent-encoding; expected %25 for a percent sign")
@@ -226,18 +236,18 @@ def _decoded(text: str) -> str:
     return decoded
 
 
-def mask_logins(text: str) -> str:
+def mask_auth_backends(text: str) -> str:
     """Mask passwords and secrets. Unrecognized items are masked entirely."""
-    return " ".join(_mask(form) for form in text.split())
+    return " ".join(_mask_url(url) for url in text.split())
 
 
-def _mask(form: str) -> str:
-    scheme, slashes, rest = form.partition("://")
+def _mask_url(url: str) -> str:
+    scheme, slashes, rest = url.partition("://")
     if not slashes or scheme not in _PARSERS:
         return "***"
     if scheme == "hardcoded":
         return f"{scheme}://" + ",".join(f"{item.partition(':')[0]}:***" for item in rest.split(","))
-    rest, question, _query = rest.partition("?")
-    credentials, at, place = rest.rpartition("@")
+    rest, question_mark, _query = rest.partition("?")
+    credentials, at, location = rest.rpartition("@")
     user, colon, _secret = credentials.partition(":")
-    return f"{scheme}://{user}{colon and ':***'}{at}{place}{question and '?***'}"
+    return f"{scheme}://{user}{colon and ':***'}{at}{location}{question_mark and '?***'}"

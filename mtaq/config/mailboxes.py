@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 import idna
 
-from mtaq.config.values import queue_name, split
+from mtaq.config.values import queue_name, split_list
 from mtaq.model.address import Address
 
 _ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
 _LABEL = r"(?![^.]{64})[A-Za-z0-9]+(?:-+[A-Za-z0-9]+)*"
 _MAILBOX = re.compile(rf"({_ATOM}(?:\.{_ATOM})*)@({_LABEL}(?:\.{_LABEL})*)")
-_LONGEST_TAG = 255
+_MAX_TAG_LENGTH = 255
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,33 +40,35 @@ def mailbox(text: str) -> Address:
     match = _MAILBOX.fullmatch(bare)
     if match is None or len(match[1]) > 64 or len(match[2]) > 253:
         raise ValueError(f"{text!r} is not an address; expected one like journal@example.com")
-    return Address(match[1], _with_u_labels(match[2].lower()))
+    return Address(match[1], _to_u_labels(match[2].lower()))
 
 
-def _with_u_labels(domain: str) -> str:
+def _to_u_labels(domain: str) -> str:
     try:
         return idna.decode(domain) if "xn--" in domain else domain
     except ValueError:  # includes idna.IDNAError
         return domain
 
 
-def reverse_paths(text: str) -> tuple[Address, ...]:
+def envelope_senders(text: str) -> tuple[Address, ...]:
     """Parse ``;``-separated envelope senders. The null sender is rejected because bounces use it."""
-    found = []
-    for item in split(text, ";"):
+    senders = []
+    for item in split_list(text, ";"):
         if item == "<>":
             raise ValueError("'<>' would match every bounce, not just probes; expected addresses")
-        found.append(mailbox(item))
-    return tuple(dict.fromkeys(found))
+        senders.append(mailbox(item))
+    return tuple(dict.fromkeys(senders))
 
 
 def tags(text: str) -> tuple[str, ...]:
     """Parse comma-separated tags of up to 255 printable characters, dropping duplicates."""
-    found = tuple(dict.fromkeys(split(text, ",")))
-    for item in found:
-        if not item.isprintable() or len(item) > _LONGEST_TAG:
-            raise ValueError(f"{item[:40]!r} is not a tag; expected printable text of 1 to {_LONGEST_TAG} characters")
-    return found
+    result = tuple(dict.fromkeys(split_list(text, ",")))
+    for item in result:
+        if not item.isprintable() or len(item) > _MAX_TAG_LENGTH:
+            raise ValueError(
+                f"{item[:40]!r} is not a tag; expected printable text of 1 to {_MAX_TAG_LENGTH} characters"
+            )
+    return result
 
 
 def archive(text: str) -> Archive:

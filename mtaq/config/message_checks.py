@@ -6,15 +6,15 @@ from collections.abc import Callable
 from typing import Literal, TypeVar, get_args
 from urllib.parse import urlsplit
 
-from mtaq.config.values import choice, split
+from mtaq.config.values import choice, split_list
 
 Check = Literal["spf", "dkim", "dmarc", "arc", "iprev", "spam"]
 """The available checks, in the order of ``checks[]``."""
 
-Reject = Literal["spf", "dmarc", "spam"]
+RejectingCheck = Literal["spf", "dmarc", "spam"]
 """The checks that can reject a message."""
 
-Recipients = Literal["local", "nonlocal"]
+RecipientClass = Literal["local", "nonlocal"]
 """The recipient classes that can get an Authentication-Results header."""
 
 Repair = Literal["line-ends", "long-lines", "date", "message-id", "bcc", "commands"]
@@ -24,34 +24,34 @@ REPAIRS: tuple[Repair, ...] = get_args(Repair)
 
 CHECKS: tuple[Check, ...] = get_args(Check)
 
-Word = TypeVar("Word", bound=str)
+Keyword = TypeVar("Keyword", bound=str)
 
 
-def _some(*words: Word) -> Callable[[str], tuple[Word, ...]]:
+def _subset_of(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...]]:
     """Return a parser for a comma-separated subset of *choices*. The result keeps the order of *choices*."""
-    known = choice(*words)
+    parse_choice = choice(*choices)
 
-    def parse(text: str) -> tuple[Word, ...]:
-        given = {known(item) for item in split(text, ",")}
-        return tuple(word for word in words if word in given)
+    def parse(text: str) -> tuple[Keyword, ...]:
+        selected = {parse_choice(item) for item in split_list(text, ",")}
+        return tuple(keyword for keyword in choices if keyword in selected)
 
     return parse
 
 
-checks: Callable[[str], tuple[Check, ...]] = _some(*CHECKS)
-rejects: Callable[[str], tuple[Reject, ...]] = _some(*get_args(Reject))
-auth_results: Callable[[str], tuple[Recipients, ...]] = _some(*get_args(Recipients))
-_some_repairs: Callable[[str], tuple[Repair, ...]] = _some(*REPAIRS)
+checks: Callable[[str], tuple[Check, ...]] = _subset_of(*CHECKS)
+rejects: Callable[[str], tuple[RejectingCheck, ...]] = _subset_of(*get_args(RejectingCheck))
+auth_results: Callable[[str], tuple[RecipientClass, ...]] = _subset_of(*get_args(RecipientClass))
+_parse_repair_list: Callable[[str], tuple[Repair, ...]] = _subset_of(*REPAIRS)
 
 
 def repairs(text: str) -> tuple[Repair, ...]:
     """Parse ``all``, ``none`` or a subset of ``REPAIRS``."""
     if text.lower() == "all":
         return REPAIRS
-    return () if text.lower() == "none" else _some_repairs(text)
+    return () if text.lower() == "none" else _parse_repair_list(text)
 
 
-def filter_address(text: str) -> str:
+def service_url(text: str) -> str:
     """Parse ``http(s)://host:port``, with optional credentials and path prefix.
 
     Raises:
@@ -59,9 +59,9 @@ def filter_address(text: str) -> str:
     """
     try:
         parts = urlsplit(text)
-        usable = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
     except ValueError:
-        usable = False
-    if not usable or not text.isascii() or not text.isprintable() or any(mark in text for mark in " ?#"):
+        is_valid = False
+    if not is_valid or not text.isascii() or not text.isprintable() or any(char in text for char in " ?#"):
         raise ValueError("invalid URL; expected http(s)://host:port")
     return text.rstrip("/")

@@ -32,7 +32,7 @@ class Option:
 
     parser: Callable[[str], Any]
     default: str | Callable[[], str]
-    words: str = ""
+    default_doc: str = ""
     unit: str = ""
     rfc: str = ""
     doc: str = ""
@@ -51,11 +51,11 @@ class Option:
         return self.default if isinstance(self.default, str) else self.default()
 
     @property
-    def default_words(self) -> str:
+    def documented_default(self) -> str:
         """The machine-independent default, for the documentation."""
-        return self.words or self.default_text or "none"
+        return self.default_doc or self.default_text or "none"
 
-    def shown(self, text: str) -> str:
+    def mask(self, text: str) -> str:
         """Return the value *text* with its secrets masked."""
         return self.secret(text) if self.secret else text
 
@@ -65,7 +65,7 @@ def option(
     default: str | Callable[[], str],
     *,
     doc: str,
-    words: str = "",
+    default_doc: str = "",
     unit: str = "",
     rfc: str = "",
     example: str = "",
@@ -76,14 +76,24 @@ def option(
     obsolete: str = "",
 ) -> T:
     """Declare an option as a field of a section; see ``Option`` for the arguments."""
-    row = Option(
-        parser=parser, default=default, doc=doc, words=words, unit=unit, rfc=rfc, example=example, per_port=per_port,
-        secret=secret, reload=reload, aliases=aliases, obsolete=obsolete,
-    )  # fmt: skip
-    return field(default_factory=lambda: parser(row.default_text), metadata={"option": row})
+    definition = Option(
+        parser=parser,
+        default=default,
+        doc=doc,
+        default_doc=default_doc,
+        unit=unit,
+        rfc=rfc,
+        example=example,
+        per_port=per_port,
+        secret=secret,
+        reload=reload,
+        aliases=aliases,
+        obsolete=obsolete,
+    )
+    return field(default_factory=lambda: parser(definition.default_text), metadata={"option": definition})
 
 
-def options_of(section: type[Any]) -> tuple[Option, ...]:
+def section_options(section: type[Any]) -> tuple[Option, ...]:
     """Return a section's options in declaration order."""
     return tuple(
         replace(item.metadata["option"], key=item.name.replace("_", "-"), attribute=item.name)

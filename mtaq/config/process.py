@@ -12,15 +12,15 @@ from mtaq.config.option import option
 from mtaq.config.values import (
     absolute_path,
     boolean,
+    byte_count_or_zero,
     choice,
+    http_url,
     integer,
     log_targets,
     optional,
     seconds,
     seconds_or_zero,
     server_id,
-    size_or_none,
-    web_address,
 )
 
 LogFormat = Literal["auto", "json", "console"]
@@ -55,13 +55,13 @@ class ProcessOptions:
         absolute_path, "/run/mtaq",
         doc="Runtime directory. Processes that share it form one instance and share its connection limits.")
     user: str | None = option(
-        optional(str), "", words="the current user", example="mtaq",
+        optional(str), "", default_doc="the current user", example="mtaq",
         doc="System user to switch to after binding the ports.")
     server_id: str = option(
-        server_id, host_server_id, words="the hostname", example="relay1",
+        server_id, host_server_id, default_doc="the hostname", example="relay1",
         doc="Prefix of message IDs: 1 to 31 letters, digits or dashes, unique per host.")
     smtp_threads: int = option(
-        integer(1, 4096), lambda: str(cpu_count()), words="number of CPUs", example="2",
+        integer(1, 4096), lambda: str(cpu_count()), default_doc="number of CPUs", example="2",
         doc="Number of SMTP server processes, and of delivery processes. `mtaq run` starts both, so it defaults "
             "to half the CPUs for each. Capped at the number of CPUs.")
     metrics_port: HostPort | None = option(
@@ -85,7 +85,7 @@ class LogOptions:
     log_level: LogLevel = option(
         choice("debug", "info", "warning", "error"), "info", reload=True, doc="Minimum log level.")
     history_size: int = option(
-        size_or_none, "1GB",
+        byte_count_or_zero, "1GB",
         doc="Maximum disk space in `data-directory` for the message history used by `mtaq trace`, `mtaq tail` and "
             "the console. Never exceeds a quarter of the free space. 0 disables the history.")
     history_age: int = option(
@@ -97,7 +97,7 @@ class LogOptions:
     history_subjects: bool = option(
         boolean, "yes", doc="Record subjects in the message history, so that they can be searched.")
     traces_endpoint: str | None = option(
-        optional(web_address), "", example="http://127.0.0.1:4318",
+        optional(http_url), "", example="http://127.0.0.1:4318",
         doc="OpenTelemetry endpoint (OTLP over HTTP) that receives a trace for each message. Requires the "
             "`traces` extra.")
     traces_percent: int = option(

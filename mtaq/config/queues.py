@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mtaq.config.addresses import broker_addresses, mask_urls
-from mtaq.config.message_checks import filter_address
+from mtaq.config.message_checks import service_url
 from mtaq.config.option import option
 from mtaq.config.values import boolean, byte_count, choice, integer, optional, queue_name
 
@@ -35,7 +35,7 @@ class QueueOptions:
     rabbitmq_verify: bool = option(
         boolean, "true", doc="Check the broker's certificate on `amqps://`.")
     rabbitmq_management: str | None = option(
-        optional(filter_address), "", secret=mask_urls, words=(
+        optional(service_url), "", secret=mask_urls, default_doc=(
             "the `rabbitmq-address` host, port 15672 (15671 with TLS)"
         ),
         example="https://rabbit1.example.com:15671",
@@ -48,15 +48,15 @@ class QueueOptions:
         doc="Queue for received mail. Set it to the outbox's name to relay directly. An empty value discards "
             "received mail, except mail for `rabbitmq-local` or `rabbitmq-reports`, and logs a warning at startup.")
     rabbitmq_local: str | None = option(
-        optional(queue_name), "", words="the inbox", example="local",
+        optional(queue_name), "", default_doc="the inbox", example="local",
         doc="Queue for mail to local addresses (`mtaq local`).")
     rabbitmq_reports: str | None = option(
-        optional(queue_name), "", words="the same queue as other local mail", example="reports",
+        optional(queue_name), "", default_doc="the same queue as other local mail", example="reports",
         rfc="RFC 3464, RFC 5965, RFC 8098, RFC 8460, RFC 9990",
         doc="Queue for parsed reports sent to local addresses: bounces, read receipts, complaints, and DMARC and "
             "TLS aggregate reports.")
     rabbitmq_refused: str | None = option(
-        optional(queue_name), "", words="not kept", example="refused",
+        optional(queue_name), "", default_doc="not kept", example="refused",
         doc="Queue that keeps permanently rejected messages for inspection.")
     rabbitmq_results: str | None = option(
         optional(queue_name), "", example="results", doc="Queue for all final delivery results.")
@@ -68,19 +68,19 @@ class QueueOptions:
         optional(queue_name), "", example="retry",
         doc="Queue for the result of each deferred attempt; the message itself returns to the outbox.")
     rabbitmq_dsn: str | None = option(
-        optional(queue_name), "", words="see the description", example="outbox", rfc="RFC 3464, RFC 5321 §6.1",
+        optional(queue_name), "", default_doc="see the description", example="outbox", rfc="RFC 3464, RFC 5321 §6.1",
         doc="Queue for generated bounces and other DSNs. Set it to the outbox's name to send them, or to an empty "
             "value to disable them. By default they are sent unless `rabbitmq-failure` or `rabbitmq-results` is "
             "set, but never for mail from untrusted clients, whose envelope sender may be forged.")
     rabbitmq_tls_reports: str | None = option(
-        optional(queue_name), "", words="disabled", example="outbox", rfc="RFC 8460",
+        optional(queue_name), "", default_doc="disabled", example="outbox", rfc="RFC 8460",
         doc="Queue for daily TLS reports (TLS-RPT) to domains that request them. Set it to the outbox's name to "
             "send them.")
     rabbitmq_dead: str = option(
         queue_name, "dead",
         doc="Dead-letter queue for invalid outbox messages. The reason is added as a header.")
     rabbitmq_exchange: str | None = option(
-        optional(queue_name), "", words="the default exchange", example="mtaq",
+        optional(queue_name), "", default_doc="the default exchange", example="mtaq",
         doc="Publish through this exchange, with the queue's name as routing key.")
     rabbitmq_declare: bool = option(
         boolean, "true",

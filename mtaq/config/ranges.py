@@ -17,18 +17,18 @@ from ipaddress import (
     ip_network,
 )
 
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 
 Network = IPv4Network | IPv6Network
 
 LOOPBACK: tuple[Network, ...] = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
-EVERYTHING: tuple[Network, ...] = (ip_network("0.0.0.0/0"), ip_network("::/0"))
+ALL_NETWORKS: tuple[Network, ...] = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 
-_REMEMBERED = 4096
+_CACHE_SIZE = 4096
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
 
 
-def plain_network(text: str) -> Network:
+def normalize_network(text: str) -> Network:
     """Parse a network or a single address; ``::ffff:192.0.2.0/120`` becomes ``192.0.2.0/24``.
 
     Raises:
@@ -41,7 +41,7 @@ def plain_network(text: str) -> Network:
     return network
 
 
-class Ranges:
+class IpRanges:
     """An immutable set of IP addresses.
 
     Attributes:
@@ -55,14 +55,14 @@ class Ranges:
     def __init__(self, networks: Iterable[Network] = (), excluding: Iterable[Network] = ()) -> None:
         self.networks = tuple(networks)
         self.excluding = tuple(excluding)
-        self.contains: Callable[[str], bool] = lru_cache(_REMEMBERED)(self._look_up)
+        self.contains: Callable[[str], bool] = lru_cache(_CACHE_SIZE)(self._contains_uncached)
 
-    def _look_up(self, ip_text: str) -> bool:
+    def _contains_uncached(self, ip_text: str) -> bool:
         try:
-            address = plain_address(ip_text)
+            address = parse_unmapped_ip(ip_text)
         except ValueError:
             return False
-        return _any_holds(self.networks, address) and not _any_holds(self.excluding, address)
+        return _in_any_network(self.networks, address) and not _in_any_network(self.excluding, address)
 
     @property
     def covers_internet(self) -> bool:
@@ -81,7 +81,7 @@ class Ranges:
         return bool(self.networks)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Ranges):
+        if not isinstance(other, IpRanges):
             return NotImplemented
         return (self.networks, self.excluding) == (other.networks, other.excluding)
 
@@ -93,7 +93,7 @@ class Ranges:
         return f"Ranges({';'.join(map(str, self.networks))}{without})"
 
 
-def _any_holds(networks: tuple[Network, ...], address: IPv4Address | IPv6Address) -> bool:
+def _in_any_network(networks: tuple[Network, ...], address: IPv4Address | IPv6Address) -> bool:
     return any(address in network for network in networks)
 
 

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from mtaq.config.errors import MOST_SHOWN, Findings
-from mtaq.config.table import ALIASES, OPTIONS, REFUSED, is_key, nearest, replacement
+from mtaq.config.errors import MAX_ERRORS_SHOWN, ConfigProblems
+from mtaq.config.table import ALIASES, OPTIONS, REJECTED_KEYS, find_replacement, is_key, suggest_key
 from mtaq.config.values import boolean
-from mtaq.model.table import in_utf8
+from mtaq.model.table import to_utf8
 
 ENVIRONMENT = "environment"
 COMMAND_LINE = "command line"
@@ -59,30 +59,30 @@ class Assignment:
         return self.source if self.line is None else f"{self.source}:{self.line}"
 
 
-def read_file(path: str, findings: Findings, *, may_be_absent: bool = False) -> list[Assignment]:
+def read_file(path: str, findings: ConfigProblems, *, missing_ok: bool = False) -> list[Assignment]:
     """Read ``key: value`` lines. An unquoted ``#`` at the start of a line or after whitespace starts a comment."""
     try:
-        text = in_utf8(Path(path).read_bytes())
+        text = to_utf8(Path(path).read_bytes())
         lines = text.split(b"\n" if b"\n" in text else b"\r")
     except FileNotFoundError:
-        if not may_be_absent:
+        if not missing_ok:
             findings.error("no such file; expected a configuration file", source=path)
         return []
     except OSError as error:
         findings.error(f"cannot be read: {error.strerror}", source=path)
         return []
-    numbered = ((number, _decoded(line)) for number, line in enumerate(lines, start=1))
-    return _without_repetitions(_read_lines(numbered, path, findings), findings)
+    numbered = ((number, _decode_line(line)) for number, line in enumerate(lines, start=1))
+    return _reject_duplicates(_read_lines(numbered, path, findings), findings)
 
 
-def _decoded(line: bytes) -> str | None:
+def _decode_line(line: bytes) -> str | None:
     try:
         return line.decode().strip()
     except UnicodeDecodeError:
         return None
 
 
-def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: Findings) -> Iterator[Assignment]:
+def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: ConfigProblems) -> Iterator[Assignment]:
     for number, line in lines:
         if line == "" or (line or "").startswith("#"):
             continue
@@ -92,60 +92,68 @@ def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: Fi
         elif not colon:
             findings.error("no colon on this line; expected `key: value`", source=path, line=number)
         else:
-            for entry in _entry(name.strip(), text.strip(), path, number, findings):
-                yield _unquoted(entry, (line or "").partition(":")[2].strip(), findings)
+            for assignment in _parse_assignment(name.strip(), text.strip(), path, number, findings):
+                yield _unquote(assignment, (line or "").partition(":")[2].strip(), findings)
 
 
-def _unquoted(entry: Assignment, written: str, findings: Findings) -> Assignment:
+def _unquote(assignment: Assignment, raw_value: str, findings: ConfigProblems) -> Assignment:
     """Strip the quotes from *assignment*'s value, if any. *raw_value* is everything after the colon."""
-    quoted = _QUOTED.fullmatch(written)
+    quoted = _QUOTED.fullmatch(raw_value)
     if quoted is None:
-        if _may_be_cut(entry, written):
+        if _comment_may_be_value(assignment, raw_value):
             problem = "the text after # is treated as a comment; quote the whole value to include it"
-            findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
-        return entry
-    if OPTIONS[entry.key].secret is not None and "#" not in quoted[2] and quoted[2].strip() == quoted[2]:
+            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        return assignment
+    if OPTIONS[assignment.key].secret is not None and "#" not in quoted[2] and quoted[2].strip() == quoted[2]:
         problem = "the quotes are not part of the value; to include them, wrap the value in the other kind of quotes"
-        findings.warn(problem, source=entry.source, line=entry.line, key=entry.name)
-    return replace(entry, text=quoted[2])
+        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+    return replace(assignment, text=quoted[2])
 
 
-def _may_be_cut(entry: Assignment, written: str) -> bool:
+def _comment_may_be_value(assignment: Assignment, raw_value: str) -> bool:
     """Return whether the comment may be part of the value. Except in secrets, ``#`` plus a space is a comment."""
-    if written == entry.text or (OPTIONS[entry.key].secret is None and re.search(r"\s#(\s|$)", written)):
+    if raw_value == assignment.text or (OPTIONS[assignment.key].secret is None and re.search(r"\s#(\s|$)", raw_value)):
         return False
     try:
-        OPTIONS[entry.key].parser(written)
+        OPTIONS[assignment.key].parser(raw_value)
     except ValueError:
         return False
     return True
 
 
-def _without_repetitions(entries: Iterable[Assignment], findings: Findings) -> list[Assignment]:
-    kept: dict[str, Assignment] = {}
-    for entry in entries:
-        first = kept.setdefault(entry.name, entry)
-        if first is not entry:
-            where = "under two names" if first.line is None else f"first on line {first.line}"
-            problem = f"given twice, {where}; expected once"
-            findings.error(problem, source=entry.source, line=entry.line, key=entry.name)
-    return list(kept.values())
+def _reject_duplicates(assignments: Iterable[Assignment], findings: ConfigProblems) -> list[Assignment]:
+    by_name: dict[str, Assignment] = {}
+    for assignment in assignments:
+        first = by_name.setdefault(assignment.name, assignment)
+        if first is not assignment:
+            location = "under two names" if first.line is None else f"first on line {first.line}"
+            problem = f"given twice, {location}; expected once"
+            findings.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+    return list(by_name.values())
 
 
-def read_environment(environ: Mapping[str, str], findings: Findings) -> list[Assignment]:
+def read_environment(environ: Mapping[str, str], findings: ConfigProblems) -> list[Assignment]:
     """Read ``MTAQ_KEY``, ``MTAQ_KEY__port``, and ``MTAQ_KEY_FILE`` that names a file holding the value."""
-    entries: list[Assignment] = []
+    assignments: list[Assignment] = []
     values = {name: text.strip() for name, text in environ.items() if name.startswith(_PREFIX)}
     values = {name: text for name, text in values.items() if name != PATH_VARIABLE and not _is_service_link(name, text)}
     values = {name: text for name, text in values.items() if text or not _empty_means_unset(name, values)}
     for variable, text in sorted(values.items()):
         if not text or _is_known(_option_name(variable)) or not variable.endswith("_FILE"):
-            entries.extend(_entry(_option_name(variable), text, ENVIRONMENT, None, findings, called=variable))
-        elif (plain := variable.removesuffix("_FILE")) in values:
-            findings.error(f"conflicts with {plain}; expected only one of them", source=ENVIRONMENT, key=variable)
-        elif (content := _read_value(variable, text, findings)) is not None:
-            entries.extend(_entry(_option_name(plain), content, ENVIRONMENT, None, findings, called=variable))
-    return _without_repetitions(entries, findings)
+            assignments.extend(
+                _parse_assignment(_option_name(variable), text, ENVIRONMENT, None, findings, display_name=variable)
+            )
+        elif (base_variable := variable.removesuffix("_FILE")) in values:
+            findings.error(
+                f"conflicts with {base_variable}; expected only one of them", source=ENVIRONMENT, key=variable
+            )
+        elif (content := _read_value_file(variable, text, findings)) is not None:
+            assignments.extend(
+                _parse_assignment(
+                    _option_name(base_variable), content, ENVIRONMENT, None, findings, display_name=variable
+                )
+            )
+    return _reject_duplicates(assignments, findings)
 
 
 def _is_service_link(variable: str, text: str) -> bool:
@@ -190,9 +198,9 @@ def _is_known(name: str) -> bool:
     return is_key(key)
 
 
-def _read_value(variable: str, path: str, findings: Findings) -> str | None:
+def _read_value_file(variable: str, path: str, findings: ConfigProblems) -> str | None:
     try:
-        return in_utf8(Path(path).read_bytes()).decode().strip()
+        return to_utf8(Path(path).read_bytes()).decode().strip()
     except OSError as error:
         findings.error(f"the file cannot be read: {error.strerror}", source=ENVIRONMENT, key=variable)
     except ValueError:
@@ -200,64 +208,72 @@ def _read_value(variable: str, path: str, findings: Findings) -> str | None:
     return None
 
 
-def read_command_line(overrides: Sequence[str], findings: Findings) -> list[Assignment]:
+def read_command_line(overrides: Sequence[str], findings: ConfigProblems) -> list[Assignment]:
     """Read ``--key=value`` arguments. A bare ``--key`` sets a boolean to true. The last occurrence wins."""
-    entries: dict[str, Assignment] = {}
+    assignments: dict[str, Assignment] = {}
     for argument in overrides:
         name, equals, text = argument.removeprefix("--").partition("=")
-        row = OPTIONS.get(ALIASES.get(name.partition("@")[0], name.partition("@")[0]))
-        if not equals and row is not None and row.parser is not boolean:
+        option = OPTIONS.get(ALIASES.get(name.partition("@")[0], name.partition("@")[0]))
+        if not equals and option is not None and option.parser is not boolean:
             findings.error(f"no value; expected --{name}=value", source=COMMAND_LINE, key=name)
             continue
-        for entry in _entry(name, text.strip() if equals else "true", COMMAND_LINE, None, findings, called=name):
-            entries[entry.name] = entry
-    return list(entries.values())
+        for assignment in _parse_assignment(
+            name, text.strip() if equals else "true", COMMAND_LINE, None, findings, display_name=name
+        ):
+            assignments[assignment.name] = assignment
+    return list(assignments.values())
 
 
-def _entry(
-    name: str, text: str, source: str, line: int | None, findings: Findings, *, called: str | None = None
+def _parse_assignment(
+    name: str, text: str, source: str, line: int | None, findings: ConfigProblems, *, display_name: str | None = None
 ) -> Iterator[Assignment]:
     """Yield the assignment for *name*, or record a finding. *display_name* is the operator's spelling."""
     match = _NAME.fullmatch(name)
     if match is None:
-        findings.error("invalid option name; expected `key: value`", source=source, line=line, key=called)
+        findings.error("invalid option name; expected `key: value`", source=source, line=line, key=display_name)
         return
-    spelled, port_text = match[1], match[2]
-    key = ALIASES.get(spelled, spelled)
-    called = called or name
-    port = _port(port_text)
+    raw_key, port_text = match[1], match[2]
+    key = ALIASES.get(raw_key, raw_key)
+    display_name = display_name or name
+    port = _parse_port(port_text)
     if key not in OPTIONS:
-        _unknown(key, called, source, line, findings)
+        _report_unknown_key(key, display_name, source, line, findings)
     elif port_text is not None and not OPTIONS[key].per_port:
-        findings.error("cannot be set per port; expected the key without @port", source=source, line=line, key=called)
+        findings.error(
+            "cannot be set per port; expected the key without @port", source=source, line=line, key=display_name
+        )
     elif port_text is not None and port is None:
-        findings.error("expected a port from 1 to 65535 after @", source=source, line=line, key=called)
+        findings.error("expected a port from 1 to 65535 after @", source=source, line=line, key=display_name)
     elif not text.isprintable():
-        findings.error("contains control characters; expected plain text", source=source, line=line, key=called)
+        findings.error("contains control characters; expected plain text", source=source, line=line, key=display_name)
     else:
-        _note_old_names(key, spelled, called, source, line, findings)
+        _warn_if_deprecated(key, raw_key, display_name, source, line, findings)
         yield Assignment(key, port, text, source, line)
 
 
-def _port(text: str | None) -> int | None:
+def _parse_port(text: str | None) -> int | None:
     return int(text) if text and re.fullmatch("[0-9]{1,5}", text) and 0 < int(text) < 65536 else None
 
 
-def _note_old_names(key: str, spelled: str, called: str, source: str, line: int | None, findings: Findings) -> None:
-    if spelled != key:
-        findings.warn(f"deprecated spelling; use {key}", source=source, line=line, key=called)
+def _warn_if_deprecated(
+    key: str, raw_key: str, display_name: str, source: str, line: int | None, findings: ConfigProblems
+) -> None:
+    if raw_key != key:
+        findings.warn(f"deprecated spelling; use {key}", source=source, line=line, key=display_name)
     if OPTIONS[key].obsolete:
-        findings.warn(f"has no effect. {OPTIONS[key].obsolete}", source=source, line=line, key=called)
+        findings.warn(f"has no effect. {OPTIONS[key].obsolete}", source=source, line=line, key=display_name)
 
 
-def _unknown(key: str, called: str, source: str, line: int | None, findings: Findings) -> None:
-    if key in REFUSED:
-        findings.error(f"not supported by mtaq; expected {REFUSED[key]}", source=source, line=line, key=called)
+def _report_unknown_key(key: str, display_name: str, source: str, line: int | None, findings: ConfigProblems) -> None:
+    if key in REJECTED_KEYS:
+        findings.error(
+            f"not supported by mtaq; expected {REJECTED_KEYS[key]}", source=source, line=line, key=display_name
+        )
         return
-    instead = replacement(key)
-    if instead is not None:
-        findings.warn(f"has no effect in mtaq; replacement: {instead}", source=source, line=line, key=called)
+    alternative = find_replacement(key)
+    if alternative is not None:
+        findings.warn(f"has no effect in mtaq; replacement: {alternative}", source=source, line=line, key=display_name)
         return
-    meant = nearest(key) if len(findings.errors) < MOST_SHOWN else None  # fuzzy matching is slow
-    hint = f"did you mean {meant}?" if meant else "see `mtaq config docs`"
-    findings.error(f"unknown key; {hint}", source=source, line=line, key=called)
+    suggestion = suggest_key(key) if len(findings.errors) < MAX_ERRORS_SHOWN else None  # fuzzy matching is slow
+    hint = f"did you mean {suggestion}?" if suggestion else "see `mtaq config docs`"
+    findings.error(f"unknown key; {hint}", source=source, line=line, key=display_name)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from mtaq.config.loading import DEFAULT_PATH
 from mtaq.config.option import Option
 from mtaq.config.settings import Settings
-from mtaq.config.table import OPTIONS, REFUSED, SECTION_OPTIONS, SECTIONS, WITHOUT_EFFECT
+from mtaq.config.table import IGNORED_KEYS, OPTIONS, REJECTED_KEYS, SECTION_OPTIONS, SECTIONS
 
 _EXAMPLE_HEAD = f"""\
 # mtaq configuration. The default location is {DEFAULT_PATH}.
@@ -100,22 +100,24 @@ def render_example() -> str:
 
 
 def _example_section(name: str) -> str:
-    rows = [row for row in SECTION_OPTIONS[name] if not row.obsolete]
-    return f"\n\n# ---- {_TITLES[name]} ----\n" + "".join(_example_option(row) for row in rows)
+    options = [option for option in SECTION_OPTIONS[name] if not option.obsolete]
+    return f"\n\n# ---- {_TITLES[name]} ----\n" + "".join(_example_option(option) for option in options)
 
 
-def _example_option(row: Option) -> str:
-    mark = "@ " if row.per_port else ""
-    comment = textwrap.fill(mark + row.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# ")
-    default = f"# Default: {row.default_words.replace('`', '')}.\n" if row.example or row.words else ""
-    value = row.example or (row.default if isinstance(row.default, str) else "")
-    return f"\n{comment}\n{default}#{row.key}: {value}".rstrip() + "\n"
+def _example_option(option: Option) -> str:
+    mark = "@ " if option.per_port else ""
+    comment = textwrap.fill(mark + option.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# ")
+    default = (
+        f"# Default: {option.documented_default.replace('`', '')}.\n" if option.example or option.default_doc else ""
+    )
+    value = option.example or (option.default if isinstance(option.default, str) else "")
+    return f"\n{comment}\n{default}#{option.key}: {value}".rstrip() + "\n"
 
 
 def render_reference() -> str:
     """Return docs/reference/configuration.md."""
     sections = "".join(_reference_section(name) for name in SECTIONS)
-    return _REFERENCE_HEAD + sections + _without_effect()
+    return _REFERENCE_HEAD + sections + _render_unsupported_keys()
 
 
 def _reference_section(name: str) -> str:
@@ -124,40 +126,47 @@ def _reference_section(name: str) -> str:
     return f"\n## {_TITLES[name]}\n\n{summary}\n\n{table}" + "".join(map(_reference_row, SECTION_OPTIONS[name]))
 
 
-def _reference_row(row: Option) -> str:
-    mark = "@ " if row.per_port else ""
-    default = row.words or (f"`{row.default}`" if row.default else "none")
-    cells = (f"{mark}`{row.key}`", default, "live" if row.reload else "restart", " ".join(_meaning(row)))
-    if row.obsolete:
+def _reference_row(option: Option) -> str:
+    mark = "@ " if option.per_port else ""
+    default = option.default_doc or (f"`{option.default}`" if option.default else "none")
+    cells = (
+        f"{mark}`{option.key}`",
+        default,
+        "live" if option.reload else "restart",
+        " ".join(_description_parts(option)),
+    )
+    if option.obsolete:
         cells = (cells[0], "", "", cells[3])
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n"
 
 
-def _meaning(row: Option) -> Iterator[str]:
-    yield row.doc
-    if row.obsolete:
-        yield f"No effect: {row.obsolete}"
-    if row.unit:
-        yield f"Format: {row.unit}."
-    if row.example:
-        yield f"Example: `{row.shown(row.example)}`."
-    if row.aliases:
-        yield "Deprecated spelling: " + ", ".join(f"`{alias}`" for alias in row.aliases) + "."
-    if row.rfc:
-        yield f"({row.rfc})"
+def _description_parts(option: Option) -> Iterator[str]:
+    yield option.doc
+    if option.obsolete:
+        yield f"No effect: {option.obsolete}"
+    if option.unit:
+        yield f"Format: {option.unit}."
+    if option.example:
+        yield f"Example: `{option.mask(option.example)}`."
+    if option.aliases:
+        yield "Deprecated spelling: " + ", ".join(f"`{alias}`" for alias in option.aliases) + "."
+    if option.rfc:
+        yield f"({option.rfc})"
 
 
-def _without_effect() -> str:
+def _render_unsupported_keys() -> str:
     head = (
         "\n## Unsupported MailerQ keys\n\nThese keys are ignored with a warning:\n\n| Key | Replacement |\n|---|---|\n"
     )
-    refused = "\nThese keys are errors, because ignoring them could misroute mail:\n\n| Key | Expected |\n|---|---|\n"
+    rejected_head = (
+        "\nThese keys are errors, because ignoring them could misroute mail:\n\n| Key | Expected |\n|---|---|\n"
+    )
     return "".join(
         [
             head,
-            *(f"| `{key}` | {words} |\n" for key, words in WITHOUT_EFFECT.items()),
-            refused,
-            *(f"| `{key}` | {words} |\n" for key, words in REFUSED.items()),
+            *(f"| `{key}` | {advice} |\n" for key, advice in IGNORED_KEYS.items()),
+            rejected_head,
+            *(f"| `{key}` | {advice} |\n" for key, advice in REJECTED_KEYS.items()),
         ]
     )
 
@@ -165,13 +174,13 @@ def _without_effect() -> str:
 def render_effective(settings: Settings) -> str:
     """Return every effective value and its origin, in the form of a configuration file; secrets are masked."""
     origins = settings.origins
-    names = [name for name, row in OPTIONS.items() if not row.obsolete]
-    names += sorted(name for name in settings.given if name not in names)
-    lines = [(f"{name}: {_shown(settings, name)}", origins[name]) for name in names]
+    names = [name for name, option in OPTIONS.items() if not option.obsolete]
+    names += sorted(name for name in settings.raw_values if name not in names)
+    lines = [(f"{name}: {_masked_value(settings, name)}", origins[name]) for name in names]
     width = min(44, max(len(text) for text, _ in lines))
     return "".join(f"{text:<{width}}  # {origin}\n" for text, origin in lines)
 
 
-def _shown(settings: Settings, name: str) -> str:
-    row = OPTIONS[name.partition("@")[0]]
-    return row.shown(settings.given[name].text if name in settings.given else row.default_text)
+def _masked_value(settings: Settings, name: str) -> str:
+    option = OPTIONS[name.partition("@")[0]]
+    return option.mask(settings.raw_values[name].text if name in settings.raw_values else option.default_text)

@@ -13,20 +13,20 @@ from urllib.parse import quote
 
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
+from mtaq.config.inbound import ListenOptions, ReceiveOptions
 from mtaq.config.option import Option
 from mtaq.config.process import LogOptions, ProcessOptions, cpu_count
 from mtaq.config.queues import QueueOptions
-from mtaq.config.reception import ListenOptions, ReceiveOptions
 from mtaq.config.spool import SpoolOptions
 from mtaq.config.state import StateOptions
 from mtaq.config.storage import StorageOptions
 from mtaq.config.table import OPTIONS, SECTION_OPTIONS, SECTIONS
 
-Raw = dict[str, Any]
+RawSettings = dict[str, Any]
 """The JSON-serializable form of ``Settings``. Contains secrets: never log it or put it on a command line."""
 
 
-class Given(NamedTuple):
+class RawValue(NamedTuple):
     """The unparsed value of one ``key`` or ``key@port``.
 
     Attributes:
@@ -62,7 +62,7 @@ class Settings:
     log: LogOptions
     console: ConsoleOptions
     ports: Mapping[int, ReceiveOptions]
-    given: Mapping[str, Given]
+    raw_values: Mapping[str, RawValue]
     warnings: tuple[str, ...] = ()
 
     def receive(self, port: int) -> ReceiveOptions:
@@ -75,35 +75,42 @@ class Settings:
         return self.state.database_address or f"sqlite://{quote(self.process.data_directory.rstrip('/'))}/mtaq.db"
 
     @property
-    def notices_are_usual(self) -> bool:
+    def uses_default_dsn_queue(self) -> bool:
         """Whether ``rabbitmq-dsn`` is unset. An empty value counts as set."""
-        return "rabbitmq-dsn" not in self.given
+        return "rabbitmq-dsn" not in self.raw_values
 
     @property
-    def notice_queue(self) -> str | None:
+    def dsn_queue(self) -> str | None:
         """The queue for generated DSNs, or ``None`` if they are disabled.
 
         Failures must be reported somewhere (RFC 5321 §6.1), so this defaults to the outbox unless a result queue
         receives them.
         """
         queues = self.queues
-        if not self.notices_are_usual:
+        if not self.uses_default_dsn_queue:
             return queues.rabbitmq_dsn
         return None if queues.rabbitmq_failure or queues.rabbitmq_results else queues.rabbitmq_outbox
 
     @property
     def origins(self) -> dict[str, str]:
         """Where each value came from: key → ``default``, ``file:line``, ``environment`` or ``command line``."""
-        return dict.fromkeys(OPTIONS, "default") | {name: given.origin for name, given in self.given.items()}
+        return dict.fromkeys(OPTIONS, "default") | {
+            name: raw_value.origin for name, raw_value in self.raw_values.items()
+        }
 
-    def to_raw(self) -> Raw:
+    def to_raw(self) -> RawSettings:
         """Serialize the settings for a worker process. The result contains secrets."""
-        return {"given": {name: list(given) for name, given in self.given.items()}, "warnings": list(self.warnings)}
+        return {
+            "given": {name: list(raw_value) for name, raw_value in self.raw_values.items()},
+            "warnings": list(self.warnings),
+        }
 
     @classmethod
-    def from_raw(cls, raw: Raw) -> Settings:
+    def from_raw(cls, raw: RawSettings) -> Settings:
         """Rebuild settings from the output of ``to_raw``, without validating them again."""
-        return build({name: Given(*given) for name, given in raw["given"].items()}, tuple(raw["warnings"]))
+        return build_settings(
+            {name: RawValue(*raw_value) for name, raw_value in raw["given"].items()}, tuple(raw["warnings"])
+        )
 
 
 class ChangedKeys(NamedTuple):
@@ -118,24 +125,24 @@ class ChangedKeys(NamedTuple):
     restart: tuple[str, ...]
 
 
-def build(given: Mapping[str, Given], warnings: tuple[str, ...] = ()) -> Settings:
+def build_settings(raw_values: Mapping[str, RawValue], warnings: tuple[str, ...] = ()) -> Settings:
     """Build settings from already validated raw values."""
-    values = {row.attribute: _parsed(row, given.get(row.key)) for row in OPTIONS.values()}
-    parts = {
-        name: section(**{row.attribute: values[row.attribute] for row in SECTION_OPTIONS[name]})
+    values = {option.attribute: _parse_value(option, raw_values.get(option.key)) for option in OPTIONS.values()}
+    sections = {
+        name: section(**{option.attribute: values[option.attribute] for option in SECTION_OPTIONS[name]})
         for name, section in SECTIONS.items()
     }
-    ports = _per_port(parts["reception"], given)
-    return Settings(**parts, ports=ports, given=dict(given), warnings=warnings)
+    ports = _build_port_options(sections["reception"], raw_values)
+    return Settings(**sections, ports=ports, raw_values=dict(raw_values), warnings=warnings)
 
 
-def _parsed(row: Option, given: Given | None) -> Any:
-    return row.parser(row.default_text if given is None else given.text)
+def _parse_value(option: Option, raw_value: RawValue | None) -> Any:
+    return option.parser(option.default_text if raw_value is None else raw_value.text)
 
 
-def _per_port(reception: ReceiveOptions, given: Mapping[str, Given]) -> dict[int, ReceiveOptions]:
+def _build_port_options(reception: ReceiveOptions, raw_values: Mapping[str, RawValue]) -> dict[int, ReceiveOptions]:
     overrides: dict[int, dict[str, Any]] = {}
-    for name, value in given.items():
+    for name, value in raw_values.items():
         key, _, port = name.partition("@")
         if port:
             overrides.setdefault(int(port), {})[OPTIONS[key].attribute] = OPTIONS[key].parser(value.text)
@@ -144,31 +151,33 @@ def _per_port(reception: ReceiveOptions, given: Mapping[str, Given]) -> dict[int
 
 def changed_keys(old: Settings, new: Settings) -> ChangedKeys:
     """Return the changed keys, grouped by whether they require a restart."""
-    names = [name for name in _names(old, new) if _value(old, name) != _value(new, name)]
+    names = [name for name in _option_names(old, new) if _get_value(old, name) != _get_value(new, name)]
     live = tuple(name for name in names if _is_live(name))
     return ChangedKeys(live, tuple(name for name in names if not _is_live(name)))
 
 
 def merge_live(running: Settings, new: Settings) -> Settings:
     """Return *new*, but keep the running values of options that require a restart."""
-    sources = ((name, new if _is_live(name) else running) for name in _names(running, new))
-    return build({name: source.given[name] for name, source in sources if name in source.given}, new.warnings)
+    sources = ((name, new if _is_live(name) else running) for name in _option_names(running, new))
+    return build_settings(
+        {name: source.raw_values[name] for name, source in sources if name in source.raw_values}, new.warnings
+    )
 
 
-def with_shared_processors(settings: Settings) -> Settings:
+def split_cpus_between_roles(settings: Settings) -> Settings:
     """Adjust *settings* for an instance that both receives and delivers.
 
     Unless ``smtp-threads`` is set, each role gets half the CPUs. Every process has its own broker connections, so
     running more processes than CPUs costs about a quarter of the throughput.
     """
-    if "smtp-threads" in settings.given:
+    if "smtp-threads" in settings.raw_values:
         return settings
-    half = Given(str(max(1, cpu_count() // 2)), "default")
-    return build({**settings.given, "smtp-threads": half}, settings.warnings)
+    half_the_cpus = RawValue(str(max(1, cpu_count() // 2)), "default")
+    return build_settings({**settings.raw_values, "smtp-threads": half_the_cpus}, settings.warnings)
 
 
-def _names(old: Settings, new: Settings) -> list[str]:
-    overridden = {name: None for name in (*old.given, *new.given) if "@" in name}
+def _option_names(old: Settings, new: Settings) -> list[str]:
+    overridden = {name: None for name in (*old.raw_values, *new.raw_values) if "@" in name}
     return [*OPTIONS, *overridden]
 
 
@@ -176,10 +185,10 @@ def _is_live(name: str) -> bool:
     return OPTIONS[name.partition("@")[0]].reload
 
 
-def _value(settings: Settings, name: str) -> object:
+def _get_value(settings: Settings, name: str) -> object:
     key, _, port = name.partition("@")
-    row = OPTIONS[key]
+    option = OPTIONS[key]
     if port:
-        return getattr(settings.receive(int(port)), row.attribute)
-    section = next(section for section, rows in SECTION_OPTIONS.items() if row in rows)
-    return cast("object", getattr(getattr(settings, section), row.attribute))
+        return getattr(settings.receive(int(port)), option.attribute)
+    section = next(section for section, options in SECTION_OPTIONS.items() if option in options)
+    return cast("object", getattr(getattr(settings, section), option.attribute))

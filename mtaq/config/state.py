@@ -10,7 +10,7 @@ from mtaq.config.option import option
 from mtaq.config.values import optional, queue_name, seconds
 
 _EXPECTED = "expected sqlite:///path/to/file, or postgresql://user:password@host:port/database"
-_find_password = re.compile(r"password=[^&]*", re.IGNORECASE)
+_PASSWORD_PARAMETER = re.compile(r"password=[^&]*", re.IGNORECASE)
 
 
 def database_address(text: str) -> str:
@@ -38,9 +38,9 @@ def mask_database(text: str) -> str:
     scheme, slashes, rest = text.partition("://")
     if not slashes:
         return text and "***"
-    credentials, at, place = rest.rpartition("@")
+    credentials, at, location = rest.rpartition("@")
     user, colon, _ = credentials.partition(":")
-    return _find_password.sub("password=***", f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{place}")
+    return _PASSWORD_PARAMETER.sub("password=***", f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{location}")
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.
@@ -51,7 +51,7 @@ class StateOptions:
     """Storage for rules that can be changed at runtime, such as local addresses, the blocklist and EHLO names."""
 
     database_address: str | None = option(
-        optional(database_address), "", words="`mtaq.db` in `data-directory`", secret=mask_database,
+        optional(database_address), "", default_doc="`mtaq.db` in `data-directory`", secret=mask_database,
         aliases=("database",),
         example="postgresql://mtaq:secret@db.example.com/mtaq",
         doc="Rule database: `sqlite:///path/to/file` for a single host, or "

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from mtaq.config.addresses import mask_urls
 from mtaq.config.option import option
-from mtaq.config.values import byte_count, choice, integer, optional, queue_name, seconds, split
+from mtaq.config.values import byte_count, choice, integer, optional, queue_name, seconds, split_list
 
 StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
@@ -28,7 +28,7 @@ _S3 = re.compile(
 _AZURE = re.compile(rf"(?:azure|az)://(?:(?P<user>[^:@/]*):(?P<secret>[^@]*)@)?(?P<bucket>{_BUCKET})(?P<rest>.*)")
 _GCS = re.compile(rf"gs://(?P<bucket>{_BUCKET})(?P<rest>.*)")
 _DATABASES = ("couchbase", "mongodb", "sqlite", "mysql", "postgresql", "postgres")
-_HERE = "expected a directory (dir:///var/lib/mtaq/store) or a bucket (s3://access:secret@region/bucket)"
+_EXPECTED = "expected a directory (dir:///var/lib/mtaq/store) or a bucket (s3://access:secret@region/bucket)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +47,7 @@ class StorageAddress:
     """
 
     kind: StorageKind
-    place: str
+    location: str
     prefix: str = ""
     depth: int = DEFAULT_DEPTH
     region: str = ""
@@ -64,89 +64,97 @@ def storage_address(text: str) -> StorageAddress:
     """
     scheme, slashes, _ = text.partition("://")
     if text.startswith("/"):
-        return StorageAddress(kind="dir", place=text)
-    read = _FORMS.get(scheme.lower()) if slashes else None
-    if read is not None:
-        return read(text)
+        return StorageAddress(kind="dir", location=text)
+    parse = _PARSERS.get(scheme.lower()) if slashes else None
+    if parse is not None:
+        return parse(text)
     if scheme.lower() in _DATABASES:
-        raise ValueError(f"a database cannot be used as the message store; {_HERE}")
-    raise ValueError(f"unknown scheme; {_HERE}")
+        raise ValueError(f"a database cannot be used as the message store; {_EXPECTED}")
+    raise ValueError(f"unknown scheme; {_EXPECTED}")
 
 
-def _folder(text: str) -> StorageAddress:
+def _parse_directory(text: str) -> StorageAddress:
     parts = urlsplit(text)
     if parts.netloc or parts.path in ("", "/"):
         raise ValueError("missing directory; expected dir:/// and an absolute path: dir:///var/lib/mtaq/store")
-    given = _parameters(parts, "depth", "compression")  # MailerQ's "compression" is accepted and ignored
-    depth = integer(0, 4)(given["depth"]) if "depth" in given else DEFAULT_DEPTH
-    return StorageAddress(kind="dir", place=unquote(parts.path).rstrip("/"), depth=depth)
+    parameters = _parse_query(parts, "depth", "compression")  # MailerQ's "compression" is accepted and ignored
+    depth = integer(0, 4)(parameters["depth"]) if "depth" in parameters else DEFAULT_DEPTH
+    return StorageAddress(kind="dir", location=unquote(parts.path).rstrip("/"), depth=depth)
 
 
-def _s3(text: str) -> StorageAddress:
+def _parse_s3(text: str) -> StorageAddress:
     match = _S3.fullmatch(text)
     if match is None or not match["user"] or not match["secret"]:
         raise ValueError("expected s3://access:secret@region/bucket (encode @ in the secret as %40)")
-    prefix, endpoint = _rest(match["rest"])
+    prefix, endpoint = _parse_prefix_and_endpoint(match["rest"])
     return StorageAddress(
-        kind="s3", place=match["bucket"], prefix=prefix, region=match["region"], endpoint=endpoint,
+        kind="s3", location=match["bucket"], prefix=prefix, region=match["region"], endpoint=endpoint,
         user=unquote(match["user"]), secret=unquote(match["secret"]),
     )  # fmt: skip
 
 
-def _azure(text: str) -> StorageAddress:
+def _parse_azure(text: str) -> StorageAddress:
     match = _AZURE.fullmatch(text)
     if match is None or not match["user"] or not match["secret"]:
         raise ValueError("expected azure://account:key@container")
-    prefix, endpoint = _rest(match["rest"])
+    prefix, endpoint = _parse_prefix_and_endpoint(match["rest"])
     return StorageAddress(
-        kind="azure", place=match["bucket"], prefix=prefix, endpoint=endpoint,
+        kind="azure", location=match["bucket"], prefix=prefix, endpoint=endpoint,
         user=unquote(match["user"]), secret=unquote(match["secret"]),
     )  # fmt: skip
 
 
-def _gcs(text: str) -> StorageAddress:
+def _parse_gcs(text: str) -> StorageAddress:
     match = _GCS.fullmatch(text)
     parts = urlsplit(match["rest"]) if match is not None else None
-    given = {} if parts is None else _parameters(parts, "account")
-    if match is None or parts is None or not given.get("account", "").startswith("/"):
+    parameters = {} if parts is None else _parse_query(parts, "account")
+    if match is None or parts is None or not parameters.get("account", "").startswith("/"):
         raise ValueError("expected gs://bucket?account=/path/to/service-account.json")
-    return StorageAddress(kind="gs", place=match["bucket"], prefix=parts.path.strip("/"), secret=given["account"])
-
-
-def _http(text: str) -> StorageAddress:
-    parts = urlsplit(text)
-    if not parts.hostname or parts.query or parts.fragment:
-        raise ValueError("expected http://user:password@host/path")
-    place = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl().rstrip("/")
     return StorageAddress(
-        kind="http", place=place, user=unquote(parts.username or ""), secret=unquote(parts.password or "")
+        kind="gs", location=match["bucket"], prefix=parts.path.strip("/"), secret=parameters["account"]
     )
 
 
-def _rest(text: str) -> tuple[str, str]:
+def _parse_http(text: str) -> StorageAddress:
+    parts = urlsplit(text)
+    if not parts.hostname or parts.query or parts.fragment:
+        raise ValueError("expected http://user:password@host/path")
+    location = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl().rstrip("/")
+    return StorageAddress(
+        kind="http", location=location, user=unquote(parts.username or ""), secret=unquote(parts.password or "")
+    )
+
+
+def _parse_prefix_and_endpoint(text: str) -> tuple[str, str]:
     """Parse the part of the URL after the bucket name."""
     parts = urlsplit(text)
-    endpoint = _parameters(parts, "endpoint").get("endpoint", "")
+    endpoint = _parse_query(parts, "endpoint").get("endpoint", "")
     if endpoint and not re.match(r"https?://[^/]", endpoint):
         raise ValueError("endpoint: expected a URL such as https://minio.example.com:9000")
     return parts.path.strip("/"), endpoint
 
 
-def _parameters(parts: SplitResult, *known: str) -> dict[str, str]:
-    given = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if unknown := sorted(given.keys() - set(known)):
-        raise ValueError(f"unknown query parameter {unknown[0][:20]!r}; expected {' or '.join(known)}")
-    return given
+def _parse_query(parts: SplitResult, *allowed: str) -> dict[str, str]:
+    parameters = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if unknown := sorted(parameters.keys() - set(allowed)):
+        raise ValueError(f"unknown query parameter {unknown[0][:20]!r}; expected {' or '.join(allowed)}")
+    return parameters
 
 
-_FORMS: dict[str, Callable[[str], StorageAddress]] = {
-    "dir": _folder, "directory": _folder, "s3": _s3, "gs": _gcs, "azure": _azure, "az": _azure, "http": _http,
-    "https": _http,
-}  # fmt: skip
+_PARSERS: dict[str, Callable[[str], StorageAddress]] = {
+    "dir": _parse_directory,
+    "directory": _parse_directory,
+    "s3": _parse_s3,
+    "gs": _parse_gcs,
+    "azure": _parse_azure,
+    "az": _parse_azure,
+    "http": _parse_http,
+    "https": _parse_http,
+}
 
 
 def _queue_names(text: str) -> tuple[str, ...]:
-    return tuple(queue_name(name) for name in split(text, ","))
+    return tuple(queue_name(name) for name in split_list(text, ","))
 
 
 def mask_storage(text: str) -> str:

@@ -11,10 +11,10 @@ from typing import Any
 
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
-from mtaq.config.option import Option, options_of
+from mtaq.config.inbound import ListenOptions, ReceiveOptions
+from mtaq.config.option import Option, section_options
 from mtaq.config.process import LogOptions, ProcessOptions
 from mtaq.config.queues import QueueOptions
-from mtaq.config.reception import ListenOptions, ReceiveOptions
 from mtaq.config.spool import SpoolOptions
 from mtaq.config.state import StateOptions
 from mtaq.config.storage import StorageOptions
@@ -34,7 +34,7 @@ SECTIONS: dict[str, type[Any]] = {
 }
 """The section class for each ``Settings`` attribute, in documentation order."""
 
-SECTION_OPTIONS: dict[str, tuple[Option, ...]] = {name: options_of(section) for name, section in SECTIONS.items()}
+SECTION_OPTIONS: dict[str, tuple[Option, ...]] = {name: section_options(section) for name, section in SECTIONS.items()}
 
 OPTIONS: dict[str, Option] = {row.key: row for rows in SECTION_OPTIONS.values() for row in rows}
 """All options by key."""
@@ -42,7 +42,7 @@ OPTIONS: dict[str, Option] = {row.key: row for rows in SECTION_OPTIONS.values() 
 ALIASES: dict[str, str] = {alias: row.key for row in OPTIONS.values() for alias in row.aliases}
 """Deprecated spelling → canonical key."""
 
-WITHOUT_EFFECT: dict[str, str] = {
+IGNORED_KEYS: dict[str, str] = {
     "license": "none; mtaq needs no license",
     "fetch-license": "none; mtaq needs no license",
     "lock": "the processes of an instance share `run-directory`",
@@ -104,33 +104,33 @@ WITHOUT_EFFECT: dict[str, str] = {
 }
 """Ignored MailerQ keys or key patterns, mapped to their replacements."""
 
-_BROKER_IN_PARTS = "`rabbitmq-address: amqp://user:password@host/vhost`"
-_LOGIN = "`smtp-auth: hardcoded://user:password`; without it clients are not authenticated"
+_USE_BROKER_URL = "`rabbitmq-address: amqp://user:password@host/vhost`"
+_USE_SMTP_AUTH = "`smtp-auth: hardcoded://user:password`; without it clients are not authenticated"
 
-REFUSED: dict[str, str] = {
-    "rabbitmq-host": _BROKER_IN_PARTS,
-    "rabbitmq-user": _BROKER_IN_PARTS,
-    "rabbitmq-password": _BROKER_IN_PARTS,
-    "rabbitmq-vhost": _BROKER_IN_PARTS,
-    "smtp-username": _LOGIN,
-    "smtp-password": _LOGIN,
+REJECTED_KEYS: dict[str, str] = {
+    "rabbitmq-host": _USE_BROKER_URL,
+    "rabbitmq-user": _USE_BROKER_URL,
+    "rabbitmq-password": _USE_BROKER_URL,
+    "rabbitmq-vhost": _USE_BROKER_URL,
+    "smtp-username": _USE_SMTP_AUTH,
+    "smtp-password": _USE_SMTP_AUTH,
     "paused": "`mtaq pause`, run before mail reaches the outbox",
     "purge-database": "this line to be removed; mtaq deletes nothing at startup",
 }
 """MailerQ keys that are unsafe to ignore (misrouted mail, missing authentication), mapped to their replacements."""
 
 
-def replacement(key: str) -> str | None:
+def find_replacement(key: str) -> str | None:
     """Return the replacement for an ignored MailerQ key, or ``None`` for any other key."""
-    return next((words for pattern, words in WITHOUT_EFFECT.items() if fnmatchcase(key, pattern)), None)
+    return next((advice for pattern, advice in IGNORED_KEYS.items() if fnmatchcase(key, pattern)), None)
 
 
 def is_key(name: str) -> bool:
     """Return whether *name* is a key, an alias or a known MailerQ key."""
-    return name in OPTIONS or name in ALIASES or name in REFUSED or replacement(name) is not None
+    return name in OPTIONS or name in ALIASES or name in REJECTED_KEYS or find_replacement(name) is not None
 
 
-def nearest(key: str) -> str | None:
+def suggest_key(key: str) -> str | None:
     """Return the closest known key to a misspelled *key*, if any."""
-    found = get_close_matches(key.lower().replace("_", "-"), [*OPTIONS, *ALIASES], n=1, cutoff=0.6)
-    return ALIASES.get(found[0], found[0]) if found else None
+    matches = get_close_matches(key.lower().replace("_", "-"), [*OPTIONS, *ALIASES], n=1, cutoff=0.6)
+    return ALIASES.get(matches[0], matches[0]) if matches else None

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
-Word = TypeVar("Word", bound=str)
+Keyword = TypeVar("Keyword", bound=str)
 
 _BOOLEANS = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
 _SIZE = re.compile(r"([0-9]{1,15})\s*(KB|MB|GB)?", re.IGNORECASE | re.ASCII)
@@ -30,12 +30,12 @@ def boolean(text: str) -> bool:
         raise ValueError(f"{text!r} is not a boolean; expected true, false, yes, no, 1 or 0") from None
 
 
-def integer(lowest: int, highest: int) -> Callable[[str], int]:
+def integer(minimum: int, maximum: int) -> Callable[[str], int]:
     """Return a parser for an integer in an inclusive range."""
 
     def parse(text: str) -> int:
-        if not _NUMBER.fullmatch(text) or not lowest <= int(text) <= highest:
-            raise ValueError(f"{text!r} is not valid; expected a whole number from {lowest} to {highest}")
+        if not _NUMBER.fullmatch(text) or not minimum <= int(text) <= maximum:
+            raise ValueError(f"{text!r} is not valid; expected a whole number from {minimum} to {maximum}")
         return int(text)
 
     return parse
@@ -50,12 +50,12 @@ def byte_count(text: str) -> int:
     return size
 
 
-def size_or_none(text: str) -> int:
+def byte_count_or_zero(text: str) -> int:
     """Like ``byte_count``, but allow 0 (disabled)."""
     return 0 if re.fullmatch("0+", text) else byte_count(text)
 
 
-def exact_seconds(text: str) -> float:
+def fractional_seconds(text: str) -> float:
     """Parse a positive duration of up to ten years, such as ``1.5``, ``10m``, ``2h`` or ``1d``."""
     match = _DURATION.fullmatch(text)
     duration_s = float(match[1]) * _DURATION_UNITS[match[2] or ""] if match else -1.0
@@ -69,7 +69,7 @@ def exact_seconds(text: str) -> float:
 def seconds(text: str) -> int:
     """Parse a duration in whole seconds, from one second to ten years; ``m``, ``h`` and ``d`` suffixes are allowed."""
     try:
-        duration_s = exact_seconds(text)
+        duration_s = fractional_seconds(text)
     except ValueError:
         duration_s = 0.0
     if duration_s < 1 or duration_s != int(duration_s):
@@ -84,21 +84,21 @@ def seconds_or_zero(text: str) -> int:
 
 def seconds_list(text: str) -> tuple[int, ...]:
     """Parse one or more comma-separated durations in whole seconds."""
-    found = tuple(seconds(item) for item in split(text, ","))
-    if not found:
+    durations = tuple(seconds(item) for item in split_list(text, ","))
+    if not durations:
         raise ValueError("no duration given; expected seconds separated by commas")
-    return found
+    return durations
 
 
-def choice(*words: Word) -> Callable[[str], Word]:
+def choice(*choices: Keyword) -> Callable[[str], Keyword]:
     """Return a case-insensitive parser for one of *choices*."""
-    known = {word.lower(): word for word in words}
+    by_lowercase = {keyword.lower(): keyword for keyword in choices}
 
-    def parse(text: str) -> Word:
+    def parse(text: str) -> Keyword:
         try:
-            return known[text.lower()]
+            return by_lowercase[text.lower()]
         except KeyError:
-            raise ValueError(f"{text!r} is not valid; expected {one_of(words)}") from None
+            raise ValueError(f"{text!r} is not valid; expected {format_choices(choices)}") from None
 
     return parse
 
@@ -131,7 +131,7 @@ def absolute_path(text: str) -> str:
     return text
 
 
-def web_address(text: str) -> str:
+def http_url(text: str) -> str:
     """Validate an HTTP(S) URL without credentials."""
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#@]*)?", text):
         raise ValueError(f"{text!r} is not an HTTP URL; expected one such as http://127.0.0.1:4318")
@@ -156,11 +156,11 @@ def server_id(text: str) -> str:
 
 def log_targets(text: str) -> tuple[str, ...]:
     """Parse comma-separated log destinations: ``stdout``, ``stderr``, ``syslog`` or absolute paths."""
-    found = tuple(dict.fromkeys(split(text, ",")))
-    for item in found:
+    targets = tuple(dict.fromkeys(split_list(text, ",")))
+    for item in targets:
         if item not in ("stdout", "stderr", "syslog") and not item.startswith("/"):
             raise ValueError(f"{item!r} is not a log destination; expected stdout, stderr, syslog or an absolute path")
-    return found
+    return targets
 
 
 class DeliveryTimeouts(NamedTuple):
@@ -193,24 +193,24 @@ class DeliveryTimeouts(NamedTuple):
 
 def delivery_timeouts(text: str) -> DeliveryTimeouts:
     """Parse ``connect=30,dot=10m``. Unlisted phases keep their defaults."""
-    named: dict[str, int] = {}
-    for item in split(text, ","):
+    timeouts: dict[str, int] = {}
+    for item in split_list(text, ","):
         name, equals, value = (part.strip() for part in item.partition("="))
         if not equals or name not in DeliveryTimeouts._fields:
             raise ValueError(
-                f"{item!r} is not a timeout; expected phase=seconds with {one_of(DeliveryTimeouts._fields)}"
+                f"{item!r} is not a timeout; expected phase=seconds with {format_choices(DeliveryTimeouts._fields)}"
             )
-        if name in named:
+        if name in timeouts:
             raise ValueError(f"{name!r} is given twice; expected each phase once")
-        named[name] = seconds(value)
-    return DeliveryTimeouts(**named)
+        timeouts[name] = seconds(value)
+    return DeliveryTimeouts(**timeouts)
 
 
-def split(text: str, separator: str) -> list[str]:
+def split_list(text: str, separator: str) -> list[str]:
     """Split a list, stripping whitespace and dropping empty items."""
     return [item for item in (part.strip() for part in text.split(separator)) if item]
 
 
-def one_of(words: Sequence[str]) -> str:
+def format_choices(choices: Sequence[str]) -> str:
     """Format *choices* as ``a, b or c``."""
-    return " or ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
+    return " or ".join([", ".join(choices[:-1]), choices[-1]] if len(choices) > 1 else choices)

@@ -8,22 +8,23 @@ from fastapi import FastAPI
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from mtaq.console import api, monitoring, pages
-from mtaq.console.access import Access
+from mtaq.console import api, pages
+from mtaq.console.api.idempotency_store import IdempotencyStore
+from mtaq.console.auth.access import AccessMiddleware
+from mtaq.console.auth.credentials import Credentials
+from mtaq.console.auth.login import build_login_router
+from mtaq.console.auth.sessions import Sessions
 from mtaq.console.body_limit import BodyLimit
 from mtaq.console.console import Console
-from mtaq.console.credentials import Credentials
-from mtaq.console.login import login_router
-from mtaq.console.once import OnceOnly
-from mtaq.console.problems import add_problems
-from mtaq.console.sessions import Sessions
+from mtaq.console.health import monitoring
+from mtaq.console.problems import add_exception_handlers
 from mtaq.telemetry.events import EventLog
 from mtaq.version import __version__
 
-STATIC = Path(__file__).parent / "static"
+STATIC_DIRECTORY = Path(__file__).parent / "static"
 
 
-def make_app(console: Console, events: EventLog) -> ASGIApp:
+def create_app(console: Console, events: EventLog) -> ASGIApp:
     """Build the application. Handlers reach *console* as ``request.app.state.console``.
 
     Raises:
@@ -31,14 +32,18 @@ def make_app(console: Console, events: EventLog) -> ASGIApp:
     """
     app = FastAPI(title="mtaq", version=__version__, docs_url=None, redoc_url=None, openapi_url="/api/v1/openapi.json")
     app.state.console = console
-    data = Path(console.settings_now.process.data_directory)
-    app.state.once = OnceOnly(data / "requests.db", lasts_s=console.settings_now.deliver.idempotency_ttl)
+    data_directory = Path(console.settings_now.process.data_directory)
+    app.state.once = IdempotencyStore(
+        data_directory / "requests.db", ttl_s=console.settings_now.deliver.idempotency_ttl
+    )
     options = console.settings_now.console
-    sessions = Sessions(data / "console.key", Credentials(options.www_auth).look_up)
-    add_problems(app)
+    sessions = Sessions(data_directory / "console.key", Credentials(options.www_auth).fingerprint)
+    add_exception_handlers(app)
     app.include_router(api.router, prefix="/api/v1")
-    app.include_router(login_router(options, sessions, events), include_in_schema=False)
+    app.include_router(build_login_router(options, sessions, events), include_in_schema=False)
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
-    app.mount("/static", StaticFiles(directory=STATIC))
-    return Access(BodyLimit(app, console.settings_now.reception.smtp_maxsize), options, sessions, console.tokens)
+    app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
+    return AccessMiddleware(
+        BodyLimit(app, console.settings_now.reception.smtp_maxsize), options, sessions, console.tokens
+    )

@@ -6,9 +6,9 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from mtaq.console import imports
-from mtaq.console.problems import problem
-from mtaq.console.rights import is_open
+from mtaq.console.auth.permissions import is_public
+from mtaq.console.problems import problem_response
+from mtaq.console.rules import imports
 
 MAX_ANONYMOUS_BYTES = 16 * 1024
 MAX_DEFAULT_BYTES = 1024 * 1024
@@ -23,8 +23,8 @@ class BodyLimit:
         self._app = app
         self._limits = {
             "/api/v1/inject": max_message_bytes * 4 // 3 + _OVERHEAD_BYTES,  # base64
-            "/api/v1/suppressions/import": imports.MOST_BYTES,
-            "/suppressed/import": imports.MOST_BYTES + _OVERHEAD_BYTES,
+            "/api/v1/suppressions/import": imports.MAX_UPLOAD_BYTES,
+            "/suppressed/import": imports.MAX_UPLOAD_BYTES + _OVERHEAD_BYTES,
         }
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -33,11 +33,11 @@ class BodyLimit:
             await self._app(scope, receive, send)
             return
         path = scope["path"]
-        max_bytes = MAX_ANONYMOUS_BYTES if is_open(path) else self._limits.get(path, MAX_DEFAULT_BYTES)
+        max_bytes = MAX_ANONYMOUS_BYTES if is_public(path) else self._limits.get(path, MAX_DEFAULT_BYTES)
         detail = f"The request body is larger than the limit of {max_bytes:,} bytes."
         declared = Headers(scope=scope).get("content-length", "")
         if declared.isdecimal() and float(declared) > max_bytes:
-            await problem(413, detail)(scope, receive, send)
+            await problem_response(413, detail)(scope, receive, send)
             return
         received_bytes = 0
 

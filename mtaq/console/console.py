@@ -11,9 +11,31 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from mtaq.config import Settings
-from mtaq.console import timeline
-from mtaq.console.actions import flush, inject, requeue
-from mtaq.console.answers import (
+from mtaq.console.auth.viewer import viewer
+from mtaq.console.health.alerts import AlertTracker
+from mtaq.console.health.dashboard import build_dashboard
+from mtaq.console.health.expiry import ResourceMonitor
+from mtaq.console.health.identity import IdentityStatus
+from mtaq.console.health.monitoring import collect_metrics
+from mtaq.console.health.status_bar import build_page_frame
+from mtaq.console.live import LiveStreams, format_sse
+from mtaq.console.mail.actions import MailActions
+from mtaq.console.mail.history_reader import HistoryReader
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.search import find_messages
+from mtaq.console.mail.traces import find_trace, find_transcript
+from mtaq.console.pages.forms import format_command, format_error, parse_arguments, rule_arguments
+from mtaq.console.problems import FieldError
+from mtaq.console.queues.actions import flush, inject, requeue
+from mtaq.console.queues.monitor import QueueMonitor
+from mtaq.console.queues.overview import build_queue_list, group_dead_letters
+from mtaq.console.queues.preview import read_queue
+from mtaq.console.rules.audit_log import AuditLog
+from mtaq.console.rules.editing import SECRET_FIELDS, RuleService, build_rule
+from mtaq.console.rules.effects import describe_affected_mail, describe_effects
+from mtaq.console.rules.imports import Uploads
+from mtaq.console.rules.suppressions import SuppressionService
+from mtaq.console.schemas import (
     Chip,
     DeadGroup,
     Dialogue,
@@ -32,64 +54,42 @@ from mtaq.console.answers import (
     SiteAnswer,
     SiteList,
 )
-from mtaq.console.answers.clients import ClientList
-from mtaq.console.changes import Changes
-from mtaq.console.clients import list_clients
-from mtaq.console.cluster import Cluster
-from mtaq.console.concerns import Concerns
-from mtaq.console.effects import effects_of, mail_concerned
-from mtaq.console.ends import EndingSoon
-from mtaq.console.entries import SECRETS, Entries, make_entry
-from mtaq.console.frame import answer_frame
-from mtaq.console.history_reader import HistoryReader
-from mtaq.console.identity import OurIdentity
-from mtaq.console.imports import Uploads
-from mtaq.console.kept_rings import KeptRings
-from mtaq.console.known import Known
-from mtaq.console.limits import KINDS as LIMIT_KINDS
-from mtaq.console.limits import limits_at, warm_ups_at
-from mtaq.console.live import Live, news
-from mtaq.console.mail_actions import MailActions
-from mtaq.console.mail_index import MailIndex
-from mtaq.console.messages import find_messages
-from mtaq.console.monitoring import measures
-from mtaq.console.now import answer_now
-from mtaq.console.pages.sentences import arguments, command, read_arguments, sentence
-from mtaq.console.problems import FieldError
-from mtaq.console.queue_reading import read_queue
-from mtaq.console.queue_watch import QueueWatch
-from mtaq.console.queues import answer_queues, dead_letters
-from mtaq.console.rates import Span
-from mtaq.console.reports import REPORTS
+from mtaq.console.schemas.clients import ClientList
 from mtaq.console.settings import list_settings
-from mtaq.console.sites import answer_site, list_replies, list_sites
-from mtaq.console.stories import dialogue_of, find_story
-from mtaq.console.suppressed import Suppressed
-from mtaq.console.traffic import Traffic
-from mtaq.console.viewer import viewer
+from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats import timeline
+from mtaq.console.stats.clients import list_clients
+from mtaq.console.stats.cluster import ClusterStats
+from mtaq.console.stats.limits import LIMIT_RULE_TYPES
+from mtaq.console.stats.limits import get_limit_usage, get_warm_up_usage
+from mtaq.console.stats.rates import Span
+from mtaq.console.stats.reports import REPORTS
+from mtaq.console.stats.ring_storage import ChartStore
+from mtaq.console.stats.sites import build_site_details, list_replies, list_sites
+from mtaq.console.stats.traffic import TrafficStats
 from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
 from mtaq.net.frames import FrameServer
-from mtaq.state.aside import aside
-from mtaq.state.control import live_of
+from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import StateUnavailable, Versions
-from mtaq.state.entry import Entry
-from mtaq.state.kinds import KINDS
-from mtaq.state.kinds.dkim import DkimKey
-from mtaq.state.kinds.token import ApiToken, digest_of_token, new_token
+from mtaq.state.rule import Rule
+from mtaq.state.rule_set import build_live_rules
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.dkim import DkimKey
+from mtaq.state.rules.token import ApiToken, hash_token, new_token
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.metrics import Measure
-from mtaq.telemetry.story import Step
+from mtaq.telemetry.message_trace import TraceStep
+from mtaq.telemetry.metrics import ComputedGauge
 
 T = TypeVar("T")
 
-LOOK_EVERY_S = 2.0
+REFRESH_INTERVAL_S = 2.0
 #: How long the summary of dead letters is cached.
-DEAD_EVERY_S = 30.0
-ANSWER_S = 10.0
-TELL_S = 1.0
+DEAD_LETTER_CACHE_S = 30.0
+QUERY_TIMEOUT_S = 10.0
+BROADCAST_TIMEOUT_S = 1.0
 #: The rule types that are kept in memory and reloaded when they change.
-_AT_HAND = ("sources", "pools", "blocks", "tokens", "dkim_keys", *timeline.KINDS)
+_CACHED_RULE_TYPES = ("sources", "pools", "blocks", "tokens", "dkim_keys", *timeline.TIMELINE_RULE_TYPES)
 
 
 class Console:
@@ -105,37 +105,37 @@ class Console:
     """
 
     def __init__(self, settings: Settings, events: EventLog) -> None:
-        data = Path(settings.process.data_directory)
+        data_directory = Path(settings.process.data_directory)
         self.settings_now = settings
         self._events = events
-        self._index = data / "console.db"
-        self._live = Live()
+        self._index_path = data_directory / "console.db"
+        self._live = LiveStreams()
         history = HistoryReader(
-            data / "history",
-            self._index,
+            data_directory / "history",
+            self._index_path,
             size_bytes=settings.log.history_size,
             age=timedelta(seconds=settings.log.history_age),
-            on_news=self._live.take,
+            on_events=self._live.publish_events,
         )
-        self._known = Known(settings, Traffic(), QueueWatch(settings), history, EndingSoon(settings))
-        self._rings = KeptRings(self._known.traffic, data / "console.rings")
-        self._frames = FrameServer(Path(settings.process.run_directory), self._heard)
-        self._cluster = Cluster(
-            self._known.queues.broker, f"{settings.state.cluster_exchange}.console", settings.process.server_id,
-            self._known.traffic.take,
+        self._state = ConsoleState(settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings))
+        self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
+        self._frames = FrameServer(Path(settings.process.run_directory), self._on_frame)
+        self._cluster = ClusterStats(
+            self._state.queues.broker, f"{settings.state.cluster_exchange}.console", settings.process.server_id,
+            self._state.traffic.add_frame,
         )  # fmt: skip
-        self._entries = Entries(settings.database_address)
-        self.change_entries = self._entries.change
-        self.test_entries = self._entries.test
+        self._rules = RuleService(settings.database_address)
+        self.change_rules = self._rules.change
+        self.test_rule_values = self._rules.test
         self._versions: Versions | None = None
-        self._read: dict[str, Sequence[Entry]] = {}
-        self.changes = Changes(settings.database_address)
-        self.mail = MailActions(self._known, self.messages, self.changes.note)
-        self.suppressed = Suppressed(settings.database_address)
+        self._cached_rules: dict[str, Sequence[Rule]] = {}
+        self.changes = AuditLog(settings.database_address)
+        self.mail = MailActions(self._state, self.messages, self.changes.record)
+        self.suppressed = SuppressionService(settings.database_address)
         self.uploads = Uploads()
-        self.identity = OurIdentity(self._known, settings, events, self.keys)
-        self._concerns = Concerns()
-        self._dead: tuple[float, list[DeadGroup]] = (-DEAD_EVERY_S, [])
+        self.identity = IdentityStatus(self._state, settings, events, self.keys)
+        self._alerts = AlertTracker()
+        self._dead_letter_cache: tuple[float, list[DeadGroup]] = (-DEAD_LETTER_CACHE_S, [])
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -144,17 +144,23 @@ class Console:
         Raises:
             OSError: Another console is already running for this instance.
         """
-        self._rings.restore()
+        self._chart_store.restore()
         await self._frames.start()
-        self._known.history.start()
-        works = [self._known.queues.run(), self._look(), self._live.run(), self.identity.run(), self._rings.run()]
+        self._state.history.start()
+        coroutines = [
+            self._state.queues.run(),
+            self._refresh_loop(),
+            self._live.run(),
+            self.identity.run(),
+            self._chart_store.run(),
+        ]
         if self.settings_now.state.cluster_exchange is not None:
-            works.append(self._cluster.run())
-        self._tasks = [asyncio.create_task(work) for work in works]
+            coroutines.append(self._cluster.run())
+        self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
 
-    def _heard(self, frame: dict[str, Any]) -> None:
-        self._known.traffic.take(frame)
-        self._cluster.heard(frame)
+    def _on_frame(self, frame: dict[str, Any]) -> None:
+        self._state.traffic.add_frame(frame)
+        self._cluster.enqueue(frame)
 
     async def stop(self) -> None:
         """Stop the background tasks and save the statistics."""
@@ -162,58 +168,59 @@ class Console:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await asyncio.to_thread(self._rings.save)
-        await asyncio.to_thread(self._known.history.close)
+        await asyncio.to_thread(self._chart_store.save)
+        await asyncio.to_thread(self._state.history.close)
 
-    async def _look(self) -> None:
+    async def _refresh_loop(self) -> None:
         """Refresh the rules and evaluate alerts periodically."""
         while True:
             try:
                 with contextlib.suppress(StateUnavailable, TimeoutError):
-                    await self._read_entries()
-                await asyncio.to_thread(self._known.ends.look, time.time())
-                self._concerns.look(self._known, time.time())
+                    await self._reload_rules()
+                await asyncio.to_thread(self._state.resources.sample, time.time())
+                self._alerts.evaluate(self._state, time.time())
             except Exception as error:  # keep the task alive; the next refresh may succeed
                 self._events.bug(error)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(REFRESH_INTERVAL_S)
 
-    async def _read_entries(self) -> None:
+    async def _reload_rules(self) -> None:
         """Reload the cached rule types that have changed."""
-        self._versions, changed = await self._entries.read_changed(_AT_HAND, self._versions)
-        self._read |= changed
+        self._versions, changed = await self._rules.read_changed(_CACHED_RULE_TYPES, self._versions)
+        self._cached_rules |= changed
         now = utc_now()
-        self._known.entries = {
-            kind: [entry for entry in entries if not entry.is_over(now)] for kind, entries in self._read.items()
+        self._state.rules = {
+            type_name: [rule for rule in rules if not rule.is_expired(now)]
+            for type_name, rules in self._cached_rules.items()
         }
-        self._known.traffic.timeline.compare(self._known.entries, now.timestamp())
+        self._state.traffic.timeline.add_rule_changes(self._state.rules, now.timestamp())
 
     def tokens(self) -> dict[str, ApiToken]:
         """Return the unexpired API tokens by digest. New tokens appear within two seconds."""
         now = utc_now()
-        entries = self._known.entries.get("tokens", ())
-        return {token.sha256: token for token in entries if isinstance(token, ApiToken) and not token.is_over(now)}
+        rules = self._state.rules.get("tokens", ())
+        return {token.sha256: token for token in rules if isinstance(token, ApiToken) and not token.is_expired(now)}
 
-    def measures(self) -> list[Measure]:
+    def collect_metrics(self) -> list[ComputedGauge]:
         """Return the Prometheus metrics that the console computes itself."""
         now = time.time()
-        rules: dict[str, float] = {}
-        for concern in self._concerns.shown(now):
-            rule = concern.rule.partition(" ")[0]
-            rules[rule] = rules.get(rule, 0.0) + 1
-        return list(measures(self._known, rules, int(now)))
+        alert_counts: dict[str, float] = {}
+        for alert in self._alerts.visible(now):
+            check = alert.rule.partition(" ")[0]
+            alert_counts[check] = alert_counts.get(check, 0.0) + 1
+        return list(collect_metrics(self._state, alert_counts, int(now)))
 
     def is_ready(self, now: int) -> bool:
         """Return whether mail workers are reporting and all of them are connected to the broker."""
-        workers = self._known.workers(now)
+        workers = self._state.workers(now)
         return bool(workers) and all(process.broker == "up" for process in workers)
 
     def live(self) -> AsyncIterator[bytes]:
         """Yield the dashboard once a second, as server-sent events."""
 
-        async def make() -> bytes:
-            return news((await self.now()).model_dump_json())
+        async def render() -> bytes:
+            return format_sse((await self.dashboard()).model_dump_json())
 
-        return self._live.follow("now", make)
+        return self._live.subscribe("now", render)
 
     def tail(self, query: str = "") -> AsyncIterator[bytes]:
         """Yield matching events once a second, as server-sent events. Errors are raised on the first iteration."""
@@ -221,50 +228,50 @@ class Console:
 
     async def frame(self) -> Frame:
         """Return the status and user information shown on every page."""
-        return answer_frame(self._known, self._concerns.shown(time.time()), viewer.get(), int(time.time()))
+        return build_page_frame(self._state, self._alerts.visible(time.time()), viewer.get(), int(time.time()))
 
-    async def now(self, span: Span = "hour") -> Now:
+    async def dashboard(self, span: Span = "hour") -> Now:
         """Return the dashboard, with rates for the period *span*."""
-        return answer_now(self._known, self._concerns.shown(time.time()), int(time.time()), span)
+        return build_dashboard(self._state, self._alerts.visible(time.time()), int(time.time()), span)
 
     async def sites(self, cursor: str | None = None) -> SiteList:
         """Return a page of sites, ordered by the number of waiting messages."""
-        return list_sites(self._known, int(time.time()), cursor)
+        return list_sites(self._state, int(time.time()), cursor)
 
     async def site(self, site: str, span: Span = "hour") -> SiteAnswer | None:
         """Return details of *site* with rates for *span*, or ``None`` if it has had no mail."""
         now, limits, warm_ups = int(time.time()), [], {}
         pauses: Sequence[EntryRow] = ()
         with contextlib.suppress(StateUnavailable, TimeoutError):
-            pauses = await self._entries.pauses_of(site)
-            control = live_of(await self._entries.read(*LIMIT_KINDS), utc_now)
-            sources = sorted(self._known.traffic.sources_of(site))
-            per_site = self.settings_now.deliver.delivery_connections_per_site
-            gauges = self._known.gauges()
-            there = self._known.history.digest.sites.get(site)
-            is_held = there is not None and "throttle" in there.causes
-            limits = limits_at(control, gauges, site, sources, per_site, is_held=is_held)
-            warm_ups = warm_ups_at(control, gauges, site, sources)
-        return answer_site(self._known, site, limits, warm_ups, now, span, pauses)
+            pauses = await self._rules.list_site_pauses(site)
+            rules = build_live_rules(await self._rules.read(*LIMIT_RULE_TYPES), utc_now)
+            sources = sorted(self._state.traffic.counts_by_source(site))
+            default_connections = self.settings_now.deliver.delivery_connections_per_site
+            gauges = self._state.gauges()
+            backlog = self._state.history.digest.sites.get(site)
+            is_held = backlog is not None and "throttle" in backlog.causes
+            limits = get_limit_usage(rules, gauges, site, sources, default_connections, is_held=is_held)
+            warm_ups = get_warm_up_usage(rules, gauges, site, sources)
+        return build_site_details(self._state, site, limits, warm_ups, now, span, pauses)
 
     async def replies(self, site: str) -> list[ReplyGroup]:
         """Return the site's SMTP replies in the last hour, most frequent first."""
-        return list_replies(self._known, site)
+        return list_replies(self._state, site)
 
     async def queues(self) -> QueueList:
         """Return queue depths, the retry schedule and dead-letter reasons."""
-        read_at, groups = self._dead
-        if time.monotonic() - read_at >= DEAD_EVERY_S:
+        read_at, groups = self._dead_letter_cache
+        if time.monotonic() - read_at >= DEAD_LETTER_CACHE_S:
             with contextlib.suppress(BrokerError, TimeoutError):
-                async with asyncio.timeout(ANSWER_S):
-                    groups = await dead_letters(self._known)
-            self._dead = time.monotonic(), groups
-        return answer_queues(self._known, groups, int(time.time()))
+                async with asyncio.timeout(QUERY_TIMEOUT_S):
+                    groups = await group_dead_letters(self._state)
+            self._dead_letter_cache = time.monotonic(), groups
+        return build_queue_list(self._state, groups, int(time.time()))
 
     async def queue(self, name: str, *, delayed: bool = False, limit: int = 10) -> QueueMessages | None:
         """Preview the first messages in a queue. Content requires the ``operate`` scope; see ``read_queue``."""
-        whole = "operate" in viewer.get().scopes
-        return await read_queue(self._known, name, delayed=delayed, limit=limit, whole=whole)
+        include_content = "operate" in viewer.get().scopes
+        return await read_queue(self._state, name, delayed=delayed, limit=limit, include_content=include_content)
 
     async def messages(self, query: str = "", *, outcome: str = "all", cursor: str | None = None) -> MessageList:
         """Search the message history.
@@ -273,37 +280,37 @@ class Console:
             QueryError: The query is invalid.
         """
         domains, now = viewer.get().domains, utc_now()
-        return await self._ask(
+        return await self._query_index(
             lambda index: find_messages(index, query, outcome=outcome, cursor=cursor, domains=domains, now=now)
         )
 
     async def message(self, id: str) -> MessageStory | None:
         """Return the trace of message *id*, or ``None`` if it is not found."""
-        found = await self._story(id)
-        return None if found is None else found[0]
+        result = await self._find_trace(id)
+        return None if result is None else result[0]
 
-    async def dialogue(self, id: str, attempt: int) -> Dialogue | None:
+    async def transcript(self, id: str, attempt: int) -> Dialogue | None:
         """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
-        found = await self._story(id)
-        return None if found is None else dialogue_of(id, attempt, found[1])
+        result = await self._find_trace(id)
+        return None if result is None else find_transcript(id, attempt, result[1])
 
-    async def _story(self, id: str) -> tuple[MessageStory, list[Step]] | None:
+    async def _find_trace(self, id: str) -> tuple[MessageStory, list[TraceStep]] | None:
         domains, now = viewer.get().domains, utc_now()
-        folder = Path(self.settings_now.process.data_directory) / "history"
-        return await self._ask(lambda index: find_story(index, folder, id, domains, now))
+        directory = Path(self.settings_now.process.data_directory) / "history"
+        return await self._query_index(lambda index: find_trace(index, directory, id, domains, now))
 
-    async def report(self, kind: str) -> ReportAnswer:
-        """Build the report named *kind*, a key of ``REPORTS``."""
+    async def report(self, type_name: str) -> ReportAnswer:
+        """Build the report named *type_name*, a key of ``REPORTS``."""
         now = utc_now()
-        return await self._ask(lambda index: REPORTS[kind](index, now))
+        return await self._query_index(lambda index: REPORTS[type_name](index, now))
 
-    async def _ask(self, question: Callable[[MailIndex], T]) -> T:
-        def at_once() -> T:
-            index = MailIndex(self._index)
+    async def _query_index(self, query: Callable[[MailIndex], T]) -> T:
+        def run_query() -> T:
+            index = MailIndex(self._index_path)
             with contextlib.closing(index):
-                return question(index)
+                return query(index)
 
-        return await aside(at_once, timeout_s=ANSWER_S)
+        return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
 
     def settings(self) -> SettingList:
         """Return all configuration keys with their values and origins."""
@@ -311,104 +318,104 @@ class Console:
 
     async def inject(self, message: dict[str, object], key: str = "", *, dry_run: bool = False) -> Effect:
         """Put a message into the outbox; see ``actions.inject``."""
-        return await inject(self._known, message, key, dry_run=dry_run)
+        return await inject(self._state, message, key, dry_run=dry_run)
 
     async def requeue(self, reason: str = "", limit: int | None = None, *, dry_run: bool = False) -> Effect:
         """Return dead letters to their original queue."""
-        effect = await requeue(self._known, reason, limit, dry_run=dry_run)
+        effect = await requeue(self._state, reason, limit, dry_run=dry_run)
         if not dry_run:
-            self._dead = -DEAD_EVERY_S, []
-        return await self.changes.note(effect)
+            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, []
+        return await self.changes.record(effect)
 
     async def flush(self, *, site: str = "", ids: Sequence[str] = (), dry_run: bool = False) -> Effect:
         """Retry deferred messages now."""
-        return await self.changes.note(await flush(self._known, site=site, ids=list(ids), dry_run=dry_run))
+        return await self.changes.record(await flush(self._state, site=site, ids=list(ids), dry_run=dry_run))
 
-    async def add_entry(self, kind: str, texts: Mapping[str, str], *, dry_run: bool = False) -> Effect:
+    async def add_rule(self, type_name: str, texts: Mapping[str, str], *, dry_run: bool = False) -> Effect:
         """Add a rule or preview its effect. *texts* holds the unparsed arguments by name.
 
         Raises:
             FieldError: An argument is invalid.
             StateUnavailable: The database is unreachable.
         """
-        about, token = KINDS[kind], None
-        if kind == "tokens":  # the secret is generated here and returned only once
+        rule_type, token = RULE_TYPES[type_name], None
+        if type_name == "tokens":  # the secret is generated here and returned only once
             token = new_token()
-            texts = {**texts, "sha256": digest_of_token(token)}
-        typed = read_arguments(arguments(about), texts, about.each)
-        if typed.mistakes:
-            raise FieldError(*next(iter(typed.mistakes.items())))
+            texts = {**texts, "sha256": hash_token(token)}
+        parsed = parse_arguments(rule_arguments(rule_type), texts, rule_type.repeated_field)
+        if parsed.errors:
+            raise FieldError(*next(iter(parsed.errors.items())))
         try:
-            entry = await asyncio.to_thread(make_entry, about, typed.values)
+            rule = await asyncio.to_thread(build_rule, rule_type, parsed.values)
         except ValueError as error:
-            raise FieldError("", sentence(error)) from error
-        effects = effects_of(self._known, about, entry, int(time.time()))
+            raise FieldError("", format_error(error)) from error
+        effects = describe_effects(self._state, rule_type, rule, int(time.time()))
         if not dry_run:
             try:
-                await self._entries.change(kind, [entry])
+                await self._rules.change(type_name, [rule])
             except ValueError as error:
-                raise FieldError("properties", sentence(error)) from error
-            await self._told()
-        hidden = {name: text for name, text in typed.texts.items() if name not in SECRETS}
-        same = command(about, hidden)
+                raise FieldError("properties", format_error(error)) from error
+            await self._notify_workers()
+        public_texts = {name: text for name, text in parsed.texts.items() if name not in SECRET_FIELDS}
+        cli_command = format_command(rule_type, public_texts)
         if token is not None:
-            same = same.replace(" add ", " make ", 1)
+            cli_command = cli_command.replace(" add ", " make ", 1)
         return Effect(
-            sentences=effects, command=same, done=not dry_run, ids=[entry.id], token=None if dry_run else token
+            sentences=effects, command=cli_command, done=not dry_run, ids=[rule.id], token=None if dry_run else token
         )
 
     async def keys(self) -> Sequence[DkimKey]:
         """Return the DKIM keys, including private keys, sorted by ID."""
-        found = (await self._entries.read("dkim_keys"))["dkim_keys"]
-        return sorted((key for key in found if isinstance(key, DkimKey)), key=lambda key: key.id)
+        rules = (await self._rules.read("dkim_keys"))["dkim_keys"]
+        return sorted((key for key in rules if isinstance(key, DkimKey)), key=lambda key: key.id)
 
     async def clients(self) -> ClientList:
         """Return connected and recently rejected SMTP clients."""
-        return await list_clients(self._known)
+        return await list_clients(self._state)
 
-    def mail_concerned(self, kind: str, entry: Entry) -> list[Chip]:
+    def describe_affected_mail(self, type_name: str, rule: Rule) -> list[Chip]:
         """Describe how much mail a rule would affect."""
-        return mail_concerned(self._known, KINDS[kind], entry, int(time.time()))
+        return describe_affected_mail(self._state, RULE_TYPES[type_name], rule, int(time.time()))
 
-    async def remove_entry(self, kind: str, id: str, *, dry_run: bool = False) -> Effect | None:
+    async def remove_rule(self, type_name: str, id: str, *, dry_run: bool = False) -> Effect | None:
         """Remove a rule or preview its removal. Return ``None`` if it does not exist."""
-        about = KINDS[kind]
-        entry = next((each for each in (await self._entries.read(kind))[kind] if each.id == id), None)
-        if entry is None:
+        rule_type = RULE_TYPES[type_name]
+        rule = next((each for each in (await self._rules.read(type_name))[type_name] if each.id == id), None)
+        if rule is None:
             return None
         if not dry_run:
-            await self._entries.change(kind, remove=[id])
-            await self._told()
-        one = about.one or about.verb.replace("-", " ")
-        text = f"The {one} {'would be' if dry_run else 'was'} removed. Changes take effect within two seconds."
+            await self._rules.change(type_name, remove=[id])
+            await self._notify_workers()
+        noun = rule_type.singular_name or rule_type.command.replace("-", " ")
+        text = f"The {noun} {'would be' if dry_run else 'was'} removed. Changes take effect within two seconds."
         return Effect(
             sentences=[Chip(text=text)],
-            command=f"mtaq {about.verb} remove {id}",
+            command=f"mtaq {rule_type.command} remove {id}",
             done=not dry_run,
             ids=[id],
             token=None,
         )
 
-    async def test_entry(self, kind: str, texts: Mapping[str, str]) -> list[dict[str, Any]]:
+    async def test_rules(self, type_name: str, texts: Mapping[str, str]) -> list[dict[str, Any]]:
         """Run the test command of a rule type and return its rows.
 
         Raises:
             FieldError: An argument is invalid.
         """
-        about = KINDS[kind]
-        assert about.test is not None, "only called for rule types that have a test"
-        typed = read_arguments(about.test.arguments, texts)
-        if typed.mistakes:
-            raise FieldError(*next(iter(typed.mistakes.items())))
-        return [dict(row) for row in await self._entries.test(kind, typed.values)]
+        rule_type = RULE_TYPES[type_name]
+        assert rule_type.test is not None, "only called for rule types that have a test"
+        parsed = parse_arguments(rule_type.test.arguments, texts)
+        if parsed.errors:
+            raise FieldError(*next(iter(parsed.errors.items())))
+        return [dict(row) for row in await self._rules.test(type_name, parsed.values)]
 
-    async def _told(self) -> None:
+    async def _notify_workers(self) -> None:
         """Notify the workers of a rule change. They also poll, so failures are ignored."""
         exchange = self.settings_now.state.cluster_exchange
         if exchange is not None:
             with contextlib.suppress(BrokerError, TimeoutError):
-                await self._known.queues.broker.broadcast(exchange, b"changed", timeout_s=TELL_S)
+                await self._state.queues.broker.broadcast(exchange, b"changed", timeout_s=BROADCAST_TIMEOUT_S)
 
-    async def entries(self, kind: str) -> EntryList:
-        """Return the rules of type *kind*, a key of ``RULE_TYPES``."""
-        return await self._entries.list(kind)
+    async def list_rules(self, type_name: str) -> EntryList:
+        """Return the rules of type *type_name*, a key of ``RULE_TYPES``."""
+        return await self._rules.list(type_name)

@@ -13,34 +13,34 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from datetime import UTC, datetime
 from typing import Any
 
-from mtaq.console.answers import TailBatch
-from mtaq.console.domain_filter import filter_event
+from mtaq.console.auth.domain_filter import filter_event
+from mtaq.console.schemas import TailBatch
 from mtaq.model.times import utc_now
 from mtaq.telemetry.query import Query, parse_query
 
 #: Events per second. Above this rate they are sampled, and the total is reported.
-MOST_LINES = 200
+MAX_EVENTS_PER_SECOND = 200
 #: Maximum number of distinct live queries.
-MOST_QUERIES = 100
+MAX_QUERIES = 100
 
 Domains = tuple[str, ...] | None
-Make = Callable[[], Awaitable[bytes]]
+Renderer = Callable[[], Awaitable[bytes]]
 
 
 class _Topic:
     """A stream and its subscriber count."""
 
-    def __init__(self, make: Make) -> None:
-        self.make = make
-        self.readers = 0
-        self.next: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    def __init__(self, render: Renderer) -> None:
+        self.render = render
+        self.subscribers = 0
+        self.next_update: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
 
 class TooManyQueries(Exception):
     """The limit on distinct live queries has been reached."""
 
 
-class Live:
+class LiveStreams:
     """Publishes live updates to subscribers."""
 
     def __init__(self) -> None:
@@ -52,22 +52,22 @@ class Live:
         while True:
             await asyncio.sleep(1 - time.time() % 1)
             for topic in list(self._topics.values()):
-                told, topic.next = topic.next, asyncio.get_running_loop().create_future()
-                told.set_result(await topic.make())
+                update, topic.next_update = topic.next_update, asyncio.get_running_loop().create_future()
+                update.set_result(await topic.render())
 
-    async def follow(self, key: object, make: Make) -> AsyncIterator[bytes]:
+    async def subscribe(self, key: object, render: Renderer) -> AsyncIterator[bytes]:
         """Yield the result of *render* once a second. Subscribers with the same *key* share it."""
         topic = self._topics.get(key)
         if topic is None:
-            topic = self._topics[key] = _Topic(make)
-        topic.readers += 1
+            topic = self._topics[key] = _Topic(render)
+        topic.subscribers += 1
         try:
-            yield await make()
+            yield await render()
             while True:
-                yield await asyncio.shield(topic.next)
+                yield await asyncio.shield(topic.next_update)
         finally:
-            topic.readers -= 1
-            if not topic.readers:
+            topic.subscribers -= 1
+            if not topic.subscribers:
                 self._topics.pop(key, None)
 
     async def tail(self, text: str, domains: Domains) -> AsyncIterator[bytes]:
@@ -80,20 +80,20 @@ class Live:
         key = ("tail", text, domains)
         tail = self._tails.get(key)
         if tail is None:
-            if len(self._tails) >= MOST_QUERIES:
+            if len(self._tails) >= MAX_QUERIES:
                 raise TooManyQueries
             tail = self._tails[key] = _Tail(parse_query(text, now=utc_now()), domains)
         try:
-            async for told in self.follow(key, tail.tell):
-                yield told
+            async for update in self.subscribe(key, tail.render_batch):
+                yield update
         finally:
             if key not in self._topics:
                 self._tails.pop(key, None)
 
-    def take(self, records: Sequence[Mapping[str, Any]]) -> None:
+    def publish_events(self, records: Sequence[Mapping[str, Any]]) -> None:
         """Pass new events to all live queries. Called from the history thread."""
         for tail in list(self._tails.values()):
-            tail.take(records)
+            tail.add_events(records)
 
 
 class _Tail:
@@ -106,7 +106,7 @@ class _Tail:
         self._matched: list[Mapping[str, Any]] = []
         self._seen = 0
 
-    def take(self, records: Sequence[Mapping[str, Any]]) -> None:
+    def add_events(self, records: Sequence[Mapping[str, Any]]) -> None:
         # Filter first, so that a query cannot confirm a guessed address.
         visible = (filter_event(record, self._domains) for record in records)
         matched = [record for record in visible if record is not None and self._query.matches(record)]
@@ -114,16 +114,16 @@ class _Tail:
             self._seen += len(records)
             self._matched += matched
 
-    async def tell(self) -> bytes:
+    async def render_batch(self) -> bytes:
         with self._lock:
             matched, self._matched = self._matched, []
             seen, self._seen = self._seen, 0
-        step = max(1, -(-len(matched) // MOST_LINES))
+        step = max(1, -(-len(matched) // MAX_EVENTS_PER_SECOND))
         lines = [dict(record) for record in matched[::step]]
         batch = TailBatch(at=datetime.now(UTC), lines=lines, matched=len(matched), seen=seen)
-        return news(batch.model_dump_json())
+        return format_sse(batch.model_dump_json())
 
 
-def news(data: str) -> bytes:
+def format_sse(data: str) -> bytes:
     """Return a server-sent event; *data* is JSON on one line."""
     return f"data: {data}\n\n".encode()

@@ -20,7 +20,7 @@ from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mtaq.config import Settings
-from mtaq.console.app import make_app
+from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from mtaq.model.errors import ConfigError
 from mtaq.net.certificates import ServerTls, TlsOptions
@@ -28,20 +28,20 @@ from mtaq.net.listeners import Listener
 from mtaq.telemetry.events import EventLog
 
 #: How long in-flight requests may take to finish at shutdown.
-GRACE_S = 2
-TRIM_EVERY_S = 20.0
+SHUTDOWN_GRACE_S = 2
+TRIM_INTERVAL_S = 20.0
 #: Limits how long the history thread can hold the GIL while a request is waiting.
-SWITCH_S = 0.0005
+SWITCH_INTERVAL_S = 0.0005
 
 
-async def save_memory() -> None:
+async def trim_memory_loop() -> None:
     """Limit glibc to one malloc arena and periodically return free memory to the system."""
     with contextlib.suppress(OSError, AttributeError):  # not glibc
-        library = ctypes.CDLL(None)
-        library.mallopt(_M_ARENA_MAX, 1)
+        libc = ctypes.CDLL(None)
+        libc.mallopt(_M_ARENA_MAX, 1)
         while True:
-            library.malloc_trim(0)
-            await asyncio.sleep(TRIM_EVERY_S)
+            libc.malloc_trim(0)
+            await asyncio.sleep(TRIM_INTERVAL_S)
 
 
 _M_ARENA_MAX = -8
@@ -61,38 +61,41 @@ class WebConsole:
             ConfigError: The certificate is unusable.
             OSError: Another console is already running for this instance.
         """
-        sys.setswitchinterval(SWITCH_S)
-        saving = asyncio.create_task(save_memory())
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        trim_task = asyncio.create_task(trim_memory_loop())
         console = Console(self._settings, self._events)
-        app = make_app(console, self._events)
+        app = create_app(console, self._events)
         secure = [listener for listener in listeners if listener.implicit_tls]
         plain = [listener for listener in listeners if not listener.implicit_tls]
         servers = []
         if secure:
-            servers.append((self._server(app, self._tls()), secure))
+            servers.append((self._create_server(app, self._load_tls()), secure))
         if plain:
-            servers.append((self._server(_to_https(secure[0].port) if secure else app), plain))
+            servers.append((self._create_server(_https_redirect_app(secure[0].port) if secure else app), plain))
         await console.start()
-        serving = [asyncio.create_task(server.serve([listener.sock for listener in some])) for server, some in servers]
+        serving = [
+            asyncio.create_task(server.serve([listener.sock for listener in server_listeners]))
+            for server, server_listeners in servers
+        ]
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait({*serving, stopping}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         for server, _ in servers:
             server.should_exit = True
         await asyncio.gather(*serving)
-        saving.cancel()
+        trim_task.cancel()
         await console.stop()
 
-    def _server(self, app: ASGIApp, tls: ServerTls | None = None) -> uvicorn.Server:
+    def _create_server(self, app: ASGIApp, tls: ServerTls | None = None) -> uvicorn.Server:
         return _Server(
             uvicorn.Config(
                 app, http="h11", ws="none", lifespan="off", log_config=None, access_log=False, server_header=False,
-                proxy_headers=False, timeout_graceful_shutdown=GRACE_S,
-                ssl_context_factory=None if tls is None else lambda config, default: _renewing(tls),
+                proxy_headers=False, timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
+                ssl_context_factory=None if tls is None else lambda config, default: _reloading_tls_context(tls),
             )
         )  # fmt: skip
 
-    def _tls(self) -> ServerTls:
+    def _load_tls(self) -> ServerTls:
         options = self._settings.console
         if options.www_certificate is None or options.www_private_key is None:
             raise ConfigError("requires www-certificate and www-private-key", key="www-secure-port")
@@ -102,25 +105,25 @@ class WebConsole:
         return ServerTls(files, events=self._events)
 
 
-def _renewing(tls: ServerTls) -> ssl.SSLContext:
+def _reloading_tls_context(tls: ServerTls) -> ssl.SSLContext:
     """Return a TLS context that uses the latest certificate for each handshake."""
 
-    def choose(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, context: ssl.SSLContext) -> None:
+    def use_latest_context(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, context: ssl.SSLContext) -> None:
         session.context = tls.context
 
-    first = tls.context
-    first.sni_callback = choose
-    return first
+    initial_context = tls.context
+    initial_context.sni_callback = use_latest_context
+    return initial_context
 
 
-def _to_https(port: int) -> ASGIApp:
+def _https_redirect_app(port: int) -> ASGIApp:
     """Return an application that redirects all requests to HTTPS on *port*."""
 
-    async def send_there(scope: Scope, receive: Receive, send: Send) -> None:
+    async def redirect(scope: Scope, receive: Receive, send: Send) -> None:
         url: URL = Request(scope).url.replace(scheme="https", port=port)
         await RedirectResponse(str(url), status_code=308)(scope, receive, send)
 
-    return send_there
+    return redirect
 
 
 class _Server(uvicorn.Server):

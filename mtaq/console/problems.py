@@ -16,11 +16,11 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.types import Receive, Scope, Send
 
-from mtaq.console.bare import bare_page
 from mtaq.console.live import TooManyQueries
+from mtaq.console.standalone_pages import render_standalone_page
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.state.database import StateUnavailable
-from mtaq.state.store import TooManyEntries
+from mtaq.state.store import TooManyRules
 from mtaq.telemetry.query import QueryError
 
 CONTENT_TYPE = "application/problem+json"
@@ -34,13 +34,13 @@ class FieldError(Exception):
         status: The HTTP status to respond with.
     """
 
-    def __init__(self, field: str, problem: object, status: int = 422) -> None:
-        super().__init__(str(problem))
+    def __init__(self, field: str, message: object, status: int = 422) -> None:
+        super().__init__(str(message))
         self.field = field
         self.status = status
 
 
-def place_of(cursor: str | None) -> int | None:
+def parse_cursor(cursor: str | None) -> int | None:
     """Parse a pagination cursor, returning ``None`` for the first page.
 
     Raises:
@@ -48,103 +48,105 @@ def place_of(cursor: str | None) -> int | None:
     """
     if not cursor:
         return None
-    if not _is_place(cursor):
+    if not _is_valid_cursor(cursor):
         raise FieldError("cursor", f"{cursor[:40]} is not a valid cursor. Use the “next” value of the previous page.")
     return int(cursor)
 
 
-_is_place = re.compile(r"[0-9]{1,18}", re.ASCII).fullmatch
+_is_valid_cursor = re.compile(r"[0-9]{1,18}", re.ASCII).fullmatch
 
 
-class _Problem(Response):
+class _ProblemResponse(Response):
     """A problem details response that renders as HTML for browser page requests."""
 
     media_type = CONTENT_TYPE
 
-    def __init__(self, said: Mapping[str, str | int], headers: Mapping[str, str]) -> None:
-        super().__init__(orjson.dumps(said), int(said["status"]), headers)
-        self._said = said
-        self._more = headers
+    def __init__(self, details: Mapping[str, str | int], headers: Mapping[str, str]) -> None:
+        super().__init__(orjson.dumps(details), int(details["status"]), headers)
+        self._details = details
+        self._extra_headers = headers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
         if scope["path"].startswith("/api/") or "text/html" not in headers.get("accept", ""):
             await super().__call__(scope, receive, send)
             return
-        values = {name: str(value) for name, value in self._said.items()}
+        values = {name: str(value) for name, value in self._details.items()}
         if values["detail"] == values["title"]:  # only the default status phrase was given
             values["detail"] = "There is no such page."
-        page = bare_page("problem.html", self.status_code, self._more, **values, back=_back(headers))
+        page = render_standalone_page(
+            "problem.html", self.status_code, self._extra_headers, **values, back=_return_url(headers)
+        )
         await page(scope, receive, send)
 
 
-def _back(headers: Headers) -> str:
+def _return_url(headers: Headers) -> str:
     """Return the referring console page, or ``/``."""
-    came_from = urlsplit(headers.get("referer", ""))
-    is_ours = came_from.netloc == headers.get("host") and came_from.path.startswith("/")
-    return urlunsplit(("", "", came_from.path, came_from.query, "")) if is_ours else "/"
+    referrer = urlsplit(headers.get("referer", ""))
+    is_local = referrer.netloc == headers.get("host") and referrer.path.startswith("/")
+    return urlunsplit(("", "", referrer.path, referrer.query, "")) if is_local else "/"
 
 
-def problem(status: int, detail: str, field: str = "", headers: Mapping[str, str] | None = None) -> Response:
+def problem_response(status: int, detail: str, field: str = "", headers: Mapping[str, str] | None = None) -> Response:
     """Build an error response."""
-    said: dict[str, str | int] = {
+    details: dict[str, str | int] = {
         "type": "about:blank", "title": HTTPStatus(status).phrase, "status": status, "detail": detail,
     }  # fmt: skip
-    return _Problem(said | ({"field": field} if field else {}), headers or {})
+    return _ProblemResponse(details | ({"field": field} if field else {}), headers or {})
 
 
-def _invalid(error: Mapping[str, Any], request: Request) -> tuple[str, str]:
+def _describe_validation_error(error: Mapping[str, Any], request: Request) -> tuple[str, str]:
     """Return the message and field name for a request validation error."""
-    place = [str(part) for part in error["loc"] if part not in ("body", "query", "path", "header")]
-    field = ".".join(place)
+    location = [str(part) for part in error["loc"] if part not in ("body", "query", "path", "header")]
+    field = ".".join(location)
     if error["type"] == "json_invalid":
         return f"The body is not JSON: {error['ctx']['error']}, at character {field}.", ""
     is_json = "json" in request.headers.get("content-type", "")
     if error["loc"] == ("body",) and not is_json and request.url.path.startswith("/api/"):
         return "Send JSON, with the header Content-Type: application/json.", ""
     if error["type"] == "extra_forbidden":
-        known = getattr(getattr(request.scope.get("route"), "body_field", None), "field_info", None)
-        names = getattr(getattr(known, "annotation", None), "model_fields", {})
-        near = get_close_matches(field, names, n=1, cutoff=0.5)
-        return f"Unknown field{f'; did you mean {near[0]}?' if near else '.'}", field
+        field_info = getattr(getattr(request.scope.get("route"), "body_field", None), "field_info", None)
+        names = getattr(getattr(field_info, "annotation", None), "model_fields", {})
+        suggestions = get_close_matches(field, names, n=1, cutoff=0.5)
+        return f"Unknown field{f'; did you mean {suggestions[0]}?' if suggestions else '.'}", field
     return f"{error['msg']}.", field
 
 
-def add_problems(app: FastAPI) -> None:
+def add_exception_handlers(app: FastAPI) -> None:
     """Register handlers that turn expected exceptions into error responses."""
 
     @app.exception_handler(RequestValidationError)
     async def invalid(request: Request, error: RequestValidationError) -> Response:
-        return problem(422, *_invalid(error.errors()[0], request))
+        return problem_response(422, *_describe_validation_error(error.errors()[0], request))
 
     @app.exception_handler(HTTPException)
     async def refused(request: Request, error: HTTPException) -> Response:
-        return problem(error.status_code, str(error.detail), headers=error.headers)
+        return problem_response(error.status_code, str(error.detail), headers=error.headers)
 
     @app.exception_handler(FieldError)
     async def wrong(request: Request, error: FieldError) -> Response:
-        return problem(error.status, str(error), error.field)
+        return problem_response(error.status, str(error), error.field)
 
     @app.exception_handler(QueryError)
     async def meaningless(request: Request, error: QueryError) -> Response:
-        return problem(422, str(error), "query")
+        return problem_response(422, str(error), "query")
 
     @app.exception_handler(TooManyQueries)
     async def busy(request: Request, error: TooManyQueries) -> Response:
-        return problem(503, "Too many live queries are open. Close one, or try again later.")
+        return problem_response(503, "Too many live queries are open. Close one, or try again later.")
 
-    @app.exception_handler(TooManyEntries)
-    async def full(request: Request, error: TooManyEntries) -> Response:
-        return problem(409, str(error))
+    @app.exception_handler(TooManyRules)
+    async def full(request: Request, error: TooManyRules) -> Response:
+        return problem_response(409, str(error))
 
     @app.exception_handler(StateUnavailable)
     async def no_database(request: Request, error: StateUnavailable) -> Response:
-        return problem(503, f"The database is unavailable. Try again later. {error}")
+        return problem_response(503, f"The database is unavailable. Try again later. {error}")
 
     @app.exception_handler(BrokerError)
     async def no_broker(request: Request, error: BrokerError) -> Response:
-        return problem(503 if isinstance(error, BrokerUnavailable) else 409, str(error))
+        return problem_response(503 if isinstance(error, BrokerUnavailable) else 409, str(error))
 
     @app.exception_handler(TimeoutError)
     async def too_slow(request: Request, error: TimeoutError) -> Response:
-        return problem(504, "The request timed out. Try again later.")
+        return problem_response(504, "The request timed out. Try again later.")

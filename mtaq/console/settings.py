@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from mtaq.config import Settings
 from mtaq.config.table import OPTIONS
-from mtaq.console.answers import Headline, SettingList, SettingRow
+from mtaq.console.schemas import Headline, SettingList, SettingRow
 
 
 def list_settings(settings: Settings) -> SettingList:
     """List all current configuration keys and every ``key@port`` override."""
     origins = settings.origins
     names = [name for name, row in OPTIONS.items() if not row.obsolete]
-    names += sorted(name for name in settings.given if name not in OPTIONS)
+    names += sorted(name for name in settings.raw_values if name not in OPTIONS)
     rows = [_row(settings, name, origins[name]) for name in names]
     changed = sum(row.origin != "default" for row in rows)
     text = (
@@ -25,5 +25,5 @@ def list_settings(settings: Settings) -> SettingList:
 
 def _row(settings: Settings, name: str, origin: str) -> SettingRow:
     option = OPTIONS[name.partition("@")[0]]
-    text = settings.given[name].text if name in settings.given else option.default_text
-    return SettingRow(key=name, value=option.shown(text), origin=origin, live=option.reload, help=option.doc)
+    text = settings.raw_values[name].text if name in settings.raw_values else option.default_text
+    return SettingRow(key=name, value=option.mask(text), origin=origin, live=option.reload, help=option.doc)

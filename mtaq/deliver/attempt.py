@@ -17,39 +17,39 @@ from functools import partial
 from typing import Final, get_args
 
 from mtaq.config import DeliverOptions
-from mtaq.deliver.category import greylisted_from, is_account_problem, is_unwelcome
-from mtaq.deliver.dispatch import Dispatcher, Reconsider, Stopped
-from mtaq.deliver.egress import Sources, choose_sources
-from mtaq.deliver.ending import Ending, HostFailure, stored_ending
-from mtaq.deliver.intake import paths_of, prepare
-from mtaq.deliver.lookups import LookUps
-from mtaq.deliver.opening import is_source_unusable
-from mtaq.deliver.orders import Orders
-from mtaq.deliver.parking import NotYet, Parked
-from mtaq.deliver.route import Route, Router
-from mtaq.deliver.signing import Signing
-from mtaq.deliver.tls_policy import Demand, TlsPolicies
-from mtaq.deliver.unwelcome import UnwelcomeSources
-from mtaq.mime.fold import fitted
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
+from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
+from mtaq.deliver.connector import is_source_unusable
+from mtaq.deliver.delays.parking import ParkingState, Postponed
+from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.deliver.routing.egress import SourceIps, choose_sources
+from mtaq.deliver.routing.ip_backoff import SourceIpBackoff
+from mtaq.deliver.routing.lookups import SlowLookupLimiter
+from mtaq.deliver.routing.router import Route, Router
+from mtaq.deliver.rules import DeliveryRules
+from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
+from mtaq.deliver.signing import SigningPlanner
+from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
+from mtaq.mime.fold import shorten_long_lines
 from mtaq.model.errors import BadMessage, OutOfFiles, StoreError
 from mtaq.model.message import OutboxMessage
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.data import has_long_line
-from mtaq.state.kinds.pool import pool_named
-from mtaq.state.kinds.throttle import NO_LIMITS, limits_for
-from mtaq.state.kinds.tls import DemandedSecurity, TlsLevel, tls_level
-from mtaq.state.kinds.warm_up import daily_cap
-from mtaq.state.scopes import Way
+from mtaq.state.rules.pool import find_pool
+from mtaq.state.rules.throttle import NO_LIMITS, limits_for
+from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity, tls_level
+from mtaq.state.rules.warm_up import daily_cap
+from mtaq.state.scopes import DeliveryPath
+from mtaq.telemetry.event_types import DELIVERY_FALLBACK, DELIVERY_FOLDED, DELIVERY_UNWELCOME, DELIVERY_WAITING
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import DELIVERY_FALLBACK, DELIVERY_FOLDED, DELIVERY_UNWELCOME, DELIVERY_WAITING
 
 #: Mail over today's warm-up cap is spread over this many seconds at the start of the next day.
 WARM_UP_SPREAD_S: Final = 8 * 3600.0
 #: When file descriptors run out: the maximum delay before a message is retried, and how often the shortage is logged.
-SHORTAGE_S: Final = 20.0
-TELL_SHORTAGE: Final = timedelta(minutes=1)
+FD_SHORTAGE_DELAY_S: Final = 20.0
+FD_SHORTAGE_LOG_INTERVAL: Final = timedelta(minutes=1)
 
-_BUG: Final = Ending(
+_INTERNAL_ERROR: Final = AttemptResult(
     state="process",
     result="error",
     code=451,
@@ -58,36 +58,36 @@ _BUG: Final = Ending(
 )
 
 
-def demanded_security(
-    message: OutboxMessage, route: Route, options: DeliverOptions, entry: TlsLevel | None = None
-) -> DemandedSecurity:
+def required_tls_level(
+    message: OutboxMessage, route: Route, options: DeliverOptions, rule: TlsLevel | None = None
+) -> TlsRuleSecurity:
     """Return the TLS level required for *message* on *route*; *rule* is the destination's TLS rule, if any."""
-    level = None if entry is None else entry.level
-    security: DemandedSecurity = route.security or message.security or level or options.delivery_security
+    level = None if rule is None else rule.level
+    security: TlsRuleSecurity = route.security or message.security or level or options.delivery_security
     if level is not None and route.security is not None and message.smarthost is None:
-        security = _stronger(security, level)  # the smarthost's own level applies to all mail
-    if route.login is not None:
-        security = _stronger(security, "required")  # RFC 4954 §4: never send a password in plaintext
+        security = _stricter_level(security, level)  # the smarthost's own level applies to all mail
+    if route.credentials is not None:
+        security = _stricter_level(security, "required")  # RFC 4954 §4: never send a password in plaintext
     if message.requiretls:
-        security = _stronger(security, "verified")  # RFC 8689 §4.2.1 requires a verified certificate
+        security = _stricter_level(security, "verified")  # RFC 8689 §4.2.1 requires a verified certificate
     return security
 
 
-def _stronger(one: DemandedSecurity, other: DemandedSecurity) -> DemandedSecurity:
-    return max(one, other, key=get_args(DemandedSecurity).index)
+def _stricter_level(first: TlsRuleSecurity, second: TlsRuleSecurity) -> TlsRuleSecurity:
+    return max(first, second, key=get_args(TlsRuleSecurity).index)
 
 
 @dataclass(slots=True)
-class _Terms:
+class _AttemptContext:
     """Attempt parameters that do not depend on the source IP; see ``AttemptRunner.run``."""
 
     deadline: float
     expires_at: datetime
-    parked: Parked | None
+    parked: ParkingState | None
     urgent: bool
 
 
-class Attempts:
+class AttemptRunner:
     """Runs delivery attempts.
 
     Attributes:
@@ -101,37 +101,37 @@ class Attempts:
         *,
         router: Router,
         dispatcher: Dispatcher,
-        orders: Orders,
-        signing: Signing,
+        delivery_rules: DeliveryRules,
+        signing_planner: SigningPlanner,
         events: EventLog,
         clock: Callable[[], datetime],
         rng: random.Random,
         tls: TlsPolicies,
-        look_ups: LookUps,
+        lookups: SlowLookupLimiter,
     ) -> None:
         self.options = options
         self._tls = tls
-        self._look_ups = look_ups
+        self._lookups = lookups
         self._router = router
         self._dispatcher = dispatcher
-        self._orders = orders
-        self._signing = signing
+        self._delivery_rules = delivery_rules
+        self._signing_planner = signing_planner
         self._events = events
         self._clock = clock
         self._rng = rng
-        self.unwelcome = UnwelcomeSources()
-        self._shortage_told_at: datetime | None = None
+        self.ip_backoff = SourceIpBackoff()
+        self._shortage_logged_at: datetime | None = None
 
-    async def make(
+    async def run(
         self,
         message: OutboxMessage,
         *,
         deadline: float,
         expires_at: datetime,
-        parked: Parked | None,
+        parked: ParkingState | None,
         on_content: Callable[[], None],
         urgent: bool,
-    ) -> tuple[Ending, OutboxMessage]:
+    ) -> tuple[AttemptResult, OutboxMessage]:
         """Attempt delivery once; return the result and the message with the rewrite rules applied.
 
         Args:
@@ -146,154 +146,169 @@ class Attempts:
             Postponed: No attempt was made; the message must be parked.
             ShuttingDown: No attempt was made.
         """
-        orders, options = self._orders, self.options
+        delivery_rules, options = self._delivery_rules, self.options
         while True:
-            sent, site = message, ""
-            has_entries = bool(orders.control.tables)  # skip rule lookups when no rules exist
+            rewritten, site = message, ""
+            has_rules = bool(delivery_rules.rules.tables)  # skip rule lookups when no rules exist
             try:
-                if has_entries:
-                    sent = orders.rewritten(message, options)
-                sender, recipient = paths_of(sent, options)
+                if has_rules:
+                    rewritten = delivery_rules.apply_rewrites(message, options)
+                sender, recipient = parse_envelope(rewritten, options)
                 domain, sender_domain = recipient.domain, "" if sender is None else sender.domain
-                if has_entries:
-                    if (refusal := orders.refusal(recipient, sender_domain, sent)) is not None:
-                        return refusal, sent
-                    if (pause := orders.pause(Way(domain), sender_domain, sent, self._clock())) is not None:
+                if has_rules:
+                    if (rejection := delivery_rules.check_recipient(recipient, sender_domain, rewritten)) is not None:
+                        return rejection, rewritten
+                    if (
+                        pause := delivery_rules.check_pause(
+                            DeliveryPath(domain), sender_domain, rewritten, self._clock()
+                        )
+                    ) is not None:
                         raise pause
 
-                find_route = partial(self._router.route, domain, sent.smarthost)
-                route = await self._look_ups.wait(domain, find_route, parked)
+                find_route = partial(self._router.route, domain, rewritten.smarthost)
+                route = await self._lookups.run(domain, find_route, parked)
                 site = route.site
-                transaction = prepare(sent, sender, recipient, on_content)
+                transaction = build_transaction(rewritten, sender, recipient, on_content)
                 if transaction.body != "binarymime" and has_long_line(transaction.content):
-                    transaction = await self._folded(transaction, sent)
-                transaction = await self._signing.plan(sent, transaction)
-                level = tls_level(orders.control, Way(domain, site)) if has_entries else None
-                find_demand = partial(
-                    self._tls.demand, transaction, route, demanded_security(sent, route, options, level)
+                    transaction = await self._fold_long_lines(transaction, rewritten)
+                transaction = await self._signing_planner.plan(rewritten, transaction)
+                level = tls_level(delivery_rules.rules, DeliveryPath(domain, site)) if has_rules else None
+                find_tls_requirement = partial(
+                    self._tls.build_requirement,
+                    transaction,
+                    route,
+                    required_tls_level(rewritten, route, options, level),
                 )
-                demand = await self._look_ups.wait(domain, find_demand, parked)
+                tls_requirement = await self._lookups.run(domain, find_tls_requirement, parked)
 
-                sources = self._sources(sent, parked)
-                terms = _Terms(deadline, expires_at, parked, urgent)
-                ending = await self._send(sent, transaction, route, demand, sources.wanted, terms)
-                if ending.result == "accepted":
-                    ending.site = site
-                    return ending, sent
-                if sources.fallback and is_source_unusable(ending):
-                    self._tell_fallback(sent, sources, ending)
-                    ending = await self._send(sent, transaction, route, demand, sources.fallback, terms)
-                if ending.state == "bind" and not sources.must:
+                sources = self._select_sources(rewritten, parked)
+                context = _AttemptContext(deadline, expires_at, parked, urgent)
+                result = await self._send(rewritten, transaction, route, tls_requirement, sources.preferred, context)
+                if result.result == "accepted":
+                    result.site = site
+                    return result, rewritten
+                if sources.fallback and is_source_unusable(result):
+                    self._log_fallback(rewritten, sources, result)
+                    result = await self._send(rewritten, transaction, route, tls_requirement, sources.fallback, context)
+                if result.state == "bind" and not sources.is_mandatory:
                     # A misconfigured or temporarily missing source IP must not bounce all mail.
-                    ending = replace(ending, final=False, status="4.3.5")
-                return replace(ending, site=site), sent
+                    result = replace(result, final=False, status="4.3.5")
+                return replace(result, site=site), rewritten
             except HostFailure as failure:
-                return replace(failure.ending, site=site), sent
+                return replace(failure.result, site=site), rewritten
             except StoreError as error:
-                return replace(stored_ending(error), site=site), sent
+                return replace(result_from_store_error(error), site=site), rewritten
             except OutOfFiles as shortage:
-                raise self._without_files(shortage, site) from shortage
-            except Reconsider:
+                raise self._postpone_for_fd_shortage(shortage, site) from shortage
+            except RulesChanged:
                 continue
-            except (BadMessage, NotYet, Stopped):
+            except (BadMessage, Postponed, ShuttingDown):
                 raise
             except Exception as bug:  # unclassified failures are transient
                 self._events.bug(bug, message_id=message.message_id)
-                return _BUG, sent
+                return _INTERNAL_ERROR, rewritten
 
     async def _send(
         self,
         message: OutboxMessage,
         transaction: Transaction,
         route: Route,
-        demand: Demand,
+        tls_requirement: TlsRequirement,
         sources: Sequence[str | None],
-        terms: _Terms,
-    ) -> Ending:
+        context: _AttemptContext,
+    ) -> AttemptResult:
         """Send from the first of *sources* that the rules allow and the site accepts."""
-        orders, control, domain = self._orders, self._orders.control, transaction.forward_paths[0].domain
+        delivery_rules, rules, domain = (
+            self._delivery_rules,
+            self._delivery_rules.rules,
+            transaction.forward_paths[0].domain,
+        )
         sender_domain = "" if transaction.reverse_path is None else transaction.reverse_path.domain
-        endings: list[Ending] = []
-        waits: list[NotYet] = []
+        failures: list[AttemptResult] = []
+        postponements: list[Postponed] = []
         for source in sources:
-            way, now = Way(domain, route.site, source), self._clock()
+            path, now = DeliveryPath(domain, route.site, source), self._clock()
             limits, daily = NO_LIMITS, None
-            if control.tables:
-                if (pause := orders.pause(way, sender_domain, message, now)) is not None:
-                    waits.append(pause)
+            if rules.tables:
+                if (pause := delivery_rules.check_pause(path, sender_domain, message, now)) is not None:
+                    postponements.append(pause)
                     continue
-                limits, daily = limits_for(control, way), daily_cap(control, way, today=now.astimezone(UTC).date())
-            ending = self.unwelcome.refusal(source, route, now)
-            if ending is None:
+                limits, daily = limits_for(rules, path), daily_cap(rules, path, today=now.astimezone(UTC).date())
+            result = self.ip_backoff.cached_rejection(source, route, now)
+            if result is None:
                 try:
-                    ending = await self._dispatcher.deliver(
+                    result = await self._dispatcher.deliver(
                         transaction,
                         route,
                         source=source,
-                        tls=demand,
-                        deadline=terms.deadline,
+                        tls=tls_requirement,
+                        deadline=context.deadline,
                         limits=limits,
                         daily=daily,
-                        parked=terms.parked,
-                        early_s=0.0 if terms.parked is None else (terms.parked.until - now).total_seconds(),
-                        patience_s=(terms.expires_at - now).total_seconds(),
-                        urgent=terms.urgent,
+                        parked=context.parked,
+                        early_s=0.0 if context.parked is None else (context.parked.until - now).total_seconds(),
+                        expires_in_s=(context.expires_at - now).total_seconds(),
+                        urgent=context.urgent,
                     )
-                except NotYet as why:
-                    if why.reason != "warm-up":
+                except Postponed as postponed:
+                    if postponed.reason != "warm-up":
                         raise
-                    why.wait_s = self._until_tomorrow_s(now)
-                    waits.append(why)
+                    postponed.wait_s = self._warm_up_delay_s(now)
+                    postponements.append(postponed)
                     continue
-                if demand.reported and ending.peer is not None:
-                    self._tls.tell(domain, ending.peer.sessions)
-                if ending.result == "accepted":
-                    return ending
-                if ending.final and route.is_smarthost and is_account_problem(ending):
-                    ending = replace(ending, final=False)
-                if is_unwelcome(ending):
-                    self._let_rest(source, route, ending)
-            if not ending.next_source:
-                ending = orders.hear(replace(ending, next_source=is_unwelcome(ending)), way, message)
-                if not ending.next_source:
-                    return ending
-            endings.append(ending)
-        return _most_telling(endings, waits)
+                if tls_requirement.is_reportable and result.peer is not None:
+                    self._tls.report_sessions(domain, result.peer.sessions)
+                if result.result == "accepted":
+                    return result
+                if result.final and route.is_smarthost and is_account_problem(result):
+                    result = replace(result, final=False)
+                if is_ip_blocked(result):
+                    self._start_backoff(source, route, result)
+            if not result.try_next_source:
+                result = delivery_rules.apply_to_reply(
+                    replace(result, try_next_source=is_ip_blocked(result)), path, message
+                )
+                if not result.try_next_source:
+                    return result
+            failures.append(result)
+        return _select_failure(failures, postponements)
 
-    def _sources(self, message: OutboxMessage, parked: Parked | None) -> Sources:
+    def _select_sources(self, message: OutboxMessage, parked: ParkingState | None) -> SourceIps:
         pool = None
         if message.pool is not None and not message.ips:
-            pool = pool_named(self._orders.control, message.pool)
+            pool = find_pool(self._delivery_rules.rules, message.pool)
             if pool is None:
                 text = f"there is no IP pool named {message.pool}"
-                raise HostFailure(Ending(state="bind", result="error", code=451, status="4.3.5", description=text))
+                raise HostFailure(
+                    AttemptResult(state="bind", result="error", code=451, status="4.3.5", description=text)
+                )
         sources = choose_sources(message, self.options.smtp_default_ips, self._rng, pool=pool)
         if message.attempts:
-            sources = sources.beginning_with(greylisted_from(message.properties["results"]))
-        return sources if parked is None else sources.beginning_with(parked.source)
+            sources = sources.prefer(last_greylisted_ip(message.properties["results"]))
+        return sources if parked is None else sources.prefer(parked.source)
 
-    def _tell_fallback(self, message: OutboxMessage, sources: Sources, ending: Ending) -> None:
+    def _log_fallback(self, message: OutboxMessage, sources: SourceIps, result: AttemptResult) -> None:
         self._events.write(
             DELIVERY_FALLBACK,
             message_id=message.message_id,
             forward_path=message.recipient,
-            local_ip=sources.wanted[0],
+            local_ip=sources.preferred[0],
             egress_source=sources.fallback[0],
-            error=ending.description,
+            error=result.description,
         )
 
-    def _without_files(self, shortage: OutOfFiles, site: str) -> NotYet:
+    def _postpone_for_fd_shortage(self, shortage: OutOfFiles, site: str) -> Postponed:
         """Close idle connections and postpone the message, without counting a failure against the remote host."""
         self._dispatcher.close_idle()
         now = self._clock()
-        if self._shortage_told_at is None or now - self._shortage_told_at >= TELL_SHORTAGE:
-            self._shortage_told_at = now
+        if self._shortage_logged_at is None or now - self._shortage_logged_at >= FD_SHORTAGE_LOG_INTERVAL:
+            self._shortage_logged_at = now
             self._events.write(DELIVERY_WAITING, reason=str(shortage))
-        return NotYet(self._rng.uniform(0.5, 1.0) * SHORTAGE_S, "full", site=site)
+        return Postponed(self._rng.uniform(0.5, 1.0) * FD_SHORTAGE_DELAY_S, "full", site=site)
 
-    async def _folded(self, transaction: Transaction, message: OutboxMessage) -> Transaction:
+    async def _fold_long_lines(self, transaction: Transaction, message: OutboxMessage) -> Transaction:
         """Fold overlong lines, which some hosts reject. This must happen before DKIM signing."""
-        content = await asyncio.to_thread(fitted, transaction.content)
+        content = await asyncio.to_thread(shorten_long_lines, transaction.content)
         reason = (
             ("long lines were left in the body because it is signed or encrypted") if has_long_line(content) else None
         )
@@ -302,34 +317,34 @@ class Attempts:
         )
         return replace(transaction, content=content)
 
-    def _let_rest(self, source: str | None, route: Route, ending: Ending) -> None:
-        if self.unwelcome.note(source, route, ending, self._clock(), self.options.retry_interval[0]):
+    def _start_backoff(self, source: str | None, route: Route, result: AttemptResult) -> None:
+        if self.ip_backoff.start(source, route, result, self._clock(), self.options.retry_interval[0]):
             self._events.write(
                 DELIVERY_UNWELCOME,
                 site=route.site,
-                egress_source=source or (ending.peer and ending.peer.source),
-                mx_host=ending.peer and ending.peer.host,
-                reply_code=ending.code,
-                enhanced_code=ending.status,
-                reply_text=ending.description,
+                egress_source=source or (result.peer and result.peer.source),
+                mx_host=result.peer and result.peer.host,
+                reply_code=result.code,
+                enhanced_code=result.status,
+                reply_text=result.description,
             )
 
-    def _until_tomorrow_s(self, now: datetime) -> float:
+    def _warm_up_delay_s(self, now: datetime) -> float:
         today = now.astimezone(UTC).date()
         tomorrow = datetime.combine(today + timedelta(days=1), time(), UTC)
         return (tomorrow - now).total_seconds() + self._rng.uniform(0.0, WARM_UP_SPREAD_S)
 
 
-def _most_telling(endings: Sequence[Ending], waits: Sequence[NotYet]) -> Ending:
+def _select_failure(failures: Sequence[AttemptResult], postponements: Sequence[Postponed]) -> AttemptResult:
     """Pick the failure to report when no source IP worked, preferring a rejection to a bind error.
 
     Raises:
         Postponed: Some source IPs only have to wait and none was rejected. A rejection takes precedence because it may
             clear before the wait ends.
     """
-    refused = next(filter(is_unwelcome, endings), None)
-    if refused is not None:
-        return refused
-    if waits:
-        raise min(waits, key=lambda why: why.wait_s)
-    return next((ending for ending in endings if ending.state != "bind"), endings[-1])
+    rejection = next(filter(is_ip_blocked, failures), None)
+    if rejection is not None:
+        return rejection
+    if postponements:
+        raise min(postponements, key=lambda postponed: postponed.wait_s)
+    return next((result for result in failures if result.state != "bind"), failures[-1])

@@ -1,4 +1,4 @@
-"""Classify a failed attempt: its ``category``, and whether it concerns the message, recipient, host or site.
+"""Classify a failed attempt: its ``failure_category``, and whether it concerns the message, recipient, host or site.
 
 Unambiguous status codes rank first, then the reply text, other status codes, and the reply code. The first matching
 table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those need a reply that is about
@@ -11,22 +11,26 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
-from mtaq.deliver.ending import Ending
+from mtaq.deliver.attempt_result import AttemptResult
 
-Concern = Literal["message", "recipient", "host", "site", "here"]
+FailureScope = Literal["message", "recipient", "host", "site", "here"]
 """The scope of a failure: the message, the recipient, one MX host, the whole site, or the local system."""
 
 #: A bare "try again later", which is typical of greylisting.
-_COME_AGAIN = re.compile(r"\b(?:try|come|retry)\b[ \w,]{0,20}\b(?:again|back|later)\b", re.IGNORECASE)
-_OWN_TROUBLE = re.compile(r"local (?:problem|error)|system (?:problem|error)|internal|look-?up|\bdns\b", re.IGNORECASE)
+_TRY_LATER = re.compile(r"\b(?:try|come|retry)\b[ \w,]{0,20}\b(?:again|back|later)\b", re.IGNORECASE)
+_SERVER_PROBLEM = re.compile(
+    r"local (?:problem|error)|system (?:problem|error)|internal|look-?up|\bdns\b", re.IGNORECASE
+)
 
 #: A reply that mentions the client is about our IP; "too many connections" alone may describe the server's load.
-_OF_US = re.compile(r"\byou(?:r|rs)?\b|\bip\b|\bclient\b|\d+(?:\.\d+){3}|(?:[\da-f]{0,4}:){3,}", re.IGNORECASE)
+_MENTIONS_CLIENT = re.compile(
+    r"\byou(?:r|rs)?\b|\bip\b|\bclient\b|\d+(?:\.\d+){3}|(?:[\da-f]{0,4}:){3,}", re.IGNORECASE
+)
 
 #: Only this many characters of a reply are matched.
-_LOOKED_AT = 2000
+_MAX_MATCH_CHARS = 2000
 
-_BLAMES_RECIPIENT = ("bad-mailbox", "bad-domain")
+_RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain")
 
 #: An echoed address, whose words (``bulk@``, ``quota@``) mean nothing. T-Online's contact address marks its IP blocks.
 _ADDRESS = re.compile(r"(?<![\w.+=%'-])(?!tosa@rx\.)[\w.+=%'-]+@[\w-]+(?:\.[\w-]+)*")
@@ -69,7 +73,7 @@ _PRECISE_STATUSES = {
 #: Gmail's use of these codes differs from the IANA registry, so the text must agree.
 _GMAIL_STATUSES = {"7.27": ("SPF", "auth"), "7.29": ("TLS", "tls"), "7.30": ("DKIM", "auth"), "7.40": ("DMARC", "auth")}
 
-_BEFORE: Sequence[tuple[str, str]] = (
+_PRIMARY_RULES: Sequence[tuple[str, str]] = (
     ("reputation", r"\bTSS?09\b"),
     ("rate", _SENDING_QUOTA),
     ("spam", r"\bUBE\b"),
@@ -114,7 +118,7 @@ _BEFORE: Sequence[tuple[str, str]] = (
     ),
     ("policy", f"{_SENDER_REJECTED}|{_RELAY_DENIED}|{_ACCOUNT_BLOCKED}"),
 )  # fmt: skip
-_AFTER: Sequence[tuple[str, str]] = (
+_FALLBACK_RULES: Sequence[tuple[str, str]] = (
     (
         "bad-domain",
         r"(?:domain|host) (?:is )?(?:not found|unknown|not reachable)"
@@ -134,14 +138,14 @@ _AFTER: Sequence[tuple[str, str]] = (
 )  # fmt: skip
 
 
-def _compiled(rows: Sequence[tuple[str, str]]) -> tuple[tuple[str, re.Pattern[str]], ...]:
-    return tuple((word, re.compile(pattern, re.IGNORECASE | re.DOTALL)) for word, pattern in rows)
+def _compile_rules(rows: Sequence[tuple[str, str]]) -> tuple[tuple[str, re.Pattern[str]], ...]:
+    return tuple((category_name, re.compile(pattern, re.IGNORECASE | re.DOTALL)) for category_name, pattern in rows)
 
 
-_FIRST, _LAST = _compiled(_BEFORE), _compiled(_AFTER)
+_PRIMARY_PATTERNS, _FALLBACK_PATTERNS = _compile_rules(_PRIMARY_RULES), _compile_rules(_FALLBACK_RULES)
 
 #: Status codes from RFC 3463 §3 and the IANA registry, without the class digit. A trailing dot marks a prefix.
-_STATUSES: Sequence[tuple[str, tuple[str, ...]]] = (
+_STATUS_CATEGORIES: Sequence[tuple[str, tuple[str, ...]]] = (
     ("bad-mailbox", ("1.1", "1.3", "1.4", "1.6", "2.1", "2.4")),
     ("bad-domain", ("1.2", "1.10", "4.4")),
     ("policy", ("1.7", "1.8", "7.25")),
@@ -154,143 +158,154 @@ _STATUSES: Sequence[tuple[str, tuple[str, ...]]] = (
     ("policy", ("7.",)),
 )
 #: RFC 5321 §4.2.3, RFC 4954 §6, RFC 3207 §4.
-_CODES = {452: "quota", 552: "quota", 454: "tls", 523: "content", 530: "auth", 534: "auth", 535: "auth", 538: "tls"}
+_CODE_CATEGORIES = {
+    452: "quota",
+    552: "quota",
+    454: "tls",
+    523: "content",
+    530: "auth",
+    534: "auth",
+    535: "auth",
+    538: "tls",
+}
 
 
-def category(ending: Ending, sender: str = "", recipient: str = "") -> str | None:
+def failure_category(result: AttemptResult, sender: str = "", recipient: str = "") -> str | None:
     """Return the failure category, or ``None`` for success. The addresses show which one a reply is about."""
-    if ending.result == "accepted":
+    if result.result == "accepted":
         return None
-    if ending.state == "dns":
-        return "network" if ending.result == "timeout" or (ending.status or "").startswith("4") else "bad-domain"
-    if ending.state == "starttls":
+    if result.state == "dns":
+        return "network" if result.result == "timeout" or (result.status or "").startswith("4") else "bad-domain"
+    if result.state == "starttls":
         return "tls"
-    if ending.state == "auth":
+    if result.state == "auth":
         return "auth"
-    if ending.state == "suppression":
+    if result.state == "suppression":
         return "policy"
-    if ending.state == "process" and ending.result == "invalid":
-        if ending.status == "5.1.7":
+    if result.state == "process" and result.result == "invalid":
+        if result.status == "5.1.7":
             return "policy"
-        is_about_address = ending.status is None or ending.status.startswith("5.1.")
-        return "bad-mailbox" if is_about_address and not ending.quiet else "other"
-    if ending.code is None:
-        return "network" if ending.state not in ("process", "rewrite", "bind") else "other"
-    if ending.state == "process" and ending.result == "timeout":
+        is_about_address = result.status is None or result.status.startswith("5.1.")
+        return "bad-mailbox" if is_about_address and not result.suppress_dsn else "other"
+    if result.code is None:
+        return "network" if result.state not in ("process", "rewrite", "bind") else "other"
+    if result.state == "process" and result.result == "timeout":
         return "other"
-    word = category_of_reply(ending.code, ending.status, ending.description)
-    if word in _BLAMES_RECIPIENT:
-        if ending.state in ("rewrite", "storage", "bind"):
+    category_name = categorize_reply(result.code, result.status, result.description)
+    if category_name in _RECIPIENT_CATEGORIES:
+        if result.state in ("rewrite", "storage", "bind"):
             return "other"
-        named = _ADDRESS.findall(ending.description[:_LOOKED_AT].lower())
-        names_only_sender = sender.lower() in named and recipient.lower() not in named
-        if names_only_sender or ending.state in ("intro", "ehlo", "mailfrom"):
+        addresses = _ADDRESS.findall(result.description[:_MAX_MATCH_CHARS].lower())
+        mentions_only_sender = sender.lower() in addresses and recipient.lower() not in addresses
+        if mentions_only_sender or result.state in ("intro", "ehlo", "mailfrom"):
             return "policy"
-    return word
+    return category_name
 
 
-def is_account_problem(ending: Ending) -> bool:
+def is_account_problem(result: AttemptResult) -> bool:
     """Return whether a smarthost's reply is about our login, relay permission or quota rather than this message."""
-    if not ending.replied:
+    if not result.has_remote_reply:
         return False
-    if ending.code in (530, 534, 535, 538) or ending.status in ("5.7.8", "5.7.9", "5.7.57"):
+    if result.code in (530, 534, 535, 538) or result.status in ("5.7.8", "5.7.9", "5.7.57"):
         return True
-    word = category(ending)
-    if word == "rate" or (word == "quota" and ending.state == "mailfrom"):
+    category_name = failure_category(result)
+    if category_name == "rate" or (category_name == "quota" and result.state == "mailfrom"):
         return True
-    return _SMARTHOST_ACCESS.search(_ADDRESS.sub("", ending.description[:_LOOKED_AT])) is not None
+    return _SMARTHOST_ACCESS.search(_ADDRESS.sub("", result.description[:_MAX_MATCH_CHARS])) is not None
 
 
-def category_of_reply(code: int, status: str | None, text: str) -> str:
+def categorize_reply(code: int, status: str | None, text: str) -> str:
     """Return the failure category of a negative SMTP reply."""
-    text = _ADDRESS.sub("", text[:_LOOKED_AT])
+    text = _ADDRESS.sub("", text[:_MAX_MATCH_CHARS])
     detail = (status or "").partition(".")[2]
     if detail in _PRECISE_STATUSES:
         return _PRECISE_STATUSES[detail]
     if detail in _GMAIL_STATUSES and _GMAIL_STATUSES[detail][0] in text:
         return _GMAIL_STATUSES[detail][1]
-    for word, pattern in _FIRST:
+    for category_name, pattern in _PRIMARY_PATTERNS:
         if pattern.search(text):
-            return word
-    if code < 500 and _asks_to_come_again(status, text):
+            return category_name
+    if code < 500 and _looks_like_greylisting(status, text):
         return "greylist"
     if detail == "1.8":
         return "policy"
     if detail.startswith(("3.", "7.")):
         text = _RCPT_PREFIX.sub("", text)
-    for word, pattern in _LAST:
+    for category_name, pattern in _FALLBACK_PATTERNS:
         if pattern.search(text):
-            return word
+            return category_name
     if status in ("4.2.1", "4.4.4"):  # providers use these for any temporary problem
         return "other"
-    return _by_status(status) or _CODES.get(code, "other")
+    return _categorize_status(status) or _CODE_CATEGORIES.get(code, "other")
 
 
-def _asks_to_come_again(status: str | None, text: str) -> bool:
-    kind = (status or "4.7.").split(".")[1]
-    return kind in ("2", "7") and _COME_AGAIN.search(text) is not None and not _OWN_TROUBLE.search(text)
+def _looks_like_greylisting(status: str | None, text: str) -> bool:
+    subject_code = (status or "4.7.").split(".")[1]
+    return subject_code in ("2", "7") and _TRY_LATER.search(text) is not None and not _SERVER_PROBLEM.search(text)
 
 
-def _by_status(status: str | None) -> str | None:
+def _categorize_status(status: str | None) -> str | None:
     detail = (status or "").partition(".")[2]
-    for word, details in _STATUSES:
-        if any(detail == known or (known.endswith(".") and detail.startswith(known)) for known in details):
-            return word
+    for category_name, details in _STATUS_CATEGORIES:
+        if any(
+            detail == candidate or (candidate.endswith(".") and detail.startswith(candidate)) for candidate in details
+        ):
+            return category_name
     return None
 
 
-def concern(ending: Ending) -> Concern | None:
+def failure_scope(result: AttemptResult) -> FailureScope | None:
     """Return the scope of a failed attempt, or ``None`` if it succeeded.
 
     Replies about the server itself (421 and x.3.2: RFC 5321 §3.8, RFC 3463 §3.4) and replies before MAIL apply to one
     host, so the attempt moves on to the next MX. Rate and reputation failures apply to the whole site.
     """
-    if ending.result == "accepted":
+    if result.result == "accepted":
         return None
-    if ending.state == "process" and ending.status == "5.1.7":
+    if result.state == "process" and result.status == "5.1.7":
         return "message"
-    if ending.state in ("process", "rewrite", "storage", "bind"):
-        return "recipient" if ending.state == "process" and ending.result == "invalid" else "here"
-    if ending.state in ("dns", "auth"):
+    if result.state in ("process", "rewrite", "storage", "bind"):
+        return "recipient" if result.state == "process" and result.result == "invalid" else "here"
+    if result.state in ("dns", "auth"):
         return "site"
-    word = category(ending)
-    if word in ("rate", "reputation"):
-        return "recipient" if _RECIPIENT_RATE.search(ending.description[:_LOOKED_AT]) else "site"
-    if ending.code is None or _is_about_host(ending):
+    category_name = failure_category(result)
+    if category_name in ("rate", "reputation"):
+        return "recipient" if _RECIPIENT_RATE.search(result.description[:_MAX_MATCH_CHARS]) else "site"
+    if result.code is None or _is_host_failure(result):
         return "host"
-    if ending.state in ("suppression", "rcptto") or word in ("bad-mailbox", "quota", "greylist"):
+    if result.state in ("suppression", "rcptto") or category_name in ("bad-mailbox", "quota", "greylist"):
         return "recipient"
     return "message"
 
 
-def is_unwelcome(ending: Ending) -> bool:
+def is_ip_blocked(result: AttemptResult) -> bool:
     """Return whether the host rejected our IP before MAIL, either permanently or for its reputation.
 
     Such blocks (a DNSBL listing, missing reverse DNS) are usually temporary, and another source IP may work.
     """
-    return _is_refusal(ending) and ((ending.code or 0) >= 500 or category(ending) == "reputation")
+    return _is_session_rejection(result) and ((result.code or 0) >= 500 or failure_category(result) == "reputation")
 
 
-def is_sites_word(ending: Ending) -> bool:
+def is_site_wide_rejection(result: AttemptResult) -> bool:
     """Return whether a rejection before MAIL concerns our IP, so that the site's other hosts would repeat it."""
-    if not _is_refusal(ending):
+    if not _is_session_rejection(result):
         return False
-    word = category(ending)
-    return word == "reputation" or (
-        word in ("rate", "policy", "spam") and _OF_US.search(ending.description) is not None
+    category_name = failure_category(result)
+    return category_name == "reputation" or (
+        category_name in ("rate", "policy", "spam") and _MENTIONS_CLIENT.search(result.description) is not None
     )
 
 
-def _is_refusal(ending: Ending) -> bool:
-    return ending.state in ("intro", "ehlo") and ending.code is not None
+def _is_session_rejection(result: AttemptResult) -> bool:
+    return result.state in ("intro", "ehlo") and result.code is not None
 
 
-def _is_about_host(ending: Ending) -> bool:
-    before_mail = ending.state in ("connect", "handshake", "intro", "ehlo", "starttls")
-    return before_mail or ending.code == 421 or (ending.status or "").partition(".")[2] == "3.2"
+def _is_host_failure(result: AttemptResult) -> bool:
+    before_mail = result.state in ("connect", "handshake", "intro", "ehlo", "starttls")
+    return before_mail or result.code == 421 or (result.status or "").partition(".")[2] == "3.2"
 
 
-def greylisted_from(results: Sequence[Any]) -> str | None:
+def last_greylisted_ip(results: Sequence[Any]) -> str | None:
     """Return the source IP of the most recent greylisted attempt in *results*, if any.
 
     Greylisting is keyed on the client IP, so retrying from another IP would restart the delay (RFC 6647 §2.3).

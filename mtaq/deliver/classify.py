@@ -12,9 +12,9 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from mtaq.config import DeliverOptions
-from mtaq.deliver.category import category
-from mtaq.deliver.ending import Ending, PeerFacts
-from mtaq.deliver.schedule import Schedule
+from mtaq.deliver.attempt_result import AttemptResult, PeerInfo
+from mtaq.deliver.category import failure_category
+from mtaq.deliver.delays.schedule import Schedule
 from mtaq.limits.backoff import GiveUp, next_attempt
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
@@ -23,17 +23,17 @@ from mtaq.model.times import format_time
 #: Cap on a message's retry interval (31 years), to prevent ``datetime`` overflow.
 MAX_RETRY_S: Final = 10**9
 #: Reply text in a result is truncated to this length.
-MAX_DESCRIPTION: Final = 1000
+MAX_DESCRIPTION_CHARS: Final = 1000
 
 #: Separates the reason for giving up from the last error.
-GIVEN_UP: Final = "; last: "
+LAST_ERROR_SEPARATOR: Final = "; last: "
 
 
-_NOBODY: Final = PeerFacts("")
+_NO_PEER: Final = PeerInfo("")
 
 
-def conclude(
-    ending: Ending,
+def build_outcome(
+    attempt_result: AttemptResult,
     message: OutboxMessage,
     schedule: Schedule,
     *,
@@ -48,13 +48,13 @@ def conclude(
         message: The message as sent; rewrite rules may have changed its retry settings.
         duration_ms: Time from consuming the message to the end of the attempt.
     """
-    attempt, description = message.attempts + 1, ending.description
+    attempt, description = message.attempts + 1, attempt_result.description
     outcome: Outcome = {"outcome": "failed", "seen": format_time(schedule.seen_at)}
-    if ending.result == "accepted":
+    if attempt_result.result == "accepted":
         outcome["outcome"] = "delivered"
-    elif not ending.final:
+    elif not attempt_result.final:
         retries_s = message.retries_s or options.retry_interval
-        follows = next_attempt(
+        decision = next_attempt(
             attempt,
             now=now,
             deadline=schedule.expires_at,
@@ -63,42 +63,44 @@ def conclude(
             jitter=options.retry_jitter / 100,
             rng=rng,
         )
-        if isinstance(follows, GiveUp):
-            description = f"{follows.reason}{GIVEN_UP}{description}"
+        if isinstance(decision, GiveUp):
+            description = f"{decision.reason}{LAST_ERROR_SEPARATOR}{description}"
         else:
-            again_at = follows.at
-            if ending.retry_after_s is not None:
-                again_at = min(now + timedelta(seconds=ending.retry_after_s), schedule.expires_at)
-            outcome |= {"outcome": "deferred", "next": format_time(again_at)}
-            if ending.site:
-                outcome["site"] = ending.site
-    peer = ending.peer or _NOBODY
-    sent = {"connection": peer.sent_connection, "data": peer.sent_data}
+            retry_at = decision.at
+            if attempt_result.retry_after_s is not None:
+                retry_at = min(now + timedelta(seconds=attempt_result.retry_after_s), schedule.expires_at)
+            outcome |= {"outcome": "deferred", "next": format_time(retry_at)}
+            if attempt_result.site:
+                outcome["site"] = attempt_result.site
+    peer = attempt_result.peer or _NO_PEER
+    bytes_sent = {"connection": peer.sent_connection, "data": peer.sent_data}
     result = {
         "attempt": attempt,
         "time": format_time(now),
-        "state": ending.state,
-        "result": ending.result,
+        "state": attempt_result.state,
+        "result": attempt_result.result,
         "mta": peer.mta,
         "from": peer.source,
         "to": peer.destination,
-        "code": ending.code,
-        "status": ending.status,
-        "description": description[:MAX_DESCRIPTION],
+        "code": attempt_result.code,
+        "status": attempt_result.status,
+        "description": description[:MAX_DESCRIPTION_CHARS],
         "cipher": peer.cipher,
         "certificate": peer.certificate,
         "tls-policy": peer.tls_policy,
         "authentication": peer.authentication,
         "messages": peer.messages,
-        "sent": sent if peer.sent_connection is not None else None,
+        "sent": bytes_sent if peer.sent_connection is not None else None,
         "duration": duration_ms,
         "dsn": peer.dsn,
-        "category": None if ending.result == "accepted" else category(ending, message.envelope, message.recipient),
+        "category": None
+        if attempt_result.result == "accepted"
+        else failure_category(attempt_result, message.envelope, message.recipient),
     }
     outcome["result"] = {name: value for name, value in result.items() if value is not None}
     return outcome
 
 
-def identity_of(key: bytes, outcome: Outcome) -> bytes:
+def id_seed(key: bytes, outcome: Outcome) -> bytes:
     """Return the seed for IDs derived from *outcome*; this is *key* unless other messages can share that key."""
     return bytes.fromhex(outcome["identity"]) if "identity" in outcome else key

@@ -12,30 +12,30 @@ from dataclasses import replace
 from datetime import datetime
 
 from mtaq.config.storage import StorageOptions
-from mtaq.deliver.ending import Ending, HostFailure, stored_ending
-from mtaq.deliver.parking import NotYet
-from mtaq.letters.letter import stored_keys, written
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
+from mtaq.deliver.delays.parking import Postponed
 from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
 from mtaq.model.stored_key import StoredKey, origin_store_id, parse_key
 from mtaq.store.content import MessageStore
+from mtaq.telemetry.event_types import STORE_LOST
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import STORE_LOST
+from mtaq.templating.render import attachment_keys, render_message_async
 
 #: A message fails after this many attempts with missing or corrupt content.
-MOST_LOST = 3
+MAX_LOST_ATTEMPTS = 3
 #: Maximum bytes of templates and attachments loaded into memory per message.
-MOST_BYTES = 50_000_000
+MAX_LOADED_BYTES = 50_000_000
 
 
 def needs_store(message: OutboxMessage) -> bool:
     """Return whether any of the message's content is in the message store."""
-    return message.key is not None or (message.template is not None and bool(stored_keys(message.template)))
+    return message.key is not None or (message.template is not None and bool(attachment_keys(message.template)))
 
 
-class Contents:
+class ContentLoader:
     """The delivery worker's interface to the message store; *store* is ``None`` if none is configured."""
 
     def __init__(
@@ -45,9 +45,9 @@ class Contents:
         self._events = events
         self._options = options
         self._clock = clock
-        self._puts = store is not None and options.storage_policy in ("out", "all")
+        self._offload_enabled = store is not None and options.storage_policy in ("out", "all")
 
-    async def find(self, message: OutboxMessage, name: str) -> OutboxMessage:
+    async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         """Resolve the stored content of *message* so that it is ready to send.
 
         Args:
@@ -65,7 +65,7 @@ class Contents:
                     raise StoreUnavailable(problem)  # another mtaq process has a store, so this one is misconfigured
                 raise BadMessage(problem)
             if message.template is not None:
-                return await self._written(self._store, message, name)
+                return await self._render_template(self._store, message, fallback_id)
             key = message.key
             assert key is not None
             if message.content:
@@ -73,47 +73,49 @@ class Contents:
                     raise BadMessage("mime-header: not allowed with a key that mtaq did not create; use headers")
                 await self._store.check(key)
                 return replace(message, stored=self._store.body(key))
-            header, key = await self._store.header_of(key)
+            header, key = await self._store.read_header(key)
             if not header:
                 raise BadMessage(f"key: {key.name} in the message store is empty or has no header section")
             return replace(message, content=header, key=key, stored=self._store.body(key))
         except ContentLost as error:
-            raise HostFailure(stored_ending(error)) from error
+            raise HostFailure(result_from_store_error(error)) from error
         except StoreError as error:
             self._events.write(STORE_LOST, message_id=message.message_id, reason=str(error))
-            raise NotYet(self._options.storage_reschedule, "storage") from error
+            raise Postponed(self._options.storage_reschedule, "storage") from error
 
-    async def _written(self, store: MessageStore, message: OutboxMessage, name: str) -> OutboxMessage:
+    async def _render_template(self, store: MessageStore, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         template, files = message.template, {}
         if message.key is not None:
-            template = message.content + await _whole(store, message.key)
+            template = message.content + await _read_object(store, message.key)
             message = replace(message, content=template, template=template, key=None)
         elif template is not None:
-            left = MOST_BYTES
-            for text in stored_keys(template):
+            remaining_bytes = MAX_LOADED_BYTES
+            for key_text in attachment_keys(template):
                 try:
-                    files[text] = await _whole(store, parse_key(text), left)
+                    files[key_text] = await _read_object(store, parse_key(key_text), remaining_bytes)
                 except ValueError as error:
                     raise BadMessage(f"mime.attachments: {error}") from error
-                left -= len(files[text])
-        return await written(message, MOST_BYTES, now=self._clock(), message_id=name, fetch=files.__getitem__)
+                remaining_bytes -= len(files[key_text])
+        return await render_message_async(
+            message, MAX_LOADED_BYTES, now=self._clock(), message_id=fallback_id, fetch=files.__getitem__
+        )
 
-    def judged(self, ending: Ending, message: OutboxMessage) -> Ending:
+    def classify_storage_error(self, result: AttemptResult, message: OutboxMessage) -> AttemptResult:
         """Decide whether a storage failure is retried or permanent."""
-        if ending.result != "error":
-            return replace(ending, retry_after_s=self._options.storage_reschedule)
+        if result.result != "error":
+            return replace(result, retry_after_s=self._options.storage_reschedule)
         results = message.properties.get("results") or ()
-        lost = sum(
+        lost_count = sum(
             isinstance(item, Mapping) and item.get("state") == "storage" and item.get("result") == "error"
             for item in results
         )
-        return replace(ending, final=True, code=554, status="5.3.0") if lost + 1 >= MOST_LOST else ending
+        return replace(result, final=True, code=554, status="5.3.0") if lost_count + 1 >= MAX_LOST_ATTEMPTS else result
 
-    async def put(self, message: OutboxMessage, outcome: Outcome) -> None:
+    async def offload(self, message: OutboxMessage, outcome: Outcome) -> None:
         """Move the content of a large deferred message to the store, if possible."""
         content = message.content
         if (
-            not self._puts
+            not self._offload_enabled
             or "key" in message.properties
             or message.key is not None
             or message.template is not None
@@ -126,7 +128,7 @@ class Contents:
                 outcome["key"] = str(key)
 
 
-async def _whole(store: MessageStore, key: StoredKey, most_bytes: int = MOST_BYTES) -> bytes:
+async def _read_object(store: MessageStore, key: StoredKey, max_bytes: int = MAX_LOADED_BYTES) -> bytes:
     """Read a whole object into memory.
 
     Raises:
@@ -135,9 +137,9 @@ async def _whole(store: MessageStore, key: StoredKey, most_bytes: int = MOST_BYT
     blocks, size_bytes = [], 0
     async for block in store.stream(key):
         size_bytes += len(block)
-        if size_bytes > most_bytes:
+        if size_bytes > max_bytes:
             raise BadMessage(
-                f"the message uses more than {MOST_BYTES // 1_000_000} MB of stored templates and attachments"
+                f"the message uses more than {MAX_LOADED_BYTES // 1_000_000} MB of stored templates and attachments"
             )
         blocks.append(block)
     return b"".join(blocks)

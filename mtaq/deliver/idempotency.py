@@ -12,19 +12,19 @@ import uuid
 from collections.abc import Awaitable, Callable
 
 from mtaq.broker.idempotency import IdempotencyKeys
-from mtaq.deliver.ending import Ending
+from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.message import OutboxMessage
-from mtaq.model.parcel import Consumed
+from mtaq.model.queue_message import QueueDelivery
 
 #: AMQP header that preserves the owner ID of a parked message without ``message-id``.
 OWNER_HEADER = "idempotency-owner"
 
-_NAMED, _NAMELESS = "id:", "key:"
+_ID_PREFIX, _KEY_PREFIX = "id:", "key:"
 
 
-class Idempotency:
+class DuplicateFilter:
     """Claims idempotency keys.
 
     Args:
@@ -35,30 +35,32 @@ class Idempotency:
         self._keys = keys
         self._wait = wait
 
-    async def objection(self, consumed: Consumed, key: bytes, message: OutboxMessage, *, ttl_s: int) -> Ending | None:
+    async def check(
+        self, delivery: QueueDelivery, key: bytes, message: OutboxMessage, *, ttl_s: int
+    ) -> AttemptResult | None:
         """Return a failure if *message*, whose journal key is *key*, is a duplicate; otherwise ``None``."""
         if message.idempotency_key is None or message.attempts:
             return None
-        wished = _owner(consumed, key, message)
+        our_id = _owner_id(delivery, key, message)
         while True:
             try:
-                first = await self._keys.claim(_digest(message), wished, ttl_s=ttl_s)
+                owner_id = await self._keys.claim(_claim_digest(message), our_id, ttl_s=ttl_s)
                 break
             except BrokerUnavailable:
                 await self._wait()
-        if first == wished or (_may_be_again(consumed) and _is_same_queue_message(first, wished)):
+        if owner_id == our_id or (_may_be_redelivery(delivery) and _is_same_queue_message(owner_id, our_id)):
             return None
-        return _repeated(first)
+        return _duplicate_result(owner_id)
 
 
-def owner_headers(consumed: Consumed, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
+def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
     """Return the headers that preserve the message's claim while it is parked."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
-    return {OWNER_HEADER: _owner(consumed, key, message)}
+    return {OWNER_HEADER: _owner_id(delivery, key, message)}
 
 
-def _digest(message: OutboxMessage) -> bytes:
+def _claim_digest(message: OutboxMessage) -> bytes:
     recipient = message.recipient.rpartition("@")
     digest = hashlib.sha256(f"{recipient[0]}@{recipient[2].lower()}".encode("utf-8", "surrogatepass"))
     digest.update(b"\0")
@@ -68,30 +70,34 @@ def _digest(message: OutboxMessage) -> bytes:
     return digest.digest()
 
 
-def _owner(consumed: Consumed, key: bytes, message: OutboxMessage) -> str:
+def _owner_id(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> str:
     if message.message_id:
-        return f"{_NAMED}{message.message_id}"
-    known = consumed.headers.get(OWNER_HEADER)
-    if isinstance(known, str) and known.startswith(_NAMELESS):
-        return known
-    return f"{_NAMELESS}{key.hex()}:{uuid.uuid4().hex}"
+        return f"{_ID_PREFIX}{message.message_id}"
+    saved_id = delivery.headers.get(OWNER_HEADER)
+    if isinstance(saved_id, str) and saved_id.startswith(_KEY_PREFIX):
+        return saved_id
+    return f"{_KEY_PREFIX}{key.hex()}:{uuid.uuid4().hex}"
 
 
-def _may_be_again(consumed: Consumed) -> bool:
+def _may_be_redelivery(delivery: QueueDelivery) -> bool:
     """Return whether this may be a redelivery. Otherwise, identical JSON without an ID is a separate message."""
-    return consumed.redelivered or bool(consumed.headers.get(REDELIVERED_HEADER))
+    return delivery.redelivered or bool(delivery.headers.get(REDELIVERED_HEADER))
 
 
-def _is_same_queue_message(one: str, other: str) -> bool:
-    return one.startswith(_NAMELESS) and one.rpartition(":")[0] == other.rpartition(":")[0]
+def _is_same_queue_message(owner_id: str, our_id: str) -> bool:
+    return owner_id.startswith(_KEY_PREFIX) and owner_id.rpartition(":")[0] == our_id.rpartition(":")[0]
 
 
-def _repeated(first: str) -> Ending:
-    name = f"message {first.removeprefix(_NAMED)}" if first.startswith(_NAMED) else "a message without message-id"
-    return Ending(
+def _duplicate_result(owner_id: str) -> AttemptResult:
+    original = (
+        f"message {owner_id.removeprefix(_ID_PREFIX)}"
+        if owner_id.startswith(_ID_PREFIX)
+        else "a message without message-id"
+    )
+    return AttemptResult(
         state="process",
         result="invalid",
-        description=f"not sent: duplicate of {name}, which has the same idempotency-key and recipient",
+        description=f"not sent: duplicate of {original}, which has the same idempotency-key and recipient",
         final=True,
-        quiet=True,
+        suppress_dsn=True,
     )

@@ -14,15 +14,15 @@ from typing import Any, Final
 import orjson
 
 from mtaq.config import DeliverOptions
-from mtaq.deliver.ending import Ending, HostFailure
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.mime.edit import edit_headers
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
-from mtaq.model.parcel import Consumed, is_part_of
+from mtaq.model.queue_message import QueueDelivery, is_outbox_subqueue
 from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.data import normalise_line_ends
+from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox
 from mtaq.store.line_endings import with_crlf
@@ -32,37 +32,41 @@ from mtaq.store.line_endings import with_crlf
 REDELIVERED_HEADER: Final = "redelivered"
 
 
-def key_of(consumed: Consumed) -> bytes:
+def journal_key(delivery: QueueDelivery) -> bytes:
     """Return the journal and claim key of a queue message, which is stable across redeliveries.
 
     Two publishes of identical JSON are distinguished by their AMQP ``message_id``.
     """
-    digest = hashlib.sha256(consumed.publish_id.encode())
+    digest = hashlib.sha256(delivery.publish_id.encode())
     digest.update(b"\0")
-    digest.update(consumed.body)
+    digest.update(delivery.body)
     return digest.digest()
 
 
-def names_in(consumed: Consumed) -> dict[str, str | None]:
+def identifying_log_fields(delivery: QueueDelivery) -> dict[str, str | None]:
     """Extract whichever identifying log fields can be read from an invalid message."""
     try:
-        found = orjson.loads(consumed.body)
+        document = orjson.loads(delivery.body)
     except ValueError:
-        found = None
-    said = {name: value for name, value in found.items() if isinstance(value, str)} if isinstance(found, dict) else {}
+        document = None
+    strings = (
+        {name: value for name, value in document.items() if isinstance(value, str)}
+        if isinstance(document, dict)
+        else {}
+    )
     return {
-        "message_id": said.get("message-id") or consumed.correlation_id or None,
-        "reverse_path": said.get("envelope"),
-        "forward_path": said.get("recipient"),
+        "message_id": strings.get("message-id") or delivery.correlation_id or None,
+        "reverse_path": strings.get("envelope"),
+        "forward_path": strings.get("recipient"),
     }
 
 
-def is_first_time(consumed: Consumed) -> bool:
+def is_first_delivery(delivery: QueueDelivery) -> bool:
     """Return whether neither the broker nor the publisher marked this as a redelivery."""
-    return not (consumed.redelivered or consumed.headers.get(REDELIVERED_HEADER))
+    return not (delivery.redelivered or delivery.headers.get(REDELIVERED_HEADER))
 
 
-def must_ask_journal(consumed: Consumed, *, attempts: int, contested: bool) -> bool:
+def needs_journal_lookup(delivery: QueueDelivery, *, attempts: int, contested: bool) -> bool:
     """Return whether this queue message may already have been processed.
 
     Args:
@@ -70,34 +74,34 @@ def must_ask_journal(consumed: Consumed, *, attempts: int, contested: bool) -> b
         contested: Whether another worker held the same key. Ignored without a ``message_id``, since that worker may
             have had a separate publish of the same JSON.
     """
-    if not is_first_time(consumed):
+    if not is_first_delivery(delivery):
         return True
-    return bool(consumed.publish_id) and (contested or attempts > 0)
+    return bool(delivery.publish_id) and (contested or attempts > 0)
 
 
-def is_another(consumed: Consumed, entry: Mapping[str, Any], count: int) -> bool:
+def is_distinct_copy(delivery: QueueDelivery, entry: Mapping[str, Any], count: int) -> bool:
     """Return whether this message differs from the journal *entry* that shares its key.
 
     This happens when identical JSON is published *count* times without a ``message_id``. The copies are
     indistinguishable after a crash, but counting them ensures that the right number is sent.
     """
-    return not consumed.publish_id and (is_first_time(consumed) or count_of(entry) < count)
+    return not delivery.publish_id and (is_first_delivery(delivery) or copy_count(entry) < count)
 
 
-def count_of(entry: Mapping[str, Any]) -> int:
+def copy_count(entry: Mapping[str, Any]) -> int:
     """Return how many identical messages without ``message_id`` had been processed when *entry* was written."""
     return int(entry.get("number", 1))
 
 
-def understand(consumed: Consumed, outbox: str) -> OutboxMessage:
+def parse_outbox_message(delivery: QueueDelivery, outbox: str) -> OutboxMessage:
     """Parse an outbox message and check that its results can be published.
 
     Raises:
         BadMessage: The message is invalid, cannot be serialized, or routes its results to the outbox.
     """
-    message = decode_outbox(consumed.body)
+    message = decode_outbox(delivery.body)
     if message.queues:
-        check_queues(message, outbox)
+        validate_result_queues(message, outbox)
     try:  # check before sending: orjson can parse JSON nested over 254 levels but not serialize it
         orjson.dumps(message.properties)
     except TypeError as error:
@@ -105,18 +109,18 @@ def understand(consumed: Consumed, outbox: str) -> OutboxMessage:
     return message
 
 
-def check_queues(message: OutboxMessage, outbox: str) -> None:
+def validate_result_queues(message: OutboxMessage, outbox: str) -> None:
     """Check that no result is routed back to the outbox; only bounces may be.
 
     Raises:
         BadMessage: A result queue is the outbox or one of its internal queues.
     """
-    for kind, name in message.queues.items():
-        if name is not None and ((name == outbox and kind != "dsn") or is_part_of(name, outbox)):
-            raise BadMessage(f"queues.{kind}: {name} is reserved for outgoing mail and cannot receive results")
+    for purpose, name in message.queues.items():
+        if name is not None and ((name == outbox and purpose != "dsn") or is_outbox_subqueue(name, outbox)):
+            raise BadMessage(f"queues.{purpose}: {name} is reserved for outgoing mail and cannot receive results")
 
 
-def paths_of(message: OutboxMessage, options: DeliverOptions) -> tuple[Address | None, Address]:
+def parse_envelope(message: OutboxMessage, options: DeliverOptions) -> tuple[Address | None, Address]:
     """Return the envelope sender (``None`` for the null sender) and the recipient.
 
     Raises:
@@ -125,19 +129,19 @@ def paths_of(message: OutboxMessage, options: DeliverOptions) -> tuple[Address |
     try:
         recipient = parse_mailbox(message.recipient, strict=options.validate_recipient == "strict", smtputf8=True)
     except ValueError as error:
-        raise _no_address(f"recipient: {error}", "5.1.3") from error
+        raise _invalid_address(f"recipient: {error}", "5.1.3") from error
     if not message.envelope:
         return None, recipient
     try:
         return parse_mailbox(message.envelope, strict=options.validate_envelope == "strict", smtputf8=True), recipient
     except ValueError as error:
-        raise _no_address(f"envelope: {error}", "5.1.7") from error
+        raise _invalid_address(f"envelope: {error}", "5.1.7") from error
 
 
-def prepare(
+def build_transaction(
     message: OutboxMessage,
-    reverse_path: Address | None,
-    forward_path: Address,
+    sender: Address | None,
+    recipient: Address,
     on_content: Callable[[], None] | None = None,
 ) -> Transaction:
     """Build the SMTP transaction, normalizing line endings and applying header edits.
@@ -151,12 +155,12 @@ def prepare(
     if message.body != "binarymime":
         if stored is not None:
             stored = with_crlf(stored, content)
-        content = normalise_line_ends(content)
+        content = normalize_line_endings(content)
     if message.header_edits:
         content = edit_headers(content, message.header_edits, smtputf8=message.smtputf8)
     return Transaction(
-        reverse_path=reverse_path,
-        forward_paths=(forward_path,),
+        reverse_path=sender,
+        forward_paths=(recipient,),
         content=content,
         stored=stored,
         stored_bytes=0 if message.stored is None else message.stored.size_bytes,
@@ -170,5 +174,7 @@ def prepare(
     )
 
 
-def _no_address(text: str, status: str) -> HostFailure:
-    return HostFailure(Ending(state="process", result="invalid", code=553, status=status, description=text, final=True))
+def _invalid_address(text: str, status: str) -> HostFailure:
+    return HostFailure(
+        AttemptResult(state="process", result="invalid", code=553, status=status, description=text, final=True)
+    )

@@ -10,70 +10,70 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.broker.claims import Claims
-from mtaq.broker.health import connected
+from mtaq.broker.health import connect_with_retry
 from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.broker.journal import Journal
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import SETTLE_S, broker_for, is_embedded
+from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
 from mtaq.config import Settings
 from mtaq.config.process import GRACE_S
-from mtaq.deliver.contents import Contents
-from mtaq.deliver.freed import FreedMail
-from mtaq.deliver.meters import Meters
+from mtaq.deliver.contents import ContentLoader
+from mtaq.deliver.delays.auto_requeue import AutoRequeuer
+from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.neighbours import Neighbours
-from mtaq.deliver.orders import Orders
-from mtaq.deliver.route import Surroundings
-from mtaq.deliver.senders import is_senders_own, is_trusted
-from mtaq.deliver.service import DeliveryService, Tools
+from mtaq.deliver.other_instances import PeerInstances
+from mtaq.deliver.routing.router import NetworkContext
+from mtaq.deliver.rules import DeliveryRules
+from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.senders import is_sender_credible, is_trusted
+from mtaq.deliver.service import DeliveryResources, DeliveryService
 from mtaq.deliver.store_sweep import sweep_store
-from mtaq.deliver.sweeping import AutomaticSweeps
-from mtaq.deliver.tls_parts import TlsParts
-from mtaq.dns.resolver import resolver_for
-from mtaq.model.parcel import BrokerState, QueueSpec
+from mtaq.deliver.tls.setup import TlsManager
+from mtaq.dns.resolver import create_resolver
+from mtaq.model.queue_message import BrokerState, QueueSpec
 from mtaq.model.times import utc_now
-from mtaq.net.addresses import host_ips, is_own, is_private, own_addresses
-from mtaq.net.slots import slots_for
+from mtaq.net.addresses import host_ips, is_local_ip, is_private, local_networks
+from mtaq.net.slots import open_slots
 from mtaq.net.tls import client_context
 from mtaq.state.hostnames import Hostnames
-from mtaq.state.state import ANNOUNCE_S, state_for
-from mtaq.store.content import store_for
+from mtaq.state.state import ANNOUNCE_TIMEOUT_S, state_for
+from mtaq.store.content import open_message_store
+from mtaq.telemetry.event_types import JOURNAL_LOST, JOURNAL_RESTORED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import JOURNAL_LOST, JOURNAL_RESTORED
 
 #: Timeout for ARC key lookups when the chain was not validated on receipt.
-CHAIN_TIMEOUT_S = 20.0
+ARC_LOOKUP_TIMEOUT_S = 20.0
 #: Maximum delay for batching acks. This is safe because the journal catches redeliveries.
-SETTLE_WITHIN_S = 0.02
+MAX_ACK_DELAY_S = 0.02
 
 
-class Delivery:
+class DeliveryWorker:
     """A delivery worker and the resources it owns."""
 
     def __init__(self, settings: Settings, events: EventLog, *, number: int, is_first: bool = True) -> None:
         """Prepare worker *number*. The first worker of each supervisor also runs the periodic tasks."""
         self._settings = settings
         self._events = events
-        self._broker = broker_for(settings, f"deliver {number}", settle_within_s=SETTLE_WITHIN_S)
+        self._broker = create_broker(settings, f"deliver {number}", settle_within_s=MAX_ACK_DELAY_S)
         self._state = state_for(settings, self._broker, events, for_delivery=True)
-        self._names = Hostnames(self._state)
-        folder = Path(settings.process.data_directory) / "journal"
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._journal = Journal(folder, on_state=self._tell_journal)
-        self._claims = Claims(folder / "claims")
+        self._hostnames = Hostnames(self._state)
+        directory = Path(settings.process.data_directory) / "journal"
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._journal = Journal(directory, on_state=self._log_journal_state)
+        self._claims = Claims(directory / "claims")
         exchange = settings.state.cluster_exchange
-        announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_S) if exchange else None
-        self._neighbours = Neighbours(folder, announce)
-        self._store = store_for(settings.storage)
-        self._keys = IdempotencyKeys(folder.with_name("idempotency"))
-        self._slots = slots_for(settings, "out")
-        self._meters = Meters(Path(settings.process.run_directory), Path(settings.process.data_directory))
+        announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
+        self._peers = PeerInstances(directory, announce)
+        self._store = open_message_store(settings.storage)
+        self._idempotency_keys = IdempotencyKeys(directory.with_name("idempotency"))
+        self._slots = open_slots(settings, "out")
+        self._counters = DeliveryCounters(Path(settings.process.run_directory), Path(settings.process.data_directory))
         self._service: DeliveryService | None = None
         self._number = number
         self._is_first = is_first
-        self._tls: TlsParts | None = None
-        self._sweeps: AutomaticSweeps | None = None
-        self._store_sweeping: asyncio.Task[None] | None = None
+        self._tls: TlsManager | None = None
+        self._auto_requeuer: AutoRequeuer | None = None
+        self._store_sweep_task: asyncio.Task[None] | None = None
 
     @property
     def broker(self) -> Broker:
@@ -88,7 +88,7 @@ class Delivery:
     async def start(self) -> None:
         """Open the local journal and idempotency key store."""
         await self._journal.start()
-        await self._keys.start()
+        await self._idempotency_keys.start()
 
     async def queues_ready(self) -> None:
         """Connect to the broker, load the rules, and start delivering.
@@ -96,44 +96,44 @@ class Delivery:
         Raises:
             ConfigError: The rule database is unusable.
         """
-        await asyncio.gather(connected(self._broker, self._events), self._state.start())
+        await asyncio.gather(connect_with_retry(self._broker, self._events), self._state.start())
         if self._settings.state.cluster_exchange:
-            self._broker.subscribe(self._settings.state.cluster_exchange, self._hear)
-        settings, resolver = self._settings, resolver_for(self._settings)
+            self._broker.subscribe(self._settings.state.cluster_exchange, self._on_broadcast)
+        settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
-            await self._names.find([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
+            await self._hostnames.resolve([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
         queues = settings.queues
-        tls = TlsParts(
+        tls = TlsManager(
             settings,
             resolver=resolver,
-            queues=self._broker,
+            broker=self._broker,
             events=self._events,
             hostname=self._ehlo_name(None),
             number=self._number,
             is_first=self._is_first,
-            control=self._state.control,
+            rules=self._state.rules,
         )
-        tools = Tools(
+        resources = DeliveryResources(
             broker=self._broker,
             journal=self._journal,
             claims=self._claims,
-            contents=Contents(self._store, settings.storage, events=self._events, clock=utc_now),
-            keys=self._keys,
+            content_loader=ContentLoader(self._store, settings.storage, events=self._events, clock=utc_now),
+            idempotency_keys=self._idempotency_keys,
             slots=self._slots,
-            meters=self._meters,
-            control=self._state.control,
+            counters=self._counters,
+            rules=self._state.rules,
             resolver=resolver,
             tls=tls.policies,
-            surroundings=Surroundings(
-                is_own=partial(is_own, networks=own_addresses()),
+            network=NetworkContext(
+                is_own=partial(is_local_ip, networks=local_networks()),
                 is_private=is_private,
-                unverified=client_context(verified=False),
-                verified=client_context(verified=True),
+                unverified_tls=client_context(verified=False),
+                verified_tls=client_context(verified=True),
             ),
             events=self._events,
-            inquire=partial(resolver.inquiry, timeout_s=CHAIN_TIMEOUT_S),
+            new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
             declare=self._declare if queues.rabbitmq_declare else None,
-            may_be_sent=self._neighbours.may_have_sent,
+            peer_may_have_sent=self._peers.may_have_sent,
             clock=utc_now,
             rng=random.SystemRandom(),
         )
@@ -146,27 +146,27 @@ class Delivery:
             failure=queues.rabbitmq_failure,
             retry=queues.rabbitmq_retry,
             authserv_id=settings.reception.smtp_authserv_id or settings.reception.smtp_hostname,
-            dsn=settings.notice_queue,
-            may_tell=self._may_tell,
+            dsn=settings.dsn_queue,
+            may_bounce=self._may_bounce,
             is_trusted=lambda properties: is_trusted(properties, self._settings),
             server_id=settings.process.server_id,
             prefetch=queues.rabbitmq_qos,
         )
-        service = DeliveryService(settings.deliver, names, tools)
+        service = DeliveryService(settings.deliver, names, resources)
         await tls.start()
         service.start()
         self._service, self._tls = service, tls
-        self._sweeps = self._automatic_sweeps()
-        self._sweeps.start()
+        self._auto_requeuer = self._build_auto_requeuer()
+        self._auto_requeuer.start()
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first:
-            self._store_sweeping = asyncio.create_task(sweep_store(self._store, self._broker, settings, self._events))
+            self._store_sweep_task = asyncio.create_task(sweep_store(self._store, self._broker, settings, self._events))
 
-    def _may_tell(self, properties: Mapping[str, Any]) -> bool:
-        return not self._settings.notices_are_usual or is_senders_own(properties, self._settings)
+    def _may_bounce(self, properties: Mapping[str, Any]) -> bool:
+        return not self._settings.uses_default_dsn_queue or is_sender_credible(properties, self._settings)
 
-    def show(self, what: str) -> Sequence[Mapping[str, Any]]:
+    def show(self, topic: str) -> Sequence[Mapping[str, Any]]:
         """Return this process's rows for a ``mtaq show`` topic."""
-        return self._service.show(what) if self._service is not None else []
+        return self._service.show(topic) if self._service is not None else []
 
     def reload(self, settings: Settings) -> None:
         """Apply the reloadable settings to new attempts."""
@@ -178,51 +178,51 @@ class Delivery:
 
     async def stop(self) -> None:
         """Finish running attempts, requeue the remaining messages, and close all resources."""
-        if self._store_sweeping is not None:
-            self._store_sweeping.cancel()
-        if self._sweeps is not None:
-            await self._sweeps.stop()
+        if self._store_sweep_task is not None:
+            self._store_sweep_task.cancel()
+        if self._auto_requeuer is not None:
+            await self._auto_requeuer.stop()
         if self._service is not None:
-            await self._neighbours.leave()
+            await self._peers.announce_shutdown()
             await self._service.stop(GRACE_S)
         if self._tls is not None:
             await self._tls.stop()
         await self._state.stop()
         await self._broker.close()
         await self._journal.close()
-        await self._keys.close()
+        await self._idempotency_keys.close()
         if self._store is not None:
             await self._store.close()
         self._claims.close()
         self._slots.close()
-        self._meters.close()
+        self._counters.close()
 
-    def _hear(self, body: bytes) -> None:
-        self._state.notice(body)
-        self._neighbours.notice(body)
+    def _on_broadcast(self, body: bytes) -> None:
+        self._state.on_change_notification(body)
+        self._peers.handle_announcement(body)
 
-    def _automatic_sweeps(self) -> AutomaticSweeps:
-        control = self._state.control
-        freed = FreedMail(
+    def _build_auto_requeuer(self) -> AutoRequeuer:
+        rules = self._state.rules
+        release_policy = ReleasePolicy(
             self._settings.deliver,
-            control=control,
+            rules=rules,
             # Only used for jitter.
-            orders=Orders(control, events=self._events, rng=random.Random(), on_flood=lambda: None),  # noqa: S311
-            meters=self._meters,
+            delivery_rules=DeliveryRules(rules, events=self._events, rng=random.Random(), on_flood=lambda: None),  # noqa: S311
+            counters=self._counters,
             clock=utc_now,
         )
-        sweeps = AutomaticSweeps(
-            freed,
+        requeuer = AutoRequeuer(
+            release_policy,
             broker=self._broker,
             outbox=self._settings.queues.rabbitmq_outbox,
             run_directory=Path(self._settings.process.run_directory),
             events=self._events,
             clock=utc_now,
         )
-        control.on_change(sweeps.changed)
-        return sweeps
+        rules.on_change(requeuer.on_rules_changed)
+        return requeuer
 
-    def _tell_journal(self, state: BrokerState, reason: str) -> None:
+    def _log_journal_state(self, state: BrokerState, reason: str) -> None:
         if state is BrokerState.UP:
             self._events.write(JOURNAL_RESTORED)
         else:
@@ -234,8 +234,8 @@ class Delivery:
             [QueueSpec(name=queue, dead_letter_to=self._settings.queues.rabbitmq_dead)]
         )
         if created and not is_embedded(self._settings):
-            await asyncio.sleep(SETTLE_S)
+            await asyncio.sleep(POST_DECLARE_DELAY_S)
 
     def _ehlo_name(self, source: str | None) -> str:
-        configured = source and self._names.configured_for(source)
-        return configured or self._settings.reception.smtp_hostname or self._names.found_for(source or "")
+        configured = source and self._hostnames.configured_name(source)
+        return configured or self._settings.reception.smtp_hostname or self._hostnames.resolved_name(source or "")

@@ -36,7 +36,7 @@ class DeliveryNames:
     retry: str | None = None
     authserv_id: str | None = None
     dsn: str | None = None
-    may_tell: Callable[[Mapping[str, Any]], bool] = lambda properties: True
+    may_bounce: Callable[[Mapping[str, Any]], bool] = lambda properties: True
     is_trusted: Callable[[Mapping[str, Any]], bool] = senders.is_trusted
     server_id: str = "mtaq"
     prefetch: int = 1000

@@ -8,22 +8,17 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Final, Literal
 
-from mtaq.deliver.category import concern
-from mtaq.deliver.ending import Ending
-from mtaq.deliver.parking import REASONS, UNTIL_HEADER, NotYet
-from mtaq.deliver.results import Work
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.category import failure_scope
+from mtaq.deliver.delays.parking import PARKING_REASONS, UNTIL_HEADER, Postponed
+from mtaq.deliver.results import ClaimedMessage
 from mtaq.mime.headers import unfold
-from mtaq.mime.words import decode_words, text_of
+from mtaq.mime.words import decode_header_bytes, decode_words
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
 from mtaq.model.times import parse_time
-from mtaq.telemetry.dialogue import Piece
-from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import Detail
-from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.shape import top_of
-from mtaq.telemetry.turn_counter import TurnCounter
-from mtaq.telemetry.vocabulary import (
+from mtaq.telemetry.batched_counter import BatchedCounter
+from mtaq.telemetry.event_types import (
     DELIVERY_DEFERRED,
     DELIVERY_DELIVERED,
     DELIVERY_DUPLICATE,
@@ -35,9 +30,14 @@ from mtaq.telemetry.vocabulary import (
     REPEATED,
     Fields,
 )
+from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.history import EventDetail
+from mtaq.telemetry.metrics import counter
+from mtaq.telemetry.shape import header_prefix
+from mtaq.telemetry.transcript import Chunk
 
 ATTEMPTS: Final = counter("mtaq_deliveries", "Delivery attempts, by outcome.", ("outcome",))
-_OUTCOMES: Final = {"delivered": DELIVERY_DELIVERED, "deferred": DELIVERY_DEFERRED, "failed": DELIVERY_FAILED}
+_OUTCOME_EVENTS: Final = {"delivered": DELIVERY_DELIVERED, "deferred": DELIVERY_DEFERRED, "failed": DELIVERY_FAILED}
 
 REDELIVERED: Final = counter(
     "mtaq_delivery_redelivered", "Messages redelivered by the broker, by what is known of the earlier attempt.",
@@ -45,61 +45,63 @@ REDELIVERED: Final = counter(
 )  # fmt: skip
 _REDELIVERED: Final = {outcome: REDELIVERED.labels(outcome) for outcome in ("known", "not-sent", "unknown")}
 
-NOTICES: Final = counter("mtaq_notices", "Bounces and other DSNs generated (RFC 3464).", ("kind",))
-_NOTICES: Final = {kind: NOTICES.labels(kind) for kind in ("failure", "delay", "success")}
+DSNS: Final = counter("mtaq_notices", "Bounces and other DSNs generated (RFC 3464).", ("kind",))
+_DSNS: Final = {kind: DSNS.labels(kind) for kind in ("failure", "delay", "success")}
 
 PARKED: Final = counter("mtaq_delivery_parked", "Messages parked without a delivery attempt.", ("reason",))
-_PARKED: Final = {reason: PARKED.labels(reason) for reason in REASONS}
+_PARKED: Final = {reason: PARKED.labels(reason) for reason in PARKING_REASONS}
 
 _SUBJECT: Final = re.compile(rb"\n(?i:subject)[ \t]*:([^\n]*+(?:\n[ \t][^\n]*+)*+)")
 
 #: Throttling is logged once per interval per site, tracking at most this many sites.
-TELL_S: Final = 60.0
-MOST_TOLD: Final = 1000
+THROTTLE_LOG_INTERVAL_S: Final = 60.0
+MAX_TRACKED_SITES: Final = 1000
 
 
 #: Why a message may already have been sent: a process died while sending it, or another instance consumed it.
-Doubt = Literal["interrupted", "elsewhere"]
+DuplicateRisk = Literal["interrupted", "elsewhere"]
 
 
-class Reporter:
+class DeliveryLogger:
     """Logs and counts delivery outcomes and parked messages."""
 
     def __init__(self, events: EventLog, *, now: Callable[[], float]) -> None:
         """Log to *events*; *now* is a monotonic clock in seconds."""
         self._events = events
         self._now = now
-        self._counts = {word: TurnCounter(ATTEMPTS.labels(word)) for word in _OUTCOMES}
-        self._told: dict[tuple[str, str | None], float] = {}
+        self._counts = {outcome_name: BatchedCounter(ATTEMPTS.labels(outcome_name)) for outcome_name in _OUTCOME_EVENTS}
+        self._next_log_at: dict[tuple[str, str | None], float] = {}
 
-    def parked(self, work: Work, why: NotYet, until: datetime) -> None:
+    def log_parked(self, claimed: ClaimedMessage, postponed: Postponed, until: datetime) -> None:
         """Log and count a parked message."""
-        _PARKED[why.reason].inc()
-        message = work.message
+        _PARKED[postponed.reason].inc()
+        message = claimed.message
         self._events.write(
             DELIVERY_PARKED,
-            _detail(work, ()),
+            _build_history_detail(claimed, ()),
             message_id=message.message_id,
             reverse_path=message.envelope,
             forward_path=message.recipient,
-            site=why.site or None,
-            egress_source=why.source,
-            reason=why.reason,
+            site=postponed.site or None,
+            egress_source=postponed.source,
+            reason=postponed.reason,
             next_attempt_at=until,
         )
-        if why.reason == "throttle" and self._is_news(why):
-            self._events.write(DELIVERY_THROTTLED, site=why.site, egress_source=why.source, next_attempt_at=until)
+        if postponed.reason == "throttle" and self._should_log_throttle(postponed):
+            self._events.write(
+                DELIVERY_THROTTLED, site=postponed.site, egress_source=postponed.source, next_attempt_at=until
+            )
 
-    def _is_news(self, why: NotYet) -> bool:
-        now, about = self._now(), (why.site, why.source)
-        if now < self._told.get(about, 0.0):
+    def _should_log_throttle(self, postponed: Postponed) -> bool:
+        now, key = self._now(), (postponed.site, postponed.source)
+        if now < self._next_log_at.get(key, 0.0):
             return False
-        if len(self._told) >= MOST_TOLD:
-            self._told.clear()
-        self._told[about] = now + TELL_S
+        if len(self._next_log_at) >= MAX_TRACKED_SITES:
+            self._next_log_at.clear()
+        self._next_log_at[key] = now + THROTTLE_LOG_INTERVAL_S
         return True
 
-    def redelivered(self, message: OutboxMessage, sent: Literal[True] | Doubt | None) -> None:
+    def log_redelivery(self, message: OutboxMessage, sent: Literal[True] | DuplicateRisk | None) -> None:
         """Count a broker redelivery, and log it if it may cause duplicate mail."""
         _REDELIVERED["known" if sent is True else "unknown" if sent else "not-sent"].inc()
         if sent and sent is not True:
@@ -112,7 +114,7 @@ class Reporter:
                 reason=sent,
             )
 
-    def duplicate(self, message: OutboxMessage, outcome: str) -> None:
+    def log_duplicate(self, message: OutboxMessage, outcome: str) -> None:
         """Log the redelivery of a message that already has an outcome."""
         self._events.write(
             DELIVERY_DUPLICATE,
@@ -123,27 +125,32 @@ class Reporter:
             outcome=outcome,
         )
 
-    def report(self, work: Work, ending: Ending, outcome: Outcome) -> None:
+    def log_outcome(self, claimed: ClaimedMessage, attempt_result: AttemptResult, outcome: Outcome) -> None:
         """Log and count the outcome of an attempt."""
-        message, result, peer, word = work.message, outcome["result"], ending.peer, outcome["outcome"]
+        message, result, peer, outcome_name = (
+            claimed.message,
+            outcome["result"],
+            attempt_result.peer,
+            outcome["outcome"],
+        )
         fields: Fields = {
             "message_id": message.message_id,
             "attempt": result["attempt"],
             "reverse_path": message.envelope,
             "forward_path": message.recipient,
             "tags": ",".join(message.tags) or None,
-            "site": ending.site or None,
-            "outcome": word,
-            "reply_code": ending.code,
-            "enhanced_code": ending.status,
+            "site": attempt_result.site or None,
+            "outcome": outcome_name,
+            "reply_code": attempt_result.code,
+            "enhanced_code": attempt_result.status,
             "reply_text": result["description"],
-            "state": ending.state,
-            "result": ending.result,
-            "concerns": None if word == "delivered" else concern(ending),
+            "state": attempt_result.state,
+            "result": attempt_result.result,
+            "concerns": None if outcome_name == "delivered" else failure_scope(attempt_result),
             "size_bytes": len(message.content) if message.key is None else message.size_bytes,
             "duration_ms": result["duration"],
         }
-        if ending.quiet:
+        if attempt_result.suppress_dsn:
             fields["reason"] = REPEATED
         if "next" in outcome:
             fields["next_attempt_at"] = parse_time(outcome["next"])
@@ -152,45 +159,45 @@ class Reporter:
             fields["remote_ip"] = peer.destination
             fields["egress_source"] = peer.source
             fields["tls_version"] = peer.cipher["version"] if peer.cipher is not None else None
-        event = _OUTCOMES[word]
-        self._counts[word].inc()
-        self._events.write(event, _detail(work, () if peer is None else peer.dialogue), **fields)
+        event = _OUTCOME_EVENTS[outcome_name]
+        self._counts[outcome_name].inc()
+        self._events.write(event, _build_history_detail(claimed, () if peer is None else peer.transcript), **fields)
         if "notice" in outcome:
-            self._returned(message, outcome["notice"])
+            self._log_dsn(message, outcome["notice"])
 
-    def _returned(self, message: OutboxMessage, notice: Mapping[str, str]) -> None:
-        _NOTICES[notice["kind"]].inc()
+    def _log_dsn(self, message: OutboxMessage, dsn: Mapping[str, str]) -> None:
+        _DSNS[dsn["kind"]].inc()
         self._events.write(
             MESSAGE_RETURNED,
             message_id=message.message_id,
             attempt=message.attempts + 1,
             reverse_path=message.envelope,
             forward_path=message.recipient,
-            notice=notice["kind"],
-            queue=notice["queue"],
+            notice=dsn["kind"],
+            queue=dsn["queue"],
         )
 
 
-def _subject(message: OutboxMessage, top: bytes) -> object:
+def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
     """Return the outgoing subject, which a consumer script may have changed since it was extracted."""
-    if not top:  # the headers are only in the message store
-        described = message.properties.get("extracted")
-        return described.get("subject") if isinstance(described, dict) else None
-    found = _SUBJECT.search(b"\n" + top)
-    if found is None:
+    if not header_section:  # the headers are only in the message store
+        extracted = message.properties.get("extracted")
+        return extracted.get("subject") if isinstance(extracted, dict) else None
+    match = _SUBJECT.search(b"\n" + header_section)
+    if match is None:
         return None
-    text = found[1].decode("latin-1")
+    text = match[1].decode("latin-1")
     if "\n" in text or "=?" in text or not text.isascii():
-        return decode_words(text_of(unfold(found[1])))
+        return decode_words(decode_header_bytes(unfold(match[1])))
     return text.strip()
 
 
-def _detail(work: Work, dialogue: Sequence[Piece]) -> Detail:
+def _build_history_detail(claimed: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:
     """Return the extra data for the message history: the outbox message and the SMTP transcript."""
-    message, headers, top = work.message, work.consumed.headers, top_of(work.message.content)
-    subject = _subject(message, top)
+    message, headers, header_section = claimed.message, claimed.delivery.headers, header_prefix(claimed.message.content)
+    subject = _extract_subject(message, header_section)
     if message.attempts or UNTIL_HEADER in headers:  # the message itself was recorded on first delivery
-        return Detail(headers, dialogue=dialogue, subject=subject)
+        return EventDetail(headers, transcript=transcript, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0
-    return Detail(headers, message.properties, size_bytes, top, dialogue=dialogue, subject=subject)
+    return EventDetail(headers, message.properties, size_bytes, header_section, transcript=transcript, subject=subject)

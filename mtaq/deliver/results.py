@@ -24,31 +24,31 @@ from typing import Any, Final, TypeVar
 
 from mtaq.broker.journal import Journal, JournalEntry
 from mtaq.broker.port import Broker
-from mtaq.deliver.classify import identity_of
-from mtaq.deliver.intake import REDELIVERED_HEADER, names_in
+from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce
+from mtaq.deliver.classify import id_seed
+from mtaq.deliver.delays.parking import Headers, copy_parking_headers, site_headers
+from mtaq.deliver.intake import REDELIVERED_HEADER, identifying_log_fields
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.notices import is_undeliverable_bounce, make_notice
-from mtaq.deliver.parking import Headers, carried_headers, site_headers
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outbox import change_outbox, encode_outbox, encode_result
+from mtaq.model.outbox import apply_outbox_changes, encode_outbox, encode_result
 from mtaq.model.outcome import Outcome
-from mtaq.model.parcel import (
+from mtaq.model.queue_message import (
     DSN_TYPE,
     OUTBOX_TYPE,
     OUTCOME_HEADER,
     RESULT_TYPE,
     SCRIPT_HEADER,
     TRACE_HEADER,
-    Consumed,
-    Parcel,
+    QueueDelivery,
+    QueueMessage,
 )
 from mtaq.model.stored_key import parse_key
 from mtaq.model.times import parse_time
+from mtaq.telemetry.event_types import DELIVERY_HELD, OUTBOX_DEAD
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import DELIVERY_HELD, OUTBOX_DEAD
 
 T = TypeVar("T")
 
@@ -56,37 +56,37 @@ PUBLISH_TIMEOUT_S: Final = 30.0
 #: Retry delays; the last one repeats.
 BACKOFF_S: Final[tuple[float, ...]] = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 #: Rejected publishes before giving up: about two minutes, enough for a briefly full queue to drain.
-MAX_REFUSALS: Final = 10
+MAX_REJECTIONS: Final = 10
 #: Reasons are truncated to fit in an AMQP header.
-MAX_REASON: Final = 500
+MAX_REASON_CHARS: Final = 500
 #: The AMQP limit, in bytes.
-MAX_CORRELATION_ID: Final = 255
+MAX_CORRELATION_ID_BYTES: Final = 255
 
 
 @dataclass(slots=True)
-class Work:
+class ClaimedMessage:
     """An outbox message that this process has claimed.
 
     Attributes:
         copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
     """
 
-    consumed: Consumed
+    delivery: QueueDelivery
     key: bytes
     message: OutboxMessage
-    number: int = 0
+    copy_number: int = 0
 
-    def identify(self, outcome: Outcome) -> None:
+    def assign_identity(self, outcome: Outcome) -> None:
         """Add the fields to *outcome* that distinguish this message from others with the same key."""
-        outcome["number"], outcome["identity"] = self.number, uuid.uuid4().hex
+        outcome["number"], outcome["identity"] = self.copy_number, uuid.uuid4().hex
 
     @property
     def priority(self) -> int:
         """The AMQP priority, falling back to the priority in the JSON."""
-        return self.consumed.priority or min(max(self.message.priority, 0), 255)
+        return self.delivery.priority or min(max(self.message.priority, 0), 255)
 
 
-class Results:
+class ResultPublisher:
     """Journals outcomes and publishes their retries, bounces and results."""
 
     def __init__(
@@ -108,244 +108,266 @@ class Results:
         self._clock = clock
         self._sleep = sleep
 
-    async def record(self, work: Work, outcome: Outcome) -> None:
+    async def record(self, claimed: ClaimedMessage, outcome: Outcome) -> None:
         """Write *outcome* to the journal, retrying until it is durable."""
-        message = _changed(work, outcome) if "changes" in outcome else work.message
-        queues = self._queues(message, outcome)
+        message = _apply_changes(claimed, outcome) if "changes" in outcome else claimed.message
+        queues = self._result_queues(message, outcome)
         settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
         settled = settled and not is_undeliverable_bounce(message, outcome)
-        await self._insist(self._journal.record, work.key, outcome, settled=settled)
+        await self._retry_while_unavailable(self._journal.record, claimed.key, outcome, settled=settled)
 
-    async def look_up(self, key: bytes) -> JournalEntry | None:
+    async def find_entry(self, key: bytes) -> JournalEntry | None:
         """Return the journal entry for *key*, retrying until the journal is available."""
-        return await self._insist(self._journal.look_up, key)
+        return await self._retry_while_unavailable(self._journal.look_up, key)
 
-    async def finish(self, work: Work, outcome: Outcome) -> None:
+    async def publish_outcome(self, claimed: ClaimedMessage, outcome: Outcome) -> None:
         """Publish the messages for a journaled *outcome* and settle its entry."""
         if outcome["outcome"] == "parked":
-            await self._publish_parked(work, outcome)
-            self._journal.settle(work.key)
+            await self._publish_parked(claimed, outcome)
+            self._journal.settle(claimed.key)
             return
-        homeless: list[str | None] = []  # publishes that even the dead-letter queue rejected
+        unpublished: list[str | None] = []  # publishes that even the dead-letter queue rejected
         if "changes" in outcome:
-            work = replace(work, message=_changed(work, outcome))
+            claimed = replace(claimed, message=_apply_changes(claimed, outcome))
         if outcome["outcome"] == "deferred":
-            homeless.append(await self._publish_retry(work, outcome))
+            unpublished.append(await self._publish_retry(claimed, outcome))
         if "notice" in outcome:
-            homeless.append(await self._publish_notice(work, outcome))
-        if is_undeliverable_bounce(work.message, outcome):
-            homeless.append(await self._dead_letter_bounce(work, outcome))
-        if queues := self._queues(work.message, outcome):
-            parcel = _follow_up(work, _result_body(work.message, outcome), RESULT_TYPE)
-            parcel = replace(parcel, headers={**parcel.headers, OUTCOME_HEADER: outcome["outcome"]})
-            shorter = partial(_short_result_body, work.message, outcome)
+            unpublished.append(await self._publish_dsn(claimed, outcome))
+        if is_undeliverable_bounce(claimed.message, outcome):
+            unpublished.append(await self._dead_letter_bounce(claimed, outcome))
+        if queues := self._result_queues(claimed.message, outcome):
+            queue_message = _build_follow_up(claimed, _encode_result_body(claimed.message, outcome), RESULT_TYPE)
+            queue_message = replace(
+                queue_message, headers={**queue_message.headers, OUTCOME_HEADER: outcome["outcome"]}
+            )
+            build_short_body = partial(_encode_short_result_body, claimed.message, outcome)
             for queue in queues:
-                refusal = await self._publish(queue, parcel)
-                if refusal is not None:
-                    homeless.append(await self._after_refusal(refusal, queue, parcel, work, outcome, shorter))
-        if any(homeless):
-            await self._publish_as_it_came(work.consumed, "; ".join(filter(None, homeless)))
-        if queues or homeless:
-            self._journal.settle(work.key)
+                rejection = await self._publish(queue, queue_message)
+                if rejection is not None:
+                    unpublished.append(
+                        await self._recover_from_rejection(
+                            rejection, queue, queue_message, claimed, outcome, build_short_body
+                        )
+                    )
+        if any(unpublished):
+            await self._dead_letter_original(claimed.delivery, "; ".join(filter(None, unpublished)))
+        if queues or unpublished:
+            self._journal.settle(claimed.key)
 
-    def _queues(self, message: OutboxMessage, outcome: Outcome) -> list[str]:
+    def _result_queues(self, message: OutboxMessage, outcome: Outcome) -> list[str]:
         """Return the queues that receive the result."""
-        names, chosen = self._names, message.queues
+        names, overrides = self._names, message.queues
         if outcome["outcome"] == "deferred":
-            wanted = [chosen.get("retry", names.retry)]
+            queues = [overrides.get("retry", names.retry)]
         elif outcome["outcome"] == "delivered":
-            wanted = [chosen.get("success", names.success), chosen.get("results", names.results)]
+            queues = [overrides.get("success", names.success), overrides.get("results", names.results)]
         else:
-            wanted = [chosen.get("failure", names.failure), chosen.get("results", names.results)]
-        return [name for name in wanted if name]
+            queues = [overrides.get("failure", names.failure), overrides.get("results", names.results)]
+        return [name for name in queues if name]
 
-    async def park(self, work: Work, until: datetime, headers: Headers | None = None) -> None:
+    async def park(self, claimed: ClaimedMessage, until: datetime, headers: Headers | None = None) -> None:
         """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt."""
         outcome: Outcome = {"outcome": "parked", "next": until.isoformat()}
         if headers is not None:
             outcome["headers"] = headers
-        if work.consumed.publish_id:  # the copy keeps the ID and therefore the key
-            await self._publish_parked(work, outcome)
+        if claimed.delivery.publish_id:  # the copy keeps the ID and therefore the key
+            await self._publish_parked(claimed, outcome)
         else:
-            work.identify(outcome)
-            await self._insist(self._journal.record, work.key, outcome)
-            await self.finish(work, outcome)
-        work.consumed.ack()
+            claimed.assign_identity(outcome)
+            await self._retry_while_unavailable(self._journal.record, claimed.key, outcome)
+            await self.publish_outcome(claimed, outcome)
+        claimed.delivery.ack()
 
-    async def _publish_parked(self, work: Work, outcome: Outcome) -> None:
-        parcel = _same_again(work.consumed, _cut(work.message.message_id), outcome.get("headers"))
-        parcel = replace(parcel, priority=work.priority)
-        if not work.consumed.publish_id:
-            parcel = replace(parcel, publish_id=_derived_id(identity_of(work.key, outcome), b"parked"))
+    async def _publish_parked(self, claimed: ClaimedMessage, outcome: Outcome) -> None:
+        queue_message = _copy_for_republish(
+            claimed.delivery, _truncate_id(claimed.message.message_id), outcome.get("headers")
+        )
+        queue_message = replace(queue_message, priority=claimed.priority)
+        if not claimed.delivery.publish_id:
+            queue_message = replace(
+                queue_message, publish_id=_derive_publish_id(id_seed(claimed.key, outcome), b"parked")
+            )
         until = datetime.fromisoformat(outcome["next"])
-        refusal = await self._publish(self._names.outbox, parcel, until=until, refusals=MAX_REFUSALS)
-        if refusal is not None:
-            await self._bury(work.consumed, f"not due yet, but the delay queue rejected it: {refusal}")
+        rejection = await self._publish(self._names.outbox, queue_message, until=until, max_rejections=MAX_REJECTIONS)
+        if rejection is not None:
+            await self._dead_letter(claimed.delivery, f"not due yet, but the delay queue rejected it: {rejection}")
 
-    async def set_aside(self, consumed: Consumed, delay_s: float) -> bool:
+    async def delay_contested(self, delivery: QueueDelivery, delay_s: float) -> bool:
         """Delay a message claimed by another process and ack it; return false if the broker rejects the copy."""
         until = self._clock() + timedelta(seconds=delay_s)
-        if await self._publish(self._names.outbox, _same_again(consumed), until=until) is not None:
+        if await self._publish(self._names.outbox, _copy_for_republish(delivery), until=until) is not None:
             return False
-        consumed.ack()
+        delivery.ack()
         return True
 
-    async def bury(self, consumed: Consumed, reason: str) -> None:
+    async def dead_letter(self, delivery: QueueDelivery, reason: str) -> None:
         """Move an invalid message unchanged to the dead-letter queue and ack it."""
-        await self._bury(consumed, reason)
-        consumed.ack()
+        await self._dead_letter(delivery, reason)
+        delivery.ack()
 
-    async def _bury(self, consumed: Consumed, reason: str) -> None:
-        self._tell_dead(names_in(consumed), len(consumed.body), reason)
-        await self._publish_as_it_came(consumed, reason)
+    async def _dead_letter(self, delivery: QueueDelivery, reason: str) -> None:
+        self._log_dead_letter(identifying_log_fields(delivery), len(delivery.body), reason)
+        await self._dead_letter_original(delivery, reason)
 
-    async def _publish_as_it_came(self, consumed: Consumed, reason: str) -> None:
-        parcel = Parcel(
-            body=consumed.body,
-            type=consumed.type or OUTBOX_TYPE,
-            correlation_id=consumed.correlation_id,
-            priority=consumed.priority,
-            headers={**_carried(consumed), "reason": reason[:MAX_REASON]},
+    async def _dead_letter_original(self, delivery: QueueDelivery, reason: str) -> None:
+        queue_message = QueueMessage(
+            body=delivery.body,
+            type=delivery.type or OUTBOX_TYPE,
+            correlation_id=delivery.correlation_id,
+            priority=delivery.priority,
+            headers={**_trace_headers(delivery), "reason": reason[:MAX_REASON_CHARS]},
         )
-        await self._publish(self._names.dead, parcel, refusals=math.inf)
+        await self._publish(self._names.dead, queue_message, max_rejections=math.inf)
 
-    async def _publish_retry(self, work: Work, outcome: Outcome) -> str | None:
+    async def _publish_retry(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
         """Publish the retry; return the reason if it could be neither published nor dead-lettered."""
         changes = {
-            "results": _results(work.message, outcome),
-            "nextattempt": _next_attempt(work.message, outcome),
+            "results": _all_results(claimed.message, outcome),
+            "nextattempt": _next_attempt_property(claimed.message, outcome),
             "seen": outcome["seen"],
         }
-        publish_id = _derived_id(identity_of(work.key, outcome), b"retry")
-        message = _without_content(work.message, outcome["key"]) if "key" in outcome else work.message
-        parcel = _follow_up(work, encode_outbox(message, changes), OUTBOX_TYPE, publish_id)
-        headers = {**parcel.headers, **site_headers(outcome.get("site", ""))}
-        parcel = replace(parcel, priority=work.priority, headers=headers)
+        publish_id = _derive_publish_id(id_seed(claimed.key, outcome), b"retry")
+        message = _without_content(claimed.message, outcome["key"]) if "key" in outcome else claimed.message
+        queue_message = _build_follow_up(claimed, encode_outbox(message, changes), OUTBOX_TYPE, publish_id)
+        headers = {**queue_message.headers, **site_headers(outcome.get("site", ""))}
+        queue_message = replace(queue_message, priority=claimed.priority, headers=headers)
         due_at = parse_time(outcome["next"])
-        refusal = await self._publish(self._names.outbox, parcel, until=due_at, refusals=MAX_REFUSALS)
-        if refusal is None:
+        rejection = await self._publish(self._names.outbox, queue_message, until=due_at, max_rejections=MAX_REJECTIONS)
+        if rejection is None:
             return None
-        return await self._move_aside(work, parcel, f"deferred, but the delay queue rejected it: {refusal}")
+        return await self._dead_letter_follow_up(
+            claimed, queue_message, f"deferred, but the delay queue rejected it: {rejection}"
+        )
 
-    async def _publish_notice(self, work: Work, outcome: Outcome) -> str | None:
+    async def _publish_dsn(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
         """Publish the DSN; return the reason if it could be neither published nor dead-lettered."""
         try:
-            notice, queue = make_notice(work.message, outcome), outcome["notice"]["queue"]
+            dsn, queue = build_dsn(claimed.message, outcome), outcome["notice"]["queue"]
         except Exception as error:  # would recur on redelivery and must not block the result
-            self._events.bug(error, message_id=work.message.message_id)
+            self._events.bug(error, message_id=claimed.message.message_id)
             return None
         # A crash can publish this twice, so mark it for a journal lookup.
-        parcel = Parcel(
-            body=notice.body,
+        queue_message = QueueMessage(
+            body=dsn.body,
             type=DSN_TYPE,
-            correlation_id=notice.message_id,
-            publish_id=_derived_id(identity_of(work.key, outcome), b"notice"),
-            headers={**_carried(work.consumed), REDELIVERED_HEADER: True},
+            correlation_id=dsn.message_id,
+            publish_id=_derive_publish_id(id_seed(claimed.key, outcome), b"notice"),
+            headers={**_trace_headers(claimed.delivery), REDELIVERED_HEADER: True},
         )
-        refusal = await self._publish(queue, parcel)
-        short = partial(make_notice, work.message, outcome, with_content=False)
-        if refusal is None:
+        rejection = await self._publish(queue, queue_message)
+        build_short_dsn = partial(build_dsn, claimed.message, outcome, with_content=False)
+        if rejection is None:
             return None
-        return await self._after_refusal(refusal, queue, parcel, work, outcome, lambda: short().body)
+        return await self._recover_from_rejection(
+            rejection, queue, queue_message, claimed, outcome, lambda: build_short_dsn().body
+        )
 
-    async def _dead_letter_bounce(self, work: Work, outcome: Outcome) -> str | None:
+    async def _dead_letter_bounce(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
         """Keep a failed bounce in the dead queue, without its retry state so that a requeue starts afresh."""
-        properties = dict(work.message.properties)
+        properties = dict(claimed.message.properties)
         for name in ("results", "seen", "nextattempt"):
             properties.pop(name, None)
-        parcel = _follow_up(work, encode_outbox(replace(work.message, properties=properties), {}), DSN_TYPE)
-        return await self._move_aside(work, parcel, f"undeliverable bounce: {outcome['result']['description']}")
+        queue_message = _build_follow_up(
+            claimed, encode_outbox(replace(claimed.message, properties=properties), {}), DSN_TYPE
+        )
+        return await self._dead_letter_follow_up(
+            claimed, queue_message, f"undeliverable bounce: {outcome['result']['description']}"
+        )
 
-    async def _after_refusal(
+    async def _recover_from_rejection(
         self,
-        refusal: BrokerError | None,
+        rejection: BrokerError | None,
         queue: str,
-        parcel: Parcel,
-        work: Work,
+        queue_message: QueueMessage,
+        claimed: ClaimedMessage,
         outcome: Outcome,
-        shorter: Callable[[], bytes],
+        build_short_body: Callable[[], bytes],
     ) -> str | None:
         """Retry a rejected result or DSN with a shorter body or a newly declared queue, else dead-letter it.
 
         Returns the reason if dead-lettering fails too.
         """
-        if isinstance(refusal, TooLarge):
-            parcel = replace(parcel, body=shorter())
-            refusal = await self._publish(queue, parcel)
-        if refusal is not None and not isinstance(refusal, TooLarge) and self._declare is not None:
+        if isinstance(rejection, TooLarge):
+            queue_message = replace(queue_message, body=build_short_body())
+            rejection = await self._publish(queue, queue_message)
+        if rejection is not None and not isinstance(rejection, TooLarge) and self._declare is not None:
             try:
-                await self._insist(self._declare, queue)
-                refusal = await self._publish(queue, parcel)
+                await self._retry_while_unavailable(self._declare, queue)
+                rejection = await self._publish(queue, queue_message)
             except BrokerError as error:
-                refusal = error
-        if refusal is None:
+                rejection = error
+        if rejection is None:
             return None
-        what = "DSN" if parcel.type == DSN_TYPE else "result"
-        reason = f"{outcome['outcome']}, but queue {queue} rejected the {what}: {refusal}"
-        return await self._move_aside(work, parcel, reason)
+        label = "DSN" if queue_message.type == DSN_TYPE else "result"
+        reason = f"{outcome['outcome']}, but queue {queue} rejected the {label}: {rejection}"
+        return await self._dead_letter_follow_up(claimed, queue_message, reason)
 
-    async def _move_aside(self, work: Work, parcel: Parcel, reason: str) -> str | None:
+    async def _dead_letter_follow_up(
+        self, claimed: ClaimedMessage, queue_message: QueueMessage, reason: str
+    ) -> str | None:
         """Dead-letter a rejected message; return *reason* if that is rejected too."""
-        message = work.message
-        names = {
+        message = claimed.message
+        log_fields = {
             "message_id": message.message_id or None,
             "reverse_path": message.envelope,
             "forward_path": message.recipient,
         }
-        self._tell_dead(names, len(parcel.body), reason)
-        dead = replace(parcel, publish_id=None, headers={**parcel.headers, "reason": reason[:MAX_REASON]})
-        refusal = await self._publish(self._names.dead, dead, refusals=MAX_REFUSALS)
-        return None if refusal is None else reason
+        self._log_dead_letter(log_fields, len(queue_message.body), reason)
+        dead_letter = replace(
+            queue_message, publish_id=None, headers={**queue_message.headers, "reason": reason[:MAX_REASON_CHARS]}
+        )
+        rejection = await self._publish(self._names.dead, dead_letter, max_rejections=MAX_REJECTIONS)
+        return None if rejection is None else reason
 
-    def _tell_dead(self, names: Mapping[str, str | None], size_bytes: int, reason: str) -> None:
+    def _log_dead_letter(self, log_fields: Mapping[str, str | None], size_bytes: int, reason: str) -> None:
         self._events.write(
             OUTBOX_DEAD,
-            message_id=names["message_id"],
-            reverse_path=names["reverse_path"],
-            forward_path=names["forward_path"],
+            message_id=log_fields["message_id"],
+            reverse_path=log_fields["reverse_path"],
+            forward_path=log_fields["forward_path"],
             queue=self._names.dead,
             size_bytes=size_bytes,
             reason=reason,
         )
 
     async def _publish(
-        self, queue: str, parcel: Parcel, *, until: datetime | None = None, refusals: float = 1
+        self, queue: str, queue_message: QueueMessage, *, until: datetime | None = None, max_rejections: float = 1
     ) -> UnconfirmedPublish | None:
         """Publish a message, delayed to *until*; return the error after *max_rejections* rejections.
 
         Oversized messages are not retried. Broker outages are retried indefinitely.
         """
-        tries = refused = 0
+        tries = rejections = 0
         while True:
             delay_s = 0.0 if until is None else max(0.0, (until - self._clock()).total_seconds())
             try:
-                await self._broker.publish(queue, parcel, timeout_s=PUBLISH_TIMEOUT_S, delay_s=delay_s)
+                await self._broker.publish(queue, queue_message, timeout_s=PUBLISH_TIMEOUT_S, delay_s=delay_s)
                 return None
             except BrokerUnavailable:
                 pass
             except UnconfirmedPublish as error:
-                refused += 1
-                if refused >= refusals or (refusals < math.inf and isinstance(error, TooLarge)):
+                rejections += 1
+                if rejections >= max_rejections or (max_rejections < math.inf and isinstance(error, TooLarge)):
                     return error
                 if tries >= len(BACKOFF_S):
                     self._events.write(DELIVERY_HELD, reason=str(error))
             await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S) - 1)])
             tries += 1
 
-    async def _insist(self, action: Callable[..., Awaitable[T]], *args: Any, **named: Any) -> T:
+    async def _retry_while_unavailable(self, action: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
         """Retry *action* with backoff while the journal or broker is unavailable."""
         tries = 0
         while True:
             try:
-                return await action(*args, **named)
+                return await action(*args, **kwargs)
             except BrokerUnavailable:
                 tries += 1
             await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S)) - 1])
 
 
-def _changed(work: Work, outcome: Outcome) -> OutboxMessage:
+def _apply_changes(claimed: ClaimedMessage, outcome: Outcome) -> OutboxMessage:
     """Return the message with a response pattern's changes applied."""
-    return change_outbox(work.message, outcome["changes"])
+    return apply_outbox_changes(claimed.message, outcome["changes"])
 
 
 def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
@@ -353,78 +375,82 @@ def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
     return replace(message, content=message.content[: body_start(message.content)], key=parse_key(key))
 
 
-def _same_again(consumed: Consumed, correlation_id: str = "", headers: Headers | None = None) -> Parcel:
+def _copy_for_republish(
+    delivery: QueueDelivery, correlation_id: str = "", headers: Headers | None = None
+) -> QueueMessage:
     """Copy a consumed message for republishing, replacing its parking headers with *headers*.
 
     A lost confirm or a crash before the ack leaves two copies. They share a body and ``message_id``, and the
     redelivered header triggers a journal lookup, so only one is sent.
     """
-    return Parcel(
-        body=consumed.body,
-        type=consumed.type or OUTBOX_TYPE,
-        correlation_id=correlation_id or consumed.correlation_id,
-        publish_id=consumed.publish_id or None,
-        priority=consumed.priority,
+    return QueueMessage(
+        body=delivery.body,
+        type=delivery.type or OUTBOX_TYPE,
+        correlation_id=correlation_id or delivery.correlation_id,
+        publish_id=delivery.publish_id or None,
+        priority=delivery.priority,
         headers={
-            **_carried(consumed),
-            **({SCRIPT_HEADER: consumed.headers[SCRIPT_HEADER]} if SCRIPT_HEADER in consumed.headers else {}),
-            **(carried_headers(consumed.headers) if headers is None else headers),
+            **_trace_headers(delivery),
+            **({SCRIPT_HEADER: delivery.headers[SCRIPT_HEADER]} if SCRIPT_HEADER in delivery.headers else {}),
+            **(copy_parking_headers(delivery.headers) if headers is None else headers),
             REDELIVERED_HEADER: True,
         },
     )
 
 
-def _follow_up(work: Work, body: bytes, kind: str, publish_id: str | None = None) -> Parcel:
-    return Parcel(
+def _build_follow_up(
+    claimed: ClaimedMessage, body: bytes, message_type: str, publish_id: str | None = None
+) -> QueueMessage:
+    return QueueMessage(
         body=body,
-        type=kind,
-        correlation_id=_cut(work.message.message_id) or work.consumed.correlation_id,
+        type=message_type,
+        correlation_id=_truncate_id(claimed.message.message_id) or claimed.delivery.correlation_id,
         publish_id=publish_id,
-        priority=work.consumed.priority,
-        headers=_carried(work.consumed),
+        priority=claimed.delivery.priority,
+        headers=_trace_headers(claimed.delivery),
     )
 
 
-def _carried(consumed: Consumed) -> dict[str, str | int | bool]:
+def _trace_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
     """Return the headers propagated from receipt to result, which exclude the broker's own."""
-    traceparent = consumed.headers.get(TRACE_HEADER)
+    traceparent = delivery.headers.get(TRACE_HEADER)
     return {} if traceparent is None else {TRACE_HEADER: traceparent}
 
 
-def _result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
-    known = message.properties.get("extracted") is not None
-    found = None if known else extracted(message.content, message.envelope, message.recipient)
+def _encode_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
+    has_extracted = message.properties.get("extracted") is not None
+    extracted_fields = None if has_extracted else extracted(message.content, message.envelope, message.recipient)
     if outcome["outcome"] == "deferred":
-        message = _as_it_goes_on(message, outcome)
-    return encode_result(message, _results(message, outcome), found)
+        message = _with_next_attempt(message, outcome)
+    return encode_result(message, _all_results(message, outcome), extracted_fields)
 
 
-def _short_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
+def _encode_short_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
     """Encode the result without its large parts: ``keepmime`` content and ``extracted``."""
     properties = {name: value for name, value in message.properties.items() if name != "extracted"}
-    short = replace(message, properties=properties, keep_content=False)
+    shortened = replace(message, properties=properties, keep_content=False)
     if outcome["outcome"] == "deferred":
-        short = _as_it_goes_on(short, outcome)
-    return encode_result(short, _results(message, outcome), None)
+        shortened = _with_next_attempt(shortened, outcome)
+    return encode_result(shortened, _all_results(message, outcome), None)
 
 
-def _as_it_goes_on(message: OutboxMessage, outcome: Outcome) -> OutboxMessage:
+def _with_next_attempt(message: OutboxMessage, outcome: Outcome) -> OutboxMessage:
     """Return *message* with the time of its next attempt."""
-    return replace(message, properties={**message.properties, "nextattempt": _next_attempt(message, outcome)})
+    return replace(message, properties={**message.properties, "nextattempt": _next_attempt_property(message, outcome)})
 
 
-def _next_attempt(message: OutboxMessage, outcome: Outcome) -> dict[str, Any]:
+def _next_attempt_property(message: OutboxMessage, outcome: Outcome) -> dict[str, Any]:
     return {**(message.properties.get("nextattempt") or {}), "time": outcome["next"]}
 
 
-def _results(message: OutboxMessage, outcome: Outcome) -> list[Any]:
+def _all_results(message: OutboxMessage, outcome: Outcome) -> list[Any]:
     return [*(message.properties.get("results") or []), outcome["result"]]
 
 
-def _cut(message_id: str) -> str:
-    return message_id.encode()[:MAX_CORRELATION_ID].decode(errors="ignore")
+def _truncate_id(message_id: str) -> str:
+    return message_id.encode()[:MAX_CORRELATION_ID_BYTES].decode(errors="ignore")
 
 
-def _derived_id(identity: bytes, purpose: bytes) -> str:
+def _derive_publish_id(seed: bytes, purpose: bytes) -> str:
     """Derive a deterministic AMQP ``message_id`` from an outcome's identity."""
-    return str(uuid.UUID(bytes=hashlib.sha256(identity + purpose).digest()[:16], version=4))
+    return str(uuid.UUID(bytes=hashlib.sha256(seed + purpose).digest()[:16], version=4))

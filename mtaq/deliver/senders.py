@@ -24,12 +24,14 @@ def is_trusted(properties: Mapping[str, Any], settings: Settings | None = None) 
     return settings is not None and _may_relay(connection.get("remote-ip"), connection.get("local-port"), settings)
 
 
-def is_senders_own(properties: Mapping[str, Any], settings: Settings) -> bool:
+def is_sender_credible(properties: Mapping[str, Any], settings: Settings) -> bool:
     """Return whether the envelope sender is credible, so that a bounce to it is not backscatter."""
     if is_trusted(properties, settings):
         return True
     checks = properties.get("checks")
-    return isinstance(checks, list) and any(isinstance(each, Mapping) and each.get("spf") == "pass" for each in checks)
+    return isinstance(checks, list) and any(
+        isinstance(check, Mapping) and check.get("spf") == "pass" for check in checks
+    )
 
 
 def _may_relay(ip: object, port: object, settings: Settings) -> bool:

@@ -19,65 +19,71 @@ from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.broker.journal import Journal
 from mtaq.broker.port import Broker, Consumer
 from mtaq.config import DeliverOptions
-from mtaq.deliver import view
-from mtaq.deliver.attempt import Attempts
-from mtaq.deliver.classify import conclude
-from mtaq.deliver.contents import Contents, needs_store
-from mtaq.deliver.dispatch import Dispatcher, Stopped
-from mtaq.deliver.ending import Ending, HostFailure
-from mtaq.deliver.idempotency import Idempotency, owner_headers
+from mtaq.deliver.attempt import AttemptRunner
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.bounces import DsnPlanner
+from mtaq.deliver.classify import build_outcome
+from mtaq.deliver.connector import Connector
+from mtaq.deliver.contents import ContentLoader, needs_store
+from mtaq.deliver.delays.parking import (
+    UNTIL_HEADER,
+    ParkingState,
+    Postponed,
+    build_parking_headers,
+    parse_parking_headers,
+)
+from mtaq.deliver.delays.requeue import REQUEUE_HEADER
+from mtaq.deliver.delays.schedule import Schedule, schedule_message
+from mtaq.deliver.idempotency import DuplicateFilter, owner_headers
 from mtaq.deliver.intake import (
     REDELIVERED_HEADER,
-    check_queues,
-    count_of,
-    is_another,
-    is_first_time,
-    key_of,
-    must_ask_journal,
-    understand,
+    copy_count,
+    is_distinct_copy,
+    is_first_delivery,
+    journal_key,
+    needs_journal_lookup,
+    parse_outbox_message,
+    validate_result_queues,
 )
-from mtaq.deliver.lookups import LookUps
-from mtaq.deliver.meters import Meters
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.notices import Notices
-from mtaq.deliver.offline import OfflineAddresses
-from mtaq.deliver.opening import Opener
-from mtaq.deliver.orders import Orders
-from mtaq.deliver.parking import UNTIL_HEADER, NotYet, Parked, parked_headers, read_parked
-from mtaq.deliver.report import Doubt, Reporter
-from mtaq.deliver.requeue import REQUEUE_HEADER
-from mtaq.deliver.results import Results, Work
-from mtaq.deliver.route import Router, Surroundings, Target
-from mtaq.deliver.schedule import Schedule, schedule_of
-from mtaq.deliver.signing import Signing
-from mtaq.deliver.tls_policy import TlsPolicies
+from mtaq.deliver.report import DeliveryLogger, DuplicateRisk
+from mtaq.deliver.results import ClaimedMessage, ResultPublisher
+from mtaq.deliver.routing.lookups import SlowLookupLimiter
+from mtaq.deliver.routing.offline import OfflineAddresses
+from mtaq.deliver.routing.router import NetworkContext, Router, Target
+from mtaq.deliver.rules import DeliveryRules
+from mtaq.deliver.scheduler import view
+from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
+from mtaq.deliver.signing import SigningPlanner
+from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
-from mtaq.letters.letter import written
-from mtaq.model.dns import Ask
+from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outbox import change_outbox
+from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.outcome import Outcome
-from mtaq.model.parcel import URGENT, BrokerState, Consumed
-from mtaq.net.slots import Slots
-from mtaq.state.control import LiveControl
+from mtaq.model.queue_message import URGENT_PRIORITY, BrokerState, QueueDelivery
+from mtaq.net.slots import ConnectionSlots
+from mtaq.state.rule_set import LiveRules
+from mtaq.telemetry.event_types import DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
+from mtaq.templating.render import render_message_async
 
 #: Polling of a message claimed by another process. After the last poll the message is delayed, so that a hung process
 #: cannot fill the other processes' prefetch windows.
 CLAIM_POLL_S: Final = 0.5
-CLAIM_POLLS: Final = 120
-SET_ASIDE_S: Final = 60.0
+MAX_CLAIM_POLLS: Final = 120
+CONTESTED_DELAY_S: Final = 60.0
 JOURNAL_POLL_S: Final = 0.5
 #: Delay before requeuing a message after an unexpected error, so that a persistent fault does not spin.
-BUG_PAUSE_S: Final = 30.0
+ERROR_REQUEUE_DELAY_S: Final = 30.0
 #: The part of the shutdown grace period reserved for publishing results.
 RESULTS_GRACE_S: Final = 5.0
 #: Rule changes within this interval trigger a single recheck.
-RECONSIDER_S: Final = 0.1
+RECHECK_DEBOUNCE_S: Final = 0.1
 
-_EXPIRED: Final = Ending(
+_EXPIRED: Final = AttemptResult(
     state="process",
     result="timeout",
     code=554,
@@ -88,7 +94,7 @@ _EXPIRED: Final = Ending(
 
 
 @dataclass(kw_only=True)
-class Tools:
+class DeliveryResources:
     """The resources that the delivery service depends on.
 
     Attributes:
@@ -110,18 +116,18 @@ class Tools:
     broker: Broker
     journal: Journal
     claims: Claims
-    contents: Contents
-    keys: IdempotencyKeys
-    slots: Slots
-    meters: Meters
-    control: LiveControl
+    content_loader: ContentLoader
+    idempotency_keys: IdempotencyKeys
+    slots: ConnectionSlots
+    counters: DeliveryCounters
+    rules: LiveRules
     resolver: Resolver
     tls: TlsPolicies
-    surroundings: Surroundings
+    network: NetworkContext
     events: EventLog
-    inquire: Callable[[], Ask] | None = None
+    new_dns_lookup: Callable[[], DnsLookup] | None = None
     declare: Callable[[str], Awaitable[None]] | None = None
-    may_be_sent: Callable[[], bool] = lambda: False
+    peer_may_have_sent: Callable[[], bool] = lambda: False
     clock: Callable[[], datetime]
     rng: random.Random
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
@@ -130,98 +136,104 @@ class Tools:
 class DeliveryService:
     """Delivers outbox messages until stopped."""
 
-    def __init__(self, options: DeliverOptions, names: DeliveryNames, tools: Tools) -> None:
+    def __init__(self, options: DeliverOptions, names: DeliveryNames, resources: DeliveryResources) -> None:
         """Wire up the delivery stages; nothing runs until ``start``."""
-        self._options, self._names, self._tools = options, names, tools
+        self._options, self._names, self._resources = options, names, resources
         self._loop = asyncio.get_running_loop()
-        self._clock, self._rng, events = tools.clock, tools.rng, tools.events
+        self._clock, self._rng, events = resources.clock, resources.rng, resources.events
         self._events = events
-        self._claims = tools.claims
+        self._claims = resources.claims
         self._router = Router(
-            options, resolver=tools.resolver, control=tools.control, surroundings=tools.surroundings, rng=tools.rng
+            options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )
-        self._offline = OfflineAddresses(now=self._loop.time, on_offline=self._tell_offline)
-        self._opener = Opener(
+        self._offline = OfflineAddresses(now=self._loop.time, on_offline=self._log_offline)
+        self._connector = Connector(
             options,
-            tls=tools.tls,
+            tls=resources.tls,
             router=self._router,
-            surroundings=tools.surroundings,
+            network=resources.network,
             ehlo_name=names.ehlo_name,
             now=self._loop.time,
             offline=self._offline,
         )
         self._dispatcher = Dispatcher(
             options,
-            opener=self._opener,
-            slots=tools.slots,
-            meters=tools.meters,
-            rng=tools.rng,
+            connector=self._connector,
+            slots=resources.slots,
+            counters=resources.counters,
+            rng=resources.rng,
             on_full=partial(events.write, DELIVERY_WAITING),
-            is_crowded=lambda: 2 * len(self._tasks) > names.prefetch,
+            is_congested=lambda: 2 * len(self._tasks) > names.prefetch,
             prefetch=names.prefetch,
         )
-        self._signing = Signing(tools.control, names, inquire=tools.inquire, events=events, clock=tools.clock)
-        self._signing.converts = options.delivery_convert_8bit
-        self._attempts = Attempts(
+        self._signing_planner = SigningPlanner(
+            resources.rules, names, new_dns_lookup=resources.new_dns_lookup, events=events, clock=resources.clock
+        )
+        self._signing_planner.convert_8bit = options.delivery_convert_8bit
+        self._attempt_runner = AttemptRunner(
             options,
-            tls=tools.tls,
+            tls=resources.tls,
             router=self._router,
             dispatcher=self._dispatcher,
-            look_ups=LookUps(prefetch=names.prefetch, rng=tools.rng),
-            orders=Orders(tools.control, events=events, rng=tools.rng, on_flood=self._reconsider_soon),
-            signing=self._signing,
+            lookups=SlowLookupLimiter(prefetch=names.prefetch, rng=resources.rng),
+            delivery_rules=DeliveryRules(
+                resources.rules, events=events, rng=resources.rng, on_flood=self._schedule_recheck
+            ),
+            signing_planner=self._signing_planner,
             events=events,
-            clock=tools.clock,
-            rng=tools.rng,
+            clock=resources.clock,
+            rng=resources.rng,
         )
-        self._results = Results(
+        self._publisher = ResultPublisher(
             names,
-            broker=tools.broker,
-            journal=tools.journal,
-            declare=tools.declare,
+            broker=resources.broker,
+            journal=resources.journal,
+            declare=resources.declare,
             events=events,
-            clock=tools.clock,
-            sleep=tools.sleep,
+            clock=resources.clock,
+            sleep=resources.sleep,
         )
-        self._notices = Notices(options, names)
-        self._contents = tools.contents
-        self._idempotency = Idempotency(tools.keys, wait=self._wait_for_disk)
-        self._reporter = Reporter(events, now=self._loop.time)
+        self._dsn_planner = DsnPlanner(options, names)
+        self._content_loader = resources.content_loader
+        self._duplicate_filter = DuplicateFilter(resources.idempotency_keys, wait=self._wait_for_disk)
+        self._logger = DeliveryLogger(events, now=self._loop.time)
         self._consumer: Consumer | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
-        self._reconsidering: asyncio.TimerHandle | None = None
-        tools.control.on_change(lambda kinds: self._reconsider_soon())
+        self._recheck_timer: asyncio.TimerHandle | None = None
+        resources.rules.on_change(lambda rule_types: self._schedule_recheck())
 
     def start(self) -> None:
         """Consume the outbox."""
         names = self._names
-        self._consumer = self._tools.broker.consume(names.outbox, prefetch=names.prefetch, on_message=self._take)
+        self._consumer = self._resources.broker.consume(
+            names.outbox, prefetch=names.prefetch, on_message=self._on_message
+        )
 
-    def _take(self, consumed: Consumed) -> None:
+    def _on_message(self, delivery: QueueDelivery) -> None:
         """Run each delivery in its own task, so that losing the broker connection does not interrupt it."""
-        task = self._loop.create_task(self._deliver_safely(consumed))
+        task = self._loop.create_task(self._deliver_safely(delivery))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _deliver_safely(self, consumed: Consumed) -> None:
+    async def _deliver_safely(self, delivery: QueueDelivery) -> None:
         """Deliver a message, logging unexpected errors and requeuing it if it did not finish."""
         is_done = False
         try:
             try:
-                await self.deliver(consumed)
+                await self.deliver(delivery)
                 is_done = True
                 return
-            except Stopped:
+            except ShuttingDown:
                 return
             except Exception as error:  # top-level handler: the message stays queued
-                self._events.bug(error, message_id=consumed.correlation_id)
-            await self._tools.sleep(BUG_PAUSE_S)
+                self._events.bug(error, message_id=delivery.correlation_id)
+            await self._resources.sleep(ERROR_REQUEUE_DELAY_S)
         finally:
             if not is_done:
-                consumed.requeue()
+                delivery.requeue()
 
-    async def deliver(self, consumed: Consumed) -> None:
+    async def deliver(self, delivery: QueueDelivery) -> None:
         """Deliver one outbox message, publish its result, and acknowledge it.
 
         The order makes a crash safe: claim the message, send it, record the outcome in the journal, wait for the
@@ -230,18 +242,18 @@ class DeliveryService:
         Raises:
             ShuttingDown: No attempt was made.
         """
-        key, claims, results = key_of(consumed), self._claims, self._results
-        was_here = claims.note_here(key)
-        contested = await self._claim(consumed, key)
+        key, claims, publisher = journal_key(delivery), self._claims, self._publisher
+        seen_locally = claims.mark_consumed(key)
+        contested = await self._claim(delivery, key)
         if contested is None:
             return None
         try:
-            work = Work(consumed, key, await self._read(consumed))
-            if await self._is_done(work, contested=contested, was_here=was_here):
-                return consumed.ack()
-            message, headers = work.message, consumed.headers
-            parked = read_parked(headers) if UNTIL_HEADER in headers else None
-            schedule = schedule_of(
+            claimed = ClaimedMessage(delivery, key, await self._parse_message(delivery))
+            if await self._resume_from_journal(claimed, contested=contested, seen_locally=seen_locally):
+                return delivery.ack()
+            message, headers = claimed.message, delivery.headers
+            parked = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
+            schedule = schedule_message(
                 message,
                 now=self._clock(),
                 max_delivertime=timedelta(0, self._options.max_delivertime),
@@ -249,61 +261,61 @@ class DeliveryService:
                 flushed=bool(headers.get(REQUEUE_HEADER)),
             )
             if schedule.until is not None:
-                return await results.park(work, schedule.until)
-            while self._tools.journal.state is BrokerState.DOWN:
+                return await publisher.park(claimed, schedule.until)
+            while self._resources.journal.state is BrokerState.DOWN:
                 # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
                 await self._wait_for_disk()
 
-            started = self._loop.time()
-            ending = _EXPIRED if schedule.action == "expire" else None
-            if ending is None and message.idempotency_key is not None:
-                ending = await self._idempotency.objection(consumed, key, message, ttl_s=self._options.idempotency_ttl)
-            sent = message
-            if ending is None:
-                made = await self._attempt(work, started, schedule, parked)
-                if isinstance(made, NotYet):
-                    return await self._park(work, made, schedule, parked)
-                (ending, sent), message = made, work.message
-                if ending.state == "storage":
-                    ending = self._contents.judged(ending, message)
+            started_at = self._loop.time()
+            result = _EXPIRED if schedule.action == "expire" else None
+            if result is None and message.idempotency_key is not None:
+                result = await self._duplicate_filter.check(delivery, key, message, ttl_s=self._options.idempotency_ttl)
+            rewritten = message
+            if result is None:
+                attempt = await self._attempt(claimed, started_at, schedule, parked)
+                if isinstance(attempt, Postponed):
+                    return await self._park(claimed, attempt, schedule, parked)
+                (result, rewritten), message = attempt, claimed.message
+                if result.state == "storage":
+                    result = self._content_loader.classify_storage_error(result, message)
 
-            outcome = self._conclude(
-                work, ending, sent, schedule, duration_ms=int((self._loop.time() - started) * 1000)
+            outcome = self._build_outcome(
+                claimed, result, rewritten, schedule, duration_ms=int((self._loop.time() - started_at) * 1000)
             )
             if outcome["outcome"] == "deferred":
-                await self._contents.put(message, outcome)
-            await results.record(work, outcome)  # journal first, so that a crash cannot cause a resend
-            claims.note_sent(key)
-            self._reporter.report(work, ending, outcome)
-            await results.finish(work, outcome)
-            return consumed.ack()
+                await self._content_loader.offload(message, outcome)
+            await publisher.record(claimed, outcome)  # journal first, so that a crash cannot cause a resend
+            claims.clear_sending(key)
+            self._logger.log_outcome(claimed, result, outcome)
+            await publisher.publish_outcome(claimed, outcome)
+            return delivery.ack()
         except BadMessage as error:
             reason = str(error)
         finally:
             claims.release(key)
-        return await results.bury(consumed, reason)
+        return await publisher.dead_letter(delivery, reason)
 
     async def _attempt(
-        self, work: Work, started: float, schedule: Schedule, parked: Parked | None
-    ) -> tuple[Ending, OutboxMessage] | NotYet:
+        self, claimed: ClaimedMessage, started_at: float, schedule: Schedule, parked: ParkingState | None
+    ) -> tuple[AttemptResult, OutboxMessage] | Postponed:
         """Load any stored content and run an attempt; return its result or the postponement."""
         try:
-            if work.message.key is not None or work.message.template is not None:
-                work.message = await self._found(work)
-            return await self._attempts.make(
-                work.message,
-                deadline=started + self._options.delivery_attempt_timeout,
+            if claimed.message.key is not None or claimed.message.template is not None:
+                claimed.message = await self._load_content(claimed)
+            return await self._attempt_runner.run(
+                claimed.message,
+                deadline=started_at + self._options.delivery_attempt_timeout,
                 expires_at=schedule.expires_at,
                 parked=parked,
-                on_content=partial(self._claims.note_sending, work.key),
-                urgent=work.priority >= URGENT,
+                on_content=partial(self._claims.mark_sending, claimed.key),
+                urgent=claimed.priority >= URGENT_PRIORITY,
             )
         except HostFailure as failure:
-            return failure.ending, work.message
-        except NotYet as why:
-            return why
+            return failure.result, claimed.message
+        except Postponed as postponed:
+            return postponed
 
-    async def _claim(self, consumed: Consumed, key: bytes) -> bool | None:
+    async def _claim(self, delivery: QueueDelivery, key: bytes) -> bool | None:
         """Claim a message and return whether another copy may have been processed meanwhile.
 
         Returns ``None`` if another process kept the claim and the message was delayed instead.
@@ -312,128 +324,142 @@ class DeliveryService:
             ShuttingDown: The worker stopped or lost the broker while waiting for the claim.
         """
         claims = self._claims
-        if not consumed.publish_id and is_first_time(consumed):
-            claims.count(key)
+        if not delivery.publish_id and is_first_delivery(delivery):
+            claims.increment_count(key)
         polls = 0
-        while not claims.take(key):
+        while not claims.try_claim(key):
             # Claimed by another process, or by this one before a reconnect; the owner will journal the outcome.
-            if self._stopping or consumed.is_stale:
-                raise Stopped
-            if polls >= CLAIM_POLLS and consumed.publish_id:
-                if await self._results.set_aside(consumed, SET_ASIDE_S):
+            if self._stopping or delivery.is_stale:
+                raise ShuttingDown
+            if polls >= MAX_CLAIM_POLLS and delivery.publish_id:
+                if await self._publisher.delay_contested(delivery, CONTESTED_DELAY_S):
                     return None
-                raise Stopped
-            await self._tools.sleep(CLAIM_POLL_S)
+                raise ShuttingDown
+            await self._resources.sleep(CLAIM_POLL_S)
             polls += 1
-        if consumed.headers.get(REDELIVERED_HEADER):
-            claims.expect_twin(key)  # the unmarked original may arrive after this copy
+        if delivery.headers.get(REDELIVERED_HEADER):
+            claims.mark_possible_duplicate(key)  # the unmarked original may arrive after this copy
             return True
-        return polls > 0 or claims.expects_twin(key)
+        return polls > 0 or claims.may_have_duplicate(key)
 
-    async def _read(self, consumed: Consumed) -> OutboxMessage:
+    async def _parse_message(self, delivery: QueueDelivery) -> OutboxMessage:
         try:
-            message = understand(consumed, self._names.outbox)
+            message = parse_outbox_message(delivery, self._names.outbox)
             if message.template is None or needs_store(message):
                 return message
-            name = consumed.correlation_id or consumed.publish_id
-            return await written(message, len(consumed.body), now=self._clock(), message_id=name)
+            fallback_id = delivery.correlation_id or delivery.publish_id
+            return await render_message_async(message, len(delivery.body), now=self._clock(), message_id=fallback_id)
         except (BadMessage, MemoryError):
             raise
         except Exception as error:  # would recur on every redelivery
-            self._events.bug(error, message_id=consumed.correlation_id)
+            self._events.bug(error, message_id=delivery.correlation_id)
             raise BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details") from error
 
-    async def _found(self, work: Work) -> OutboxMessage:
+    async def _load_content(self, claimed: ClaimedMessage) -> OutboxMessage:
         """Return the message with its stored content resolved; see ``ContentLoader.load``."""
-        if not needs_store(work.message):
-            return work.message
-        return await self._contents.find(work.message, work.consumed.correlation_id or work.consumed.publish_id)
+        if not needs_store(claimed.message):
+            return claimed.message
+        return await self._content_loader.load(
+            claimed.message, claimed.delivery.correlation_id or claimed.delivery.publish_id
+        )
 
-    async def _is_done(self, work: Work, *, contested: bool, was_here: bool) -> bool:
+    async def _resume_from_journal(self, claimed: ClaimedMessage, *, contested: bool, seen_locally: bool) -> bool:
         """Finish publishing any journaled outcome; return whether this message was already attempted."""
-        consumed, key, claims, message = work.consumed, work.key, self._claims, work.message
-        equal = 0 if consumed.publish_id else claims.counted(key)
-        if equal > 1 or must_ask_journal(consumed, attempts=message.attempts, contested=contested):
-            entry = await self._results.look_up(key)
-            is_done = entry is not None and not is_another(consumed, entry.data, equal)
-            if consumed.redelivered:
-                doubt: Doubt | None = "interrupted" if claims.was_sending(key) else None
-                if doubt is None and not was_here and self._tools.may_be_sent():
-                    doubt = "elsewhere"
-                self._reporter.redelivered(message, is_done or doubt)
+        delivery, key, claims, message = claimed.delivery, claimed.key, self._claims, claimed.message
+        copies = 0 if delivery.publish_id else claims.get_count(key)
+        if copies > 1 or needs_journal_lookup(delivery, attempts=message.attempts, contested=contested):
+            entry = await self._publisher.find_entry(key)
+            is_done = entry is not None and not is_distinct_copy(delivery, entry.data, copies)
+            if delivery.redelivered:
+                duplicate_risk: DuplicateRisk | None = "interrupted" if claims.was_sending(key) else None
+                if duplicate_risk is None and not seen_locally and self._resources.peer_may_have_sent():
+                    duplicate_risk = "elsewhere"
+                self._logger.log_redelivery(message, is_done or duplicate_risk)
             if entry is not None:
                 if is_done:
-                    claims.note_sent(key)
-                    self._reporter.duplicate(message, entry.data["outcome"])
+                    claims.clear_sending(key)
+                    self._logger.log_duplicate(message, entry.data["outcome"])
                 if not entry.settled:  # even for an identical message, since its entry will be overwritten
-                    await self._results.finish(work, entry.data)
+                    await self._publisher.publish_outcome(claimed, entry.data)
                 if is_done:
                     return True
-                work.number = count_of(entry.data)
-        if not consumed.publish_id:
-            work.number += 1
+                claimed.copy_number = copy_count(entry.data)
+        if not delivery.publish_id:
+            claimed.copy_number += 1
         return False
 
-    def _conclude(
-        self, work: Work, ending: Ending, sent: OutboxMessage, schedule: Schedule, *, duration_ms: int
+    def _build_outcome(
+        self,
+        claimed: ClaimedMessage,
+        result: AttemptResult,
+        rewritten: OutboxMessage,
+        schedule: Schedule,
+        *,
+        duration_ms: int,
     ) -> Outcome:
         """Build the outcome of an attempt, including any DSN."""
         now = self._clock()
-        outcome = conclude(
-            ending, sent, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=self._rng
+        outcome = build_outcome(
+            result, rewritten, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=self._rng
         )
-        if work.number:
-            work.identify(outcome)
-        if ending.changes:
+        if claimed.copy_number:
+            claimed.assign_identity(outcome)
+        if result.changes:
             try:
-                check_queues(change_outbox(work.message, ending.changes), self._names.outbox)
-                outcome["changes"] = ending.changes
+                validate_result_queues(apply_outbox_changes(claimed.message, result.changes), self._names.outbox)
+                outcome["changes"] = result.changes
             except BadMessage as error:
-                self._events.write(DELIVERY_UNCHANGED, message_id=work.message.message_id, reason=str(error))
-        notice = self._notices.due(outcome, ending, work.message, schedule, work.key, now)
-        if notice is not None:
-            outcome["notice"] = notice
-            outcome["result"]["notice"] = notice["kind"]
+                self._events.write(DELIVERY_UNCHANGED, message_id=claimed.message.message_id, reason=str(error))
+        dsn = self._dsn_planner.plan(outcome, result, claimed.message, schedule, claimed.key, now)
+        if dsn is not None:
+            outcome["notice"] = dsn
+            outcome["result"]["notice"] = dsn["kind"]
         return outcome
 
-    async def _park(self, work: Work, why: NotYet, schedule: Schedule, before: Parked | None) -> None:
+    async def _park(
+        self, claimed: ClaimedMessage, postponed: Postponed, schedule: Schedule, previous: ParkingState | None
+    ) -> None:
         """Park a postponed message, at most until it expires."""
         now = self._clock()
-        left = schedule.expires_at - now
-        until = schedule.expires_at if why.wait_s >= left.total_seconds() else now + timedelta(seconds=why.wait_s)
-        self._reporter.parked(work, why, until)
-        headers = parked_headers(why, until, schedule.seen_at, before)
-        headers |= owner_headers(work.consumed, work.key, work.message)
-        await self._results.park(work, until, headers)
+        remaining = schedule.expires_at - now
+        until = (
+            schedule.expires_at
+            if postponed.wait_s >= remaining.total_seconds()
+            else now + timedelta(seconds=postponed.wait_s)
+        )
+        self._logger.log_parked(claimed, postponed, until)
+        headers = build_parking_headers(postponed, until, schedule.seen_at, previous)
+        headers |= owner_headers(claimed.delivery, claimed.key, claimed.message)
+        await self._publisher.park(claimed, until, headers)
 
     async def _wait_for_disk(self) -> None:
         if self._stopping:
-            raise Stopped
-        await self._tools.sleep(JOURNAL_POLL_S)
+            raise ShuttingDown
+        await self._resources.sleep(JOURNAL_POLL_S)
 
     def reload(self, options: DeliverOptions) -> None:
         """Apply *options* to subsequent messages and connections."""
         self._options = options
         self._router.options = options
-        self._opener.options = options
+        self._connector.options = options
         self._dispatcher.options = options
-        self._attempts.options = options
-        self._signing.converts = options.delivery_convert_8bit
-        self._tools.tls.policies = options.delivery_tls_policies
-        self._notices.options = options
+        self._attempt_runner.options = options
+        self._signing_planner.convert_8bit = options.delivery_convert_8bit
+        self._resources.tls.policies = options.delivery_tls_policies
+        self._dsn_planner.options = options
 
-    def show(self, what: str) -> list[view.Row]:
+    def show(self, topic: str) -> list[view.Row]:
         """Return this process's rows for ``sites`` or ``connections``; other topics have none."""
-        if what == "sites":
-            resting = self._attempts.unwelcome.listed(self._clock())
-            return view.sites(self._dispatcher, [*self._offline.listed(), *resting], self._tools.control)
-        return view.connections(self._dispatcher, self._loop.time()) if what == "connections" else []
+        if topic == "sites":
+            backoffs = self._attempt_runner.ip_backoff.list_active(self._clock())
+            return view.site_rows(self._dispatcher, [*self._offline.list_offline(), *backoffs], self._resources.rules)
+        return view.connection_rows(self._dispatcher, self._loop.time()) if topic == "connections" else []
 
     async def stop(self, grace_s: float = 30.0) -> None:
         """Stop consuming, give running attempts *grace_s* seconds to finish, and requeue everything else."""
         self._stopping = True
-        if self._reconsidering is not None:
-            self._reconsidering.cancel()
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
         deadline = self._loop.time() + grace_s
         if self._consumer is not None:
             await self._consumer.stop()
@@ -444,16 +470,16 @@ class DeliveryService:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _reconsider_soon(self) -> None:
+    def _schedule_recheck(self) -> None:
         """Schedule a debounced recheck of waiting jobs."""
-        if self._reconsidering is None:
-            self._reconsidering = self._loop.call_later(RECONSIDER_S, self._reconsider)
+        if self._recheck_timer is None:
+            self._recheck_timer = self._loop.call_later(RECHECK_DEBOUNCE_S, self._recheck_waiting)
 
-    def _reconsider(self) -> None:
-        self._reconsidering = None
-        self._dispatcher.reconsider()
+    def _recheck_waiting(self) -> None:
+        self._recheck_timer = None
+        self._dispatcher.recheck_waiting()
 
-    def _tell_offline(self, source: str | None, target: Target, reason: str) -> None:
+    def _log_offline(self, source: str | None, target: Target, reason: str) -> None:
         self._events.write(
             DELIVERY_HOST_OFFLINE, mx_host=target.host, remote_ip=target.address, egress_source=source, reason=reason
         )

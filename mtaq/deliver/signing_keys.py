@@ -12,37 +12,37 @@ from collections import OrderedDict
 
 from mtaq.mailauth.dkim_sign_key import SigningKey, UnusableKey, load_key
 
-MOST_KEYS = 512
-READ_AT_ONCE = 2
+MAX_CACHED_KEYS = 512
+MAX_CONCURRENT_PARSES = 2
 
 
-class KeyRing:
+class SigningKeyCache:
     """Parses each private key once and caches the most recently used ones."""
 
     def __init__(self) -> None:
-        self._known: OrderedDict[bytes, asyncio.Task[SigningKey | UnusableKey]] = OrderedDict()
-        self._turns = asyncio.Semaphore(READ_AT_ONCE)
+        self._cache: OrderedDict[bytes, asyncio.Task[SigningKey | UnusableKey]] = OrderedDict()
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_PARSES)
 
-    async def key(self, pem: str) -> SigningKey:
+    async def get(self, pem: str) -> SigningKey:
         """Return the key in *pem*.
 
         Raises:
             UnusableKey: The key is not valid for DKIM.
         """
-        name = hashlib.sha256(pem.encode("utf-8", "replace")).digest()
-        reading = self._known.get(name)
-        if reading is None or (reading.done() and (reading.cancelled() or reading.exception() is not None)):
-            reading = self._known[name] = asyncio.ensure_future(self._read(pem))
-        self._known.move_to_end(name)
-        if len(self._known) > MOST_KEYS:
-            self._known.popitem(last=False)
-        key = await asyncio.shield(reading)
+        digest = hashlib.sha256(pem.encode("utf-8", "replace")).digest()
+        task = self._cache.get(digest)
+        if task is None or (task.done() and (task.cancelled() or task.exception() is not None)):
+            task = self._cache[digest] = asyncio.ensure_future(self._parse(pem))
+        self._cache.move_to_end(digest)
+        if len(self._cache) > MAX_CACHED_KEYS:
+            self._cache.popitem(last=False)
+        key = await asyncio.shield(task)
         if isinstance(key, UnusableKey):
             raise UnusableKey(str(key))
         return key
 
-    async def _read(self, pem: str) -> SigningKey | UnusableKey:
-        async with self._turns:
+    async def _parse(self, pem: str) -> SigningKey | UnusableKey:
+        async with self._semaphore:
             try:
                 return await asyncio.to_thread(load_key, pem)
             except UnusableKey as error:

@@ -12,16 +12,16 @@ from datetime import datetime, timedelta
 
 from mtaq.broker.embedded.broker import EmbeddedBroker
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import is_embedded, topology
+from mtaq.broker.setup import is_embedded, required_queues
 from mtaq.config import Settings
-from mtaq.deliver.requeue import AGAIN, WaitingMail
+from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.model.errors import BrokerError, StoreError
-from mtaq.model.parcel import RESULT_TYPE, Waiting
+from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.times import parse_time, utc_now
 from mtaq.store.content import MessageStore
 from mtaq.store.lifetime import Retention, group_entries, marker_name, referenced_names
+from mtaq.telemetry.event_types import STORE_LOST, STORE_SWEEP_SKIPPED, STORE_SWEPT
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import STORE_LOST, STORE_SWEEP_SKIPPED, STORE_SWEPT
 
 FIRST_SWEEP_S = 3600.0
 #: A sweep reads every queued message, so it runs rarely.
@@ -51,29 +51,29 @@ async def sweep(store: MessageStore, broker: Broker, settings: Settings, *, now:
         BrokerError: The queues could not be read completely. Nothing was deleted.
         StoreError: The store is unavailable.
     """
-    retention = _retention(settings)
+    retention = _build_retention(settings)
     cutoff = now - retention.min_age
-    unreferenced = await asyncio.to_thread(_written_before, store, cutoff)
+    unreferenced = await asyncio.to_thread(_list_written_before, store, cutoff)
     if not unreferenced:
         return SweepResult()
     await _read_queues(broker, settings, cutoff, lambda body: unreferenced.difference_update(referenced_names(body)))
-    return await asyncio.to_thread(_collect, store, unreferenced, retention, now)
+    return await asyncio.to_thread(_collect_garbage, store, unreferenced, retention, now)
 
 
-def _retention(settings: Settings) -> Retention:
+def _build_retention(settings: Settings) -> Retention:
     min_age = max(timedelta(seconds=settings.deliver.max_delivertime), MIN_PERIOD)
     grace = max(timedelta(seconds=settings.storage.storage_ttl), MIN_PERIOD)
     return Retention(min_age + grace, None) if is_embedded(settings) else Retention(min_age, grace)
 
 
-def _written_before(store: MessageStore, cutoff: datetime) -> set[str]:
-    return {entry.name for entry in group_entries(store.objects.listed()) if entry.written_at <= cutoff}
+def _list_written_before(store: MessageStore, cutoff: datetime) -> set[str]:
+    return {entry.name for entry in group_entries(store.backend.list_objects()) if entry.written_at <= cutoff}
 
 
 async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, visit: Callable[[bytes], None]) -> None:
     """Call *visit* with the body of every queued message that a broker scan can see."""
     outbox, extra = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
-    queues = list(dict.fromkeys([*(spec.name for spec in topology(settings)), *extra]))
+    queues = list(dict.fromkeys([*(spec.name for spec in required_queues(settings)), *extra]))
     depths = await broker.depths(queues)
     for queue in (outbox, *extra):
         if depths[queue] is None:
@@ -81,7 +81,7 @@ async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, vis
     if isinstance(broker, EmbeddedBroker):
         await broker.read_all(visit)
         return
-    await broker.scan(outbox, lambda waiting: visit(waiting.body), delayed=True, again=AGAIN)
+    await broker.scan(outbox, lambda queued: visit(queued.body), delayed=True, republish_headers=REPUBLISH_HEADERS)
     for queue in queues:
         depth = depths[queue]
         if depth is None:
@@ -98,27 +98,27 @@ async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]
     """Visit the ready messages of *queue*; return their number, and when the oldest mail was received."""
     received: datetime | None = None
 
-    def read(waiting: Waiting) -> None:
+    def read(queued: ScannedMessage) -> None:
         nonlocal received
-        visit(waiting.body)
-        if waiting.type != RESULT_TYPE:  # a fresh result can be about old mail
+        visit(queued.body)
+        if queued.type != RESULT_TYPE:  # a fresh result can be about old mail
             with suppress(ValueError):
-                received_at = parse_time(str(WaitingMail(waiting).properties.get("received")))
+                received_at = parse_time(str(QueuedMail(queued).properties.get("received")))
                 received = min(received or received_at, received_at)
 
-    scanned = await broker.scan(queue, read, again=AGAIN)
+    scanned = await broker.scan(queue, read, republish_headers=REPUBLISH_HEADERS)
     return scanned.seen, received
 
 
-def _collect(store: MessageStore, unreferenced: set[str], retention: Retention, now: datetime) -> SweepResult:
+def _collect_garbage(store: MessageStore, unreferenced: set[str], retention: Retention, now: datetime) -> SweepResult:
     """Apply the retention rule to a fresh listing: content may have been rewritten while the queues were read."""
     result = SweepResult()
-    for entry in group_entries(store.objects.listed()):
+    for entry in group_entries(store.backend.list_objects()):
         action = retention.decide(entry, referenced=entry.name not in unreferenced, now=now)
         if action == "keep":
-            store.objects.delete(entry.markers)
+            store.backend.delete(entry.markers)
         elif action == "delete":
-            store.objects.delete([entry.name, *entry.markers])
+            store.backend.delete([entry.name, *entry.markers])
             result.deleted += 1
             result.size_bytes += entry.size_bytes
         else:

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from mtaq.broker.address import EmbeddedAddress, RabbitMQAddress, parse_addresses
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import ENOUGH_MEMBERS, topology
+from mtaq.broker.setup import MIN_QUORUM_MEMBERS, required_queues
 from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.rabbitmq_policies import check_policies
 from mtaq.model.errors import AccessRefused, BrokerError, TopologyMismatch
-from mtaq.model.parcel import Depth, QueueSpec
+from mtaq.model.queue_message import QueueDepth, QueueSpec
 
 #: A results queue without consumers gets a warning above this size.
 MAX_UNREAD_RESULTS = 10_000
@@ -24,7 +24,7 @@ async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
     if isinstance(address, EmbeddedAddress) and not address.path.exists():
         yield Finding(WARNING, f"{address.path} does not exist yet; it is created on first start", "mtaq run")
         return
-    names = [spec.name for spec in topology(settings)]
+    names = [spec.name for spec in required_queues(settings)]
     try:
         async with connection(settings) as broker:
             yield Finding(OK, f"connected to {broker.node}")
@@ -43,8 +43,8 @@ async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
             yield finding
 
 
-async def _check_topology(settings: Settings, broker: Broker, depths: Mapping[str, Depth | None]) -> list[Finding]:
-    specs, may_declare = topology(settings), settings.queues.rabbitmq_declare
+async def _check_topology(settings: Settings, broker: Broker, depths: Mapping[str, QueueDepth | None]) -> list[Finding]:
+    specs, may_declare = required_queues(settings), settings.queues.rabbitmq_declare
     findings = []
     if missing := [name for name, depth in depths.items() if depth is None]:
         fix = "mtaq run   # declares them" if may_declare else "create them, or enable rabbitmq-declare"
@@ -64,7 +64,7 @@ async def _check_topology(settings: Settings, broker: Broker, depths: Mapping[st
 
 
 async def _check_replicas(settings: Settings, broker: Broker, names: Sequence[str]) -> list[Finding]:
-    if len(settings.queues.rabbitmq_address) < ENOUGH_MEMBERS:
+    if len(settings.queues.rabbitmq_address) < MIN_QUORUM_MEMBERS:
         return []
     return [
         Finding(
@@ -73,11 +73,11 @@ async def _check_replicas(settings: Settings, broker: Broker, names: Sequence[st
             "rabbitmq-queues grow NODE all",
         )
         for queue, nodes in (await broker.members(names)).items()
-        if len(nodes) < ENOUGH_MEMBERS
+        if len(nodes) < MIN_QUORUM_MEMBERS
     ]
 
 
-def _check_consumers(settings: Settings, depths: Mapping[str, Depth | None]) -> Iterator[Finding]:
+def _check_consumers(settings: Settings, depths: Mapping[str, QueueDepth | None]) -> Iterator[Finding]:
     """Report dead letters, and queues that have messages but no consumer."""
     queues = settings.queues
     inbox, outbox, dead = queues.rabbitmq_inbox, queues.rabbitmq_outbox, queues.rabbitmq_dead

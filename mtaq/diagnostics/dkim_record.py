@@ -6,10 +6,10 @@ from typing import Literal, NamedTuple
 
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.txt_records import format_txt
-from mtaq.mailauth.dkim_key import keys_in, read_key
-from mtaq.mailauth.dkim_signature import Unusable
-from mtaq.model.dns import DnsAnswer, Found
-from mtaq.state.kinds.dkim import DkimKey, record_of
+from mtaq.mailauth.dkim_key import parse_key_record, parse_keys
+from mtaq.mailauth.dkim_signature import VerificationError
+from mtaq.model.dns import DnsAnswer, DnsStatus
+from mtaq.state.rules.dkim import DkimKey, build_txt_record
 
 DkimState = Literal["found", "differs", "missing", "unknown"]
 """These values are part of the REST API."""
@@ -27,23 +27,23 @@ def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck
 
     Loading an RSA key is slow, so call this in a thread.
     """
-    if answer.found is Found.FAILED:
+    if answer.status is DnsStatus.FAILED:
         return DkimRecordCheck("unknown", Finding(WARNING, f"DNS lookup failed: {answer.reason}"))
-    expected = record_of(key.pem) if key else ""
+    expected = build_txt_record(key.pem) if key else ""
 
     def fail(state: DkimState, text: str) -> DkimRecordCheck:
         return DkimRecordCheck(state, Finding(ERROR, text, records=(format_txt(key.id, expected),) if key else ()))
 
-    if answer.found is not Found.RECORDS:
+    if answer.status is not DnsStatus.RECORDS:
         return fail("missing", "no DKIM record is published, so receivers treat the mail as unsigned")
     if len(answer.records) > 1:  # the result is undefined (RFC 6376 §3.6.2.2)
         return fail("differs", f"the selector has {len(answer.records)} TXT records; there must be only one")
     algorithm = key.algorithm if key else _published_algorithm(b"".join(answer.records[0]))
     try:
-        [published] = keys_in(answer, algorithm)
-    except Unusable as error:
+        [published] = parse_keys(answer, algorithm)
+    except VerificationError as error:
         return fail("differs", f"the record is unusable: {error}")
-    if key and published.key != read_key(expected.encode(), algorithm).key:
+    if key and published.key != parse_key_record(expected.encode(), algorithm).key:
         return fail("differs", "the published key does not match the signing key")
     if published.testing:
         text = "published in test mode (t=y), so receivers may treat the mail as unsigned"

@@ -11,18 +11,18 @@ from mtaq.diagnostics.dkim_record import check_dkim_record
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.txt_records import format_txt
 from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.dkim_sign import Signer, signature_fields
+from mtaq.mailauth.dkim_sign import Signer, build_signatures
 from mtaq.mailauth.dkim_sign_key import load_key
 from mtaq.model.dns import DnsAnswer
 from mtaq.smtp.grammar import a_label_domain
-from mtaq.state.kinds.dkim import DkimKey, record_of
+from mtaq.state.rules.dkim import DkimKey, build_txt_record
 
 
 def check_signing_key(answer: DnsAnswer, key: DkimKey, now: datetime) -> Finding:
     """Check that receivers can verify signatures made with *key*, given its TXT lookup. Call this in a thread."""
     state, finding = check_dkim_record(answer, key)
     if state == "found" and not _verify_sample(key, b"".join(answer.records[0]), now):
-        record = format_txt(key.id, record_of(key.pem))
+        record = format_txt(key.id, build_txt_record(key.pem))
         finding = Finding(
             ERROR, "dkimpy cannot verify a test signature against the published record", records=(record,)
         )
@@ -37,7 +37,7 @@ def _verify_sample(key: DkimKey, record: bytes, now: datetime) -> bool:
     domain = a_label_domain(key.domain)
     sample = f"From: postmaster@{domain}\r\nSubject: DKIM test\r\n\r\nThis message is never sent.\r\n".encode()
     signer = Signer(domain=domain, selector=key.selector, key=load_key(key.pem))
-    [signature] = signature_fields(SignedMessage(sample), [signer], now=now)
+    [signature] = build_signatures(SignedMessage(sample), [signer], now=now)
     try:
         return bool(dkim.DKIM(signature + sample).verify(dnsfunc=lambda name, timeout: record))
     except dkim.DKIMException:

@@ -25,10 +25,10 @@ from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.diagnostics.spf import check_spf_coverage
 from mtaq.diagnostics.txt_records import decode_txt, format_txt
 from mtaq.dns.blocking import blocking_resolver
-from mtaq.model.dns import Ask, DnsAnswer, Found, Question
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
 from mtaq.smtp.grammar import parse_domain
-from mtaq.state.kinds.dkim import DkimKey
-from mtaq.state.patterns import covering
+from mtaq.state.patterns import covering_domains
+from mtaq.state.rules.dkim import DkimKey
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +47,7 @@ class DomainChecks:
     sources: Mapping[str, str]
     keys: Sequence[DkimKey]
     selectors: Sequence[str]
-    lookup: Ask
+    lookup: DnsLookup
     now: datetime
 
     async def run(self) -> list[tuple[str, Finding]]:
@@ -71,18 +71,18 @@ class DomainChecks:
         if key.expires_at is not None and key.expires_at <= self.now:
             return False
         domain = parse_domain(self.domain)  # keys use the Unicode form
-        return key.domain == domain or not set(key.signs).isdisjoint(covering(domain))
+        return key.domain == domain or not set(key.signs).isdisjoint(covering_domains(domain))
 
     async def _check_mx(self) -> list[Finding]:
-        answer = await self.lookup(Question(self.domain, "MX"))
+        answer = await self.lookup(DnsQuery(self.domain, "MX"))
         hosts = [name for _, name in sorted(answer.records)]
-        if answer.found is Found.FAILED:
+        if answer.status is DnsStatus.FAILED:
             return _report_lookup_failure(answer)
         if hosts == [""]:
             return [Finding(ERROR, "the domain has a null MX, so it cannot receive replies or bounces")]
         if hosts:
             return [Finding(OK, ", ".join(hosts))]
-        if answer.found is Found.NO_NAME:
+        if answer.status is DnsStatus.NO_NAME:
             return [Finding(ERROR, "the domain does not exist")]
         hostname = next(iter(self.sources.values()), self.settings.reception.smtp_hostname)
         records = (f"{self.domain}. MX 10 {hostname}.",) if hostname else ()
@@ -91,8 +91,8 @@ class DomainChecks:
         ]
 
     async def _check_spf(self) -> list[Finding]:
-        answer = await self.lookup(Question(self.domain, "TXT"))
-        if answer.found is Found.FAILED:
+        answer = await self.lookup(DnsQuery(self.domain, "TXT"))
+        if answer.status is DnsStatus.FAILED:
             return _report_lookup_failure(answer)
         records = [text for text in decode_txt(answer) if text.lower().partition(" ")[0] == "v=spf1"]
         findings = _convert_report(await self._run_checkdmarc(checkdmarc.spf.check_spf)) if records else []
@@ -100,7 +100,7 @@ class DomainChecks:
         return findings + await check_spf_coverage(self.domain, records, self.sources, smarthost, self.lookup)
 
     async def _check_dkim(self, selector: str, key: DkimKey | None) -> list[Finding]:
-        answer = await self.lookup(Question(key.id if key else f"{selector}._domainkey.{self.domain}", "TXT"))
+        answer = await self.lookup(DnsQuery(key.id if key else f"{selector}._domainkey.{self.domain}", "TXT"))
         if key is None:
             return [check_dkim_record(answer, None).finding]
         return [await asyncio.to_thread(check_signing_key, answer, key, self.now)]
@@ -110,18 +110,18 @@ class DomainChecks:
         if report.get("record") is not None or report.get("valid"):
             return _convert_report(report)
         name = f"_dmarc.{self.domain}"
-        answer = await self.lookup(Question(name, "TXT"))
-        if answer.found is Found.FAILED:
+        answer = await self.lookup(DnsQuery(name, "TXT"))
+        if answer.status is DnsStatus.FAILED:
             return _report_lookup_failure(answer)
         record = format_txt(name, f"v=DMARC1; p=none; rua=mailto:dmarc-reports@{self.domain}")
         return [Finding(ERROR, str(report.get("error", "no record")), records=(record,))]
 
     async def _check_mta_sts(self) -> list[Finding]:
         name = f"_mta-sts.{self.domain}"
-        answer = await self.lookup(Question(name, "TXT"))
-        if answer.found is Found.FAILED:
+        answer = await self.lookup(DnsQuery(name, "TXT"))
+        if answer.status is DnsStatus.FAILED:
             return _report_lookup_failure(answer)
-        if answer.found is Found.RECORDS:
+        if answer.status is DnsStatus.RECORDS:
             return _convert_report(await self._run_checkdmarc(checkdmarc.mta_sts.check_mta_sts))
         text = f"no policy; publish the record and serve https://mta-sts.{self.domain}/.well-known/mta-sts.txt"
         return [Finding(WARNING, text, records=(format_txt(name, f"v=STSv1; id={self.now:%Y%m%d%H%M%S}"),))]

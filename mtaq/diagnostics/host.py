@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
-from mtaq.broker.disk_space import look_at_disk
+from mtaq.broker.disk_space import measure_disk_space
 from mtaq.config import Settings
 from mtaq.diagnostics.directories import find_directory_problems, nearest_existing_path
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.model.times import utc_now
-from mtaq.net.control_socket import ask
+from mtaq.net.control_socket import send_control_request
 from mtaq.net.run_directory import RunningSupervisor, find_supervisors
 
 #: adjtimex(2) returns this when the clock is not synchronised.
@@ -41,7 +41,7 @@ async def check_processes(settings: Settings) -> AsyncIterator[Finding]:
 
 async def _find_unresponsive(supervisor: RunningSupervisor) -> list[str]:
     try:
-        return list((await ask(supervisor.socket, show="connections")).get("silent", ()))
+        return list((await send_control_request(supervisor.socket, show="connections")).get("silent", ()))
     except PermissionError:
         raise
     except OSError:
@@ -56,9 +56,9 @@ async def check_disk_space(settings: Settings) -> AsyncIterator[Finding]:
         directories["rabbitmq-address"] = address.path
     for key, directory in directories.items():
         existing = nearest_existing_path(directory)
-        space = look_at_disk(existing)
+        space = measure_disk_space(existing)
         text = f"{space.free_bytes / 1e9:.1f} GB free for {directory} ({key})"
-        if space.is_short:
+        if space.is_low:
             text += f"; new mail is rejected below {space.reserve_bytes / 1e9:.1f} GB"
             yield Finding(ERROR, text, f"du -xh {existing} | sort -h | tail")
         else:

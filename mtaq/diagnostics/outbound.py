@@ -11,7 +11,7 @@ from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.smtp import check_smarthost
 from mtaq.model.times import utc_now
-from mtaq.telemetry.history_files import Search
+from mtaq.telemetry.history_files import HistorySearch
 
 _WINDOW = timedelta(hours=3)
 _ATTEMPT_EVENTS = ("delivery.delivered", "delivery.deferred", "delivery.failed")
@@ -45,7 +45,9 @@ def _read_attempt_states(history_directory: Path) -> list[str]:
     """Return the stage at which each recent connection attempt ended."""
     now = utc_now()
     since = now - _WINDOW
-    events = Search(history_directory, most_seconds=5, between=(since, now)).find(_ATTEMPT_EVENTS, shares=["mail"])
+    events = HistorySearch(history_directory, timeout_s=5, time_range=(since, now)).find(
+        _ATTEMPT_EVENTS, shares=["mail"]
+    )
     return [
         str(event["state"])
         for event in events

@@ -7,8 +7,8 @@ from time import monotonic
 
 from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
-from mtaq.dns.resolver import resolver_for
-from mtaq.model.dns import Found, Question
+from mtaq.dns.resolver import create_resolver
+from mtaq.model.dns import DnsQuery, DnsStatus
 
 DNS_TIMEOUT_S = 10.0
 _SLOW_RESPONSE_S = 2.0
@@ -22,11 +22,11 @@ async def check_resolver(settings: Settings) -> AsyncIterator[Finding]:
         yield Finding(WARNING, text, "smtp-hostname: mail.example.com   # in the configuration file")
         return
     started = monotonic()
-    answer = await resolver_for(settings).inquiry(timeout_s=DNS_TIMEOUT_S)(Question(hostname, "A"))
+    answer = await create_resolver(settings).bounded_lookup(timeout_s=DNS_TIMEOUT_S)(DnsQuery(hostname, "A"))
     elapsed_s = monotonic() - started
     servers = ", ".join(server.host for server in settings.dns.dns_nameserver) or "from /etc/resolv.conf"
     fix = "mtaq config show dns-nameserver"
-    if answer.found is Found.FAILED:
+    if answer.status is DnsStatus.FAILED:
         yield Finding(ERROR, f"the DNS resolvers ({servers}) are not responding", fix)
     elif elapsed_s > _SLOW_RESPONSE_S:
         yield Finding(WARNING, f"the DNS resolvers ({servers}) took {elapsed_s:.1f} s to respond", fix)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import aiosmtplib
 
 from mtaq.config import Settings
-from mtaq.config.logins import HardcodedLogin
+from mtaq.config.logins import HardcodedAuthConfig
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.net.listeners import bind
 from mtaq.net.tls import client_context
@@ -66,7 +66,7 @@ async def _check_port(settings: Settings, port: int) -> Finding:
 def _find_test_credentials(settings: Settings, port: int) -> tuple[str, str] | None:
     """Return a ``hardcoded://`` user and password. Other authentication backends do not reveal passwords."""
     backends = settings.receive(port).smtp_auth
-    return next((backend.passwords[0] for backend in backends if isinstance(backend, HardcodedLogin)), None)
+    return next((backend.passwords[0] for backend in backends if isinstance(backend, HardcodedAuthConfig)), None)
 
 
 async def check_smarthost(settings: Settings, host: str) -> Finding:

@@ -12,20 +12,20 @@ from typing import Literal, NamedTuple
 from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.resolver import DNS_TIMEOUT_S
-from mtaq.dns.resolver import resolver_for
-from mtaq.mailauth.asking import answered
+from mtaq.dns.resolver import create_resolver
 from mtaq.mailauth.iprev import check_iprev
-from mtaq.model.dns import Ask
+from mtaq.mailauth.lookup import run_dns_steps
+from mtaq.model.dns import DnsLookup
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import host_ips, is_private
-from mtaq.state.entry import Entry
-from mtaq.state.kinds.pool import Pool
-from mtaq.state.kinds.source import Source
+from mtaq.state.rule import Rule
+from mtaq.state.rules.pool import Pool
+from mtaq.state.rules.source import Source
 
 #: The rule types that name source IPs.
 SOURCE_RULE_TYPES = ("sources", "pools")
 
-RulesByType = Mapping[str, Sequence[Entry]]
+RulesByType = Mapping[str, Sequence[Rule]]
 PtrState = Literal["right", "differs", "wrong", "private", "unknown"]
 """These values are part of the REST API."""
 
@@ -58,9 +58,9 @@ def list_source_ips(settings: Settings, rules: RulesByType, observed: Iterable[s
 
 async def check_source_ips(settings: Settings, rules: RulesByType) -> AsyncIterator[Finding]:
     """Check the reverse DNS of every source IP."""
-    resolver = resolver_for(settings)
+    resolver = create_resolver(settings)
     checks = [
-        check_public_ptr(ip, ehlo_name, resolver.inquiry(timeout_s=DNS_TIMEOUT_S))
+        check_public_ptr(ip, ehlo_name, resolver.bounded_lookup(timeout_s=DNS_TIMEOUT_S))
         for ip, ehlo_name in list_source_ips(settings, rules).items()
     ]
     for check in await asyncio.gather(*checks):
@@ -70,7 +70,7 @@ async def check_source_ips(settings: Settings, rules: RulesByType) -> AsyncItera
         yield finding
 
 
-async def check_public_ptr(ip: str, ehlo_name: str, lookup: Ask) -> PtrCheck:
+async def check_public_ptr(ip: str, ehlo_name: str, lookup: DnsLookup) -> PtrCheck:
     """Like ``check_ptr``, but skip the lookup for a private IP, which receivers never see."""
     if is_private(ip):
         text = f"{ip} is a private address; receivers check the reverse DNS of your public IP instead"
@@ -78,16 +78,16 @@ async def check_public_ptr(ip: str, ehlo_name: str, lookup: Ask) -> PtrCheck:
     return await check_ptr(ip, ehlo_name, lookup)
 
 
-async def check_ptr(ip: str, ehlo_name: str, lookup: Ask) -> PtrCheck:
+async def check_ptr(ip: str, ehlo_name: str, lookup: DnsLookup) -> PtrCheck:
     """Check that *ip* has forward-confirmed reverse DNS, and that it matches *ehlo_name* unless that is empty."""
-    result = await answered(check_iprev(ip), lookup)
+    result = await run_dns_steps(check_iprev(ip), lookup)
     hostname = result.name or ""
-    if result.word == "temperror":
+    if result.result == "temperror":
         return PtrCheck(
             "unknown", Finding(WARNING, f"the reverse DNS lookup for {ip} failed", f"dig -x {ip}"), hostname
         )
     records = _expected_records(ip, ehlo_name) if ehlo_name else ()
-    if result.word != "pass":
+    if result.result != "pass":
         text = f"no forward-confirmed reverse DNS for {ip}; large providers reject its mail"
         fix = (
             f"ask your hosting provider for a PTR record to {ehlo_name or 'your hostname'}, which must resolve to {ip}"

@@ -15,17 +15,17 @@ import spf
 
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.txt_records import format_txt
-from mtaq.mailauth.asking import answered
+from mtaq.mailauth.lookup import run_dns_steps
 from mtaq.mailauth.spf import check_spf
 from mtaq.model.address import Address
-from mtaq.model.dns import Ask, DnsAnswer, Found, Question
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
 
 #: The domain to include cannot be derived from the smarthost's name; only the provider can supply it.
 _PROVIDER_INCLUDE = "include:<your-provider's-SPF-domain>"
 
 
 async def check_spf_coverage(
-    domain: str, records: Sequence[str], sources: Mapping[str, str], smarthost: str | None, lookup: Ask
+    domain: str, records: Sequence[str], sources: Mapping[str, str], smarthost: str | None, lookup: DnsLookup
 ) -> list[Finding]:
     """Evaluate each source IP, and suggest a corrected record if necessary.
 
@@ -53,7 +53,7 @@ async def check_spf_coverage(
         text = f"mail is relayed through {smarthost}; make sure the record has the include: that its provider documents"
         delegates = any(term.lstrip("+").startswith(("include:", "redirect=")) for term in records[0].lower().split())
         return [Finding(WARNING, text, records=() if delegates else suggest_record(()))]
-    findings, unauthorised = [], []
+    findings, unauthorized = [], []
     for ip, ehlo_name in sources.items():
         ours, pyspf = await _evaluate(domain, ip, ehlo_name, lookup)
         if ours == pyspf == "pass":
@@ -62,18 +62,18 @@ async def check_spf_coverage(
         is_definite = ours not in ("pass", "temperror")
         findings.append(Finding(ERROR if is_definite else WARNING, text))
         if is_definite:
-            unauthorised.append(ip)
-    if unauthorised:
-        findings[-1] = replace(findings[-1], records=suggest_record(unauthorised))
+            unauthorized.append(ip)
+    if unauthorized:
+        findings[-1] = replace(findings[-1], records=suggest_record(unauthorized))
     if sources and not findings:
         findings.append(Finding(OK, "every source IP passes"))
     return findings
 
 
-async def _evaluate(domain: str, ip: str, ehlo_name: str, lookup: Ask) -> tuple[str, str]:
+async def _evaluate(domain: str, ip: str, ehlo_name: str, lookup: DnsLookup) -> tuple[str, str]:
     """Return the SPF results of our verifier and of pyspf."""
     check = check_spf(client_ip=ip, helo=ehlo_name, envelope=Address("postmaster", domain), receiver=ehlo_name)
-    ours = (await answered(check, lookup)).to_json()[0]["spf"]
+    ours = (await run_dns_steps(check, lookup)).to_json()[0]["spf"]
     pyspf, _, _ = await asyncio.to_thread(_PyspfQuery(domain, ip, ehlo_name, lookup).check)
     return str(ours), pyspf
 
@@ -81,7 +81,7 @@ async def _evaluate(domain: str, ip: str, ehlo_name: str, lookup: Ask) -> tuple[
 class _PyspfQuery(spf.query):  # type: ignore[misc]  # pyspf is untyped
     """A pyspf query that uses our resolver instead of the system's. Create it in the event loop; run it in a thread."""
 
-    def __init__(self, domain: str, ip: str, ehlo_name: str, lookup: Ask) -> None:
+    def __init__(self, domain: str, ip: str, ehlo_name: str, lookup: DnsLookup) -> None:
         super().__init__(i=ip, s=f"postmaster@{domain}", h=ehlo_name)
         self._lookup = lookup
         self._loop = asyncio.get_running_loop()
@@ -92,10 +92,10 @@ class _PyspfQuery(spf.query):  # type: ignore[misc]  # pyspf is untyped
             return []
 
         async def resolve() -> DnsAnswer:
-            return await self._lookup(Question(name.rstrip(".").lower(), qtype))
+            return await self._lookup(DnsQuery(name.rstrip(".").lower(), qtype))
 
         answer = asyncio.run_coroutine_threadsafe(resolve(), self._loop).result()
-        if answer.found is Found.FAILED:
+        if answer.status is DnsStatus.FAILED:
             raise spf.TempError(f"DNS lookup failed: {answer.reason}")
         if not answer.records and not ignore_void:
             self.void_lookups += 1

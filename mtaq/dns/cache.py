@@ -16,11 +16,11 @@ Value = TypeVar("Value")
 class _Entry(Generic[Value]):
     value: Value
     fresh_until: float
-    kept_until: float
+    stale_until: float
     size_bytes: int
 
 
-class Cache(Generic[Key, Value]):
+class TtlCache(Generic[Key, Value]):
     """A mapping whose entries expire.
 
     Args:
@@ -29,9 +29,9 @@ class Cache(Generic[Key, Value]):
         clock: A monotonic clock, in seconds.
     """
 
-    def __init__(self, size: int, size_bytes: int, clock: Callable[[], float]) -> None:
-        self._size = size
-        self._free_bytes = size_bytes
+    def __init__(self, max_entries: int, max_bytes: int, clock: Callable[[], float]) -> None:
+        self._max_entries = max_entries
+        self._free_bytes = max_bytes
         self._clock = clock
         self._entries: OrderedDict[Key, _Entry[Value]] = OrderedDict()
 
@@ -48,7 +48,7 @@ class Cache(Generic[Key, Value]):
         entry = self._entries.get(key)
         if entry is None:
             return None
-        if self._clock() >= entry.kept_until:
+        if self._clock() >= entry.stale_until:
             self._drop(key)
             return None
         return entry.value
@@ -61,14 +61,14 @@ class Cache(Generic[Key, Value]):
         now = self._clock()
         self._entries[key] = _Entry(value, now + ttl_s, now + ttl_s + stale_s, size_bytes)
         self._free_bytes -= size_bytes
-        while self._entries and (len(self._entries) > self._size or self._free_bytes < 0):
+        while self._entries and (len(self._entries) > self._max_entries or self._free_bytes < 0):
             self._drop(next(iter(self._entries)))
 
-    def revive(self, key: Key, ttl_s: float) -> None:
+    def extend_freshness(self, key: Key, ttl_s: float) -> None:
         """Treat a stale entry as fresh for *ttl_s* seconds, without extending its stale period."""
         entry = self._entries.get(key)
         if entry is not None:
-            entry.fresh_until = min(self._clock() + ttl_s, entry.kept_until)
+            entry.fresh_until = min(self._clock() + ttl_s, entry.stale_until)
 
     def _drop(self, key: Key) -> None:
         entry = self._entries.pop(key, None)
@@ -79,6 +79,6 @@ class Cache(Generic[Key, Value]):
         return len(self._entries)
 
 
-def memory_of(value: Any) -> int:
+def estimate_size(value: Any) -> int:
     """Estimate the size of *value* in bytes, including the contents of tuples."""
-    return sys.getsizeof(value) + (sum(map(memory_of, value)) if isinstance(value, tuple) else 0)
+    return sys.getsizeof(value) + (sum(map(estimate_size, value)) if isinstance(value, tuple) else 0)

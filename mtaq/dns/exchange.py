@@ -34,20 +34,20 @@ MAX_RECORDS = 500
 TRUNCATED = counter("mtaq_dns_truncated", "Truncated DNS responses that were retried over TCP.")
 
 _HEADER = struct.Struct("!HHHHHH")
-_READER = ThreadPoolExecutor(1, "dns-reader")
+_PARSER_THREAD = ThreadPoolExecutor(1, "dns-reader")
 
 T = TypeVar("T")
 
-Patience = Callable[[], AbstractAsyncContextManager[object]]
+TimeoutFactory = Callable[[], AbstractAsyncContextManager[object]]
 """Creates a context manager that raises ``TimeoutError`` when a response takes too long."""
 
 
-class UnusableAnswer(Exception):
+class InvalidDnsResponse(Exception):
     """The server sent a malformed or oversized response."""
 
 
 async def exchange(
-    query: dns.message.QueryMessage, server: tuple[str, int], *, wait_for_restart: bool, patience: Patience
+    query: dns.message.QueryMessage, server: tuple[str, int], *, wait_for_restart: bool, make_timeout: TimeoutFactory
 ) -> dns.message.QueryMessage:
     """Send *query* to *server* and return its response, whatever the response code.
 
@@ -61,67 +61,67 @@ async def exchange(
         OSError: The server is unreachable or closed the connection, or no socket could be opened.
     """
     wire = query.to_wire()
-    response = await _by_datagram(query, wire, server, wait_for_restart, patience)
+    response = await _query_udp(query, wire, server, wait_for_restart, make_timeout)
     if response is None:
         TRUNCATED.inc()
-        data = await _by_tcp(wire, server, patience)
-        response = await _read(data, query) if _is_for(data, query) else None
+        data = await _query_tcp(wire, server, make_timeout)
+        response = await _parse_response(data, query) if _matches_query(data, query) else None
     if response is None:
-        raise UnusableAnswer(f"invalid response from {server[0]}")
+        raise InvalidDnsResponse(f"invalid response from {server[0]}")
     return response
 
 
-async def _by_datagram(
+async def _query_udp(
     query: dns.message.QueryMessage,
     wire: bytes,
     server: tuple[str, int],
     wait_for_restart: bool,
-    patience: Patience,
+    make_timeout: TimeoutFactory,
 ) -> dns.message.QueryMessage | None:
     """Return the response, or ``None`` if it was truncated."""
-    with _socket(socket.SOCK_DGRAM, server) as sock:
+    with _create_socket(socket.SOCK_DGRAM, server) as sock:
         sock.connect(server)  # the kernel now drops datagrams from other hosts
         await asyncio.get_running_loop().sock_sendall(sock, wire)
         try:
-            async with patience():
-                return await _first_answer(sock, query, wait_for_restart)
+            async with make_timeout():
+                return await _receive_udp_response(sock, query, wait_for_restart)
         except TimeoutError:
-            return await _first_answer(sock, query, wait_for_restart, is_last_look=True)
+            return await _receive_udp_response(sock, query, wait_for_restart, is_final_poll=True)
 
 
-async def _first_answer(
-    sock: socket.socket, query: dns.message.QueryMessage, wait_for_restart: bool, *, is_last_look: bool = False
+async def _receive_udp_response(
+    sock: socket.socket, query: dns.message.QueryMessage, wait_for_restart: bool, *, is_final_poll: bool = False
 ) -> dns.message.QueryMessage | None:
     while True:
         try:
             data = sock.recv(65_535)
         except BlockingIOError:
-            if is_last_look:
+            if is_final_poll:
                 raise TimeoutError from None
-            await _ready(sock)
+            await _wait_ready(sock)
             continue
         except ConnectionRefusedError:
             if not wait_for_restart:
                 raise
             continue
-        if not _is_for(data, query):
+        if not _matches_query(data, query):
             continue
         if _is_truncated(data, query):
             return None
-        response = await _read(data, query)
+        response = await _parse_response(data, query)
         if response is not None:
             return response
 
 
-async def _by_tcp(wire: bytes, server: tuple[str, int], patience: Patience) -> bytes:
-    with _socket(socket.SOCK_STREAM, server) as sock:
+async def _query_tcp(wire: bytes, server: tuple[str, int], make_timeout: TimeoutFactory) -> bytes:
+    with _create_socket(socket.SOCK_STREAM, server) as sock:
         try:
             sock.connect(server)
         except BlockingIOError:
-            await _until_done(sock, lambda: _finish_connecting(sock), patience, to_write=True)
+            await _retry_nonblocking(sock, lambda: _finish_connecting(sock), make_timeout, for_writing=True)
         await asyncio.get_running_loop().sock_sendall(sock, len(wire).to_bytes(2, "big") + wire)
         data = bytearray()
-        return await _until_done(sock, lambda: _receive_rest(sock, data), patience)
+        return await _retry_nonblocking(sock, lambda: _receive_tcp_message(sock, data), make_timeout)
 
 
 def _finish_connecting(sock: socket.socket) -> None:
@@ -134,7 +134,7 @@ def _finish_connecting(sock: socket.socket) -> None:
         raise BlockingIOError from None
 
 
-def _receive_rest(sock: socket.socket, data: bytearray) -> bytes:
+def _receive_tcp_message(sock: socket.socket, data: bytearray) -> bytes:
     """Read into *data* and return the message once it is complete (RFC 1035 §4.2.2)."""
     while len(data) < 2 or len(data) < 2 + int.from_bytes(data[:2], "big"):
         chunk = sock.recv(65_537 - len(data))
@@ -144,15 +144,17 @@ def _receive_rest(sock: socket.socket, data: bytearray) -> bytes:
     return bytes(data[2:])
 
 
-async def _until_done(sock: socket.socket, step: Callable[[], T], patience: Patience, *, to_write: bool = False) -> T:
+async def _retry_nonblocking(
+    sock: socket.socket, step: Callable[[], T], make_timeout: TimeoutFactory, *, for_writing: bool = False
+) -> T:
     """Retry the non-blocking *step* until it succeeds, with one last try after the timeout."""
     try:
-        async with patience():
+        async with make_timeout():
             while True:
                 try:
                     return step()
                 except BlockingIOError:
-                    await _ready(sock, to_write=to_write)
+                    await _wait_ready(sock, for_writing=for_writing)
     except TimeoutError:
         try:
             return step()
@@ -160,42 +162,42 @@ async def _until_done(sock: socket.socket, step: Callable[[], T], patience: Pati
             raise TimeoutError from None
 
 
-async def _ready(sock: socket.socket, *, to_write: bool = False) -> None:
+async def _wait_ready(sock: socket.socket, *, for_writing: bool = False) -> None:
     """Wait until *sock* is readable or writable. Reads nothing, so cancellation loses no data."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
-    add, remove = (loop.add_writer, loop.remove_writer) if to_write else (loop.add_reader, loop.remove_reader)
-    add(sock.fileno(), _note, ready)
+    add, remove = (loop.add_writer, loop.remove_writer) if for_writing else (loop.add_reader, loop.remove_reader)
+    add(sock.fileno(), _set_ready, ready)
     try:
         await ready
     finally:
         remove(sock.fileno())
 
 
-def _note(ready: asyncio.Future[None]) -> None:
+def _set_ready(ready: asyncio.Future[None]) -> None:
     if not ready.done():
         ready.set_result(None)
 
 
-def _socket(kind: int, server: tuple[str, int]) -> socket.socket:
-    sock = socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, kind)
+def _create_socket(socket_type: int, server: tuple[str, int]) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in server[0] else socket.AF_INET, socket_type)
     sock.setblocking(False)
     return sock
 
 
-def _is_for(data: bytes, query: dns.message.QueryMessage) -> bool:
+def _matches_query(data: bytes, query: dns.message.QueryMessage) -> bool:
     """Check the header before parsing: it must be a response with *query*'s ID and one question."""
     if len(data) < _HEADER.size:
         return False
-    id_, flags, questions, *_ = _HEADER.unpack_from(data)
-    return id_ == query.id and bool(flags & dns.flags.QR) and questions == 1
+    id_, flags, question_count, *_ = _HEADER.unpack_from(data)
+    return id_ == query.id and bool(flags & dns.flags.QR) and question_count == 1
 
 
 def _is_truncated(data: bytes, query: dns.message.QueryMessage) -> bool:
     return bool(_HEADER.unpack_from(data)[1] & dns.flags.TC) and _parse(data, query, question_only=True) is not None
 
 
-async def _read(data: bytes, query: dns.message.QueryMessage) -> dns.message.QueryMessage | None:
+async def _parse_response(data: bytes, query: dns.message.QueryMessage) -> dns.message.QueryMessage | None:
     """Parse *data*; return ``None`` if it is malformed or does not match *query*.
 
     Raises:
@@ -203,11 +205,11 @@ async def _read(data: bytes, query: dns.message.QueryMessage) -> dns.message.Que
     """
     if sum(_HEADER.unpack_from(data)[3:]) > MAX_RECORDS:
         if _parse(data, query, question_only=True) is not None:
-            raise UnusableAnswer("too many records")
+            raise InvalidDnsResponse("too many records")
         return None
     if len(data) <= EDNS_PAYLOAD:
         return _parse(data, query)
-    return await asyncio.get_running_loop().run_in_executor(_READER, _parse, data, query)
+    return await asyncio.get_running_loop().run_in_executor(_PARSER_THREAD, _parse, data, query)
 
 
 def _parse(

@@ -15,7 +15,7 @@ class HostsFile:
 
     def __init__(self, path: Path = Path("/etc/hosts")) -> None:
         self._path = path
-        self._stamp: tuple[int, int, int] | None = None
+        self._signature: tuple[int, int, int] | None = None
         self._addresses: dict[str, list[str]] = {}
         self._names: dict[str, str] = {}
 
@@ -31,14 +31,14 @@ class HostsFile:
 
     def _refresh(self) -> None:
         try:
-            status = os.stat(self._path)
+            stat = os.stat(self._path)
         except OSError:
-            stamp = None
+            signature = None
         else:
-            stamp = (status.st_mtime_ns, status.st_size, status.st_ino)
-        if stamp == self._stamp:
+            signature = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
+        if signature == self._signature:
             return
-        self._stamp = stamp
+        self._signature = signature
         self._read()
 
     def _read(self) -> None:
@@ -48,17 +48,17 @@ class HostsFile:
         except OSError:
             return
         for line in text.splitlines():
-            self._add(line.partition("#")[0].split())
+            self._add_line(line.partition("#")[0].split())
 
-    def _add(self, words: list[str]) -> None:
-        if len(words) < 2:
+    def _add_line(self, fields: list[str]) -> None:
+        if len(fields) < 2:
             return
         try:
-            ip = str(ipaddress.ip_address(words[0]))
+            ip = str(ipaddress.ip_address(fields[0]))
         except ValueError:
             return
-        self._names.setdefault(ip, words[1].lower())
-        for name in words[1:]:
-            known = self._addresses.setdefault(name.lower(), [])
-            if ip not in known:
-                known.append(ip)
+        self._names.setdefault(ip, fields[1].lower())
+        for name in fields[1:]:
+            ips = self._addresses.setdefault(name.lower(), [])
+            if ip not in ips:
+                ips.append(ip)

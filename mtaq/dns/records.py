@@ -15,7 +15,7 @@ import dns.rdatatype
 
 from mtaq.model.dns import RecordType
 
-TYPES: Mapping[RecordType, dns.rdatatype.RdataType] = {
+RECORD_TYPES: Mapping[RecordType, dns.rdatatype.RdataType] = {
     "A": dns.rdatatype.A,
     "AAAA": dns.rdatatype.AAAA,
     "CNAME": dns.rdatatype.CNAME,
@@ -26,7 +26,7 @@ TYPES: Mapping[RecordType, dns.rdatatype.RdataType] = {
 }
 
 
-def name_of(text: str) -> dns.name.Name:
+def parse_dns_name(text: str) -> dns.name.Name:
     """Convert *text*, which has no trailing dot, to an absolute DNS name.
 
     Raises:
@@ -38,22 +38,22 @@ def name_of(text: str) -> dns.name.Name:
         raise ValueError(f"{text!r} is not a domain name") from error
 
 
-def text_of(name: dns.name.Name) -> str:
+def format_dns_name(name: dns.name.Name) -> str:
     """Return *name* in lower case without the trailing dot. The root (a null MX) becomes an empty string."""
     return "" if len(name) <= 1 else name.to_text(omit_final_dot=True).lower()
 
 
-def plain(kind: RecordType, records: Iterable[Any]) -> tuple[Any, ...]:
+def convert_records(record_type: RecordType, records: Iterable[Any]) -> tuple[Any, ...]:
     """Convert dnspython records to the ``DnsAnswer.records`` format, keeping their order."""
-    return tuple(map(_PLAIN[kind], records))
+    return tuple(map(_CONVERTERS[record_type], records))
 
 
-_PLAIN: Mapping[RecordType, Callable[[Any], Any]] = {
+_CONVERTERS: Mapping[RecordType, Callable[[Any], Any]] = {
     "A": lambda record: record.address,
     "AAAA": lambda record: record.address,
-    "CNAME": lambda record: text_of(record.target),
-    "MX": lambda record: (record.preference, text_of(record.exchange)),
-    "PTR": lambda record: text_of(record.target),
+    "CNAME": lambda record: format_dns_name(record.target),
+    "MX": lambda record: (record.preference, format_dns_name(record.exchange)),
+    "PTR": lambda record: format_dns_name(record.target),
     "TXT": lambda record: record.strings,
     "TLSA": lambda record: (record.usage, record.selector, record.mtype, record.cert),
 }

@@ -19,15 +19,15 @@ import dns.exception
 import dns.reversename
 
 from mtaq.config import Settings
-from mtaq.dns.answers import Answers
+from mtaq.dns.answers import CachingLookup
+from mtaq.dns.budget import BoundedLookup
+from mtaq.dns.capacity import CONTENDED_TIMEOUT_S, QueryLimiter
 from mtaq.dns.hosts import HostsFile
-from mtaq.dns.inquiry import Inquiry
-from mtaq.dns.question import NameServers
+from mtaq.dns.query import UpstreamResolvers
 from mtaq.dns.search import SearchList, read_search_list
-from mtaq.dns.turns import PATIENCE_S, Turns
-from mtaq.model.dns import Ask, DnsAnswer, Found, Located, MailHost, Question
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus, MxHost, Resolved
 from mtaq.model.errors import NoSuchDomain, ResolverTimeout
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*", re.ASCII)
 
@@ -68,8 +68,8 @@ def system_nameservers(path: Path = Path("/etc/resolv.conf")) -> tuple[tuple[str
         lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
     except OSError:
         lines = []
-    named = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver" and _is_ip(words[1])]
-    return tuple((server, 53) for server in named) or (("127.0.0.1", 53),)
+    servers = [fields[1] for fields in lines if len(fields) > 1 and fields[0] == "nameserver" and _is_ip(fields[1])]
+    return tuple((server, 53) for server in servers) or (("127.0.0.1", 53),)
 
 
 def _is_ip(text: str) -> bool:
@@ -89,31 +89,31 @@ class Resolver:
 
     def __init__(self, options: ResolverOptions | None = None, *, clock: Callable[[], float] = time.monotonic) -> None:
         options = options if options is not None else ResolverOptions()
-        servers = NameServers(
+        servers = UpstreamResolvers(
             options.nameservers or system_nameservers(),
             attempts=options.attempts,
             interval_s=options.interval_s,
             timeout_s=options.timeout_s,
-            turns=Turns(options.capacity, patience_s=PATIENCE_S),
+            limiter=QueryLimiter(options.capacity, contended_timeout_s=CONTENDED_TIMEOUT_S),
             rotate=options.rotate,
             trust_ad=options.trust_ad,
         )
-        self._answers = Answers(servers, min_ttl_s=options.min_ttl_s, clock=clock)
+        self._cache = CachingLookup(servers, min_ttl_s=options.min_ttl_s, clock=clock)
         self._hosts = HostsFile(options.hosts)
         self._search = options.search
 
-    async def ask(self, question: Question) -> DnsAnswer:
+    async def lookup(self, query: DnsQuery) -> DnsAnswer:
         """Look up *query* in DNS, ignoring ``/etc/hosts``. Never raises.
 
         Invalid names are reported as nonexistent. PTR queries take a reverse name such as ``4.3.2.1.in-addr.arpa``.
         """
-        return await self._answers.ask(question)
+        return await self._cache.lookup(query)
 
-    def inquiry(self, *, timeout_s: float) -> Ask:
+    def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
         """Return a lookup function for one check, whose queries share a deadline *timeout_s* from now."""
-        return Inquiry(self._answers.ask, timeout_s=timeout_s).ask
+        return BoundedLookup(self._cache.lookup, timeout_s=timeout_s).lookup
 
-    async def mail_hosts(self, domain: str) -> Sequence[MailHost]:
+    async def resolve_mx(self, domain: str) -> Sequence[MxHost]:
         """Return the MX hosts of *domain* by preference, falling back to the domain itself (RFC 5321 §5.1).
 
         Hosts of equal preference keep the resolver's order. MX records that contain an IP address are skipped: they are
@@ -123,24 +123,24 @@ class Resolver:
             NoSuchDomain: The domain does not exist or has no MX host; ``.null_mx`` is set for a null MX (RFC 7505).
             ResolverTimeout: The lookup failed.
         """
-        return list((await self.locate_mail_hosts(domain)).found)
+        return list((await self.resolve_mx_with_dnssec(domain)).items)
 
-    async def locate_mail_hosts(self, domain: str) -> Located[MailHost]:
+    async def resolve_mx_with_dnssec(self, domain: str) -> Resolved[MxHost]:
         """Like ``resolve_mx``, but also report whether the answer is DNSSEC-validated."""
         domain = domain.rstrip(".").lower()
-        if _ip(domain) is not None:
-            return Located((MailHost(0, domain),))
-        answer = await self.ask(Question(domain, "MX"))
-        if answer.found is Found.RECORDS:
-            return Located(_mail_hosts(domain, answer), answer.secure)
+        if _canonical_ip(domain) is not None:
+            return Resolved((MxHost(0, domain),))
+        answer = await self.lookup(DnsQuery(domain, "MX"))
+        if answer.status is DnsStatus.RECORDS:
+            return Resolved(_mx_hosts(domain, answer), answer.secure)
         if self._hosts.addresses(domain):
-            return Located((MailHost(0, domain),))
-        if answer.found is Found.FAILED:
-            raise answer.failure(f"MX of {domain}")
-        if answer.found is Found.NO_NAME:
+            return Resolved((MxHost(0, domain),))
+        if answer.status is DnsStatus.FAILED:
+            raise answer.to_error(f"MX of {domain}")
+        if answer.status is DnsStatus.NO_NAME:
             raise NoSuchDomain(f"{domain} does not exist")
         await self.addresses(domain)
-        return Located((MailHost(0, domain),), answer.secure)
+        return Resolved((MxHost(0, domain),), answer.secure)
 
     async def addresses(self, host: str) -> Sequence[str]:
         """Return the IP addresses of *host*, IPv6 first and otherwise in the resolver's order.
@@ -151,11 +151,11 @@ class Resolver:
             NoSuchDomain: The host has no addresses.
             ResolverTimeout: The lookup failed.
         """
-        return list((await self.locate_addresses(host)).found)
+        return list((await self.addresses_with_dnssec(host)).items)
 
     async def search_addresses(self, host: str) -> Sequence[str]:
         """Like ``addresses``, but apply the search domains. Never use this for recipient domains or MX hosts."""
-        if _ip(host) is not None or self._hosts.addresses(host):
+        if _canonical_ip(host) is not None or self._hosts.addresses(host):
             return await self.addresses(host)
         failure: NoSuchDomain | ResolverTimeout = NoSuchDomain(f"{host} has no address")
         for name in self._search.expand(host):
@@ -167,22 +167,22 @@ class Resolver:
                 failure = error
         raise failure
 
-    async def locate_addresses(self, host: str) -> Located[str]:
+    async def addresses_with_dnssec(self, host: str) -> Resolved[str]:
         """Like ``addresses``, but also report whether the answer is DNSSEC-validated."""
         host = host.rstrip(".").lower()
-        itself = _ip(host)
-        if itself is not None:
-            return Located((itself,))
-        listed = self._hosts.addresses(host)
-        if listed:
-            return Located(_ipv6_first(listed))
-        answers = await asyncio.gather(self.ask(Question(host, "AAAA")), self.ask(Question(host, "A")))
-        found = [ip for answer in answers for record in answer.records if (ip := _ip(record)) is not None]
-        if found:
-            return Located(_ipv6_first(found), all(answer.secure for answer in answers))
+        literal_ip = _canonical_ip(host)
+        if literal_ip is not None:
+            return Resolved((literal_ip,))
+        from_hosts_file = self._hosts.addresses(host)
+        if from_hosts_file:
+            return Resolved(_ipv6_first(from_hosts_file))
+        answers = await asyncio.gather(self.lookup(DnsQuery(host, "AAAA")), self.lookup(DnsQuery(host, "A")))
+        ips = [ip for answer in answers for record in answer.records if (ip := _canonical_ip(record)) is not None]
+        if ips:
+            return Resolved(_ipv6_first(ips), all(answer.secure for answer in answers))
         for answer in answers:
-            if answer.found is Found.FAILED:
-                raise answer.failure(f"addresses of {host}")
+            if answer.status is DnsStatus.FAILED:
+                raise answer.to_error(f"addresses of {host}")
         raise NoSuchDomain(f"{host} has no address")
 
     async def reverse(self, ip: str) -> str | None:
@@ -191,44 +191,44 @@ class Resolver:
         The peer may control the record, so only valid lowercase hostnames are returned, and they prove nothing about
         its identity.
         """
-        listed = self._hosts.name_of(ip)
-        if listed is not None:
-            return listed
+        from_hosts_file = self._hosts.name_of(ip)
+        if from_hosts_file is not None:
+            return from_hosts_file
         try:
             name = dns.reversename.from_address(ip).to_text(omit_final_dot=True)
         except dns.exception.DNSException:
             return None
-        answer = await self.ask(Question(name, "PTR"))
+        answer = await self.lookup(DnsQuery(name, "PTR"))
         return next((name for name in answer.records if _HOST_NAME.fullmatch(name)), None)
 
 
-def _mail_hosts(domain: str, answer: DnsAnswer) -> tuple[MailHost, ...]:
-    named = [MailHost(preference, name) for preference, name in answer.records if _can_be_host(name)]
-    if named:
-        return tuple(sorted(named, key=lambda host: host.preference))
+def _mx_hosts(domain: str, answer: DnsAnswer) -> tuple[MxHost, ...]:
+    hosts = [MxHost(preference, name) for preference, name in answer.records if _is_usable_mx_name(name)]
+    if hosts:
+        return tuple(sorted(hosts, key=lambda host: host.preference))
     null_mx = not any(name for _, name in answer.records)
     problem = "does not accept mail (null MX)" if null_mx else "has no MX record with a valid hostname"
     raise NoSuchDomain(f"{domain} {problem}", null_mx=null_mx)
 
 
-def _can_be_host(name: str) -> bool:
+def _is_usable_mx_name(name: str) -> bool:
     """Return whether *name* is non-empty, not an IP address, and free of escaped bytes."""
-    return bool(name) and "\\" not in name and _ip(name) is None
+    return bool(name) and "\\" not in name and _canonical_ip(name) is None
 
 
 def _ipv6_first(ips: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(ips, key=lambda ip: ":" not in ip))
 
 
-def _ip(text: str) -> str | None:
+def _canonical_ip(text: str) -> str | None:
     """Return the canonical form of an IP address (RFC 5952, IPv4-mapped as IPv4), or ``None`` if invalid."""
     try:
-        return str(plain_address(text))
+        return str(parse_unmapped_ip(text))
     except ValueError:
         return None
 
 
-def resolver_for(settings: Settings) -> Resolver:
+def create_resolver(settings: Settings) -> Resolver:
     """Create a resolver from the ``dns-*`` settings."""
     dns = settings.dns
     return Resolver(

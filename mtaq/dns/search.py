@@ -39,6 +39,6 @@ def read_search_list(environ: Mapping[str, str], path: Path = Path("/etc/resolv.
                 domains = tuple(name.strip(".") for name in names if name.strip("."))
             case ["options", *options]:
                 for option in options:
-                    if found := re.fullmatch(r"ndots:([0-9]{1,3})", option):
-                        ndots = int(found[1])
+                    if match := re.fullmatch(r"ndots:([0-9]{1,3})", option):
+                        ndots = int(match[1])
     return SearchList(domains, ndots)

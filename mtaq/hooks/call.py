@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from mtaq.hooks.answer import judge
-from mtaq.hooks.code import HookCode, HookFailure, Point
-from mtaq.hooks.json_text import aside, size_of
+from mtaq.hooks.code import HookBackend, HookFailure, HookPoint
+from mtaq.hooks.json_text import content_size, offload_if_large
+from mtaq.hooks.response import parse_response
 from mtaq.model.decision import Decision, defer
-from mtaq.telemetry.events import EventLog, told_by
+from mtaq.telemetry.event_types import HOOK_FAILED, MESSAGE_CHANGED, Fields
+from mtaq.telemetry.events import EventLog, exception_fields
 from mtaq.telemetry.metrics import counter, histogram
-from mtaq.telemetry.vocabulary import HOOK_FAILED, MESSAGE_CHANGED, Fields
 
 CALLS = counter(
     "mtaq_hook_calls",
@@ -26,61 +26,61 @@ CALLS = counter(
 )
 SECONDS = histogram("mtaq_hook_seconds", "Duration of hook and pipeline step calls, in seconds.", ("hook", "point"))
 
-NOT_DECIDED = defer()
+FAILURE_DECISION = defer()
 """The generic reply sent to the client when a hook fails."""
 
 
-class Call:
+class HookRunner:
     """Calls one hook and converts its responses to decisions."""
 
-    def __init__(self, code: HookCode, *, events: EventLog, timeout_s: float) -> None:
+    def __init__(self, backend: HookBackend, *, events: EventLog, timeout_s: float) -> None:
         """Wrap *backend*. *timeout_s* applies to each call and includes waiting for a free slot."""
-        self.code = code
+        self.backend = backend
         self._events = events
         self._timeout_s = timeout_s
 
-    def asking(self, code: HookCode) -> Call:
+    def with_backend(self, backend: HookBackend) -> HookRunner:
         """Return a copy of this runner that calls *backend*."""
-        return Call(code, events=self._events, timeout_s=self._timeout_s)
+        return HookRunner(backend, events=self._events, timeout_s=self._timeout_s)
 
-    async def __call__(self, point: Point, data: Mapping[str, Any]) -> Decision:
+    async def __call__(self, point: HookPoint, data: Mapping[str, Any]) -> Decision:
         """Return the hook's decision at *point*, or accept if it does not handle that point."""
-        if point not in self.code.points:
+        if point not in self.backend.points:
             return Decision("accept")
-        began = time.perf_counter()
-        decision, outcome = await self._ask(point, data, began)
-        CALLS.labels(self.code.label, point, outcome).inc()
-        SECONDS.labels(self.code.label, point).observe(time.perf_counter() - began)
+        started_at = time.perf_counter()
+        decision, outcome = await self._run(point, data, started_at)
+        CALLS.labels(self.backend.label, point, outcome).inc()
+        SECONDS.labels(self.backend.label, point).observe(time.perf_counter() - started_at)
         if outcome == "changed":
-            self._events.write(MESSAGE_CHANGED, **self._facts(point, data, began))
-        return replace(decision, decided_by=self.code.label)
+            self._events.write(MESSAGE_CHANGED, **self._log_fields(point, data, started_at))
+        return replace(decision, decided_by=self.backend.label)
 
-    async def _ask(self, point: Point, data: Mapping[str, Any], began: float) -> tuple[Decision, str]:
+    async def _run(self, point: HookPoint, data: Mapping[str, Any], started_at: float) -> tuple[Decision, str]:
         try:
-            async with asyncio.timeout(self._timeout_s) as clock:
-                said = await self.code.ask(point, data)
-                decision = await aside(size_of(data), lambda: judge(said, point, data))
+            async with asyncio.timeout(self._timeout_s) as timeout:
+                response = await self.backend.call(point, data)
+                decision = await offload_if_large(content_size(data), lambda: parse_response(response, point, data))
         except Exception as error:  # user code can raise anything; the sender will retry
             failure = error
-            if isinstance(error, TimeoutError) and clock.expired():
+            if isinstance(error, TimeoutError) and timeout.expired():
                 failure = HookFailure(f"no answer within {self._timeout_s:g} s")
         else:
             return decision, _outcome(decision)
-        facts: Fields = {**self._facts(point, data, began), **_told(failure)}
-        self._events.write(HOOK_FAILED, **facts)
-        return NOT_DECIDED, "failed"
+        fields: Fields = {**self._log_fields(point, data, started_at), **_failure_log_fields(failure)}
+        self._events.write(HOOK_FAILED, **fields)
+        return FAILURE_DECISION, "failed"
 
-    def _facts(self, point: Point, data: Mapping[str, Any], began: float) -> Fields:
+    def _log_fields(self, point: HookPoint, data: Mapping[str, Any], started_at: float) -> Fields:
         connection = data.get("connection") or {}
         client = data.get("client") or {}
         return {
-            "hook": self.code.label,
+            "hook": self.backend.label,
             "point": point,
             "message_id": data.get("message-id"),
             "peer_ip": connection.get("remote-ip") or client.get("ip"),
             "reverse_path": data.get("envelope"),
             "forward_path": data.get("recipient") or " ".join(data.get("recipients") or ()) or None,
-            "duration_ms": int((time.perf_counter() - began) * 1000),
+            "duration_ms": int((time.perf_counter() - started_at) * 1000),
         }
 
 
@@ -90,7 +90,7 @@ def _outcome(decision: Decision) -> str:
     return {"reject": "rejected", "defer": "deferred", "drop": "dropped"}[decision.action]
 
 
-def _told(failure: Exception) -> Fields:
+def _failure_log_fields(failure: Exception) -> Fields:
     if isinstance(failure, HookFailure):
         return {"reason": str(failure), "error": failure.detail}
-    return {"reason": "the hook raised an exception", **told_by(failure)}
+    return {"reason": "the hook raised an exception", **exception_fields(failure)}

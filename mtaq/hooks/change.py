@@ -16,23 +16,23 @@ from mtaq.mime.headers import body_start
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     HEADER_PROPERTIES,
-    content_names,
-    content_of,
-    content_property,
-    stored_header_of,
+    content_property_names,
+    decode_content,
+    encode_content,
+    get_stored_header,
     stored_properties,
 )
-from mtaq.model.decision import FACTS
+from mtaq.model.decision import READ_ONLY_PROPERTIES
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
-from mtaq.smtp.data import normalise_line_ends
+from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.grammar import parse_mailbox
 
 #: The recipient limit, unless the original message had more.
-MOST_RECIPIENTS = 1000
+MAX_RECIPIENTS = 1000
 
 #: Always restored to their original state: connection metadata, and properties written by later stages.
-_RESTORED = (*FACTS, "hook", "recipient", "refused", "report", "results")
+_READ_ONLY = (*READ_ONLY_PROPERTIES, "hook", "recipient", "refused", "report", "results")
 
 
 def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
@@ -46,7 +46,7 @@ def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
     return {name: value for name, value in {**original, **changes}.items() if value is not None or name not in changes}
 
 
-def checked_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any] | None:
+def validate_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any] | None:
     """Validate and normalize a modified message; return ``None`` if nothing changed.
 
     Args:
@@ -60,45 +60,46 @@ def checked_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any]
         return None
     if not isinstance(changed, dict) or not all(isinstance(name, str) for name in changed):
         raise HookFailure("the changed message is not an object")
-    apart = (*_RESTORED, *content_names(original))
-    properties = {name: value for name, value in changed.items() if name not in apart}
-    properties |= {name: original[name] for name in _RESTORED if name in original}
-    properties = _plain(properties)
+    excluded = (*_READ_ONLY, *content_property_names(original))
+    properties = {name: value for name, value in changed.items() if name not in excluded}
+    properties |= {name: original[name] for name in _READ_ONLY if name in original}
+    properties = _json_round_trip(properties)
     smtputf8 = original.get("smtputf8") is True
-    properties["envelope"] = _envelope(properties.get("envelope"), original, smtputf8)
-    properties["recipients"] = _recipients(properties.get("recipients"), original, smtputf8)
-    properties = _understood(properties)
-    result = properties | _content(changed, original)
+    properties["envelope"] = _validate_sender(properties.get("envelope"), original, smtputf8)
+    properties["recipients"] = _validate_recipients(properties.get("recipients"), original, smtputf8)
+    properties = _normalize_properties(properties)
+    result = properties | _content_properties(changed, original)
     return None if result == original else result
 
 
-def _plain(properties: dict[str, Any]) -> dict[str, Any]:
+def _json_round_trip(properties: dict[str, Any]) -> dict[str, Any]:
     """Round-trip through JSON, since a Python hook may have added arbitrary objects."""
     try:
-        plain: dict[str, Any] = orjson.loads(orjson.dumps(properties))
+        result: dict[str, Any] = orjson.loads(orjson.dumps(properties))
     except (TypeError, ValueError, RecursionError) as error:
         raise HookFailure(f"the changed message is not JSON-serializable: {error}") from error
-    return plain
+    return result
 
 
-def _envelope(text: Any, original: Mapping[str, Any], smtputf8: bool) -> str:
+def _validate_sender(text: Any, original: Mapping[str, Any], smtputf8: bool) -> str:
     if text in ("", original["envelope"]):
         return str(text)
-    return _address(text, "envelope", smtputf8)
+    return _validate_address(text, "envelope", smtputf8)
 
 
-def _recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool) -> list[str]:
-    known = original["recipients"]
-    if not isinstance(texts, list) or not 1 <= len(texts) <= max(MOST_RECIPIENTS, len(known)):
+def _validate_recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool) -> list[str]:
+    original_recipients = original["recipients"]
+    if not isinstance(texts, list) or not 1 <= len(texts) <= max(MAX_RECIPIENTS, len(original_recipients)):
         raise HookFailure("recipients must be a non-empty array of addresses within the recipient limit")
-    kept = set(known)
-    found = (
-        text if isinstance(text, str) and text in kept else _address(text, "recipients", smtputf8) for text in texts
+    unchanged = set(original_recipients)
+    validated = (
+        text if isinstance(text, str) and text in unchanged else _validate_address(text, "recipients", smtputf8)
+        for text in texts
     )
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(validated))
 
 
-def _address(text: Any, name: str, smtputf8: bool) -> str:
+def _validate_address(text: Any, name: str, smtputf8: bool) -> str:
     """Validate an address. U-label domains are allowed without SMTPUTF8, since the JSON stores them that way."""
     if not isinstance(text, str):
         raise HookFailure(f"{name}: an address is not a string")
@@ -111,7 +112,7 @@ def _address(text: Any, name: str, smtputf8: bool) -> str:
     return str(address)
 
 
-def _understood(properties: Mapping[str, Any]) -> dict[str, Any]:
+def _normalize_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     """Normalize *properties* with the outbox parser, so that errors surface before the client gets a 250."""
     try:
         message = decode_outbox(orjson.dumps({**properties, "recipient": properties["recipients"][0], "mime": ""}))
@@ -120,33 +121,33 @@ def _understood(properties: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in message.properties.items() if name != "recipient"}
 
 
-def _content(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
+def _content_properties(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
     """Return the content properties, preferring the one that the hook modified."""
-    there = {name: changed[name] for name in content_names(original) if changed.get(name) is not None}
-    new = {name: value for name, value in there.items() if value is not original.get(name)}
+    present = {name: changed[name] for name in content_property_names(original) if changed.get(name) is not None}
+    new = {name: value for name, value in present.items() if value is not original.get(name)}
     new = {name: value for name, value in new.items() if value != original.get(name)}
     if not new:
-        return {name: original[name] for name in content_names(original) if name in original}
+        return {name: original[name] for name in content_property_names(original) if name in original}
     if set(new) <= set(HEADER_PROPERTIES):
-        return _stored(new, original["key"])
+        return _stored_content_properties(new, original["key"])
     if not set(new) <= set(CONTENT_PROPERTIES):
         raise HookFailure("key is read-only: set mime to replace the content")
     if len(new) > 1:
         raise HookFailure("both mime and mime-base64 were changed: set only one of them")
     try:
-        content = content_of(new)
+        content = decode_content(new)
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new content cannot be used: {error}") from error
     if original.get("body") != "binarymime":
-        content = normalise_line_ends(content)
-    name, text = content_property(content)
+        content = normalize_line_endings(content)
+    name, text = encode_content(content)
     return {name: text}
 
 
-def _stored(new: Mapping[str, Any], key: str) -> dict[str, str]:
+def _stored_content_properties(new: Mapping[str, Any], key: str) -> dict[str, str]:
     """Return the properties of stored content whose headers were replaced."""
     try:
-        header = normalise_line_ends(stored_header_of(new) or b"")
+        header = normalize_line_endings(get_stored_header(new) or b"")
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new header section cannot be used: {error}") from error
     if body_start(header) != len(header) or not header.endswith(b"\r\n\r\n"):

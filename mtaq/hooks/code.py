@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-Point = Literal["sender", "recipient", "message", "pipeline", "ehlo", "helo", "noop", "quit", "rset", "vrfy"]
+HookPoint = Literal["sender", "recipient", "message", "pipeline", "ehlo", "helo", "noop", "quit", "rset", "vrfy"]
 """The stages at which hooks are called. The last six are SMTP commands, used only by aiosmtpd handlers."""
 
-Verdict = Literal["accept", "reject", "drop"]
+HookVerdict = Literal["accept", "reject", "drop"]
 
-HOOK_POINTS: tuple[Point, ...] = ("sender", "recipient", "message")
-COMMAND_POINTS: tuple[Point, ...] = ("ehlo", "helo", "noop", "quit", "rset", "vrfy")
-CONTENT_POINTS: tuple[Point, ...] = ("message", "pipeline")
+HOOK_POINTS: tuple[HookPoint, ...] = ("sender", "recipient", "message")
+COMMAND_POINTS: tuple[HookPoint, ...] = ("ehlo", "helo", "noop", "quit", "rset", "vrfy")
+CONTENT_POINTS: tuple[HookPoint, ...] = ("message", "pipeline")
 """The points at which a message can be changed or dropped."""
 
 
@@ -30,7 +30,7 @@ class HookFailure(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class HookResponse:
     """A hook's unvalidated response.
 
     Attributes:
@@ -38,11 +38,11 @@ class Said:
         value: The returned Python or JSON value, if any.
     """
 
-    verdict: Verdict
+    verdict: HookVerdict
     value: Any = None
 
 
-class HookCode:
+class HookBackend:
     """Base class of hooks and pipeline steps.
 
     Attributes:
@@ -52,10 +52,10 @@ class HookCode:
     """
 
     label: str
-    points: frozenset[Point]
+    points: frozenset[HookPoint]
     needs_body = False
 
-    async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
+    async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
         """Call the hook with *data*, which must not be modified. The caller enforces the timeout by cancelling.
 
         Raises:
@@ -64,7 +64,7 @@ class HookCode:
         """
         raise NotImplementedError
 
-    def for_session(self) -> HookCode:
+    def for_session(self) -> HookBackend:
         """Return the backend for one SMTP session. Stateful backends return a new object."""
         return self
 

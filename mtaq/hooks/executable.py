@@ -9,47 +9,47 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mtaq.config.hooks import Executable
-from mtaq.hooks.code import HOOK_POINTS, HookCode, HookFailure, Point, Said, Verdict
-from mtaq.hooks.json_text import decoded, encoded, longest_answer
-from mtaq.hooks.process import Ended, Program
-from mtaq.hooks.threads import Threads
+from mtaq.config.hooks import ExecTarget
+from mtaq.hooks.code import HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse, HookVerdict
+from mtaq.hooks.json_text import decode_response, encode_request, response_size_limit
+from mtaq.hooks.process import HookProcess, ProgramResult
+from mtaq.hooks.threads import HookThreadPool
 
-VERDICTS: dict[int, Verdict] = {0: "accept", 77: "reject", 99: "drop"}
+VERDICTS: dict[int, HookVerdict] = {0: "accept", 77: "reject", 99: "drop"}
 
 
-class ExecutableHook(HookCode):
+class ExecutableHook(HookBackend):
     """A hook that starts a program for each call."""
 
-    def __init__(self, target: Executable, *, pipeline: bool, threads: Threads) -> None:
+    def __init__(self, target: ExecTarget, *, pipeline: bool, threads: HookThreadPool) -> None:
         self.label = target.label
         self.points = frozenset(("pipeline",) if pipeline else HOOK_POINTS)
         self._path = target.path
         self._threads = threads
 
-    async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
+    async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
         """Run the program. On cancellation, its whole process group is killed."""
-        given = await encoded(point, data)
-        program = Program((self._path, point), given, max_output_bytes=longest_answer(point, given))
-        del given
+        stdin = await encode_request(point, data)
+        program = HookProcess((self._path, point), stdin, max_output_bytes=response_size_limit(point, stdin))
+        del stdin
         try:
-            ended = await self._threads.run(program.run, on_cancel=program.kill)
+            result = await self._threads.run(program.run, on_cancel=program.kill)
         except OSError as error:
             raise HookFailure(f"the program cannot be started: {error.strerror or error}") from error
-        verdict = VERDICTS.get(ended.status)
+        verdict = VERDICTS.get(result.status)
         if verdict is None:
-            raise HookFailure(how_it_ended(ended.status), detail_of(ended))
+            raise HookFailure(describe_exit_status(result.status), stderr_text(result))
         try:
-            return Said(verdict, await decoded(ended.output))
+            return HookResponse(verdict, await decode_response(result.stdout))
         except HookFailure as failure:
-            raise HookFailure(str(failure), detail_of(ended)) from failure
+            raise HookFailure(str(failure), stderr_text(result)) from failure
 
 
-def how_it_ended(status: int) -> str:
+def describe_exit_status(status: int) -> str:
     """Describe an exit status for the log."""
     return f"killed by signal {-status}" if status < 0 else f"exit status {status}"
 
 
-def detail_of(ended: Ended) -> str | None:
+def stderr_text(result: ProgramResult) -> str | None:
     """Return the program's standard error output, if any."""
-    return ended.errors.decode("utf-8", "replace").strip() or None
+    return result.stderr.decode("utf-8", "replace").strip() or None

@@ -18,52 +18,52 @@ from typing import Any
 
 from aiosmtpd.smtp import MISSING, Envelope, Session
 
-from mtaq.hooks.code import COMMAND_POINTS, HOOK_POINTS, HookCode, HookFailure, Point, Said
-from mtaq.hooks.json_text import aside, size_of
-from mtaq.hooks.threads import LoopThread, harmless_error
-from mtaq.model.codec import content_names, put_shown_content, shown_content_of
+from mtaq.hooks.code import COMMAND_POINTS, HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse
+from mtaq.hooks.json_text import content_size, offload_if_large
+from mtaq.hooks.threads import LoopThread, to_safe_exception
+from mtaq.model.codec import content_property_names, get_inline_content, set_inline_content
 
-METHODS: dict[Point, str] = {
+METHODS: dict[HookPoint, str] = {
     "sender": "handle_MAIL",
     "recipient": "handle_RCPT",
     "message": "handle_DATA",
     **{point: f"handle_{point.upper()}" for point in COMMAND_POINTS},
 }
 #: aiosmtpd's representation of the null sender.
-NULL_PATH = "<>"
+NULL_SENDER = "<>"
 
-Answer = dict[str, Any]
+HandlerReply = dict[str, Any]
 """A hook response with ``code``, ``status`` and ``text``."""
 
 _LINE = re.compile(r"([2-5][0-9]{2})(?:[ -]|$)(?:([245]\.[0-9]{1,3}\.[0-9]{1,3})(?: |$))?(.*)", re.ASCII)
 
 
-class Handler(HookCode):
+class AiosmtpdHandler(HookBackend):
     """An aiosmtpd handler, shared by all sessions of a worker."""
 
     def __init__(self, label: str, handler: Any) -> None:
         self.label = label
         self.handler = handler
-        self.methods: dict[Point, Callable[..., Any]] = {
+        self.methods: dict[HookPoint, Callable[..., Any]] = {
             point: getattr(handler, name) for point, name in METHODS.items() if hasattr(handler, name)
         }
         self.points = frozenset((*HOOK_POINTS, *self.methods))  # always needed to build the envelope
         self.needs_body = "message" in self.methods
         self.thread = LoopThread()
 
-    def for_session(self) -> HandlerSession:
+    def for_session(self) -> AiosmtpdSession:
         """Return a backend with its own ``Session`` and ``Envelope``."""
-        return HandlerSession(self)
+        return AiosmtpdSession(self)
 
     async def close(self) -> None:
         """Call the handler's own ``close``, if it has one."""
         close = getattr(self.handler, "close", None)
         if callable(close):
-            await self.thread.run(_called(close))
+            await self.thread.run(_invoke(close))
         self.thread.stop()
 
 
-class HandlerSession(HookCode):
+class AiosmtpdSession(HookBackend):
     """Per-client state, passed to the handler as its ``server`` argument.
 
     Attributes:
@@ -74,30 +74,32 @@ class HandlerSession(HookCode):
         envelope: aiosmtpd's ``Envelope``, replaced for each transaction.
     """
 
-    def __init__(self, shared: Handler) -> None:
+    def __init__(self, shared: AiosmtpdHandler) -> None:
         self.label, self.points = shared.label, shared.points
         self.event_handler = shared.handler
         self.hostname = ""
         self.loop = shared.thread.loop
         self._shared = shared
         self.session = Session(self.loop)
-        self._meet({"ip": "127.0.0.1", "port": 0, "secure": False})  # placeholder client for spool files
-        self._begin()
+        self._update_client({"ip": "127.0.0.1", "port": 0, "secure": False})  # placeholder client for spool files
+        self._begin_transaction()
 
-    async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
+    async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
         """Call the handler's method for *point*, or apply aiosmtpd's default behavior."""
         self.hostname = data["hostname"]
         if point == "message":
-            return await self._message(data)
+            return await self._handle_message(data)
         client = data["client"]
-        self._meet(client)
+        self._update_client(client)
         if point == "sender":
-            return Said("accept", await self._sender(data["envelope"] or NULL_PATH, data, client["helo"]))
+            return HookResponse(
+                "accept", await self._handle_sender(data["envelope"] or NULL_SENDER, data, client["helo"])
+            )
         if point == "recipient":
-            return Said("accept", await self._recipient(data["recipient"], data.get("parameters", ())))
-        return Said("accept", await self._command(point, data["argument"]))
+            return HookResponse("accept", await self._handle_recipient(data["recipient"], data.get("parameters", ())))
+        return HookResponse("accept", await self._handle_command(point, data["argument"]))
 
-    def _meet(self, client: Mapping[str, Any]) -> None:
+    def _update_client(self, client: Mapping[str, Any]) -> None:
         """Copy the client's details into ``session``, starting a new one after STARTTLS (RFC 3207 §4.2)."""
         if client["secure"] is not bool(self.session.ssl):
             self.session = Session(self.loop)
@@ -107,124 +109,128 @@ class HandlerSession(HookCode):
         if client.get("user") is not None:
             self.session.authenticated, self.session.auth_data = True, client["user"]
 
-    def _begin(self) -> None:
+    def _begin_transaction(self) -> None:
         """Begin a transaction."""
         self.envelope = Envelope()
-        self._offered: list[str] = []  # accepted recipients, as sent by the client
-        self._taken: list[str] = []  # accepted recipients, after the handler's changes
+        self._original_recipients: list[str] = []  # accepted recipients, as sent by the client
+        self._accepted_recipients: list[str] = []  # accepted recipients, after the handler's changes
 
-    async def _command(self, point: Point, argument: str) -> Answer | None:
+    async def _handle_command(self, point: HookPoint, argument: str) -> HandlerReply | None:
         """Handle a command other than MAIL, RCPT or DATA. Positive replies are passed on only for VRFY."""
         session = self.session
         arguments: list[Any] = [] if point in ("quit", "rset") else [argument or None]
         if point == "vrfy":
             arguments = [parseaddr(argument)[1] or argument]
         if point in ("ehlo", "helo", "rset"):
-            self._begin()
+            self._begin_transaction()
         if point in ("ehlo", "helo"):
             session.extended_smtp = point == "ehlo"
             if len(inspect.signature(self._shared.methods[point]).parameters) > 4:
                 arguments.append([f"250-{self.hostname}", "250 HELP"])
-        known = session.host_name
-        answer = await self._ask(point, *arguments)
-        if point in ("ehlo", "helo") and not _refuses(answer) and session.host_name == known:
+        previous_host_name = session.host_name
+        reply = await self._call_handler(point, *arguments)
+        if point in ("ehlo", "helo") and not _is_rejection(reply) and session.host_name == previous_host_name:
             session.host_name = argument
-        return answer if point == "vrfy" or _refuses(answer) else None
+        return reply if point == "vrfy" or _is_rejection(reply) else None
 
-    async def _sender(self, path: str, data: Mapping[str, Any], helo: str) -> Answer | None:
+    async def _handle_sender(self, address: str, data: Mapping[str, Any], helo: str) -> HandlerReply | None:
         if self.envelope.mail_from is not None:
-            self._begin()
+            self._begin_transaction()
         if not helo and not self._shared.methods.keys().isdisjoint(("ehlo", "helo")):
             return {"code": 503, "status": "5.5.1", "text": "send EHLO first"}  # EHLO may have been rejected
         parameters, envelope = data.get("parameters", ()), self.envelope
         self.session.host_name = self.session.host_name or helo
         self.session.extended_smtp = data["client"]["esmtp"]
         envelope.smtp_utf8 = "SMTPUTF8" in parameters
-        answer = await self._ask("sender", path, list(parameters))
-        if _refuses(answer):
+        reply = await self._call_handler("sender", address, list(parameters))
+        if _is_rejection(reply):
             envelope.mail_from = None
-            return answer
+            return reply
         if envelope.mail_from is None:
-            envelope.mail_from = path
+            envelope.mail_from = address
             envelope.mail_options.extend(parameters)
         return None
 
-    async def _recipient(self, path: str, parameters: Sequence[str]) -> Answer | None:
+    async def _handle_recipient(self, address: str, parameters: Sequence[str]) -> HandlerReply | None:
         envelope = self.envelope
-        envelope.rcpt_tos = list(self._taken)  # undo changes by rejected or timed-out calls
-        answer = await self._ask("recipient", path, list(parameters))
-        if _refuses(answer):
-            return answer
-        if envelope.rcpt_tos == self._taken:
-            envelope.rcpt_tos.append(path)
+        envelope.rcpt_tos = list(self._accepted_recipients)  # undo changes by rejected or timed-out calls
+        reply = await self._call_handler("recipient", address, list(parameters))
+        if _is_rejection(reply):
+            return reply
+        if envelope.rcpt_tos == self._accepted_recipients:
+            envelope.rcpt_tos.append(address)
             envelope.rcpt_options.extend(parameters)
-        self._offered.append(path)
-        self._taken = list(envelope.rcpt_tos)
+        self._original_recipients.append(address)
+        self._accepted_recipients = list(envelope.rcpt_tos)
         return None
 
-    async def _message(self, data: Mapping[str, Any]) -> Said:
+    async def _handle_message(self, data: Mapping[str, Any]) -> HookResponse:
         """Call ``handle_DATA`` and convert its envelope modifications to message changes."""
-        envelope, content = self.envelope, await aside(size_of(data), lambda: shown_content_of(data))
-        path, recipients = data["envelope"] or NULL_PATH, data["recipients"]
-        envelope.mail_from = envelope.mail_from or path
-        envelope.rcpt_tos = list(recipients if self._taken == self._offered else self._taken)
+        envelope, content = self.envelope, await offload_if_large(content_size(data), lambda: get_inline_content(data))
+        address, recipients = data["envelope"] or NULL_SENDER, data["recipients"]
+        envelope.mail_from = envelope.mail_from or address
+        envelope.rcpt_tos = list(
+            recipients if self._accepted_recipients == self._original_recipients else self._accepted_recipients
+        )
         envelope.content = envelope.original_content = content
         try:
-            answer = await self._ask("message")
+            reply = await self._call_handler("message")
         finally:
-            self._begin()  # release the content
-        if _refuses(answer):
-            return Said("accept", answer)
+            self._begin_transaction()  # release the content
+        if _is_rejection(reply):
+            return HookResponse("accept", reply)
         changes: dict[str, Any] = {}
         if not envelope.rcpt_tos:
-            return Said("drop")
+            return HookResponse("drop")
         if envelope.rcpt_tos != recipients:
             changes["recipients"] = envelope.rcpt_tos
-        if envelope.mail_from != path:
-            changes["envelope"] = "" if envelope.mail_from == NULL_PATH else envelope.mail_from
+        if envelope.mail_from != address:
+            changes["envelope"] = "" if envelope.mail_from == NULL_SENDER else envelope.mail_from
         changed: Any = envelope.content
         if changed is not content:
-            names = content_names(data)
-            shown = {name: data[name] for name in names if name in data}
-            put_shown_content(shown, changed.encode() if isinstance(changed, str) else bytes(changed or b""))
-            changes |= dict.fromkeys(names) | shown
-        return Said("accept", {"changes": changes} if changes else None)
+            names = content_property_names(data)
+            content_properties = {name: data[name] for name in names if name in data}
+            set_inline_content(
+                content_properties, changed.encode() if isinstance(changed, str) else bytes(changed or b"")
+            )
+            changes |= dict.fromkeys(names) | content_properties
+        return HookResponse("accept", {"changes": changes} if changes else None)
 
-    async def _ask(self, point: Point, *arguments: Any) -> Answer | None:
+    async def _call_handler(self, point: HookPoint, *arguments: Any) -> HandlerReply | None:
         """Return the handler's reply, or ``None`` if it has no such method or defers to the server."""
         method = self._shared.methods.get(point)
         if method is None:
             return None
         try:
-            status = await self._shared.thread.run(self._call(method, *arguments))
+            status = await self._shared.thread.run(self._call_method(method, *arguments))
         except BaseException:
             self.envelope = copy.copy(self.envelope)  # an abandoned call may keep modifying the old envelope
             raise
-        return None if status is MISSING else answer_in(status, METHODS[point])
+        return None if status is MISSING else parse_handler_reply(status, METHODS[point])
 
-    async def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+    async def _call_method(self, method: Callable[..., Any], *arguments: Any) -> Any:
         try:
-            return await _called(method, self, self.session, self.envelope, *arguments)
+            return await _invoke(method, self, self.session, self.envelope, *arguments)
         except Exception as error:
-            explain = getattr(self.event_handler, "handle_exception", None)
-            if explain is None:
+            handle_exception = getattr(self.event_handler, "handle_exception", None)
+            if handle_exception is None:
                 raise
-            return await _called(explain, error)
+            return await _invoke(handle_exception, error)
 
 
-async def _called(method: Callable[..., Any], *arguments: Any) -> Any:
+async def _invoke(method: Callable[..., Any], *arguments: Any) -> Any:
     try:
         value = method(*arguments)
         return await value if inspect.isawaitable(value) else value
     except (SystemExit, KeyboardInterrupt) as error:  # either would end the thread
-        raise harmless_error(error) from error
+        raise to_safe_exception(error) from error
 
 
-def _refuses(answer: Answer | None) -> bool:
-    return answer is not None and answer["code"] >= 400
+def _is_rejection(reply: HandlerReply | None) -> bool:
+    return reply is not None and reply["code"] >= 400
 
 
-def answer_in(status: Any, method: str) -> Answer:
+def parse_handler_reply(status: Any, method: str) -> HandlerReply:
     """Parse the SMTP reply returned by *method*: a string, bytes or a list of lines.
 
     Raises:
@@ -237,7 +243,7 @@ def answer_in(status: Any, method: str) -> Answer:
     lines = [_LINE.fullmatch(line) for line in status.splitlines()] if isinstance(status, str) else []
     if not lines or None in lines:
         raise HookFailure(f"{method} returned no reply, such as '250 OK'")
-    found = [line.groups() for line in lines if line is not None]
-    code, enhanced, _ = found[-1]
-    answer = {"code": 451 if code == "421" else int(code), "text": " ".join(text for _, _, text in found)}
-    return answer | ({"status": enhanced} if enhanced else {})
+    parsed_lines = [line.groups() for line in lines if line is not None]
+    code, enhanced, _ = parsed_lines[-1]
+    reply = {"code": 451 if code == "421" else int(code), "text": " ".join(text for _, _, text in parsed_lines)}
+    return reply | ({"status": enhanced} if enhanced else {})

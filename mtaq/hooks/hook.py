@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mtaq.hooks.call import Call
-from mtaq.hooks.code import COMMAND_POINTS, Point
+from mtaq.hooks.call import HookRunner
+from mtaq.hooks.code import COMMAND_POINTS, HookPoint
 from mtaq.model.decision import Decision
 
-_COMMANDS: dict[bytes, Point] = {point.upper().encode(): point for point in COMMAND_POINTS}
+_COMMANDS: dict[bytes, HookPoint] = {point.upper().encode(): point for point in COMMAND_POINTS}
 
 
 class Hook:
     """A port's hook. Its methods never raise; a failure defers the mail."""
 
-    def __init__(self, call: Call) -> None:
-        self._call = call
+    def __init__(self, runner: HookRunner) -> None:
+        self._runner = runner
 
     @property
-    def points(self) -> frozenset[Point]:
+    def points(self) -> frozenset[HookPoint]:
         """The points that the hook handles; all others are accepted without calling it."""
-        return self._call.code.points
+        return self._runner.backend.points
 
     @property
     def commands(self) -> frozenset[bytes]:
@@ -31,29 +31,29 @@ class Hook:
     @property
     def needs_body(self) -> bool:
         """Whether the hook must get the whole message, however large."""
-        return self._call.code.needs_body
+        return self._runner.backend.needs_body
 
     def for_session(self) -> Hook:
         """Return the hook for one SMTP session, with its own state if needed."""
-        code = self._call.code.for_session()
-        return self if code is self._call.code else Hook(self._call.asking(code))
+        backend = self._runner.backend.for_session()
+        return self if backend is self._runner.backend else Hook(self._runner.with_backend(backend))
 
     async def command(self, verb: bytes, session: Mapping[str, Any]) -> Decision:
         """Check one of ``commands``. *session* has ``client`` and ``argument``."""
-        return await self._call(_COMMANDS[verb], session)
+        return await self._runner(_COMMANDS[verb], session)
 
     async def sender(self, session: Mapping[str, Any]) -> Decision:
         """Check an envelope sender. *session* has ``client`` and ``envelope``. Never returns a drop."""
-        return await self._call("sender", session)
+        return await self._runner("sender", session)
 
     async def recipient(self, session: Mapping[str, Any]) -> Decision:
         """Check a recipient. *session* also has ``recipient``. Never returns a drop."""
-        return await self._call("recipient", session)
+        return await self._runner("recipient", session)
 
     async def message(self, message: Mapping[str, Any]) -> Decision:
         """Check a message, given as inbox JSON with ``recipients`` instead of ``recipient``."""
-        return await self._call("message", message)
+        return await self._runner("message", message)
 
     async def close(self) -> None:
         """Close the hook at worker shutdown. ``HookRegistry.close`` closes all hooks."""
-        await self._call.code.close()
+        await self._runner.backend.close()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from email.message import EmailMessage
 from typing import Any
 
-from mtaq.model.codec import put_shown_content, shown_content_of
+from mtaq.model.codec import get_inline_content, set_inline_content
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +90,8 @@ class HookMessage(dict[str, Any]):
     @property
     def recipients(self) -> list[str]:
         """The envelope recipients."""
-        found: list[str] = self["recipients"]
-        return found
+        recipients: list[str] = self["recipients"]
+        return recipients
 
     @recipients.setter
     def recipients(self, addresses: list[str]) -> None:
@@ -100,11 +100,11 @@ class HookMessage(dict[str, Any]):
     @property
     def content(self) -> bytes:
         """The raw headers and body; assign to replace them. For content in the message store, only the headers."""
-        return shown_content_of(self)
+        return get_inline_content(self)
 
     @content.setter
     def content(self, content: bytes) -> None:
-        put_shown_content(self, content)
+        set_inline_content(self, content)
 
     def email(self) -> EmailMessage:
         """Parse the content. Changes to the result do not affect the message."""

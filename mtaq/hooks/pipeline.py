@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from mtaq.hooks.call import Call
+from mtaq.hooks.call import HookRunner
 from mtaq.model.decision import Decision, accept
 
 
 class Pipeline:
     """A port's pipeline. Each step receives the previous step's output."""
 
-    def __init__(self, steps: Sequence[Call]) -> None:
+    def __init__(self, steps: Sequence[HookRunner]) -> None:
         self._steps = steps
-        self.needs_body = any(step.code.needs_body for step in steps)
+        self.needs_body = any(step.backend.needs_body for step in steps)
 
     async def run(self, message: dict[str, Any]) -> Decision:
         """Run all steps on *message* (inbox JSON with ``recipients``), without modifying it.

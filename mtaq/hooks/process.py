@@ -17,50 +17,50 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from mtaq.hooks.code import HookFailure
-from mtaq.net.descriptors import memory_file, process_descriptor
+from mtaq.net.descriptors import create_memfd, open_pidfd
 
 #: A clean environment, without our secrets or library paths.
 ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 
 #: How much of stderr is kept for the log.
-KEPT_ERRORS_BYTES = 500
+MAX_STDERR_BYTES = 500
 
-_PIECE_BYTES = 65_536
+_READ_BYTES = 65_536
 
 #: The maximum capacity of a pipe (pipe(7)).
 _PIPE_BYTES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class ProgramResult:
     """The result of running a program.
 
     Attributes:
         status: The exit status, or the negated signal number.
-        output: Standard output.
-        errors: The start of standard error.
+        stdout: Standard output.
+        stderr: The start of standard error.
     """
 
     status: int
-    output: bytes
-    errors: bytes
+    stdout: bytes
+    stderr: bytes
 
 
-class Program:
+class HookProcess:
     """One execution of a program, which can be killed from any thread."""
 
-    def __init__(self, arguments: Sequence[str], given: bytes, *, max_output_bytes: int) -> None:
+    def __init__(self, arguments: Sequence[str], stdin: bytes, *, max_output_bytes: int) -> None:
         """Prepare to run *arguments* with *stdin* as its input."""
         self._arguments = arguments
-        self._given = given
+        self._stdin = stdin
         self._max_output_bytes = max_output_bytes
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
-        self._killed = self._over = False
-        self._output = bytearray()
-        self._errors = bytearray()
+        self._killed = self._finished = False
+        self._stdout = bytearray()
+        self._stderr = bytearray()
 
-    def run(self) -> Ended:
+    def run(self) -> ProgramResult:
         """Run the program to completion.
 
         Raises:
@@ -68,34 +68,34 @@ class Program:
             OSError: The program cannot be started.
         """
         with contextlib.ExitStack() as stack:
-            given = stack.enter_context(memory_file("mtaq-hook"))
-            _write_all(given.fileno(), self._given)
-            self._given = b""
-            process = stack.enter_context(self._start(given.fileno()))
+            stdin = stack.enter_context(create_memfd("mtaq-hook"))
+            _write_all(stdin.fileno(), self._stdin)
+            self._stdin = b""
+            process = stack.enter_context(self._start(stdin.fileno()))
             try:
-                self._started(process)
+                self._register_process(process)
                 self._read(process)
             finally:
-                self._end(process)
-        return Ended(process.returncode, bytes(self._output), bytes(self._errors))
+                self._reap(process)
+        return ProgramResult(process.returncode, bytes(self._stdout), bytes(self._stderr))
 
     def kill(self) -> None:
         """Kill the process group, now or as soon as it starts. Never blocks."""
         with self._lock:
             self._killed = True
-            if self._process is not None and not self._over:
+            if self._process is not None and not self._finished:
                 _kill_group(self._process.pid)
 
-    def _started(self, process: subprocess.Popen[bytes]) -> None:
+    def _register_process(self, process: subprocess.Popen[bytes]) -> None:
         with self._lock:
             self._process = process
             if self._killed:
                 raise HookFailure("cancelled before the program started")
 
-    def _start(self, given: int) -> subprocess.Popen[bytes]:
+    def _start(self, stdin: int) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             self._arguments,
-            stdin=given,
+            stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             cwd="/",
@@ -107,43 +107,43 @@ class Program:
         """Collect output until the program exits, ignoring later output from its children."""
         assert process.stdout is not None
         assert process.stderr is not None
-        output, errors = process.stdout.fileno(), process.stderr.fileno()
-        ended = process_descriptor(process.pid)
+        stdout_fd, stderr_fd = process.stdout.fileno(), process.stderr.fileno()
+        exit_fd = open_pidfd(process.pid)
         try:
             poll = select.poll()
-            poll.register(ended, select.POLLIN)
-            for descriptor in (output, errors):
+            poll.register(exit_fd, select.POLLIN)
+            for descriptor in (stdout_fd, stderr_fd):
                 os.set_blocking(descriptor, False)
                 poll.register(descriptor, select.POLLIN)
-            while ended not in (ready := [descriptor for descriptor, _ in poll.poll()]):
+            while exit_fd not in (ready := [descriptor for descriptor, _ in poll.poll()]):
                 for descriptor in ready:
-                    if not self._take(descriptor, is_output=descriptor == output):
+                    if not self._read_pipe(descriptor, is_stdout=descriptor == stdout_fd):
                         poll.unregister(descriptor)
         finally:
-            os.close(ended)
-        self._take(output, is_output=True)
-        self._take(errors, is_output=False)
+            os.close(exit_fd)
+        self._read_pipe(stdout_fd, is_stdout=True)
+        self._read_pipe(stderr_fd, is_stdout=False)
 
-    def _take(self, descriptor: int, *, is_output: bool) -> bool:
+    def _read_pipe(self, descriptor: int, *, is_stdout: bool) -> bool:
         """Read the available data, up to one pipe's capacity; return ``False`` at EOF."""
-        for _ in range(_PIPE_BYTES // _PIECE_BYTES):
+        for _ in range(_PIPE_BYTES // _READ_BYTES):
             try:
-                data = os.read(descriptor, _PIECE_BYTES)
+                data = os.read(descriptor, _READ_BYTES)
             except BlockingIOError:
                 return True
             if not data:
                 return False
-            if not is_output:
-                self._errors += data[: KEPT_ERRORS_BYTES - len(self._errors)]
+            if not is_stdout:
+                self._stderr += data[: MAX_STDERR_BYTES - len(self._stderr)]
                 continue
-            self._output += data
-            if len(self._output) > self._max_output_bytes:
+            self._stdout += data
+            if len(self._stdout) > self._max_output_bytes:
                 raise HookFailure(f"the program wrote more than {self._max_output_bytes} bytes")
         return True
 
-    def _end(self, process: subprocess.Popen[bytes]) -> None:
+    def _reap(self, process: subprocess.Popen[bytes]) -> None:
         with self._lock:
-            self._over = True
+            self._finished = True
             _kill_group(process.pid)
         process.wait()  # after this, the PID may be reused
 

@@ -17,36 +17,36 @@ from mtaq.hooks.code import HookFailure
 T = TypeVar("T")
 
 
-class Threads:
+class HookThreadPool:
     """Runs functions in a limited number of threads. Each worker has one per type of hook."""
 
     def __init__(self, limit: int) -> None:
-        self._places = asyncio.Semaphore(limit)
+        self._slots = asyncio.Semaphore(limit)
 
     async def run(self, function: Callable[[], T], *, on_cancel: Callable[[], None] | None = None) -> T:
         """Run *function* in a thread and return its result. *on_cancel* is called if the caller is cancelled."""
-        await self._places.acquire()
+        await self._slots.acquire()
         try:
-            future = _start(function)
+            future = _start_thread(function)
         except BaseException:  # no thread was started to release the slot
-            self._places.release()
+            self._slots.release()
             raise
-        future.add_done_callback(lambda _: self._places.release())
+        future.add_done_callback(lambda _: self._slots.release())
         try:
-            return await finished(future)
+            return await await_shielded(future)
         except asyncio.CancelledError:
             if on_cancel is not None:
                 on_cancel()
             raise
 
 
-async def finished(future: asyncio.Future[T]) -> T:
+async def await_shielded(future: asyncio.Future[T]) -> T:
     """Await *future* without cancelling it. An exception it raises after being abandoned is ignored."""
     future.add_done_callback(lambda done: done.cancelled() or done.exception())
     return await asyncio.shield(future)
 
 
-def _start(function: Callable[[], T]) -> asyncio.Future[T]:
+def _start_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
@@ -56,7 +56,7 @@ def _start(function: Callable[[], T]) -> asyncio.Future[T]:
         try:
             outcome = function()
         except BaseException as error:  # includes sys.exit()
-            outcome, settle = harmless_error(error), future.set_exception
+            outcome, settle = to_safe_exception(error), future.set_exception
         with contextlib.suppress(RuntimeError):  # the loop is already closed
             loop.call_soon_threadsafe(settle, outcome)
 
@@ -64,27 +64,27 @@ def _start(function: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-async def guarded(work: Awaitable[T]) -> T:
+async def run_isolated(work: Awaitable[T]) -> T:
     """Await *work* in a task of its own, which is cancelled but not waited for when the caller is."""
 
     async def inner() -> T:
         try:
             return await work
         except (SystemExit, KeyboardInterrupt) as error:
-            raise harmless_error(error) from error
+            raise to_safe_exception(error) from error
 
     task = asyncio.get_running_loop().create_task(inner())
     try:
-        return await finished(task)
+        return await await_shielded(task)
     except asyncio.CancelledError:
         task.cancel()
         raise
 
 
-def harmless_error(error: BaseException) -> Exception:
+def to_safe_exception(error: BaseException) -> Exception:
     """Convert exceptions such as ``SystemExit``, which would stop the worker, to ``HookFailure``."""
-    ends_more: tuple[type[Any], ...] = (StopIteration, asyncio.CancelledError)
-    if isinstance(error, Exception) and not isinstance(error, ends_more):
+    control_flow_errors: tuple[type[Any], ...] = (StopIteration, asyncio.CancelledError)
+    if isinstance(error, Exception) and not isinstance(error, control_flow_errors):
         return error
     return HookFailure(f"the hook raised {type(error).__name__}")
 

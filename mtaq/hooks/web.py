@@ -10,51 +10,53 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from mtaq.config.hooks import LONGEST_TIMEOUT_S, WebService
-from mtaq.hooks.code import HOOK_POINTS, HookCode, HookFailure, Point, Said
-from mtaq.hooks.json_text import decoded, encoded, longest_answer
+from mtaq.config.hooks import MAX_TIMEOUT_S, HttpTarget
+from mtaq.hooks.code import HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse
+from mtaq.hooks.json_text import decode_response, encode_request, response_size_limit
 from mtaq.net.http import HttpResponse, request
 
 HEADERS = {"Content-Type": "application/json", "Accept": "application/json"}
 
 
-class WebHook(HookCode):
+class WebHook(HookBackend):
     """A hook that makes one HTTP request per call."""
 
-    def __init__(self, target: WebService, *, pipeline: bool, places: asyncio.Semaphore) -> None:
+    def __init__(self, target: HttpTarget, *, pipeline: bool, slots: asyncio.Semaphore) -> None:
         self.label = target.label
         self.points = frozenset(("pipeline",) if pipeline else HOOK_POINTS)
         self._url = target.url
-        self._places = places
+        self._slots = slots
 
-    async def ask(self, point: Point, data: Mapping[str, Any]) -> Said:
+    async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
         """POST the JSON and parse the response. The caller cancels after ``smtp-hook-timeout``."""
-        given = await encoded(point, data)
-        async with self._places:
+        body = await encode_request(point, data)
+        async with self._slots:
             try:
                 response = await request(
                     "POST",
                     self._url,
                     headers=HEADERS,
-                    body=given,
-                    timeout_s=LONGEST_TIMEOUT_S,
-                    max_response_bytes=longest_answer(point, given),
+                    body=body,
+                    timeout_s=MAX_TIMEOUT_S,
+                    max_response_bytes=response_size_limit(point, body),
                 )
             except (OSError, ValueError) as error:
                 raise HookFailure(f"request failed: {error}".replace(self._url, self.label)) from error
-        return await said_by(response)
+        return await parse_http_response(response)
 
 
-async def said_by(response: HttpResponse) -> Said:
+async def parse_http_response(response: HttpResponse) -> HookResponse:
     """Convert an HTTP response to a hook response.
 
     Raises:
         HookFailure: The status is neither 2xx nor 403, or the body is not JSON.
     """
     if 200 <= response.status <= 299:
-        return Said("accept", await decoded(response.body))
+        return HookResponse("accept", await decode_response(response.body))
     if response.status == 403:
         # Ignore the HTML error pages that many frameworks send.
         media_type = response.headers.get("content-type", "").partition(";")[0].strip().lower()
-        return Said("reject", await decoded(response.body) if media_type == "application/json" else None)
+        return HookResponse(
+            "reject", await decode_response(response.body) if media_type == "application/json" else None
+        )
     raise HookFailure(f"HTTP status {response.status}")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 #: JSON times have one-second resolution, so a shorter interval would round to zero.
-SHORTEST = timedelta(seconds=1)
+MIN_INTERVAL = timedelta(seconds=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +53,8 @@ def next_attempt(
     """
     if max_attempts and attempts >= max_attempts:
         return GiveUp(f"giving up after {attempts} attempt{'s' if attempts > 1 else ''}")
-    wait = max(intervals[min(attempts, len(intervals)) - 1], SHORTEST)
+    wait = max(intervals[min(attempts, len(intervals)) - 1], MIN_INTERVAL)
     if now + wait > deadline:
         return GiveUp(f"giving up: could not be delivered by {deadline:%Y-%m-%d %H:%M} UTC")
-    varied = max(wait * (1 + rng.uniform(-jitter, jitter)), SHORTEST)
-    return RetryAt(min(now + varied, deadline))
+    jittered = max(wait * (1 + rng.uniform(-jitter, jitter)), MIN_INTERVAL)
+    return RetryAt(min(now + jittered, deadline))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import lru_cache
 from ipaddress import IPv4Address
 
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 
 #: This prefix is multicast in IPv6, so IPv4 and IPv6 keys cannot collide.
-_IPV4 = b"\xff\xff\xff\xff"
+_IPV4_PREFIX = b"\xff\xff\xff\xff"
 
 
 @lru_cache(maxsize=16384)
@@ -18,5 +18,5 @@ def client_key(ip: str) -> bytes:
     Raises:
         ValueError: *ip* is not an IP address.
     """
-    address = plain_address(ip)
-    return _IPV4 + address.packed if isinstance(address, IPv4Address) else address.packed[:8]
+    address = parse_unmapped_ip(ip)
+    return _IPV4_PREFIX + address.packed if isinstance(address, IPv4Address) else address.packed[:8]

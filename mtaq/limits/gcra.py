@@ -12,7 +12,7 @@ from typing import NamedTuple
 _MINUTE_NS = 60_000_000_000
 
 
-class Turn(NamedTuple):
+class RateDecision(NamedTuple):
     """The result of a rate check.
 
     Attributes:
@@ -24,7 +24,7 @@ class Turn(NamedTuple):
     wait_ns: int
 
 
-def next_turn(due_ns: int, *, per_minute: float, burst: int, now_ns: int) -> Turn:
+def check_rate(due_ns: int, *, per_minute: float, burst: int, now_ns: int) -> RateDecision:
     """Decide whether another event is allowed.
 
     Args:
@@ -35,11 +35,11 @@ def next_turn(due_ns: int, *, per_minute: float, burst: int, now_ns: int) -> Tur
     interval_ns = int(-(-_MINUTE_NS // per_minute))
     wait_ns = due_ns - (burst - 1) * interval_ns - now_ns
     if wait_ns > 0:
-        return Turn(due_ns, wait_ns)
-    return Turn(max(due_ns, now_ns) + interval_ns, 0)
+        return RateDecision(due_ns, wait_ns)
+    return RateDecision(max(due_ns, now_ns) + interval_ns, 0)
 
 
-def next_place(due_ns: int, *, takes_ns: int, from_ns: int, until_ns: int) -> Turn | None:
+def reserve_slot(due_ns: int, *, cost_ns: int, from_ns: int, until_ns: int) -> RateDecision | None:
     """Reserve the next slot, or return ``None`` if it would start after *until_ns*.
 
     Args:
@@ -50,5 +50,5 @@ def next_place(due_ns: int, *, takes_ns: int, from_ns: int, until_ns: int) -> Tu
     Returns:
         The new state, and the slot's start relative to *from_ns*.
     """
-    at_ns = max(due_ns, from_ns)
-    return None if at_ns > until_ns else Turn(at_ns + takes_ns, at_ns - from_ns)
+    start_ns = max(due_ns, from_ns)
+    return None if start_ns > until_ns else RateDecision(start_ns + cost_ns, start_ns - from_ns)

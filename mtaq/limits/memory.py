@@ -67,7 +67,7 @@ class Lease:
         self.held_bytes = 0
         self._budget = budget
 
-    def hold(self, size_bytes: int) -> bool:
+    def try_reserve(self, size_bytes: int) -> bool:
         """Try to grow the lease to *size_bytes* without waiting. It shrinks only on ``release``."""
         budget = self._budget
         if size_bytes <= self.held_bytes:
@@ -79,9 +79,9 @@ class Lease:
             return False
         return budget._grant(self, size_bytes - self.held_bytes)
 
-    async def wait(self, size_bytes: int, *, timeout_s: float) -> bool:
+    async def reserve(self, size_bytes: int, *, timeout_s: float) -> bool:
         """Wait to grow the lease to *size_bytes*; on timeout, release it and return false."""
-        if self.hold(size_bytes):
+        if self.try_reserve(size_bytes):
             return True
         budget = self._budget
         granted = asyncio.get_running_loop().create_future()

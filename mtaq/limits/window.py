@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 #: Twelve complete buckets plus the current one.
-PARTS = 13
+BUCKET_COUNT = 13
 
-MOST = 2**32 - 1
+MAX_COUNT = 2**32 - 1
 
 
-class Window(NamedTuple):
+class SlidingWindow(NamedTuple):
     """Event counts for the most recent buckets.
 
     Attributes:
@@ -23,7 +23,7 @@ class Window(NamedTuple):
         counts: ``BUCKET_COUNT`` counts, newest first.
     """
 
-    part: int
+    bucket: int
     counts: Sequence[int]
 
     @property
@@ -31,29 +31,29 @@ class Window(NamedTuple):
         """The number of events in the window."""
         return sum(self.counts)
 
-    def at(self, part: int) -> Window:
+    def advance_to(self, bucket: int) -> SlidingWindow:
         """Return the window advanced to *bucket*. It never moves backwards."""
-        passed = min(part - self.part, PARTS)
-        if passed <= 0:
+        elapsed = min(bucket - self.bucket, BUCKET_COUNT)
+        if elapsed <= 0:
             return self
-        return Window(part, (*(0,) * passed, *self.counts[: PARTS - passed]))
+        return SlidingWindow(bucket, (*(0,) * elapsed, *self.counts[: BUCKET_COUNT - elapsed]))
 
-    def with_more(self, count: int = 1) -> Window:
+    def add(self, count: int = 1) -> SlidingWindow:
         """Return the window with *count* added to the current bucket."""
-        newest, *others = self.counts
-        return Window(self.part, (min(newest + count, MOST), *others))
+        newest, *older = self.counts
+        return SlidingWindow(self.bucket, (min(newest + count, MAX_COUNT), *older))
 
-    def parts_until_room(self, limit: int, count: int = 1) -> int:
+    def buckets_until_allowed(self, limit: int, count: int = 1) -> int:
         """Return how many buckets must expire before *count* more events fit under *limit* (at least 1).
 
         A count larger than the limit is allowed once the window is empty.
         """
-        left = self.total + min(count, limit)
-        for passed in range(PARTS):
-            if left <= limit:
-                return passed
-            left -= self.counts[PARTS - 1 - passed]
-        return PARTS
+        total = self.total + min(count, limit)
+        for elapsed in range(BUCKET_COUNT):
+            if total <= limit:
+                return elapsed
+            total -= self.counts[BUCKET_COUNT - 1 - elapsed]
+        return BUCKET_COUNT
 
 
-EMPTY = Window(0, (0,) * PARTS)
+EMPTY_WINDOW = SlidingWindow(0, (0,) * BUCKET_COUNT)

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from mtaq.mailauth.arc_chain import ArcSet, Chain, MessageSignature, Seal
-from mtaq.mailauth.asking import Steps
-from mtaq.mailauth.dkim_key import verified
-from mtaq.mailauth.dkim_signature import Signature, Unusable
-from mtaq.mailauth.verdict import Verdict, Word
-from mtaq.model.dns import DnsAnswer, Question
+from mtaq.mailauth.arc_chain import ArcChain, ArcMessageSignature, ArcSeal, ArcSet
+from mtaq.mailauth.dkim_key import verify_signature
+from mtaq.mailauth.dkim_signature import Signature, VerificationError
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.mailauth.verdict import AuthResult, Verdict
+from mtaq.model.dns import DnsAnswer, DnsQuery
 
 _Answers = dict[str, DnsAnswer]
 
@@ -35,7 +35,7 @@ class ArcResult:
         reason: Why the chain did not pass; ``None`` if it passed or is absent.
     """
 
-    word: Word
+    result: AuthResult
     instances: int = 0
     oldest_pass: int = 0
     sealers: tuple[str, ...] = ()
@@ -43,8 +43,8 @@ class ArcResult:
 
     def to_json(self) -> Sequence[dict[str, Any]]:
         """Return the ``checks[]`` entry."""
-        item: dict[str, Any] = {"arc": self.word}
-        if self.word == "none":
+        item: dict[str, Any] = {"arc": self.result}
+        if self.result == "none":
             return [item]
         item |= {"instances": self.instances, "sealers": list(self.sealers)}
         if self.oldest_pass:
@@ -57,82 +57,86 @@ class ArcResult:
         if self.oldest_pass:
             oldest = self.oldest_pass if self.oldest_pass > 1 else 0
             properties = (("header.oldest-pass", str(oldest)),)
-        return [Verdict("arc", self.word, self.reason, properties)]
+        return [Verdict("arc", self.result, self.reason, properties)]
 
 
-def check_arc(chain: Chain, *, now: datetime) -> Steps[ArcResult]:
+def check_arc(chain: ArcChain, *, now: datetime) -> DnsSteps[ArcResult]:
     """Validate *chain*, using at most two rounds of DNS queries."""
     if not chain.sets:
         return ArcResult("none") if chain.problem is None else ArcResult("fail", chain.instances, reason=chain.problem)
-    sealers = tuple(arc_set.seal.named.domain for arc_set in chain.sets)
+    sealers = tuple(arc_set.seal.signature_id.domain for arc_set in chain.sets)
     try:
         oldest_pass = yield from _validate(chain, now)
-    except Unusable as problem:
-        word: Word = "temperror" if problem.word == "temperror" else "fail"
-        return ArcResult(word, chain.instances, sealers=sealers, reason=problem.reason)
+    except VerificationError as error:
+        result: AuthResult = "temperror" if error.result == "temperror" else "fail"
+        return ArcResult(result, chain.instances, sealers=sealers, reason=error.reason)
     return ArcResult("pass", chain.instances, oldest_pass, sealers)
 
 
-def _validate(chain: Chain, now: datetime) -> Steps[int]:
+def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
     """Return the oldest passing instance.
 
     Raises:
         VerificationError: The chain does not pass.
     """
     if any(arc_set.seal.verdict == "fail" for arc_set in chain.sets):
-        raise Unusable("fail", "a host before found it broken (cv=fail)")
+        raise VerificationError("fail", "a host before found it broken (cv=fail)")
     *older, newest = chain.sets
-    _readable(newest.message_signature, chain.instances)
+    _require_signature(newest.message_signature, chain.instances)
     answers: _Answers = {}
-    yield from _look_up([newest], answers)
+    yield from _fetch_keys([newest], answers)
     _verify_signature(newest.message_signature, answers, now, chain.instances)
     _verify_seal(newest.seal, answers, chain.instances)
-    yield from _look_up(older, answers)
+    yield from _fetch_keys(older, answers)
     for instance in range(len(older), 0, -1):
         _verify_seal(older[instance - 1].seal, answers, instance)
-    return _oldest_pass([arc_set.message_signature for arc_set in older], answers, now)
+    return _find_oldest_pass([arc_set.message_signature for arc_set in older], answers, now)
 
 
-def _look_up(sets: Sequence[ArcSet], answers: _Answers) -> Steps[None]:
-    named = [arc_set.seal.named for arc_set in sets]
+def _fetch_keys(sets: Sequence[ArcSet], answers: _Answers) -> DnsSteps[None]:
+    signature_ids = [arc_set.seal.signature_id for arc_set in sets]
     signatures = [arc_set.message_signature.signature for arc_set in sets]
-    named += [signature.named for signature in signatures if signature is not None]
-    names = [name for name in dict.fromkeys(one.key_name for one in named) if name not in answers]
+    signature_ids += [signature.signature_id for signature in signatures if signature is not None]
+    names = [
+        name for name in dict.fromkeys(signature_id.key_name for signature_id in signature_ids) if name not in answers
+    ]
     if names:
-        answers.update(zip(names, (yield [Question(name, "TXT") for name in names]), strict=True))
+        answers.update(zip(names, (yield [DnsQuery(name, "TXT") for name in names]), strict=True))
 
 
-def _verify_seal(seal: Seal, answers: Mapping[str, DnsAnswer], instance: int) -> None:
+def _verify_seal(seal: ArcSeal, answers: Mapping[str, DnsAnswer], instance: int) -> None:
     try:
-        verified(seal.named, answers[seal.named.key_name], seal.value, seal.digest)
-    except Unusable as problem:
-        raise Unusable(problem.word, f"seal {instance}: {problem.reason}") from problem
+        verify_signature(seal.signature_id, answers[seal.signature_id.key_name], seal.value, seal.digest)
+    except VerificationError as error:
+        raise VerificationError(error.result, f"seal {instance}: {error.reason}") from error
 
 
 def _verify_signature(
-    message_signature: MessageSignature, answers: Mapping[str, DnsAnswer], now: datetime, instance: int
+    message_signature: ArcMessageSignature, answers: Mapping[str, DnsAnswer], now: datetime, instance: int
 ) -> None:
-    signature = _readable(message_signature, instance)
-    untimely = signature.untimely(now)
-    if untimely:
-        raise Unusable("fail", f"signature {instance}: {untimely}")
+    signature = _require_signature(message_signature, instance)
+    time_error = signature.time_error(now)
+    if time_error:
+        raise VerificationError("fail", f"signature {instance}: {time_error}")
     try:
-        verified(signature.named, answers[signature.named.key_name], signature.value, message_signature.digest)
-    except Unusable as problem:
-        raise Unusable(problem.word, f"signature {instance}: {problem.reason}") from problem
+        verify_signature(
+            signature.signature_id, answers[signature.signature_id.key_name], signature.value, message_signature.digest
+        )
+    except VerificationError as error:
+        raise VerificationError(error.result, f"signature {instance}: {error.reason}") from error
 
 
-def _readable(message_signature: MessageSignature, instance: int) -> Signature:
+def _require_signature(message_signature: ArcMessageSignature, instance: int) -> Signature:
     if message_signature.signature is None:
-        raise Unusable("fail", f"signature {instance}: {message_signature.problem}")
+        raise VerificationError("fail", f"signature {instance}: {message_signature.problem}")
     return message_signature.signature
 
 
-def _oldest_pass(older: Sequence[MessageSignature], answers: Mapping[str, DnsAnswer], now: datetime) -> int:
+def _find_oldest_pass(older: Sequence[ArcMessageSignature], answers: Mapping[str, DnsAnswer], now: datetime) -> int:
     """Return the lowest instance from which all signatures verify. The newest has already been verified."""
     for instance in range(len(older), 0, -1):
         try:
             _verify_signature(older[instance - 1], answers, now, instance)
-        except Unusable:
+        except VerificationError:
             return instance + 1
     return 1

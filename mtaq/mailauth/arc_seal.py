@@ -17,34 +17,34 @@ from typing import Literal
 from mtaq.mailauth.arc_chain import (
     MAX_INSTANCES,
     BrokenChain,
-    fields_under_seal,
-    has_sets,
+    has_arc_headers,
+    headers_covered_by_seal,
     highest_instance,
-    is_given_up,
+    is_chain_terminated,
 )
-from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonical_field, without_signature
+from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonicalize_field, without_signature
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import (
-    SIGNED_NAMES,
+    SIGNED_HEADERS,
     Signer,
+    build_signed_header,
     check_signable,
-    signed_field,
-    signed_names,
-    times,
+    select_signed_names,
+    timestamp_tags,
 )
 from mtaq.model.message import StoredBody
 
 ChainVerdict = Literal["none", "pass", "fail"]
 """The validation status of the incoming chain (``cv=``)."""
 
-_NAMES = (*SIGNED_NAMES, b"dkim-signature")
+_SIGNED_HEADERS = (*SIGNED_HEADERS, b"dkim-signature")
 
 
 class NotSealed(Exception):
     """RFC 8617 forbids sealing this message, so it is sent unsealed. The message is user-facing."""
 
 
-def seal(
+def build_arc_set(
     content: bytes,
     signer: Signer,
     *,
@@ -70,41 +70,41 @@ def seal(
     message = SignedMessage(content, stored)
     check_signable(message)
     instance = highest_instance(message) + 1
-    if is_given_up(message):
+    if is_chain_terminated(message):
         raise NotSealed("a host before sealed that the chain is broken (cv=fail)")
     if instance > MAX_INSTANCES:
         raise NotSealed(f"there are {MAX_INSTANCES} sets already")
-    verdict = _fitting(verdict, message)
-    own_results = b"ARC-Authentication-Results: i=%d; %b" % (instance, results.removesuffix(CRLF)) + CRLF
+    verdict = _effective_verdict(verdict, message)
+    results_header = b"ARC-Authentication-Results: i=%d; %b" % (instance, results.removesuffix(CRLF)) + CRLF
     covered = _message_signature_names(message, signer) if names is None else tuple(names)
-    signature = _message_signature(message, signer, instance, covered, now)
-    before = _before(message, verdict)
-    covered_fields = [*before, _raw(own_results), _raw(signature)]
-    return _seal(covered_fields, signer, instance, verdict, now) + signature + own_results
+    signature = _build_message_signature(message, signer, instance, covered, now)
+    previous = _previous_arc_headers(message, verdict)
+    covered_fields = [*previous, _to_raw_field(results_header), _to_raw_field(signature)]
+    return _build_seal(covered_fields, signer, instance, verdict, now) + signature + results_header
 
 
-def _fitting(verdict: ChainVerdict, message: SignedMessage) -> ChainVerdict:
+def _effective_verdict(verdict: ChainVerdict, message: SignedMessage) -> ChainVerdict:
     """Return the ``cv=`` value: ``none`` without ARC headers, ``fail`` for a chain that was not validated."""
-    if not has_sets(message):
+    if not has_arc_headers(message):
         return "none"
     return "fail" if verdict == "none" else verdict
 
 
-def _before(message: SignedMessage, verdict: ChainVerdict) -> list[RawField]:
+def _previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) -> list[RawField]:
     """Return the earlier headers that the seal covers; none for a failed chain (RFC 8617 §5.1.2)."""
     if verdict != "pass":
         return []
     try:
-        return fields_under_seal(message)
+        return headers_covered_by_seal(message)
     except BrokenChain as error:
         raise NotSealed(f"the chain was changed on the way through: {error}") from error
 
 
 def _message_signature_names(message: SignedMessage, signer: Signer) -> tuple[bytes, ...]:
-    return signed_names(message, (*_NAMES, *signer.names), signer.oversigned)
+    return select_signed_names(message, (*_SIGNED_HEADERS, *signer.extra_headers), signer.oversigned)
 
 
-def _message_signature(
+def _build_message_signature(
     message: SignedMessage, signer: Signer, instance: int, names: tuple[bytes, ...], now: datetime
 ) -> bytes:
     message.hash_bodies([(True, None)])
@@ -119,20 +119,20 @@ def _message_signature(
         ("h", b":".join(names).decode("ascii")),
         ("i", str(instance)),
         ("s", signer.selector),
-        *times(signer, now),
+        *timestamp_tags(signer, now),
     ]
-    return signed_field(
+    return build_signed_header(
         "ARC-Message-Signature",
         tags,
-        lambda unsigned: signer.key.sign(message.hash_under(unsigned, names, relaxed=True)),
+        lambda unsigned: signer.key.sign(message.hash_headers(unsigned, names, relaxed=True)),
         folded=False,
     )
 
 
-def _seal(covered: list[RawField], signer: Signer, instance: int, verdict: ChainVerdict, now: datetime) -> bytes:
+def _build_seal(covered: list[RawField], signer: Signer, instance: int, verdict: ChainVerdict, now: datetime) -> bytes:
     hasher = hashlib.sha256()
     for field in covered:
-        hasher.update(canonical_field(field, relaxed=True) + CRLF)
+        hasher.update(canonicalize_field(field, relaxed=True) + CRLF)
     tags = [
         ("a", signer.key.algorithm),
         ("b", ""),
@@ -144,12 +144,12 @@ def _seal(covered: list[RawField], signer: Signer, instance: int, verdict: Chain
     ]
 
     def sign(unsigned: RawField) -> bytes:
-        hasher.update(canonical_field(without_signature(unsigned), relaxed=True))
+        hasher.update(canonicalize_field(without_signature(unsigned), relaxed=True))
         return signer.key.sign(hasher.digest())
 
-    return signed_field("ARC-Seal", tags, sign, folded=False)
+    return build_signed_header("ARC-Seal", tags, sign, folded=False)
 
 
-def _raw(field: bytes) -> RawField:
+def _to_raw_field(field: bytes) -> RawField:
     name, _, _ = field.partition(b":")
     return RawField(name.lower(), field.removesuffix(CRLF))

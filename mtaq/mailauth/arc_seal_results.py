@@ -11,12 +11,19 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from mtaq.mailauth.authres import LINE_LENGTH, MAX_FIELD_BYTES, AuthresSyntaxError, after_comment, compose, parse
+from mtaq.mailauth.authres import (
+    LINE_LENGTH,
+    MAX_FIELD_BYTES,
+    AuthresSyntaxError,
+    format_authres,
+    parse_authres,
+    skip_comment,
+)
 from mtaq.mailauth.dkim_canonical import CRLF
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.verdict import Verdict
 from mtaq.mime.headers import unfold
-from mtaq.mime.words import text_of
+from mtaq.mime.words import decode_header_bytes
 
 #: Further results are omitted; the checks produce about ten.
 MAX_RESULTS = 50
@@ -36,29 +43,31 @@ _METHODS: Mapping[str, tuple[str, Mapping[str, str]]] = {
     "iprev": ("iprev", {"policy.iprev": "policy.iprev"}),
     "spam": ("x-spam", {"score": "policy.score", "threshold": "policy.threshold"}),
 }  # fmt: skip
-_WORD = re.compile(r"[a-z]{1,20}")
+_RESULT_KEYWORD = re.compile(r"[a-z]{1,20}")
 _STRUCTURE = re.compile(r'"(?:[^"\\]|\\.)*+"|[;(]', re.DOTALL)
 
 
-def results_of_checks(authserv_id: str, checks: Sequence[Any], *, arc: str | None = None, utf8: bool = False) -> bytes:
+def results_from_checks(
+    authserv_id: str, checks: Sequence[Any], *, arc: str | None = None, utf8: bool = False
+) -> bytes:
     """Format the ``checks`` property as a folded header value, starting with the authserv-id.
 
     Args:
         arc: The chain validation status, which replaces any ARC result in *checks*.
         utf8: See ``format_authres``.
     """
-    verdicts = [verdict for item in checks[:MAX_RESULTS] if (verdict := _verdict(item)) is not None]
+    verdicts = [verdict for item in checks[:MAX_RESULTS] if (verdict := _verdict_from_json(item)) is not None]
     if arc is not None:
         verdicts = [Verdict("arc", arc), *(verdict for verdict in verdicts if verdict.method != "arc")]
-    field = compose(authserv_id, verdicts, utf8=utf8)
+    field = format_authres(authserv_id, verdicts, utf8=utf8)
     return field.partition(b": ")[2].removesuffix(CRLF)
 
 
-def _verdict(item: Any) -> Verdict | None:
+def _verdict_from_json(item: Any) -> Verdict | None:
     if not isinstance(item, dict):
         return None
     check = next((name for name in _METHODS if name in item), None)
-    if check is None or not isinstance(item[check], str) or not _WORD.fullmatch(item[check]):
+    if check is None or not isinstance(item[check], str) or not _RESULT_KEYWORD.fullmatch(item[check]):
         return None
     method, names = _METHODS[check]
     reason = item.get("reason")
@@ -66,48 +75,48 @@ def _verdict(item: Any) -> Verdict | None:
 
 
 def _properties(item: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    for ours, theirs in names.items():
-        value = item.get(ours)
-        if theirs == "header.oldest-pass" and value == 1:
+    for json_key, property_name in names.items():
+        value = item.get(json_key)
+        if property_name == "header.oldest-pass" and value == 1:
             value = 0  # RFC 8617 §5.2: all signatures verify
         if isinstance(value, str) and value:
-            yield theirs, value
+            yield property_name, value
         elif isinstance(value, int | float) and not isinstance(value, bool):
-            yield theirs, f"{value:g}"
+            yield property_name, f"{value:g}"
 
 
-def results_in(message: SignedMessage, authserv_id: str, *, arc: str | None = None) -> bytes:
+def results_from_headers(message: SignedMessage, authserv_id: str, *, arc: str | None = None) -> bytes:
     """Merge the Authentication-Results headers with our authserv-id into one folded header value.
 
     Args:
         arc: The chain validation status, added if the headers have no ARC result.
     """
-    found: list[str] = []
-    told: set[str] = set()
-    for field in message.named(b"authentication-results")[:MAX_RESULTS]:
+    results: list[str] = []
+    methods: set[str] = set()
+    for field in message.get_all(b"authentication-results")[:MAX_RESULTS]:
         try:
-            read = parse(field.value)
+            parsed = parse_authres(field.value)
         except AuthresSyntaxError:
             continue
-        if read.authserv_id.lower() == authserv_id.lower() and read.verdicts:
-            found.append(_payload(field.value))
-            told.update(verdict.method for verdict in read.verdicts)
-    if arc is not None and "arc" not in told:
-        found.insert(0, f"arc={arc}")
-    return _wrapped(f"{authserv_id}; {'; '.join(found) or 'none'}").encode()
+        if parsed.authserv_id.lower() == authserv_id.lower() and parsed.verdicts:
+            results.append(_extract_results(field.value))
+            methods.update(verdict.method for verdict in parsed.verdicts)
+    if arc is not None and "arc" not in methods:
+        results.insert(0, f"arc={arc}")
+    return _fold(f"{authserv_id}; {'; '.join(results) or 'none'}").encode()
 
 
-def _payload(value: bytes) -> str:
+def _extract_results(value: bytes) -> str:
     """Return the text after the authserv-id on one line, including comments."""
-    text = text_of(unfold(value[:MAX_FIELD_BYTES]))
+    text = decode_header_bytes(unfold(value[:MAX_FIELD_BYTES]))
     position = 0
     while (match := _STRUCTURE.search(text, position)) is not None and match[0] != ";":
-        position = after_comment(text, match.end()) if match[0] == "(" else match.end()
+        position = skip_comment(text, match.end()) if match[0] == "(" else match.end()
     assert match is not None, "the header was already parsed"
     return " ".join(text[match.end() :].split()).rstrip("; ")
 
 
-def _wrapped(text: str) -> str:
+def _fold(text: str) -> str:
     lines = [""]
     for word in text.split(" "):
         if lines[-1] and len(lines[-1]) + 1 + len(word) > LINE_LENGTH - 1:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from mtaq.mailauth.from_field import a_label_domain
 from mtaq.mailauth.verdict import Verdict
 from mtaq.mime.headers import unfold
-from mtaq.mime.words import text_of
+from mtaq.mime.words import decode_header_bytes
 
 #: RFC 5322 §2.1.1: lines should stay within 78 characters, and must within 998 octets.
 LINE_LENGTH = 78
@@ -27,9 +27,9 @@ _TOKEN = re.compile(r"[^\x00- \x7f()<>@,;:\\\"/\[\]?=]+")  # RFC 2045 §5.1, wit
 _ADDRESS = re.compile(r"[^\x00- \x7f()<>@,;:\\\"\[\]]*@[^\x00- \x7f()<>@,;:\\\"/\[\]?=]+")
 _KEYWORD = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?")
 _PROPERTY = re.compile(rf"{_KEYWORD.pattern}\.[A-Za-z0-9](?:[A-Za-z0-9_-]*[A-Za-z0-9])?")
-_UNWRITABLE = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
+_WHITESPACE_OR_CONTROL = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
 
-_SCANNED = re.compile(
+_LEXER = re.compile(
     r"""(?P<blank>[ \t\r\n]++)
     |(?P<quoted>"(?:[^"\\]|\\.)*+")
     |(?P<run>[^\x00- \x7f()<>,;:\\"\[\]=.]++)
@@ -60,7 +60,7 @@ class AuthenticationResults:
     verdicts: tuple[Verdict, ...] = ()
 
 
-def compose(authserv_id: str, verdicts: Sequence[Verdict], *, utf8: bool = False) -> bytes:
+def format_authres(authserv_id: str, verdicts: Sequence[Verdict], *, utf8: bool = False) -> bytes:
     """Return the complete, folded header, including its final CRLF.
 
     In values, each run of whitespace or control characters becomes one space. Values are truncated to
@@ -75,51 +75,56 @@ def compose(authserv_id: str, verdicts: Sequence[Verdict], *, utf8: bool = False
     Raises:
         ValueError: A method, result or property name is not a keyword. These must never come from untrusted input.
     """
-    lines = [f"Authentication-Results: {_value(authserv_id, utf8)};"]
+    lines = [f"Authentication-Results: {_format_value(authserv_id, utf8)};"]
     for verdict in verdicts:
-        lines += _folded(_resinfo(verdict, utf8))
+        lines += _fold(_format_resinfo(verdict, utf8))
         lines[-1] += ";"
     if not verdicts:
         lines.append(" none;")
     return ("\r\n".join(lines).removesuffix(";") + "\r\n").encode()
 
 
-def _resinfo(verdict: Verdict, utf8: bool) -> list[str]:
+def _format_resinfo(verdict: Verdict, utf8: bool) -> list[str]:
     """Format one result as tokens, between which the header may be folded."""
-    words = [f"{_keyword(verdict.method)}={_keyword(verdict.result)}"]
+    words = [f"{_validate_keyword(verdict.method)}={_validate_keyword(verdict.result)}"]
     if verdict.reason:
-        reason = f"reason={_value(verdict.reason, utf8, always_quoted=True)}"
+        reason = f"reason={_format_value(verdict.reason, utf8, always_quoted=True)}"
         words += [reason] if len(reason) < LINE_LENGTH else reason.split(" ")
     for name, value in verdict.properties:
         if not _PROPERTY.fullmatch(name):
             raise ValueError(f"{name!r} is not a valid property name")
-        words.append(f"{name}={_value(value, utf8)}")
+        words.append(f"{name}={_format_value(value, utf8)}")
     return words
 
 
-def _keyword(text: str) -> str:
+def _validate_keyword(text: str) -> str:
     if not _KEYWORD.fullmatch(text):
         raise ValueError(f"{text!r} is not a valid keyword")
     return text
 
 
-def _value(text: str, utf8: bool, *, always_quoted: bool = False) -> str:
+def _format_value(text: str, utf8: bool, *, always_quoted: bool = False) -> str:
     """Format *text* as a ``pvalue`` (RFC 8601 §2.2), quoting it unless it is a token or an address."""
-    text = _UNWRITABLE.sub(" ", text).strip(" ").encode("utf-8", "replace")[:MAX_VALUE_BYTES].decode("utf-8", "ignore")
+    text = (
+        _WHITESPACE_OR_CONTROL.sub(" ", text)
+        .strip(" ")
+        .encode("utf-8", "replace")[:MAX_VALUE_BYTES]
+        .decode("utf-8", "ignore")
+    )
     if not utf8 and not text.isascii():
-        text = _in_ascii(text)
+        text = _to_ascii(text)
     if not always_quoted and (_TOKEN.fullmatch(text) or _ADDRESS.fullmatch(text)):
         return text
     quoted = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{quoted}"'
 
 
-def _in_ascii(text: str) -> str:
-    before, at, domain = text.rpartition("@")
-    return f"{before}{at}{a_label_domain(domain) or domain}".encode("ascii", "replace").decode("ascii")
+def _to_ascii(text: str) -> str:
+    local_part, at, domain = text.rpartition("@")
+    return f"{local_part}{at}{a_label_domain(domain) or domain}".encode("ascii", "replace").decode("ascii")
 
 
-def _folded(words: Sequence[str]) -> list[str]:
+def _fold(words: Sequence[str]) -> list[str]:
     """Wrap *words* into continuation lines, leaving room for a trailing semicolon."""
     lines = [""]
     for word in words:
@@ -129,13 +134,13 @@ def _folded(words: Sequence[str]) -> list[str]:
     return lines
 
 
-class _Piece(NamedTuple):
+class _Token(NamedTuple):
     kind: str
     text: str
-    apart: bool  # preceded by whitespace or a comment
+    after_space: bool  # preceded by whitespace or a comment
 
 
-def parse(value: bytes) -> AuthenticationResults:
+def parse_authres(value: bytes) -> AuthenticationResults:
     """Parse a header *value*, which may be folded.
 
     Pairs that are not properties, such as ``version=TLSv1.2``, are skipped. Addresses may use RFC 5321 syntax.
@@ -145,26 +150,26 @@ def parse(value: bytes) -> AuthenticationResults:
     """
     if len(value) > MAX_FIELD_BYTES:
         raise AuthresSyntaxError("too long")
-    return _Reader(list(_pieces(text_of(unfold(value))))).read()
+    return _Parser(list(_tokenize(decode_header_bytes(unfold(value))))).parse()
 
 
-def _pieces(text: str) -> Iterator[_Piece]:
-    position, apart = 0, False
+def _tokenize(text: str) -> Iterator[_Token]:
+    position, after_space = 0, False
     while position < len(text):
-        match = _SCANNED.match(text, position)
+        match = _LEXER.match(text, position)
         if match is None:
             raise AuthresSyntaxError(f"unexpected {text[position]!r}")
         position, kind = match.end(), match.lastgroup or ""
         if kind == "comment":
-            position = after_comment(text, position)
+            position = skip_comment(text, position)
         if kind in ("comment", "blank"):
-            apart = True
+            after_space = True
         else:
-            yield _Piece(kind, match[0], apart)
-            apart = False
+            yield _Token(kind, match[0], after_space)
+            after_space = False
 
 
-def after_comment(text: str, position: int) -> int:
+def skip_comment(text: str, position: int) -> int:
     """Return the end offset of the comment whose opening parenthesis precedes *position*.
 
     Raises:
@@ -178,45 +183,45 @@ def after_comment(text: str, position: int) -> int:
     raise AuthresSyntaxError("unterminated comment")
 
 
-class _Reader:
+class _Parser:
     """A parser for the grammar of RFC 8601 §2.2."""
 
-    def __init__(self, pieces: Sequence[_Piece]) -> None:
-        self._pieces = pieces
+    def __init__(self, tokens: Sequence[_Token]) -> None:
+        self._tokens = tokens
         self._position = 0
 
-    def read(self) -> AuthenticationResults:
+    def parse(self) -> AuthenticationResults:
         """Parse the whole header."""
-        authserv_id = self._value("the authserv-id", joined=("run", "."))
+        authserv_id = self._parse_value("the authserv-id", allowed_kinds=("run", "."))
         version = self._next().text if self._at("run") else None
         if version is not None and not (version.isascii() and version.isdigit()):
             raise AuthresSyntaxError("the version is not a number")
         self._expect(";")
-        if self._at("run", "none") and self._position + 1 == len(self._pieces):
+        if self._at("run", "none") and self._position + 1 == len(self._tokens):
             return AuthenticationResults(authserv_id, version)
-        verdicts = [self._resinfo()]
-        while self._position < len(self._pieces):
+        verdicts = [self._parse_resinfo()]
+        while self._position < len(self._tokens):
             self._expect(";")
-            verdicts.append(self._resinfo())
+            verdicts.append(self._parse_resinfo())
         return AuthenticationResults(authserv_id, version, tuple(verdicts))
 
-    def _resinfo(self) -> Verdict:
-        method, _, _ = self._name().partition("/")  # ignore the method version; only 1 exists
-        result = self._value("a result", joined=("run",)).lower()
+    def _parse_resinfo(self) -> Verdict:
+        method, _, _ = self._parse_name().partition("/")  # ignore the method version; only 1 exists
+        result = self._parse_value("a result", allowed_kinds=("run",)).lower()
         if not _KEYWORD.fullmatch(method) or not _KEYWORD.fullmatch(result):
             raise AuthresSyntaxError("invalid method or result")
         reason: str | None = None
         properties: list[tuple[str, str]] = []
-        while self._position < len(self._pieces) and not self._at("special", ";"):
-            name = self._name()
-            value = self._value(name)
+        while self._position < len(self._tokens) and not self._at("special", ";"):
+            name = self._parse_name()
+            value = self._parse_value(name)
             if name == "reason" and reason is None and not properties:
                 reason = value
             elif _PROPERTY.fullmatch(name):
                 properties.append((name, value))
         return Verdict(method, result, reason, tuple(properties))
 
-    def _name(self) -> str:
+    def _parse_name(self) -> str:
         """Parse a name and its equals sign; return the name in lowercase."""
         name = ""
         while self._at("run") or self._at("special", "."):
@@ -226,36 +231,36 @@ class _Reader:
             raise AuthresSyntaxError("a name is missing")
         return name.lower()
 
-    def _value(self, what: str, *, joined: tuple[str, ...] = ("run", ".", "=")) -> str:
+    def _parse_value(self, description: str, *, allowed_kinds: tuple[str, ...] = ("run", ".", "=")) -> str:
         """Parse a value: a quoted-string, or adjacent tokens of the *allowed_kinds*."""
         parts: list[str] = []
         if self._at("quoted"):
-            text = unquoted(self._next().text)
-            if not self._goes_on() or not self._pieces[self._position].text.startswith("@"):
+            text = unquote(self._next().text)
+            if not self._next_is_adjacent() or not self._tokens[self._position].text.startswith("@"):
                 return text
             parts.append(text)
-        while self._position < len(self._pieces) and (not parts or self._goes_on()):
-            kind, text, _ = self._pieces[self._position]
-            if (text if kind == "special" else kind) not in joined:
+        while self._position < len(self._tokens) and (not parts or self._next_is_adjacent()):
+            kind, text, _ = self._tokens[self._position]
+            if (text if kind == "special" else kind) not in allowed_kinds:
                 break
             parts.append(text)
             self._position += 1
         if not parts:
-            raise AuthresSyntaxError(f"the value of {what} is missing")
+            raise AuthresSyntaxError(f"the value of {description} is missing")
         return "".join(parts)
 
-    def _goes_on(self) -> bool:
-        return self._position < len(self._pieces) and not self._pieces[self._position].apart
+    def _next_is_adjacent(self) -> bool:
+        return self._position < len(self._tokens) and not self._tokens[self._position].after_space
 
     def _at(self, kind: str, text: str | None = None) -> bool:
-        if self._position == len(self._pieces):
+        if self._position == len(self._tokens):
             return False
-        piece = self._pieces[self._position]
-        return piece.kind == kind and (text is None or piece.text.lower() == text)
+        token = self._tokens[self._position]
+        return token.kind == kind and (text is None or token.text.lower() == text)
 
-    def _next(self) -> _Piece:
+    def _next(self) -> _Token:
         self._position += 1
-        return self._pieces[self._position - 1]
+        return self._tokens[self._position - 1]
 
     def _expect(self, special: str) -> None:
         if not self._at("special", special):
@@ -263,6 +268,6 @@ class _Reader:
         self._position += 1
 
 
-def unquoted(text: str) -> str:
+def unquote(text: str) -> str:
     """Return the content of a quoted-string (RFC 5322 §3.2.4)."""
     return _UNQUOTE.sub(r"\1", text[1:-1])

@@ -12,22 +12,28 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from mtaq.mailauth.asking import Steps
-from mtaq.mailauth.dkim_key import verified
+from mtaq.mailauth.dkim_key import verify_signature
 from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.dkim_signature import Named, Signature, Unusable, name_signature, read_dkim_signature
+from mtaq.mailauth.dkim_signature import (
+    Signature,
+    SignatureId,
+    VerificationError,
+    identify_signature,
+    parse_dkim_signature,
+)
 from mtaq.mailauth.dkim_tags import TagError, parse_tags
-from mtaq.mailauth.verdict import Verdict, Word
-from mtaq.model.dns import DnsAnswer, Question
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.mailauth.verdict import AuthResult, Verdict
+from mtaq.model.dns import DnsAnswer, DnsQuery
 
 #: Only the topmost signatures are checked. Legitimate mail has two or three, and each may need a DNS lookup.
 MAX_SIGNATURES = 8
 #: RFC 6008 §4: the minimum prefix of ``b=`` that identifies a signature.
-_B_OCTETS = 8
+_MIN_B_PREFIX_LENGTH = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class SignatureCandidate:
     """A parsed signature, before its key is fetched.
 
     Attributes:
@@ -37,15 +43,15 @@ class Candidate:
         error: Why it is invalid regardless of the key.
     """
 
-    named: Named
+    signature_id: SignatureId
     signature: Signature | None = None
     digest: bytes = b""
     caveat: str | None = None
-    unusable: Unusable | None = None
+    error: VerificationError | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Signatures:
+class DkimSignatures:
     """The DKIM signatures of a message.
 
     Attributes:
@@ -53,7 +59,7 @@ class Signatures:
         ignored: The number of signatures beyond ``MAX_SIGNATURES``.
     """
 
-    candidates: tuple[Candidate, ...] = ()
+    candidates: tuple[SignatureCandidate, ...] = ()
     ignored: int = 0
 
 
@@ -66,8 +72,8 @@ class SignatureResult:
         reason: Why it did not pass; ``None`` if it passed.
     """
 
-    word: Word
-    named: Named
+    result: AuthResult
+    signature_id: SignatureId
     b: str = ""
     reason: str | None = None
 
@@ -78,9 +84,9 @@ class DkimResult:
 
     signatures: tuple[SignatureResult, ...] = ()
 
-    def domains(self) -> list[tuple[str, Word]]:
+    def domains(self) -> list[tuple[str, AuthResult]]:
         """Return each signature's domain (A-labels; empty if invalid) and result, for DMARC."""
-        return [(signature.named.domain, signature.word) for signature in self.signatures]
+        return [(signature.signature_id.domain, signature.result) for signature in self.signatures]
 
     def to_json(self) -> Sequence[dict[str, Any]]:
         """Return one ``checks[]`` entry per signature, or a single ``none`` entry."""
@@ -91,51 +97,56 @@ class DkimResult:
         return [_verdict(signature) for signature in self.signatures] or [Verdict("dkim", "none")]
 
 
-def find_signatures(message: SignedMessage) -> Signatures:
+def find_signatures(message: SignedMessage) -> DkimSignatures:
     """Parse and hash the signatures of *message*. Never raises."""
-    places = message.index.get(b"dkim-signature", ())
-    read = [_read(message, place) for place in places[:MAX_SIGNATURES]]
+    indexes = message.index.get(b"dkim-signature", ())
+    parsed = [_parse_signature(message, index) for index in indexes[:MAX_SIGNATURES]]
     message.hash_bodies(
         (signature.canonicalization.relaxed_body, signature.length)
-        for _, signature in read
+        for _, signature in parsed
         if isinstance(signature, Signature)
     )
     candidates = [
-        _candidate(message, place, named, signature) for place, (named, signature) in zip(places, read, strict=False)
+        _build_candidate(message, index, signature_id, signature)
+        for index, (signature_id, signature) in zip(indexes, parsed, strict=False)
     ]
-    return Signatures(tuple(candidates), max(len(places) - MAX_SIGNATURES, 0))
+    return DkimSignatures(tuple(candidates), max(len(indexes) - MAX_SIGNATURES, 0))
 
 
-def _read(message: SignedMessage, place: int) -> tuple[Named, Signature | Unusable]:
-    named = Named()
+def _parse_signature(message: SignedMessage, index: int) -> tuple[SignatureId, Signature | VerificationError]:
+    signature_id = SignatureId()
     try:
-        tags = parse_tags(message.fields[place].value)
-        named = name_signature(tags)
+        tags = parse_tags(message.fields[index].value)
+        signature_id = identify_signature(tags)
         if message.problem is not None:
-            return named, Unusable("neutral", message.problem)
-        return named, read_dkim_signature(tags, named)
+            return signature_id, VerificationError("neutral", message.problem)
+        return signature_id, parse_dkim_signature(tags, signature_id)
     except TagError as error:
-        return named, Unusable("neutral", f"the signature is malformed: {error}")
-    except Unusable as error:
-        return named, error
+        return signature_id, VerificationError("neutral", f"the signature is malformed: {error}")
+    except VerificationError as error:
+        return signature_id, error
 
 
-def _candidate(message: SignedMessage, place: int, named: Named, signature: Signature | Unusable) -> Candidate:
-    if isinstance(signature, Unusable):
-        return Candidate(named, unusable=signature)
+def _build_candidate(
+    message: SignedMessage, index: int, signature_id: SignatureId, signature: Signature | VerificationError
+) -> SignatureCandidate:
+    if isinstance(signature, VerificationError):
+        return SignatureCandidate(signature_id, error=signature)
     relaxed_header, relaxed_body = signature.canonicalization
     body_hash = message.body_hash(relaxed=relaxed_body, length=signature.length)
     if body_hash is None:
-        return Candidate(named, unusable=Unusable("fail", "the body is shorter than l= says"))
+        return SignatureCandidate(signature_id, error=VerificationError("fail", "the body is shorter than l= says"))
     if body_hash != signature.body_hash:
-        return Candidate(named, unusable=Unusable("fail", "the body is not the one that was signed"))
-    digest = message.signed_hash(place, signature.names, relaxed=relaxed_header)
-    return Candidate(named, signature, digest, _caveat(message, signature))
+        return SignatureCandidate(
+            signature_id, error=VerificationError("fail", "the body is not the one that was signed")
+        )
+    digest = message.signed_hash(index, signature.signed_headers, relaxed=relaxed_header)
+    return SignatureCandidate(signature_id, signature, digest, _find_unsigned_content(message, signature))
 
 
-def _caveat(message: SignedMessage, signature: Signature) -> str | None:
+def _find_unsigned_content(message: SignedMessage, signature: Signature) -> str | None:
     """Describe any unsigned content that a third party could have added, or return ``None``."""
-    if message.count(b"from") > signature.names.count(b"from"):  # RFC 6376 §8.15
+    if message.count(b"from") > signature.signed_headers.count(b"from"):  # RFC 6376 §8.15
         return "there is a From that is not signed"
     size_bytes = message.body_size(relaxed=signature.canonicalization.relaxed_body)
     if signature.length is not None and signature.length < size_bytes:  # RFC 6376 §8.2
@@ -143,64 +154,68 @@ def _caveat(message: SignedMessage, signature: Signature) -> str | None:
     return None
 
 
-def check_dkim(signatures: Signatures, *, now: datetime) -> Steps[DkimResult]:
+def check_dkim(signatures: DkimSignatures, *, now: datetime) -> DnsSteps[DkimResult]:
     """Verify *signatures*, fetching all keys in one batch."""
     names = dict.fromkeys(
-        candidate.named.key_name for candidate in signatures.candidates if candidate.signature is not None
+        candidate.signature_id.key_name for candidate in signatures.candidates if candidate.signature is not None
     )
-    answers = dict(zip(names, (yield [Question(name, "TXT") for name in names]), strict=True)) if names else {}
-    results = [_result(candidate, answers, now) for candidate in signatures.candidates]
-    beginnings = _beginnings([candidate.named.b for candidate in signatures.candidates])
-    told = [
-        SignatureResult(word, candidate.named, b, reason)
-        for candidate, (word, reason), b in zip(signatures.candidates, results, beginnings, strict=True)
+    answers = dict(zip(names, (yield [DnsQuery(name, "TXT") for name in names]), strict=True)) if names else {}
+    results = [_verify_candidate(candidate, answers, now) for candidate in signatures.candidates]
+    prefixes = _unique_prefixes([candidate.signature_id.b for candidate in signatures.candidates])
+    signature_results = [
+        SignatureResult(result, candidate.signature_id, b, reason)
+        for candidate, (result, reason), b in zip(signatures.candidates, results, prefixes, strict=True)
     ]
     if signatures.ignored:
-        told.append(
-            SignatureResult("policy", Named(), reason=f"{signatures.ignored} more signatures were not looked at")
+        signature_results.append(
+            SignatureResult("policy", SignatureId(), reason=f"{signatures.ignored} more signatures were not looked at")
         )
-    return DkimResult(tuple(told))
+    return DkimResult(tuple(signature_results))
 
 
-def _result(candidate: Candidate, answers: Mapping[str, DnsAnswer], now: datetime) -> tuple[Word, str | None]:
+def _verify_candidate(
+    candidate: SignatureCandidate, answers: Mapping[str, DnsAnswer], now: datetime
+) -> tuple[AuthResult, str | None]:
     signature = candidate.signature
     if signature is None:
-        assert candidate.unusable is not None
-        return candidate.unusable.word, candidate.unusable.reason
-    answer = answers[candidate.named.key_name]
+        assert candidate.error is not None
+        return candidate.error.result, candidate.error.reason
+    answer = answers[candidate.signature_id.key_name]
     try:
-        verified(candidate.named, answer, signature.value, candidate.digest, exact_domain=signature.exact_domain)
-    except Unusable as unusable:
-        return unusable.word, unusable.reason
-    caveat = candidate.caveat or signature.untimely(now)
+        verify_signature(
+            candidate.signature_id, answer, signature.value, candidate.digest, exact_domain=signature.exact_domain
+        )
+    except VerificationError as error:
+        return error.result, error.reason
+    caveat = candidate.caveat or signature.time_error(now)
     return ("policy", caveat) if caveat else ("pass", None)
 
 
-def _beginnings(values: Sequence[str]) -> list[str]:
+def _unique_prefixes(values: Sequence[str]) -> list[str]:
     """Truncate *values* to a common length that keeps them distinct (RFC 6008 §4)."""
-    different = len({*values})
-    size = _B_OCTETS
-    while len({value[:size] for value in values}) < different:
+    distinct_count = len({*values})
+    size = _MIN_B_PREFIX_LENGTH
+    while len({value[:size] for value in values}) < distinct_count:
         size *= 2
     return [value[:size] for value in values]
 
 
 def _properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:
     """Yield the JSON key, RFC 8601 name and value of each property."""
-    named = signature.named
-    yield "domain", "header.d", named.domain
-    yield "selector", "header.s", named.selector
+    signature_id = signature.signature_id
+    yield "domain", "header.d", signature_id.domain
+    yield "selector", "header.s", signature_id.selector
     # RFC 6376 §3.5: i= defaults to "@" followed by d=.
-    yield "header.i", "header.i", named.identity or (named.domain and "@" + named.domain)
+    yield "header.i", "header.i", signature_id.identity or (signature_id.domain and "@" + signature_id.domain)
     yield "header.b", "header.b", signature.b
-    yield "algorithm", "header.a", named.algorithm
+    yield "algorithm", "header.a", signature_id.algorithm
 
 
 def _to_json(signature: SignatureResult) -> dict[str, Any]:
-    item = {"dkim": signature.word} | {ours: value for ours, _, value in _properties(signature) if value}
+    item = {"dkim": signature.result} | {json_key: value for json_key, _, value in _properties(signature) if value}
     return item if signature.reason is None else item | {"reason": signature.reason}
 
 
 def _verdict(signature: SignatureResult) -> Verdict:
-    properties = tuple((theirs, value) for _, theirs, value in _properties(signature) if value)
-    return Verdict("dkim", signature.word, signature.reason, properties)
+    properties = tuple((property_name, value) for _, property_name, value in _properties(signature) if value)
+    return Verdict("dkim", signature.result, signature.reason, properties)

@@ -13,12 +13,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from mtaq.mailauth.dkim_tags import TagError, without_b
+from mtaq.mailauth.dkim_tags import TagError, clear_b_tag
 
 CRLF = b"\r\n"
 #: A few hundred microseconds of work, and small compared to a large message.
-_PIECE_BYTES = 65_536
-_LINE_ENDS = CRLF * (_PIECE_BYTES // 2)
+_CHUNK_BYTES = 65_536
+_LINE_ENDS = CRLF * (_CHUNK_BYTES // 2)
 _TAB_TO_SPACE = bytes.maketrans(b"\t", b" ")
 _FIELD_END = re.compile(rb"\r\n(?![ \t])")
 _FIELD_NAME = re.compile(rb"([!-9;-~]++)[ \t]*+:")
@@ -33,12 +33,12 @@ class RawField(NamedTuple):
     """
 
     name: bytes
-    octets: bytes
+    raw: bytes
 
     @property
     def value(self) -> bytes:
         """The bytes after the colon."""
-        return self.octets.partition(b":")[2]
+        return self.raw.partition(b":")[2]
 
 
 class Canonicalization(NamedTuple):
@@ -58,38 +58,38 @@ def parse_canonicalization(text: str) -> Canonicalization:
         TagError: An algorithm is unknown.
     """
     header, slash, body = text.partition("/")
-    words = (header, body if slash else "simple")
-    if not {"relaxed", "simple"}.issuperset(words):
+    algorithms = (header, body if slash else "simple")
+    if not {"relaxed", "simple"}.issuperset(algorithms):
         raise TagError("c= is not known")
-    return Canonicalization(*(word == "relaxed" for word in words))
+    return Canonicalization(*(algorithm == "relaxed" for algorithm in algorithms))
 
 
-def raw_fields(section: bytes) -> list[RawField]:
+def parse_raw_fields(section: bytes) -> list[RawField]:
     """Return the fields of a header section in order, skipping malformed lines."""
-    found = []
-    for octets in _FIELD_END.split(section):
-        match = _FIELD_NAME.match(octets)
+    fields = []
+    for raw in _FIELD_END.split(section):
+        match = _FIELD_NAME.match(raw)
         if match is not None:
-            found.append(RawField(match[1].lower(), octets))
-    return found
+            fields.append(RawField(match[1].lower(), raw))
+    return fields
 
 
-def canonical_field(field: RawField, *, relaxed: bool) -> bytes:
+def canonicalize_field(field: RawField, *, relaxed: bool) -> bytes:
     """Return the canonical form of *field*, without the final CRLF (RFC 6376 §3.4.1, §3.4.2)."""
     if not relaxed:
-        return field.octets
+        return field.raw
     words = field.value.replace(CRLF, b"").translate(_TAB_TO_SPACE).split(b" ")
     return field.name + b":" + b" ".join([word for word in words if word])
 
 
 def without_signature(field: RawField) -> RawField:
     """Return a signature header as it was signed, with ``b=`` empty (RFC 6376 §3.7)."""
-    before, colon, value = field.octets.partition(b":")
-    return RawField(field.name, before + colon + without_b(value))
+    before, colon, value = field.raw.partition(b":")
+    return RawField(field.name, before + colon + clear_b_tag(value))
 
 
-def selected_places(
-    index: Mapping[bytes, Sequence[int]], names: Iterable[bytes], own: int | None = None
+def select_signed_fields(
+    index: Mapping[bytes, Sequence[int]], names: Iterable[bytes], signature_position: int | None = None
 ) -> Iterator[int]:
     """Yield the positions of the fields that the ``h=`` *names* select, bottom-up per name (RFC 6376 §5.4.2).
 
@@ -99,28 +99,28 @@ def selected_places(
         index: The result of ``build_field_index``.
         signature_position: The position of the signature itself, which is never selected.
     """
-    left: dict[bytes, Iterator[int]] = {}
+    remaining: dict[bytes, Iterator[int]] = {}
     for name in names:
-        places = left.setdefault(name, reversed(index.get(name, ())))
-        place = next(places, None)
-        if place is not None and place == own:
-            place = next(places, None)
-        if place is not None:
-            yield place
+        positions = remaining.setdefault(name, reversed(index.get(name, ())))
+        position = next(positions, None)
+        if position is not None and position == signature_position:
+            position = next(positions, None)
+        if position is not None:
+            yield position
 
 
-def field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
+def build_field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
     """Map each name to its positions in *fields*, in order."""
     index: dict[bytes, list[int]] = {}
-    for place, field in enumerate(fields):
-        index.setdefault(field.name, []).append(place)
+    for position, field in enumerate(fields):
+        index.setdefault(field.name, []).append(position)
     return index
 
 
 def header_hash(canonical_fields: Iterable[bytes], signature: RawField, *, relaxed: bool) -> bytes:
     """Return the SHA-256 of the signed fields and the signature header with ``b=`` empty (RFC 6376 §3.7)."""
-    own = canonical_field(without_signature(signature), relaxed=relaxed)
-    return hashlib.sha256(CRLF.join([*canonical_fields, own])).digest()
+    canonical_signature = canonicalize_field(without_signature(signature), relaxed=relaxed)
+    return hashlib.sha256(CRLF.join([*canonical_fields, canonical_signature])).digest()
 
 
 class BodyHashes(NamedTuple):
@@ -133,12 +133,12 @@ class BodyHashes(NamedTuple):
     """
 
     size_bytes: int
-    whole: bytes
-    beginnings: dict[int, bytes]
+    full: bytes
+    prefixes: dict[int, bytes]
 
 
 def body_hashes(
-    content: bytes, start: int, more: Iterable[bytes] = (), *, relaxed: bool, lengths: Collection[int] = ()
+    content: bytes, start: int, extra_blocks: Iterable[bytes] = (), *, relaxed: bool, lengths: Collection[int] = ()
 ) -> BodyHashes:
     """Hash the body, which begins at offset *start* and continues with *extra_blocks*.
 
@@ -146,81 +146,83 @@ def body_hashes(
         lengths: Prefix lengths to hash as well, for ``l=``.
     """
     hasher, size_bytes = hashlib.sha256(), 0
-    beginnings = {}
-    marks = sorted(set(lengths), reverse=True)
-    for piece in canonical_body(content, start, more, relaxed=relaxed):
-        while marks and marks[-1] < size_bytes + len(piece):
-            beginning = hasher.copy()
-            beginning.update(piece[: marks[-1] - size_bytes])
-            beginnings[marks.pop()] = beginning.digest()
-        hasher.update(piece)
-        size_bytes += len(piece)
-    whole = hasher.digest()
-    if marks and marks[-1] == size_bytes:
-        beginnings[size_bytes] = whole
-    return BodyHashes(size_bytes, whole, beginnings)
+    prefixes = {}
+    pending_lengths = sorted(set(lengths), reverse=True)
+    for chunk in canonicalize_body(content, start, extra_blocks, relaxed=relaxed):
+        while pending_lengths and pending_lengths[-1] < size_bytes + len(chunk):
+            prefix_hasher = hasher.copy()
+            prefix_hasher.update(chunk[: pending_lengths[-1] - size_bytes])
+            prefixes[pending_lengths.pop()] = prefix_hasher.digest()
+        hasher.update(chunk)
+        size_bytes += len(chunk)
+    full = hasher.digest()
+    if pending_lengths and pending_lengths[-1] == size_bytes:
+        prefixes[size_bytes] = full
+    return BodyHashes(size_bytes, full, prefixes)
 
 
-def canonical_body(content: bytes, start: int, more: Iterable[bytes] = (), *, relaxed: bool) -> Iterator[bytes]:
+def canonicalize_body(
+    content: bytes, start: int, extra_blocks: Iterable[bytes] = (), *, relaxed: bool
+) -> Iterator[bytes]:
     """Yield the canonical body in chunks (RFC 6376 §3.4.3, §3.4.4).
 
     Trailing empty lines are ignored. An empty body becomes one CRLF in simple mode and stays empty in relaxed mode.
     """
     line_ends, empty = 0, True  # CRLFs are held back because they may be trailing
-    pieces = chain(_pieces(content, start), _pieces_of(more))
-    for piece in _without_blanks(pieces) if relaxed else pieces:
-        kept = _without_line_ends(piece)
+    chunks = chain(_iter_chunks(content, start), _rechunk(extra_blocks))
+    for chunk in _collapse_whitespace(chunks) if relaxed else chunks:
+        kept = _strip_trailing_crlfs(chunk)
         if kept:
-            yield from _repeated_line_ends(line_ends)
+            yield from _repeat_crlf(line_ends)
             yield kept
             line_ends, empty = 0, False
-        line_ends += (len(piece) - len(kept)) // 2
+        line_ends += (len(chunk) - len(kept)) // 2
     if not (empty and relaxed):
         yield CRLF
 
 
-def _pieces(content: bytes, start: int) -> Iterator[bytes]:
+def _iter_chunks(content: bytes, start: int) -> Iterator[bytes]:
     """Yield the content from *start* in chunks, never splitting a CRLF."""
     while start < len(content):
-        end = min(start + _PIECE_BYTES, len(content))
+        end = min(start + _CHUNK_BYTES, len(content))
         if end < len(content) and content.endswith(b"\r", start, end):
             end -= 1
         yield content[start:end]
         start = end
 
 
-def _pieces_of(blocks: Iterable[bytes]) -> Iterator[bytes]:
+def _rechunk(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Like ``_iter_chunks``, for a stream of *blocks*."""
-    held = b""
+    pending_cr = b""
     for block in blocks:
-        joined = held + block
-        held = b"\r" if joined.endswith(b"\r") else b""
-        yield from _pieces(joined[: len(joined) - len(held)], 0)
-    if held:
-        yield held
+        joined = pending_cr + block
+        pending_cr = b"\r" if joined.endswith(b"\r") else b""
+        yield from _iter_chunks(joined[: len(joined) - len(pending_cr)], 0)
+    if pending_cr:
+        yield pending_cr
 
 
-def _without_blanks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _collapse_whitespace(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Collapse each run of whitespace to one space, and remove whitespace at the end of lines."""
-    blank = b""  # held back until the next chunk shows whether it ends a line
-    for piece in pieces:
-        text = (blank + piece).translate(_TAB_TO_SPACE)
+    pending_space = b""  # held back until the next chunk shows whether it ends a line
+    for chunk in chunks:
+        text = (pending_space + chunk).translate(_TAB_TO_SPACE)
         while b"  " in text:  # each pass halves a run, so few passes are needed
             text = text.replace(b"  ", b" ")
         text = text.replace(b" \r\n", CRLF)
-        blank = b" " if text.endswith(b" ") else b""
-        yield text.removesuffix(blank)
+        pending_space = b" " if text.endswith(b" ") else b""
+        yield text.removesuffix(pending_space)
 
 
-def _without_line_ends(piece: bytes) -> bytes:
+def _strip_trailing_crlfs(chunk: bytes) -> bytes:
     """Return *chunk* without its trailing CRLFs."""
-    if not piece.endswith(CRLF):
-        return piece
-    tail = piece[len(piece.rstrip(CRLF)) :]  # any mix of CR and LF; NULs mark the CRLF pairs below
-    return piece[: len(piece) - len(tail) + len(tail.replace(CRLF, b"\0\0").rstrip(b"\0"))]
+    if not chunk.endswith(CRLF):
+        return chunk
+    tail = chunk[len(chunk.rstrip(CRLF)) :]  # any mix of CR and LF; NULs mark the CRLF pairs below
+    return chunk[: len(chunk) - len(tail) + len(tail.replace(CRLF, b"\0\0").rstrip(b"\0"))]
 
 
-def _repeated_line_ends(count: int) -> Iterator[bytes]:
+def _repeat_crlf(count: int) -> Iterator[bytes]:
     while count > 0:
         yield _LINE_ENDS[: 2 * count]
         count -= len(_LINE_ENDS) // 2

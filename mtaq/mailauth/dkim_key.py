@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
-from mtaq.mailauth.dkim_signature import ALGORITHMS, Named, Unusable
+from mtaq.mailauth.dkim_signature import ALGORITHMS, SignatureId, VerificationError
 from mtaq.mailauth.dkim_tags import TagError, base64_tag, list_tag, parse_tags
-from mtaq.model.dns import DnsAnswer, Found
+from mtaq.model.dns import DnsAnswer, DnsStatus
 
 #: RFC 8301 §3.2: shorter keys are insecure.
 MIN_RSA_BITS = 1_024
@@ -31,7 +31,7 @@ _MAX_EXPONENT_BITS = 33
 #: A name should have one record (RFC 6376 §3.6.2.2), but a second algorithm or a wildcard can add more.
 _MAX_RECORDS = 10
 #: Longer records are not cached, so that an attacker cannot exhaust memory. A 4,096-bit key takes 750 bytes.
-_REMEMBERED_BYTES = 1_024
+_MAX_CACHED_RECORD_BYTES = 1_024
 
 _PADDING = PKCS1v15()
 _SHA256 = Prehashed(hashes.SHA256())
@@ -62,30 +62,30 @@ class PublicKey:
         return True
 
 
-def keys_in(answer: DnsAnswer, algorithm: str) -> list[PublicKey]:
+def parse_keys(answer: DnsAnswer, algorithm: str) -> list[PublicKey]:
     """Return the keys for *algorithm* in a DNS answer; never empty.
 
     Raises:
         VerificationError: There is no usable key; the result is ``temperror`` if the lookup failed.
     """
-    if answer.found is Found.FAILED:
-        raise Unusable("temperror", "the key cannot be looked up now")
-    if answer.found is not Found.RECORDS:
-        raise Unusable("permerror", "there is no key")
-    keys, problem = [], Unusable("permerror", "there is no key")
+    if answer.status is DnsStatus.FAILED:
+        raise VerificationError("temperror", "the key cannot be looked up now")
+    if answer.status is not DnsStatus.RECORDS:
+        raise VerificationError("permerror", "there is no key")
+    keys, last_error = [], VerificationError("permerror", "there is no key")
     for strings in answer.records[:_MAX_RECORDS]:
         try:
             record = b"".join(strings)
-            read = _remembered_key if len(record) <= _REMEMBERED_BYTES else read_key
-            keys.append(read(record, algorithm))
-        except Unusable as error:
-            problem = error
+            parse = _parse_key_record_cached if len(record) <= _MAX_CACHED_RECORD_BYTES else parse_key_record
+            keys.append(parse(record, algorithm))
+        except VerificationError as error:
+            last_error = error
     if not keys:
-        raise problem
+        raise last_error
     return keys
 
 
-def read_key(record: bytes, algorithm: str) -> PublicKey:
+def parse_key_record(record: bytes, algorithm: str) -> PublicKey:
     """Parse one key record.
 
     Raises:
@@ -93,19 +93,19 @@ def read_key(record: bytes, algorithm: str) -> PublicKey:
     """
     try:
         tags = parse_tags(record)
-        octets = base64_tag(tags, "p") if tags.get("p") else b""
+        key_data = base64_tag(tags, "p") if tags.get("p") else b""
     except TagError as error:
-        raise Unusable("permerror", f"the key record is malformed: {error}") from error
-    if problem := _unfit(tags, algorithm):
-        raise Unusable("permerror", problem)
+        raise VerificationError("permerror", f"the key record is malformed: {error}") from error
+    if problem := _find_record_problem(tags, algorithm):
+        raise VerificationError("permerror", problem)
     flags = list_tag(tags, "t")
-    return PublicKey(_load(octets, ALGORITHMS[algorithm]), "s" in flags, "y" in flags)
+    return PublicKey(_load_public_key(key_data, ALGORITHMS[algorithm]), "s" in flags, "y" in flags)
 
 
-_remembered_key = lru_cache(maxsize=512)(read_key)
+_parse_key_record_cached = lru_cache(maxsize=512)(parse_key_record)
 
 
-def _unfit(tags: Mapping[str, str], algorithm: str) -> str | None:
+def _find_record_problem(tags: Mapping[str, str], algorithm: str) -> str | None:
     if tags.get("v", "DKIM1") != "DKIM1" or "p" not in tags:
         return "the record is not a key"
     if not tags["p"]:
@@ -119,27 +119,29 @@ def _unfit(tags: Mapping[str, str], algorithm: str) -> str | None:
     return None
 
 
-def _load(octets: bytes, kind: str) -> RSAPublicKey | Ed25519PublicKey:
+def _load_public_key(key_data: bytes, key_type: str) -> RSAPublicKey | Ed25519PublicKey:
     try:
-        key = Ed25519PublicKey.from_public_bytes(octets) if kind == "ed25519" else load_der_public_key(octets)
+        key = Ed25519PublicKey.from_public_bytes(key_data) if key_type == "ed25519" else load_der_public_key(key_data)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise Unusable("permerror", "the key is malformed") from error
+        raise VerificationError("permerror", "the key is malformed") from error
     if isinstance(key, RSAPublicKey):
-        return _of_fit_size(key)
-    if not isinstance(key, Ed25519PublicKey) or kind != "ed25519":
-        raise Unusable("permerror", "the key is for another algorithm")
+        return _check_key_size(key)
+    if not isinstance(key, Ed25519PublicKey) or key_type != "ed25519":
+        raise VerificationError("permerror", "the key is for another algorithm")
     return key
 
 
-def _of_fit_size(key: RSAPublicKey) -> RSAPublicKey:
+def _check_key_size(key: RSAPublicKey) -> RSAPublicKey:
     if key.key_size < MIN_RSA_BITS:
-        raise Unusable("policy", f"the key has {key.key_size} bits, fewer than {MIN_RSA_BITS} (RFC 8301)")
+        raise VerificationError("policy", f"the key has {key.key_size} bits, fewer than {MIN_RSA_BITS} (RFC 8301)")
     if key.key_size > MAX_RSA_BITS or key.public_numbers().e.bit_length() > _MAX_EXPONENT_BITS:
-        raise Unusable("permerror", f"the key has more than {MAX_RSA_BITS} bits, or a large exponent")
+        raise VerificationError("permerror", f"the key has more than {MAX_RSA_BITS} bits, or a large exponent")
     return key
 
 
-def verified(named: Named, answer: DnsAnswer, signature: bytes, digest: bytes, *, exact_domain: bool = True) -> None:
+def verify_signature(
+    signature_id: SignatureId, answer: DnsAnswer, signature: bytes, digest: bytes, *, exact_domain: bool = True
+) -> None:
     """Check that a key in *answer* verifies *signature* over *digest*.
 
     Args:
@@ -148,9 +150,9 @@ def verified(named: Named, answer: DnsAnswer, signature: bytes, digest: bytes, *
     Raises:
         VerificationError: No key verifies the signature.
     """
-    keys = [key for key in keys_in(answer, named.algorithm) if exact_domain or not key.exact_domain]
+    keys = [key for key in parse_keys(answer, signature_id.algorithm) if exact_domain or not key.exact_domain]
     if not keys:
-        raise Unusable("permerror", "the key is not for domains below d=")
+        raise VerificationError("permerror", "the key is not for domains below d=")
     if not any(key.verifies(signature, digest) for key in keys):
         testing = ", and its domain is testing (t=y)" if any(key.testing for key in keys) else ""
-        raise Unusable("fail", "the signature does not match" + testing)
+        raise VerificationError("fail", "the signature does not match" + testing)

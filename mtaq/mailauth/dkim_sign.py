@@ -16,10 +16,10 @@ from datetime import datetime, timedelta
 from mtaq.mailauth.dkim_canonical import CRLF, Canonicalization, RawField
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign_key import SigningKey
-from mtaq.mailauth.dkim_tags import TagError, domain_name
+from mtaq.mailauth.dkim_tags import TagError, normalize_domain
 
 #: Signed if present (RFC 6376 §5.4.1; RFC 8058 §4 for List-Unsubscribe-Post).
-SIGNED_NAMES = (
+SIGNED_HEADERS = (
     b"from", b"sender", b"reply-to", b"subject", b"date", b"message-id", b"to", b"cc",
     b"mime-version", b"content-type", b"content-transfer-encoding", b"content-id", b"content-description",
     b"resent-date", b"resent-from", b"resent-sender", b"resent-to", b"resent-cc", b"resent-message-id",
@@ -34,9 +34,9 @@ RELAXED = Canonicalization(relaxed_header=True, relaxed_body=True)
 #: Occurrences signed per header name, counted from the bottom. Legitimate mail has one.
 MAX_FIELDS = 20
 #: RFC 5322 §2.1.1.
-_LINE = 78
+_MAX_LINE_LENGTH = 78
 #: Base64 characters per line.
-_CHUNK = 72
+_BASE64_LINE_LENGTH = 72
 
 Tags = Sequence[tuple[str, str]]
 
@@ -62,25 +62,25 @@ class Signer:
     selector: str
     key: SigningKey
     canonicalization: Canonicalization = RELAXED
-    names: tuple[bytes, ...] = ()
+    extra_headers: tuple[bytes, ...] = ()
     oversigned: Collection[bytes] | None = OVERSIGNED
     expires_at: datetime | None = None
     lifetime: timedelta | None = None
 
 
-def signing_name(text: str, what: str, min_labels: int) -> str:
+def normalize_signing_name(text: str, label: str, min_labels: int) -> str:
     """Normalize a domain or selector to lowercase A-labels (RFC 8616 §5).
 
     Raises:
         CannotSign: The name is invalid; *label* identifies it in the error message.
     """
     try:
-        return domain_name(text, what, min_labels)
+        return normalize_domain(text, label, min_labels)
     except TagError as error:
         raise CannotSign(str(error)) from None
 
 
-def signature_fields(message: SignedMessage, signers: Sequence[Signer], *, now: datetime) -> list[bytes]:
+def build_signatures(message: SignedMessage, signers: Sequence[Signer], *, now: datetime) -> list[bytes]:
     """Return one folded DKIM-Signature header per signer, each with its final CRLF, to prepend to the message.
 
     The signatures do not cover each other, and they share the body hashes.
@@ -90,7 +90,7 @@ def signature_fields(message: SignedMessage, signers: Sequence[Signer], *, now: 
     """
     check_signable(message)
     message.hash_bodies((signer.canonicalization.relaxed_body, None) for signer in signers)
-    return [_signature_field(message, signer, now) for signer in signers]
+    return [_build_signature(message, signer, now) for signer in signers]
 
 
 def check_signable(message: SignedMessage) -> None:
@@ -105,8 +105,8 @@ def check_signable(message: SignedMessage) -> None:
         raise CannotSign("there is no From field" if not message.count(b"from") else "there are too many From fields")
 
 
-def _signature_field(message: SignedMessage, signer: Signer, now: datetime) -> bytes:
-    names = signed_names(message, (*SIGNED_NAMES, *signer.names), signer.oversigned)
+def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> bytes:
+    names = select_signed_names(message, (*SIGNED_HEADERS, *signer.extra_headers), signer.oversigned)
     relaxed_header, relaxed_body = signer.canonicalization
     body_hash = message.body_hash(relaxed=relaxed_body, length=None)
     assert body_hash is not None, "without l= no body is too short"
@@ -116,32 +116,32 @@ def _signature_field(message: SignedMessage, signer: Signer, now: datetime) -> b
         ("c", str(signer.canonicalization)),
         ("d", signer.domain),
         ("s", signer.selector),
-        *times(signer, now),
+        *timestamp_tags(signer, now),
         ("i", f"@{signer.domain}"),
         ("h", b":".join(names).decode("ascii")),
         ("bh", base64.b64encode(body_hash).decode("ascii")),
         ("b", ""),
     ]
-    return signed_field(
+    return build_signed_header(
         "DKIM-Signature",
         tags,
-        lambda unsigned: signer.key.sign(message.hash_under(unsigned, names, relaxed=relaxed_header)),
+        lambda unsigned: signer.key.sign(message.hash_headers(unsigned, names, relaxed=relaxed_header)),
     )
 
 
-def signed_names(
+def select_signed_names(
     message: SignedMessage, names: Iterable[bytes], oversigned: Collection[bytes] | None
 ) -> tuple[bytes, ...]:
     """Return the ``h=`` names: each occurrence of *names*, plus one if *oversigned* (``None`` means all present)."""
-    found: list[bytes] = []
+    selected: list[bytes] = []
     for name in dict.fromkeys(names):
         count = min(message.count(name), MAX_FIELDS)
-        more = name in oversigned if oversigned is not None else count > 0
-        found += [name] * (count + more)
-    return tuple(found)
+        oversign = name in oversigned if oversigned is not None else count > 0
+        selected += [name] * (count + oversign)
+    return tuple(selected)
 
 
-def times(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
+def timestamp_tags(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
     """Yield the ``t=`` tag, and ``x=`` if *signer* has an expiry.
 
     Raises:
@@ -158,23 +158,23 @@ def times(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
     yield "x", str(int(expires_at.timestamp()))
 
 
-def signed_field(name: str, tags: Tags, sign: Callable[[RawField], bytes], *, folded: bool = True) -> bytes:
+def build_signed_header(name: str, tags: Tags, sign: Callable[[RawField], bytes], *, folded: bool = True) -> bytes:
     """Return a signed, folded header with its final CRLF. *tags* must include an empty ``b``.
 
     Args:
         sign: Returns the signature for the header with ``b=`` empty (RFC 6376 §3.7).
         folded: Whether to fold the signature value too.
     """
-    place = next(place for place, (tag, _) in enumerate(tags) if tag == "b")
-    head = _folded(f"{name}:", tags[:place]) + "\r\n\tb="
-    tail = ";" + _folded("\r\n\t", tags[place + 1 :]).removesuffix(";") if tags[place + 1 :] else ""
+    position = next(position for position, (tag, _) in enumerate(tags) if tag == "b")
+    head = _fold_tags(f"{name}:", tags[:position]) + "\r\n\tb="
+    tail = ";" + _fold_tags("\r\n\t", tags[position + 1 :]).removesuffix(";") if tags[position + 1 :] else ""
     value = base64.b64encode(sign(RawField(name.lower().encode(), (head + tail).encode("ascii")))).decode("ascii")
-    size = _CHUNK if folded else len(value)
+    size = _BASE64_LINE_LENGTH if folded else len(value)
     chunks = [value[start : start + size] for start in range(0, len(value), size)]
     return (head + "\r\n\t".join(chunks) + tail).encode("ascii") + CRLF
 
 
-def _folded(start: str, tags: Tags) -> str:
+def _fold_tags(start: str, tags: Tags) -> str:
     """Append semicolon-terminated *tags* to *start*, folding between tags and between the names in ``h=``."""
     lines = [start]
     for tag, value in tags:
@@ -185,8 +185,8 @@ def _folded(start: str, tags: Tags) -> str:
     return "\r\n\t".join(lines)
 
 
-def _append(lines: list[str], word: str, blank: str) -> None:
-    if len(lines[-1]) + len(blank) + len(word) > _LINE:
+def _append(lines: list[str], word: str, separator: str) -> None:
+    if len(lines[-1]) + len(separator) + len(word) > _MAX_LINE_LENGTH:
         lines.append(word)
     else:
-        lines[-1] += blank + word
+        lines[-1] += separator + word

@@ -22,9 +22,9 @@ from mtaq.mailauth.dkim_key import MAX_RSA_BITS, MIN_RSA_BITS
 Algorithm = Literal["rsa-sha256", "ed25519-sha256"]
 
 #: Longer input is rejected; a 4096-bit key has 3,300 characters.
-MAX_PEM = 20_000
+MAX_PEM_LENGTH = 20_000
 #: RSA keys up to this size sign in 0.3 ms, those of 4096 bits in 1.6 ms.
-_QUICK_BITS = 2_048
+_MAX_FAST_RSA_BITS = 2_048
 
 _PADDING = PKCS1v15()
 _SHA256 = Prehashed(hashes.SHA256())
@@ -60,8 +60,8 @@ def load_key(pem: str) -> SigningKey:
     Raises:
         UnusableKey: The key is malformed, encrypted, or of an unsupported type or size.
     """
-    if len(pem) > MAX_PEM:
-        raise UnusableKey(f"the key has more than {MAX_PEM} characters")
+    if len(pem) > MAX_PEM_LENGTH:
+        raise UnusableKey(f"the key has more than {MAX_PEM_LENGTH} characters")
     try:
         key = load_pem_private_key(pem.encode(), password=None)
     except TypeError:
@@ -74,4 +74,4 @@ def load_key(pem: str) -> SigningKey:
         raise UnusableKey("neither an RSA nor an Ed25519 key")
     if not MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS:  # RFC 8301 §3.2
         raise UnusableKey(f"the RSA key has {key.key_size} bits, not {MIN_RSA_BITS} to {MAX_RSA_BITS}")
-    return SigningKey("rsa-sha256", is_quick=key.key_size <= _QUICK_BITS, _key=key)
+    return SigningKey("rsa-sha256", is_quick=key.key_size <= _MAX_FAST_RSA_BITS, _key=key)

@@ -15,14 +15,14 @@ from mtaq.mailauth.dkim_canonical import Canonicalization, parse_canonicalizatio
 from mtaq.mailauth.dkim_tags import (
     TagError,
     base64_tag,
-    domain_name,
+    decode_dkim_quoted_printable,
     list_tag,
     name_tag,
+    normalize_domain,
     number_tag,
-    required,
-    unquoted,
+    required_tag,
 )
-from mtaq.mailauth.verdict import Word
+from mtaq.mailauth.verdict import AuthResult
 
 #: Senders' clocks can be off by minutes, or by an hour if the time zone is wrong.
 CLOCK_TOLERANCE = timedelta(hours=1)
@@ -34,11 +34,11 @@ _TIME_DIGITS = 12  # RFC 6376 §3.5: timestamps of up to 12 digits must be suppo
 _LENGTH_DIGITS = 76
 _MAX_IDENTITY = 320
 _ALGORITHM = re.compile(r"[a-z0-9]{1,20}-[a-z0-9]{1,20}")
-_BLANKS = re.compile(r"[ \t\r\n]+")
+_WHITESPACE = re.compile(r"[ \t\r\n]+")
 _BASE64 = re.compile(r"[A-Za-z0-9+/=]+")
 
 
-class Unusable(Exception):
+class VerificationError(Exception):
     """A signature cannot pass, because of the signature itself or its key.
 
     Attributes:
@@ -46,14 +46,14 @@ class Unusable(Exception):
         reason: A human-readable explanation; never contains untrusted text.
     """
 
-    def __init__(self, word: Word, reason: str) -> None:
+    def __init__(self, result: AuthResult, reason: str) -> None:
         super().__init__(reason)
-        self.word = word
+        self.result = result
         self.reason = reason
 
 
 @dataclass(frozen=True, slots=True)
-class Named:
+class SignatureId:
     """The tags that identify a signature in reports. Unparsable values are empty.
 
     Attributes:
@@ -91,17 +91,17 @@ class Signature:
         exact_domain: Whether the domain of ``i=`` is ``d=`` itself rather than a subdomain.
     """
 
-    named: Named
+    signature_id: SignatureId
     value: bytes
     canonicalization: Canonicalization
     body_hash: bytes
-    names: tuple[bytes, ...]
+    signed_headers: tuple[bytes, ...]
     length: int | None = None
     signed_at_s: int | None = None
     expires_at_s: int | None = None
     exact_domain: bool = True
 
-    def untimely(self, now: datetime) -> str | None:
+    def time_error(self, now: datetime) -> str | None:
         """Return why the signature is not valid at *now*, or ``None`` if it is (RFC 6376 §3.5)."""
         if self.expires_at_s is not None and self.expires_at_s < (now - CLOCK_TOLERANCE).timestamp():
             return "it has expired"
@@ -110,49 +110,49 @@ class Signature:
         return None
 
 
-def name_signature(tags: Mapping[str, str]) -> Named:
+def identify_signature(tags: Mapping[str, str]) -> SignatureId:
     """Extract the identifying tags, even from a malformed signature."""
-    b = _BLANKS.sub("", tags.get("b", ""))
+    b = _WHITESPACE.sub("", tags.get("b", ""))
     algorithm = tags.get("a", "")
-    return Named(
-        domain=_readable(tags, "d", 2),
-        selector=_readable(tags, "s", 1),
-        identity=_readable_identity(tags),
+    return SignatureId(
+        domain=_name_or_empty(tags, "d", 2),
+        selector=_name_or_empty(tags, "s", 1),
+        identity=_identity_or_empty(tags),
         b=b if _BASE64.fullmatch(b) else "",
         algorithm=algorithm if _ALGORITHM.fullmatch(algorithm) else "",
     )
 
 
-def _readable(tags: Mapping[str, str], name: str, min_labels: int) -> str:
+def _name_or_empty(tags: Mapping[str, str], name: str, min_labels: int) -> str:
     try:
         return name_tag(tags, name, min_labels)
     except TagError:
         return ""
 
 
-def _readable_identity(tags: Mapping[str, str]) -> str:
+def _identity_or_empty(tags: Mapping[str, str]) -> str:
     try:
-        return unquoted(tags["i"])[:_MAX_IDENTITY] if "i" in tags else ""
+        return decode_dkim_quoted_printable(tags["i"])[:_MAX_IDENTITY] if "i" in tags else ""
     except TagError:
         return ""
 
 
-def read_algorithm(tags: Mapping[str, str]) -> str:
+def parse_algorithm(tags: Mapping[str, str]) -> str:
     """Return the validated ``a=`` value.
 
     Raises:
         TagError: The algorithm is missing or unknown.
         VerificationError: The algorithm is obsolete.
     """
-    algorithm = required(tags, "a")
+    algorithm = required_tag(tags, "a")
     if algorithm == "rsa-sha1":
-        raise Unusable("policy", "rsa-sha1 is not accepted (RFC 8301)")
+        raise VerificationError("policy", "rsa-sha1 is not accepted (RFC 8301)")
     if algorithm not in ALGORITHMS:
         raise TagError("a= is not known")
     return algorithm
 
 
-def read_signature(tags: Mapping[str, str], named: Named) -> Signature:
+def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signature:
     """Parse the tags common to DKIM and ARC; *signature_id* is ``identify_signature(tags)``.
 
     ``v=`` and ``i=`` differ between the two, and are handled by ``parse_dkim_signature``.
@@ -161,7 +161,7 @@ def read_signature(tags: Mapping[str, str], named: Named) -> Signature:
         TagError: A tag is missing or malformed.
         VerificationError: The algorithm is obsolete, or From is not signed.
     """
-    read_algorithm(tags)
+    parse_algorithm(tags)
     name_tag(tags, "d", 2)
     name_tag(tags, "s", 1)
     if "q" in tags and "dns/txt" not in list_tag(tags, "q"):
@@ -173,44 +173,44 @@ def read_signature(tags: Mapping[str, str], named: Named) -> Signature:
     if signed_at_s is not None and expires_at_s is not None and expires_at_s <= signed_at_s:
         raise TagError("x= is not later than t=")
     return Signature(
-        named=named,
+        signature_id=signature_id,
         value=base64_tag(tags, "b"),
         canonicalization=parse_canonicalization(tags.get("c", "simple/simple")),
         body_hash=body_hash,
-        names=_signed_names(tags),
+        signed_headers=_parse_signed_headers(tags),
         length=number_tag(tags, "l", _LENGTH_DIGITS),
         signed_at_s=signed_at_s,
         expires_at_s=expires_at_s,
     )
 
 
-def _signed_names(tags: Mapping[str, str]) -> tuple[bytes, ...]:
-    required(tags, "h")
+def _parse_signed_headers(tags: Mapping[str, str]) -> tuple[bytes, ...]:
+    required_tag(tags, "h")
     names = tuple(name.lower().encode("utf-8") for name in list_tag(tags, "h"))
     if b"from" not in names:  # RFC 6376 §5.4: the one field that every signature covers
-        raise Unusable("permerror", "From is not signed")
+        raise VerificationError("permerror", "From is not signed")
     return names
 
 
-def read_dkim_signature(tags: Mapping[str, str], named: Named) -> Signature:
+def parse_dkim_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signature:
     """Parse the tags of a DKIM-Signature header.
 
     Raises:
         TagError: A tag is missing or malformed.
         VerificationError: The algorithm is obsolete, or From is not signed.
     """
-    if required(tags, "v") != "1":
+    if required_tag(tags, "v") != "1":
         raise TagError("v= is not 1")
-    signature = read_signature(tags, named)
+    signature = parse_signature(tags, signature_id)
     if "i" not in tags:
         return signature
-    identity = unquoted(tags["i"])
+    identity = decode_dkim_quoted_printable(tags["i"])
     _, at, host = identity.rpartition("@")
     if not at or len(identity) > _MAX_IDENTITY:
         raise TagError("i= is not an identity")
-    host = domain_name(host, "the domain of i=", 2)
-    if host == named.domain:
+    host = normalize_domain(host, "the domain of i=", 2)
+    if host == signature_id.domain:
         return signature
-    if not host.endswith("." + named.domain):
+    if not host.endswith("." + signature_id.domain):
         raise TagError("i= is not of the domain d=")
     return dataclasses.replace(signature, exact_domain=False)

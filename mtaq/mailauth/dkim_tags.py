@@ -22,7 +22,7 @@ _FWS = " \t\r\n"
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]*+")
 # Control characters and DEL are invalid; RFC 8616 §5 allows non-ASCII characters.
 _VALUE = re.compile(r"[\t\r\n -:<-~\xa0-\U0010ffff]*+")
-_BLANKS = re.compile(r"[ \t\r\n]+")
+_WHITESPACE = re.compile(r"[ \t\r\n]+")
 _QUOTED = re.compile(rb"=([0-9A-F]{2})")
 _LABEL = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 _B_TAG = re.compile(rb"[ \t\r\n]*b[ \t\r\n]*")
@@ -32,16 +32,16 @@ class TagError(ValueError):
     """A tag list or value is malformed. The error text is safe to show to anyone."""
 
 
-def parse_tags(octets: bytes) -> dict[str, str]:
+def parse_tags(data: bytes) -> dict[str, str]:
     """Return the tags in order, stripping whitespace around names and values but not inside values.
 
     Raises:
         TagError: The list is too long, not UTF-8, malformed, or has a duplicate tag.
     """
-    if len(octets) > MAX_TAG_LIST_BYTES:
+    if len(data) > MAX_TAG_LIST_BYTES:
         raise TagError(f"more than {MAX_TAG_LIST_BYTES} octets")
     try:
-        parts = octets.decode("utf-8").split(";")
+        parts = data.decode("utf-8").split(";")
     except UnicodeDecodeError as error:
         raise TagError("not UTF-8") from error
     if len(parts) > 1 and not parts[-1].strip(_FWS):
@@ -58,7 +58,7 @@ def parse_tags(octets: bytes) -> dict[str, str]:
     return tags
 
 
-def without_b(value: bytes) -> bytes:
+def clear_b_tag(value: bytes) -> bytes:
     """Return the tag list with only ``b=`` emptied, which is the form that gets signed (RFC 6376 §3.7)."""
     parts = value.split(b";")
     for number, part in enumerate(parts):
@@ -68,7 +68,7 @@ def without_b(value: bytes) -> bytes:
     return b";".join(parts)
 
 
-def required(tags: Mapping[str, str], name: str) -> str:
+def required_tag(tags: Mapping[str, str], name: str) -> str:
     """Return the value of a required tag.
 
     Raises:
@@ -87,7 +87,7 @@ def base64_tag(tags: Mapping[str, str], name: str) -> bytes:
         TagError: The tag is missing or not base64.
     """
     try:
-        return base64.b64decode(_BLANKS.sub("", required(tags, name)), validate=True)
+        return base64.b64decode(_WHITESPACE.sub("", required_tag(tags, name)), validate=True)
     except (binascii.Error, ValueError) as error:
         raise TagError(f"{name}= is not base64") from error
 
@@ -118,41 +118,41 @@ def name_tag(tags: Mapping[str, str], name: str, min_labels: int) -> str:
     Raises:
         TagError: The tag is missing or not a valid name.
     """
-    return domain_name(required(tags, name), f"{name}=", min_labels)
+    return normalize_domain(required_tag(tags, name), f"{name}=", min_labels)
 
 
-def domain_name(text: str, what: str, min_labels: int) -> str:
+def normalize_domain(text: str, description: str, min_labels: int) -> str:
     """Convert *text* to lowercase A-labels. Underscores are allowed, since many selectors contain them.
 
     Raises:
         TagError: The name is invalid or has fewer than *min_labels* labels; *description* names it in the error.
     """
     if not text.isascii():
-        text = _a_labels(text, what)
+        text = _to_a_labels(text, description)
     labels = text.lower().split(".") if len(text) <= _MAX_NAME else []
     if len(labels) < min_labels or not all(_LABEL.fullmatch(label) for label in labels):
-        raise TagError(f"{what} is not a domain name")
+        raise TagError(f"{description} is not a domain name")
     return ".".join(labels)
 
 
-def _a_labels(text: str, what: str) -> str:
+def _to_a_labels(text: str, description: str) -> str:
     try:
         return idna.encode(text[: _MAX_NAME + 1], uts46=True, std3_rules=True).decode("ascii")
     except UnicodeError as error:  # idna.IDNAError is one
-        raise TagError(f"{what} is not a domain name") from error
+        raise TagError(f"{description} is not a domain name") from error
 
 
-def unquoted(value: str) -> str:
+def decode_dkim_quoted_printable(value: str) -> str:
     """Decode dkim-quoted-printable (RFC 6376 §2.11), ignoring whitespace.
 
     Raises:
         TagError: The encoding is invalid, or the text contains control characters.
     """
-    octets = _BLANKS.sub("", value).encode("utf-8")
-    if octets.count(b"=") != len(_QUOTED.findall(octets)):
+    data = _WHITESPACE.sub("", value).encode("utf-8")
+    if data.count(b"=") != len(_QUOTED.findall(data)):
         raise TagError("not in dkim-quoted-printable")
     try:
-        text = _QUOTED.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), octets).decode("utf-8")
+        text = _QUOTED.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), data).decode("utf-8")
     except UnicodeDecodeError as error:
         raise TagError("not UTF-8") from error
     if not text.isprintable():

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from mtaq.mailauth.asking import Steps
 from mtaq.mailauth.dmarc_record import POLICIES, DmarcRecord, Policy
-from mtaq.mailauth.dmarc_walk import DmarcTree, Unanswered
+from mtaq.mailauth.dmarc_walk import DmarcLookupError, DmarcTree
 from mtaq.mailauth.from_field import a_label_domain
-from mtaq.mailauth.verdict import Verdict, Word
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.mailauth.verdict import AuthResult, Verdict
 
 #: Limit on signing domains: each may need a tree walk, and a check's DNS queries are limited.
 MAX_IDENTIFIERS = 8
@@ -37,7 +37,7 @@ class DmarcResult:
         reason: A human-readable explanation, if one is needed.
     """
 
-    result: Word
+    result: AuthResult
     domain: str | None = None
     policy: Policy | None = None
     policy_domain: str | None = None
@@ -47,7 +47,7 @@ class DmarcResult:
     reason: str | None = None
 
     @property
-    def policy_in_force(self) -> Policy | None:
+    def effective_policy(self) -> Policy | None:
         """The policy, lowered by one level in test mode (RFC 9989 §4.7)."""
         if self.policy is None or not self.test:
             return self.policy
@@ -58,13 +58,13 @@ class DmarcResult:
         """The requested handling: ``none`` unless the result is ``fail`` or ``permerror``."""
         if self.result == "permerror":
             return "reject"
-        return (self.policy_in_force or "none") if self.result == "fail" else "none"
+        return (self.effective_policy or "none") if self.result == "fail" else "none"
 
     def to_json(self) -> Sequence[dict[str, Any]]:
         """Return the ``checks[]`` entry."""
         item: dict[str, Any] = {"dmarc": self.result}
-        known = {"header.from": self.domain, "policy": self.policy, "reason": self.reason}
-        item |= {key: value for key, value in known.items() if value is not None}
+        optional = {"header.from": self.domain, "policy": self.policy, "reason": self.reason}
+        item |= {key: value for key, value in optional.items() if value is not None}
         item |= {"disposition": self.disposition, "aligned": {"spf": self.spf_aligned, "dkim": self.dkim_aligned}}
         return [item]
 
@@ -87,18 +87,18 @@ class AuthorPolicy:
         lookup_error: Why the exact policy is unknown. If set, the message can pass but cannot fail.
     """
 
-    known: DmarcResult
+    partial_result: DmarcResult
     record: DmarcRecord | None
     tree: DmarcTree
-    doubt: str | None = None
+    lookup_error: str | None = None
 
 
-def nobody(problem: str) -> DmarcResult:
+def invalid_author_result(problem: str) -> DmarcResult:
     """Return the result for a message whose Author Domain cannot be determined."""
     return DmarcResult("permerror", reason=problem)
 
 
-def find_policy(author: str, tree: DmarcTree) -> Steps[AuthorPolicy]:
+def find_policy(author: str, tree: DmarcTree) -> DnsSteps[AuthorPolicy]:
     """Discover the DMARC policy for *author* (RFC 9989 §4.10.1).
 
     Do not wait for SPF and DKIM before calling this. The sender chooses the domains that they query, and could stall
@@ -108,25 +108,25 @@ def find_policy(author: str, tree: DmarcTree) -> Steps[AuthorPolicy]:
         tree: Caches the lookups. It must not be shared by concurrent walks.
     """
     try:
-        found = yield from tree.policy_record(author)
-    except Unanswered as failure:
-        return AuthorPolicy(DmarcResult("temperror", author, reason=str(failure)), None, tree)
-    if found is None:
+        match = yield from tree.policy_record(author)
+    except DmarcLookupError as error:
+        return AuthorPolicy(DmarcResult("temperror", author, reason=str(error)), None, tree)
+    if match is None:
         return AuthorPolicy(DmarcResult("none", author), None, tree)
-    policy_domain, record = found
+    policy_domain, record = match
     if record.policy is None:
         reason = f"the record of {policy_domain} has no valid policy"
         return AuthorPolicy(DmarcResult("none", author, reason=reason), None, tree)
     try:
-        policy = yield from _policy(author, policy_domain, record, tree)
-    except Unanswered as failure:
-        return AuthorPolicy(DmarcResult("none", author, None, policy_domain), record, tree, str(failure))
+        policy = yield from _select_policy(author, policy_domain, record, tree)
+    except DmarcLookupError as error:
+        return AuthorPolicy(DmarcResult("none", author, None, policy_domain), record, tree, str(error))
     return AuthorPolicy(DmarcResult("none", author, policy, policy_domain, record.test), record, tree)
 
 
-def judge(
+def evaluate_dmarc(
     policies: Sequence[AuthorPolicy], *, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]
-) -> Steps[DmarcResult]:
+) -> DnsSteps[DmarcResult]:
     """Evaluate each author's policy and return the most severe result (RFC 9989 §11.5).
 
     Args:
@@ -135,10 +135,10 @@ def judge(
             §2.4). The HELO identity alone does not count (RFC 9989 §4.4.2).
         dkim: The signing domain (``d=``) and result of each signature.
     """
-    evidence, tree = _Evidence.of(spf, dkim), DmarcTree.joined([policy.tree for policy in policies])
+    identifiers, tree = _Identifiers.from_results(spf, dkim), DmarcTree.merge([policy.tree for policy in policies])
     results = []
     for policy in policies:
-        results.append((yield from _judged(policy, evidence, tree)))
+        results.append((yield from _evaluate_author(policy, identifiers, tree)))
     return max(results, key=_severity)
 
 
@@ -150,7 +150,7 @@ def _severity(result: DmarcResult) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class _Evidence:
+class _Identifiers:
     """The SPF and DKIM domains that passed, and those whose result is unknown because of a DNS failure."""
 
     spf: tuple[str, ...]
@@ -159,55 +159,59 @@ class _Evidence:
     dkim_unknown: tuple[str, ...]
 
     @classmethod
-    def of(cls, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> _Evidence:
+    def from_results(cls, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> _Identifiers:
         from_spf = [spf] if spf is not None else []
-        signers = _with(dkim, "pass")[:MAX_IDENTIFIERS]
-        unknown = _with(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
-        return cls(_with(from_spf, "pass"), signers, _with(from_spf, "temperror"), unknown)
+        signers = _domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
+        unknown = _domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
+        return cls(
+            _domains_with_result(from_spf, "pass"), signers, _domains_with_result(from_spf, "temperror"), unknown
+        )
 
 
-def _with(identities: Sequence[tuple[str, str]], word: str) -> tuple[str, ...]:
-    domains = (a_label_domain(domain) for domain, result in identities if result == word)
+def _domains_with_result(identities: Sequence[tuple[str, str]], wanted_result: str) -> tuple[str, ...]:
+    domains = (a_label_domain(domain) for domain, result in identities if result == wanted_result)
     return tuple(dict.fromkeys(domain for domain in domains if domain is not None))
 
 
-def _judged(policy: AuthorPolicy, evidence: _Evidence, tree: DmarcTree) -> Steps[DmarcResult]:
+def _evaluate_author(policy: AuthorPolicy, identifiers: _Identifiers, tree: DmarcTree) -> DnsSteps[DmarcResult]:
     if policy.record is None:
-        return policy.known
-    judged = yield from _aligned(policy.known, policy.record, evidence, tree)
-    if policy.doubt is None or judged.result == "pass":
-        return judged
-    return replace(judged, result="temperror", reason=policy.doubt)
+        return policy.partial_result
+    result = yield from _check_alignment(policy.partial_result, policy.record, identifiers, tree)
+    if policy.lookup_error is None or result.result == "pass":
+        return result
+    return replace(result, result="temperror", reason=policy.lookup_error)
 
 
-def _policy(author: str, policy_domain: str, record: DmarcRecord, tree: DmarcTree) -> Steps[Policy | None]:
+def _select_policy(author: str, policy_domain: str, record: DmarcRecord, tree: DmarcTree) -> DnsSteps[Policy | None]:
     """Return the policy in *record* that applies to *author* (RFC 9989 §4.10.1)."""
     if author == policy_domain:
         return record.policy
-    if record.missing_subdomains == record.subdomains or (yield from tree.exists(author)):
-        return record.subdomains
-    return record.missing_subdomains
+    if record.nonexistent_policy == record.subdomain_policy or (yield from tree.exists(author)):
+        return record.subdomain_policy
+    return record.nonexistent_policy
 
 
-def _aligned(known: DmarcResult, record: DmarcRecord, evidence: _Evidence, tree: DmarcTree) -> Steps[DmarcResult]:
+def _check_alignment(
+    result: DmarcResult, record: DmarcRecord, identifiers: _Identifiers, tree: DmarcTree
+) -> DnsSteps[DmarcResult]:
     """Complete *result*: any aligned identifier that passed gives ``pass`` (RFC 9989 §5.3.5)."""
-    author = known.domain or ""
-    spf = yield from tree.aligned(author, evidence.spf, strict=record.strict_spf)
-    dkim = yield from tree.aligned(author, evidence.dkim, strict=record.strict_dkim)
-    known = replace(known, spf_aligned=spf is True, dkim_aligned=dkim is True)
+    author = result.domain or ""
+    spf = yield from tree.check_alignment(author, identifiers.spf, strict=record.strict_spf)
+    dkim = yield from tree.check_alignment(author, identifiers.dkim, strict=record.strict_dkim)
+    result = replace(result, spf_aligned=spf is True, dkim_aligned=dkim is True)
     if spf is True or dkim is True:
-        return replace(known, result="pass")
+        return replace(result, result="pass")
     if spf is None or dkim is None:
-        return replace(known, result="temperror", reason="the domains to align with were not found out")
+        return replace(result, result="temperror", reason="the domains to align with were not found out")
     # An SPF or DKIM temperror matters only if that domain could have made the message pass.
-    if (yield from tree.aligned(author, evidence.spf_unknown, strict=record.strict_spf)) is not False:
-        return replace(known, result="temperror", reason="SPF of an aligned domain was not found out")
-    if (yield from tree.aligned(author, evidence.dkim_unknown, strict=record.strict_dkim)) is not False:
-        return replace(known, result="temperror", reason="a signature of an aligned domain could not be checked")
-    return replace(known, result="fail", reason=_why(known, evidence))
+    if (yield from tree.check_alignment(author, identifiers.spf_unknown, strict=record.strict_spf)) is not False:
+        return replace(result, result="temperror", reason="SPF of an aligned domain was not found out")
+    if (yield from tree.check_alignment(author, identifiers.dkim_unknown, strict=record.strict_dkim)) is not False:
+        return replace(result, result="temperror", reason="a signature of an aligned domain could not be checked")
+    return replace(result, result="fail", reason=_failure_reason(result, identifiers))
 
 
-def _why(known: DmarcResult, evidence: _Evidence) -> str:
-    passed = ", ".join([*(f"spf {name}" for name in evidence.spf), *(f"dkim {name}" for name in evidence.dkim)])
+def _failure_reason(result: DmarcResult, identifiers: _Identifiers) -> str:
+    passed = ", ".join([*(f"spf {name}" for name in identifiers.spf), *(f"dkim {name}" for name in identifiers.dkim)])
     reason = f"not aligned: {passed}" if passed else "neither SPF nor DKIM passed"
-    return f"{reason}; policy of {known.policy_domain}" + (", in test mode" if known.test else "")
+    return f"{reason}; policy of {result.policy_domain}" + (", in test mode" if result.test else "")

@@ -16,7 +16,7 @@ POLICIES: tuple[Policy, ...] = ("none", "quarantine", "reject")  #: from least t
 
 _VERSION = re.compile(r"[vV][ \t]*=[ \t]*DMARC1[ \t]*(?:;|\Z)")
 #: Longer records are not cached, so that an attacker cannot exhaust memory.
-_REMEMBERED_CHARACTERS = 1_024
+_MAX_CACHED_LENGTH = 1_024
 _URI = re.compile(r"mailto:[^@\s]+@[^@\s!]+(?:![0-9]+[kmgt]?)?|(?!mailto:)[a-z][a-z0-9+.-]*:[^\s!]+", re.IGNORECASE)
 
 
@@ -36,8 +36,8 @@ class DmarcRecord:
     """
 
     policy: Policy | None
-    subdomains: Policy | None
-    missing_subdomains: Policy | None
+    subdomain_policy: Policy | None
+    nonexistent_policy: Policy | None
     psd: Literal["y", "n", "u"] = "u"
     test: bool = False
     strict_dkim: bool = False
@@ -49,8 +49,8 @@ def parse_records(records: Iterable[Sequence[bytes]]) -> DmarcRecord | None:
     texts = [text for text in (b"".join(strings).decode("latin-1") for strings in records) if _VERSION.match(text)]
     if len(texts) != 1:
         return None
-    read = _remembered_record if len(texts[0]) <= _REMEMBERED_CHARACTERS else parse_record
-    return read(texts[0])
+    parse = _parse_record_cached if len(texts[0]) <= _MAX_CACHED_LENGTH else parse_record
+    return parse(texts[0])
 
 
 def parse_record(text: str) -> DmarcRecord:
@@ -59,32 +59,32 @@ def parse_record(text: str) -> DmarcRecord:
     for tag in text.split(";")[1:]:
         name, _, value = tag.partition("=")
         tags.setdefault(name.strip(" \t").lower(), value.strip(" \t"))
-    low = {name: value.lower() for name, value in tags.items()}
-    policy, subdomains, missing = _policies(low)
+    lowercase_tags = {name: value.lower() for name, value in tags.items()}
+    policy, subdomain_policy, nonexistent_policy = _parse_policies(lowercase_tags)
     return DmarcRecord(
         policy,
-        subdomains,
-        missing,
-        psd="y" if low.get("psd") == "y" else "n" if low.get("psd") == "n" else "u",
-        test=low.get("t") == "y",
-        strict_dkim=low.get("adkim") == "s",
-        strict_spf=low.get("aspf") == "s",
+        subdomain_policy,
+        nonexistent_policy,
+        psd="y" if lowercase_tags.get("psd") == "y" else "n" if lowercase_tags.get("psd") == "n" else "u",
+        test=lowercase_tags.get("t") == "y",
+        strict_dkim=lowercase_tags.get("adkim") == "s",
+        strict_spf=lowercase_tags.get("aspf") == "s",
     )
 
 
-_remembered_record = lru_cache(maxsize=4_096)(parse_record)
+_parse_record_cached = lru_cache(maxsize=4_096)(parse_record)
 
 
-def _policies(tags: dict[str, str]) -> tuple[Policy | None, Policy | None, Policy | None]:
-    policy = _policy(tags.get("p", ""))
-    subdomains = _policy(tags["sp"]) if "sp" in tags else policy
-    missing = _policy(tags["np"]) if "np" in tags else subdomains
-    if policy is not None and subdomains is not None and missing is not None:
-        return policy, subdomains, missing
+def _parse_policies(tags: dict[str, str]) -> tuple[Policy | None, Policy | None, Policy | None]:
+    policy = _parse_policy(tags.get("p", ""))
+    subdomain_policy = _parse_policy(tags["sp"]) if "sp" in tags else policy
+    nonexistent_policy = _parse_policy(tags["np"]) if "np" in tags else subdomain_policy
+    if policy is not None and subdomain_policy is not None and nonexistent_policy is not None:
+        return policy, subdomain_policy, nonexistent_policy
     if any(_URI.fullmatch(uri.strip(" \t")) for uri in tags.get("rua", "").split(",")):
         return "none", "none", "none"
     return None, None, None
 
 
-def _policy(value: str) -> Policy | None:
+def _parse_policy(value: str) -> Policy | None:
     return next((policy for policy in POLICIES if policy == value), None)

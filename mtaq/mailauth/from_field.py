@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import idna
 
-from mtaq.mime.headers import TRACE_LIMIT_BYTES, header_end, unfold
-from mtaq.mime.words import decode_words, text_of
+from mtaq.mime.headers import MAX_TRACE_BYTES, header_end, unfold
+from mtaq.mime.words import decode_header_bytes, decode_words
 
 #: Larger headers are not parsed; a display name and address take a few hundred bytes.
 MAX_FIELD_BYTES = 8_192
@@ -31,7 +31,7 @@ _LENIENT_FROM = re.compile(rb"from(?:[^\n!-~]|\n[ \t])*+:")
 _BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
 #: Some parsers treat these as line endings too, and ignore other control characters.
 _OTHER_LINE_ENDS = bytes.maketrans(b"\r\x0b\x0c", b"\n\n\n")
-_PASSED_OVER = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
+_IGNORED_CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 _TOKEN = re.compile(
     rb"""(?P<blank>[ \t\r\n]++)
     |(?P<quoted>"(?:[^"\\\x00-\x08\x0b-\x1f]|\\[^\x00])*+")
@@ -48,7 +48,7 @@ _DOMAIN = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*", re.IGNORECASE 
 
 
 @dataclass(frozen=True, slots=True)
-class Authors:
+class AuthorDomains:
     """The Author Domains of a message.
 
     Attributes:
@@ -69,48 +69,48 @@ class _Token(NamedTuple):
     text: bytes
 
 
-def authors(content: bytes) -> Authors:
+def find_author_domains(content: bytes) -> AuthorDomains:
     """Return the Author Domains in the headers of *content*."""
-    end = header_end(content, TRACE_LIMIT_BYTES)
-    if end == TRACE_LIMIT_BYTES:
-        return Authors((), "the header section is too long")
-    found = _FROM.findall(content, 0, end)
-    if not found:
-        return Authors((), "no From field")
-    if len(found) > 1 or _may_have_another(content[:end]):
-        return Authors((), "several From fields")
-    return authors_of(unfold(found[0]))
+    end = header_end(content, MAX_TRACE_BYTES)
+    if end == MAX_TRACE_BYTES:
+        return AuthorDomains((), "the header section is too long")
+    values = _FROM.findall(content, 0, end)
+    if not values:
+        return AuthorDomains((), "no From field")
+    if len(values) > 1 or _may_have_second_from(content[:end]):
+        return AuthorDomains((), "several From fields")
+    return parse_from_header(unfold(values[0]))
 
 
-def _may_have_another(section: bytes) -> bool:
+def _may_have_second_from(section: bytes) -> bool:
     """Return whether a lenient parser could find a second From in lines that are invalid under RFC 5322."""
     if section.startswith((b" ", b"\t")):  # a stray continuation line, which some parsers treat as a header
         return True
-    lines = section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _PASSED_OVER).lower()
-    found, seen_to = 0, 0
+    lines = section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
+    count, scanned_to = 0, 0
     for match in _LENIENT_FROM.finditer(lines):
-        begin = lines.rfind(b"\n", seen_to, match.start()) + 1
-        if begin or not seen_to:  # the first match on its line
-            found += _BEFORE_NAME.fullmatch(lines, begin, match.start()) is not None
-        seen_to = match.end()
-    return found > 1
+        line_start = lines.rfind(b"\n", scanned_to, match.start()) + 1
+        if line_start or not scanned_to:  # the first match on its line
+            count += _BEFORE_NAME.fullmatch(lines, line_start, match.start()) is not None
+        scanned_to = match.end()
+    return count > 1
 
 
-def authors_of(value: bytes) -> Authors:
+def parse_from_header(value: bytes) -> AuthorDomains:
     """Return the Author Domains in the *value* of one From header."""
     if len(value) > MAX_FIELD_BYTES:
-        return Authors((), "the From field is too long")
+        return AuthorDomains((), "the From field is too long")
     try:
-        tokens = list(_tokens(value))
-        _refuse_disguised(tokens)
-        domains = tuple(dict.fromkeys(_domains(tokens)))
+        tokens = list(_tokenize(value))
+        _reject_disguised_address(tokens)
+        domains = tuple(dict.fromkeys(_iter_domains(tokens)))
     except _Malformed as error:
-        return Authors((), str(error))
+        return AuthorDomains((), str(error))
     if not domains:
-        return Authors((), "no domain in the From field")
+        return AuthorDomains((), "no domain in the From field")
     if len(domains) > MAX_DOMAINS:
-        return Authors((), "too many domains in the From field")
-    return Authors(domains)
+        return AuthorDomains((), "too many domains in the From field")
+    return AuthorDomains(domains)
 
 
 def a_label_domain(text: str) -> str | None:
@@ -125,7 +125,7 @@ def a_label_domain(text: str) -> str | None:
     return text.lower() if _DOMAIN.fullmatch(text) else None
 
 
-def _tokens(value: bytes) -> Iterator[_Token]:
+def _tokenize(value: bytes) -> Iterator[_Token]:
     position = 0
     for _ in range(MAX_TOKENS):
         if position == len(value):
@@ -135,13 +135,13 @@ def _tokens(value: bytes) -> Iterator[_Token]:
             raise _Malformed("the From field holds control characters, or a quote that does not end")
         position, kind = match.end(), match.lastgroup or ""
         if kind == "comment":
-            position = _after_comment(value, position)
+            position = _skip_comment(value, position)
         elif kind != "blank":
             yield _Token(kind, match[0])
     raise _Malformed("the From field is too long")
 
 
-def _after_comment(value: bytes, position: int) -> int:
+def _skip_comment(value: bytes, position: int) -> int:
     """Return the end offset of the comment whose opening parenthesis precedes *position* (RFC 5322 §3.2.2)."""
     depth = 1
     for match in _COMMENT_MARK.finditer(value, position):
@@ -153,39 +153,39 @@ def _after_comment(value: bytes, position: int) -> int:
     raise _Malformed("a comment in the From field does not end")
 
 
-def _refuse_disguised(tokens: list[_Token]) -> None:
+def _reject_disguised_address(tokens: list[_Token]) -> None:
     """Reject a quoted or encoded address, unless it is clearly the display name of another address.
 
     Encoded-words are not valid inside quotes (RFC 2047 §5), but many mail clients decode them there.
     """
-    disguised, before = "", b""
+    disguised, previous = "", b""
     for kind, text in tokens:
         if text == b"<" or (text == b"@" and disguised == "quoted"):
             disguised = ""
         elif disguised and kind == "special" and text != b".":
             break
-        elif kind in ("word", "quoted") and "@" in decode_words(text_of(text)):
+        elif kind in ("word", "quoted") and "@" in decode_words(decode_header_bytes(text)):
             disguised = "quoted" if kind == "quoted" and b"@" in text else "word"
-        if disguised == "word" and before == b"<":
+        if disguised == "word" and previous == b"<":
             break
-        before = text
+        previous = text
     if disguised:
         raise _Malformed("a name in the From field stands for an address")
 
 
-def _domains(tokens: list[_Token]) -> Iterator[str]:
+def _iter_domains(tokens: list[_Token]) -> Iterator[str]:
     position = 0
     while position < len(tokens):
         text = tokens[position].text
         position += 1
         if text == b"<":
-            position = _after_route(tokens, position)
+            position = _skip_route(tokens, position)
         elif text == b"@":
-            domain, position = _domain(tokens, position)
+            domain, position = _parse_domain(tokens, position)
             yield domain
 
 
-def _after_route(tokens: list[_Token], start: int) -> int:
+def _skip_route(tokens: list[_Token], start: int) -> int:
     """Return the position of the address after any obsolete source route, which is ignored (RFC 5322 §4.4)."""
     if start == len(tokens) or tokens[start].text != b"@":
         return start
@@ -198,7 +198,7 @@ def _after_route(tokens: list[_Token], start: int) -> int:
     return start
 
 
-def _domain(tokens: list[_Token], position: int) -> tuple[str, int]:
+def _parse_domain(tokens: list[_Token], position: int) -> tuple[str, int]:
     """Parse the domain at *position*, ignoring comments and whitespace within it (RFC 5322 §4.4)."""
     text = b""
     while position < len(tokens) and (tokens[position].kind == "atom" or tokens[position].text == b"."):
@@ -206,8 +206,8 @@ def _domain(tokens: list[_Token], position: int) -> tuple[str, int]:
             break  # two adjacent words or dots are ambiguous
         text += tokens[position].text
         position += 1
-    ended = position == len(tokens) or tokens[position].text in _ENDS_DOMAIN
-    domain = a_label_domain(text.decode("utf-8", "replace")) if ended else None
+    is_terminated = position == len(tokens) or tokens[position].text in _ENDS_DOMAIN
+    domain = a_label_domain(text.decode("utf-8", "replace")) if is_terminated else None
     if domain is None:
         raise _Malformed("an address in the From field has no domain name")
     return domain, position

@@ -1,7 +1,7 @@
 """The iprev check: forward-confirmed reverse DNS for the client IP (RFC 8601 §3).
 
 A pass shows that the network's DNS is maintained; it says nothing about the sender. Queries go through
-``mtaq.mailauth.asking``.
+``mtaq.mailauth.lookup``.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from mtaq.mailauth.asking import Steps
-from mtaq.mailauth.verdict import Verdict, Word
-from mtaq.model.dns import Found, Question, RecordType
-from mtaq.model.ip import plain_address
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.mailauth.verdict import AuthResult, Verdict
+from mtaq.model.dns import DnsQuery, DnsStatus, RecordType
+from mtaq.model.ip import parse_unmapped_ip
 
 #: Only this many PTR names are checked, as in SPF (RFC 7208 §4.6.4).
 MAX_NAMES = 10
@@ -34,20 +34,20 @@ class IprevResult:
             hyphens, underscores and dots.
     """
 
-    word: Word
+    result: AuthResult
     client_ip: str
     name: str = ""
 
     def to_json(self) -> Sequence[dict[str, Any]]:
         """Return the ``checks[]`` entry."""
-        return [{"iprev": self.word, "policy.iprev": self.client_ip, "name": self.name}]
+        return [{"iprev": self.result, "policy.iprev": self.client_ip, "name": self.name}]
 
     def verdicts(self) -> Sequence[Verdict]:
         """Return the Authentication-Results entry."""
-        return [Verdict("iprev", self.word, self.name or None, (("policy.iprev", self.client_ip),))]
+        return [Verdict("iprev", self.result, self.name or None, (("policy.iprev", self.client_ip),))]
 
 
-def check_iprev(client_ip: str) -> Steps[IprevResult]:
+def check_iprev(client_ip: str) -> DnsSteps[IprevResult]:
     """Look up the PTR names of *client_ip* and check that one resolves back to it.
 
     A DNS failure gives ``temperror`` unless another name is confirmed.
@@ -55,19 +55,19 @@ def check_iprev(client_ip: str) -> Steps[IprevResult]:
     Raises:
         ValueError: *client_ip* is not an IP address.
     """
-    ip = plain_address(client_ip)
+    ip = parse_unmapped_ip(client_ip)
     if isinstance(ip, ipaddress.IPv6Address):
         ip = ipaddress.IPv6Address(int(ip))  # without its scope
-    (pointers,) = yield (Question(ip.reverse_pointer, "PTR"),)
-    if pointers.found is Found.FAILED:
+    (ptr_answer,) = yield (DnsQuery(ip.reverse_pointer, "PTR"),)
+    if ptr_answer.status is DnsStatus.FAILED:
         return IprevResult("temperror", str(ip))
-    names = [name for name in pointers.records[:MAX_NAMES] if _is_host_name(name)]
+    names = [name for name in ptr_answer.records[:MAX_NAMES] if _is_host_name(name)]
     if not names:
         return IprevResult("permerror", str(ip))
-    kind: RecordType = "A" if ip.version == 4 else "AAAA"
-    answers = yield [Question(name, kind) for name in names]
+    record_type: RecordType = "A" if ip.version == 4 else "AAAA"
+    answers = yield [DnsQuery(name, record_type) for name in names]
     for name, answer in zip(names, answers, strict=True):
         if any(ipaddress.ip_address(address) == ip for address in answer.records):
             return IprevResult("pass", str(ip), name)
-    word: Word = "temperror" if any(answer.found is Found.FAILED for answer in answers) else "fail"
-    return IprevResult(word, str(ip), names[0])
+    result: AuthResult = "temperror" if any(answer.status is DnsStatus.FAILED for answer in answers) else "fail"
+    return IprevResult(result, str(ip), names[0])

@@ -14,10 +14,10 @@ from typing import Any, Literal, Self
 
 from mtaq.mailauth.verdict import Verdict
 
-SpamWord = Literal["spam", "ham", "none", "temperror"]
+SpamVerdict = Literal["spam", "ham", "none", "temperror"]
 """Respectively: over the filter's threshold, under it, not scanned, and filter unavailable."""
 
-MOST_RULES = 100
+MAX_RULES = 100
 _RULE = re.compile(r"[!#-+\--:<-~]{1,100}")  # printable ASCII except space, quote, comma and semicolon
 
 
@@ -35,7 +35,7 @@ class SpamResult:
         reason: Why there is no score; otherwise empty.
     """
 
-    word: SpamWord
+    result: SpamVerdict
     engine: str
     score: float | None = None
     threshold: float | None = None
@@ -44,8 +44,8 @@ class SpamResult:
     reason: str = ""
 
     @classmethod
-    def scored(
-        cls, word: SpamWord, engine: str, *, score: float, threshold: float, rules: Iterable[str], action: str = ""
+    def from_score(
+        cls, result: SpamVerdict, engine: str, *, score: float, threshold: float, rules: Iterable[str], action: str = ""
     ) -> Self:
         """Create a result, omitting invalid rule names and rules beyond ``MAX_RULES``.
 
@@ -54,13 +54,13 @@ class SpamResult:
         """
         if not math.isfinite(score) or not math.isfinite(threshold):
             raise ValueError("the score or threshold is not a finite number")
-        kept = [rule for rule in rules if _RULE.fullmatch(rule)][:MOST_RULES]
-        points, limit = round(score, 3) + 0.0, round(threshold, 3) + 0.0  # no -0.0
-        return cls(word, engine, points, limit, tuple(kept), action)
+        valid_rules = [rule for rule in rules if _RULE.fullmatch(rule)][:MAX_RULES]
+        rounded_score, rounded_threshold = round(score, 3) + 0.0, round(threshold, 3) + 0.0  # no -0.0
+        return cls(result, engine, rounded_score, rounded_threshold, tuple(valid_rules), action)
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the ``checks[]`` entry."""
-        item: dict[str, Any] = {"spam": self.word}
+        item: dict[str, Any] = {"spam": self.result}
         if self.score is not None:
             item |= {"score": self.score, "threshold": self.threshold, "rules": list(self.rules)}
         item["engine"] = self.engine
@@ -72,4 +72,4 @@ class SpamResult:
         properties = []
         if self.score is not None:
             properties = [("policy.score", f"{self.score:g}"), ("policy.threshold", f"{self.threshold:g}")]
-        return [Verdict("x-spam", self.word, self.reason or None, tuple(properties))]
+        return [Verdict("x-spam", self.result, self.reason or None, tuple(properties))]

@@ -4,7 +4,7 @@ The overall result is that of MAIL FROM. For the null sender it is that of HELO,
 at the HELO name (RFC 7208 §2.4). Otherwise the HELO result is informational, because legitimate senders often have a
 misconfigured name.
 
-Queries go through ``mtaq.mailauth.asking``, and no policy is applied. Untrusted text is reduced to one line of
+Queries go through ``mtaq.mailauth.lookup``, and no policy is applied. Untrusted text is reduced to one line of
 printable ASCII of limited length.
 """
 
@@ -19,15 +19,15 @@ from typing import Any
 
 import idna
 
-from mtaq.mailauth.asking import Steps
-from mtaq.mailauth.spf_host import HostCheck, Identity, SpfClient, is_name
-from mtaq.mailauth.verdict import Verdict, Word
-from mtaq.model.address import Address, address_text
-from mtaq.model.dns import DnsAnswer, Question
-from mtaq.model.ip import plain_address
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.mailauth.spf_host import IdentityResult, SpfClient, SpfEvaluator, is_valid_dns_name
+from mtaq.mailauth.verdict import AuthResult, Verdict
+from mtaq.model.address import Address, format_address
+from mtaq.model.dns import DnsAnswer, DnsQuery
+from mtaq.model.ip import parse_unmapped_ip
 
 #: Anything longer is not a valid hostname (RFC 1035 §2.3.4).
-MAX_HELO = 255
+MAX_HELO_LENGTH = 255
 _MAX_REASON = 200
 
 _is_host_name = re.compile(r"(?:[a-z0-9_-]+\.)+(?![0-9]+\Z)[a-z0-9_-]+", re.IGNORECASE).fullmatch
@@ -51,18 +51,18 @@ class SpfResult:
     helo: str
     envelope: Address | None
     receiver: str
-    mail_from: Identity | None
-    helo_identity: Identity
+    mail_from: IdentityResult | None
+    helo_identity: IdentityResult
 
     @property
-    def identity(self) -> Identity:
+    def identity(self) -> IdentityResult:
         """The identity that determines the overall result."""
         return self.helo_identity if self.mail_from is None else self.mail_from
 
     @property
-    def word(self) -> Word:
+    def result(self) -> AuthResult:
         """The result (RFC 7208 §2.6)."""
-        return self.identity.word
+        return self.identity.result
 
     @property
     def domain(self) -> str:
@@ -72,44 +72,44 @@ class SpfResult:
     @property
     def explanation(self) -> str:
         """The domain's ``exp=`` text for a ``fail``, or else our own reason, as one line of printable ASCII."""
-        return self.identity.explanation or _safe(self.identity.reason, _MAX_REASON)
+        return self.identity.explanation or _sanitize(self.identity.reason, _MAX_REASON)
 
     @property
     def reply_text(self) -> str:
         """The SMTP reply text for a ``fail``, attributing any explanation to the domain (RFC 7208 §6.2, §11.5)."""
-        said = self.identity.explanation
-        if said is None:
-            return f"SPF: {self.client_ip} may not send for {_safe(self.domain, MAX_HELO)}"
-        return f"SPF: {_safe(self.domain, MAX_HELO)} explains: {said}"[:440]
+        explanation = self.identity.explanation
+        if explanation is None:
+            return f"SPF: {self.client_ip} may not send for {_sanitize(self.domain, MAX_HELO_LENGTH)}"
+        return f"SPF: {_sanitize(self.domain, MAX_HELO_LENGTH)} explains: {explanation}"[:440]
 
     def to_json(self) -> Sequence[dict[str, Any]]:
         """Return the ``checks[]`` entry; ``helo-spf`` is the HELO result."""
         return [
             {
-                "spf": self.word,
-                "smtp.mailfrom": address_text(self.envelope),
+                "spf": self.result,
+                "smtp.mailfrom": format_address(self.envelope),
                 "smtp.helo": self.helo,
                 "explanation": self.explanation,
-                "helo-spf": self.helo_identity.word,
+                "helo-spf": self.helo_identity.result,
             }
         ]
 
     def verdicts(self) -> Sequence[Verdict]:
         """Return the Authentication-Results entries, including HELO if it has a record (RFC 8601 §2.7.2)."""
-        helo = Verdict("spf", self.helo_identity.word, self._reason(self.helo_identity), (("smtp.helo", self.helo),))
+        helo = Verdict("spf", self.helo_identity.result, self._reason(self.helo_identity), (("smtp.helo", self.helo),))
         if self.mail_from is None:
             return [helo]
-        domain = self.mail_from.domain or _safe(address_text(self.envelope), MAX_HELO)
-        mail_from = Verdict("spf", self.mail_from.word, self._reason(self.mail_from), (("smtp.mailfrom", domain),))
-        return [mail_from] if self.helo_identity.word == "none" else [mail_from, helo]
+        domain = self.mail_from.domain or _sanitize(format_address(self.envelope), MAX_HELO_LENGTH)
+        mail_from = Verdict("spf", self.mail_from.result, self._reason(self.mail_from), (("smtp.mailfrom", domain),))
+        return [mail_from] if self.helo_identity.result == "none" else [mail_from, helo]
 
-    def _reason(self, identity: Identity) -> str:
-        return _safe(identity.reason, _MAX_REASON)
+    def _reason(self, identity: IdentityResult) -> str:
+        return _sanitize(identity.reason, _MAX_REASON)
 
 
 def check_spf(
     *, client_ip: str, helo: str, envelope: Address | None, receiver: str, now: datetime | None = None
-) -> Steps[SpfResult]:
+) -> DnsSteps[SpfResult]:
     """Check the MAIL FROM and HELO identities.
 
     Args:
@@ -122,38 +122,38 @@ def check_spf(
     Raises:
         ValueError: *client_ip* is not an IP address.
     """
-    client = SpfClient(_address(client_ip), helo[:MAX_HELO], receiver, now)
-    known: dict[Question, DnsAnswer] = {}
+    client = SpfClient(_parse_ip(client_ip), helo[:MAX_HELO_LENGTH], receiver, now)
+    dns_cache: dict[DnsQuery, DnsAnswer] = {}
     mail_from = None
     if envelope is not None:
         local_part = envelope.local_part or "postmaster"  # RFC 7208 §4.3
-        sender = _host_name(_a_labels(envelope.domain))
-        mail_from = yield from HostCheck(client, local_part, sender, known).result()
+        sender = _normalize_hostname(_to_a_labels(envelope.domain))
+        mail_from = yield from SpfEvaluator(client, local_part, sender, dns_cache).evaluate()
     # HELO goes last, so that a name with unresponsive DNS servers cannot use up the time for MAIL FROM.
-    helo_identity = yield from HostCheck(client, "postmaster", _host_name(helo), known).result()
-    return SpfResult(str(client.ip), _safe(helo, MAX_HELO), envelope, receiver, mail_from, helo_identity)
+    helo_identity = yield from SpfEvaluator(client, "postmaster", _normalize_hostname(helo), dns_cache).evaluate()
+    return SpfResult(str(client.ip), _sanitize(helo, MAX_HELO_LENGTH), envelope, receiver, mail_from, helo_identity)
 
 
-def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    ip = plain_address(text)
+def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    ip = parse_unmapped_ip(text)
     return ip if isinstance(ip, ipaddress.IPv4Address) else ipaddress.IPv6Address(int(ip))  # without its scope
 
 
-def _host_name(text: str) -> str:
+def _normalize_hostname(text: str) -> str:
     """Lowercase *text* and strip the trailing dot; empty unless it is a multi-label domain (RFC 7208 §4.3)."""
-    name = text[: MAX_HELO + 1].removesuffix(".").lower()
-    return name if _is_host_name(name) and is_name(name) else ""
+    name = text[: MAX_HELO_LENGTH + 1].removesuffix(".").lower()
+    return name if _is_host_name(name) and is_valid_dns_name(name) else ""
 
 
-def _a_labels(domain: str) -> str:
+def _to_a_labels(domain: str) -> str:
     """Convert *domain* to A-labels (RFC 8616 §4); return an empty string if that is impossible."""
     if domain.isascii():
         return domain
     try:
-        return idna.encode(domain[: MAX_HELO + 1]).decode("ascii")
+        return idna.encode(domain[: MAX_HELO_LENGTH + 1]).decode("ascii")
     except UnicodeError:  # idna.IDNAError is one
         return ""
 
 
-def _safe(text: str, longest: int) -> str:
-    return _find_unprintable.sub("?", text[:longest])
+def _sanitize(text: str, max_length: int) -> str:
+    return _find_unprintable.sub("?", text[:max_length])

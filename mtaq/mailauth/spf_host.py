@@ -14,32 +14,32 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
-from mtaq.mailauth.asking import MAX_QUESTIONS, Steps
+from mtaq.mailauth.lookup import MAX_QUERIES, DnsSteps
 from mtaq.mailauth.spf_record import (
     Directive,
     MacroString,
-    RecordError,
     SpfRecord,
+    SpfSyntaxError,
     expand,
     is_record,
     parse_explanation,
     parse_record,
-    uses,
+    uses_macro,
 )
-from mtaq.mailauth.verdict import Word
-from mtaq.model.dns import DnsAnswer, Found, Question, RecordType
+from mtaq.mailauth.verdict import AuthResult
+from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus, RecordType
 
 #: Limits on DNS-querying terms, void lookups, hosts per ``mx``, and PTR names (RFC 7208 §4.6.4, §5.5).
-MAX_TERMS = 10
-MAX_VOIDS = 2
+MAX_DNS_TERMS = 10
+MAX_VOID_LOOKUPS = 2
 MAX_MX = 10
-MAX_NAMES = 10
+MAX_PTR_NAMES = 10
 #: Fits on a reply line (RFC 5321 §4.5.3.1.5), with room for the domain's name.
 MAX_EXPLANATION = 400
-_NAME_MAX = 253
+_MAX_NAME_LENGTH = 253
 
 _is_printable = re.compile(r"[ -~]+").fullmatch
-_NO_NAME = DnsAnswer(Found.NO_NAME)
+_NO_NAME = DnsAnswer(DnsStatus.NO_NAME)
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -62,18 +62,18 @@ class SpfClient:
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class IdentityResult:
     """The SPF result for one identity.
 
     Attributes:
-        result: The result (RFC 7208 §2.6).
+        evaluate: The result (RFC 7208 §2.6).
         domain: The checked domain as lowercase A-labels; empty if the identity has none.
         mechanism: The matching directive as published, if any.
         explanation: The domain's ``exp=`` text for a ``fail``, as one line of printable ASCII.
         reason: Our own human-readable explanation, in printable ASCII.
     """
 
-    word: Word
+    result: AuthResult
     domain: str
     mechanism: str | None = None
     explanation: str | None = None
@@ -91,13 +91,13 @@ class _Temperror(Exception):
 class _Match(NamedTuple):
     """A record's result, with its domain, matching directive and ``exp=``."""
 
-    word: Word
+    result: AuthResult
     domain: str
     text: str | None = None
     explanation: MacroString | None = None
 
 
-class HostCheck:
+class SpfEvaluator:
     """One evaluation of ``check_host()``.
 
     Args:
@@ -106,177 +106,177 @@ class HostCheck:
         dns_cache: Earlier DNS answers; new ones are added to it.
     """
 
-    def __init__(self, client: SpfClient, local_part: str, domain: str, known: dict[Question, DnsAnswer]) -> None:
+    def __init__(self, client: SpfClient, local_part: str, domain: str, dns_cache: dict[DnsQuery, DnsAnswer]) -> None:
         self._client = client
         self._local_part = local_part
         self._domain = domain
-        self._known = known
-        self._kind: RecordType = "A" if client.ip.version == 4 else "AAAA"
-        self._number = int(client.ip)
-        self._terms = 0
-        self._voids = 0
-        self._names: list[str] | None = None
+        self._dns_cache = dns_cache
+        self._address_type: RecordType = "A" if client.ip.version == 4 else "AAAA"
+        self._ip_int = int(client.ip)
+        self._dns_terms = 0
+        self._void_lookups = 0
+        self._ptr_names: list[str] | None = None
 
-    def result(self) -> Steps[Identity]:
+    def evaluate(self) -> DnsSteps[IdentityResult]:
         """Evaluate the domain's record for the client."""
         domain = self._domain
         try:
-            match = yield from self._check(domain)
-        except (_Permerror, RecordError) as error:
-            return Identity("permerror", domain, reason=str(error))
+            match = yield from self._check_host(domain)
+        except (_Permerror, SpfSyntaxError) as error:
+            return IdentityResult("permerror", domain, reason=str(error))
         except _Temperror as error:
-            return Identity("temperror", domain, reason=str(error))
+            return IdentityResult("temperror", domain, reason=str(error))
         explanation = None
-        if match.word == "fail" and match.explanation is not None:
-            explanation = yield from self._explanation(match.explanation, match.domain)
-        return Identity(match.word, domain, match.text, explanation, self._reason(match))
+        if match.result == "fail" and match.explanation is not None:
+            explanation = yield from self._fetch_explanation(match.explanation, match.domain)
+        return IdentityResult(match.result, domain, match.text, explanation, self._reason(match))
 
     def _reason(self, match: _Match) -> str:
-        if match.word == "none":
+        if match.result == "none":
             return f"{self._domain} has no record" if self._domain else "no domain name"
-        what = "nothing" if match.text is None else match.text
-        return f"{what} in the record of {match.domain} matches {self._client.ip}"
+        term = "nothing" if match.text is None else match.text
+        return f"{term} in the record of {match.domain} matches {self._client.ip}"
 
-    def _check(self, domain: str) -> Steps[_Match]:
-        record = yield from self._record(domain)
+    def _check_host(self, domain: str) -> DnsSteps[_Match]:
+        record = yield from self._fetch_record(domain)
         if record is None:
             return _Match("none", domain)
         for directive in record.directives:
-            matches = self._matches_at_once(directive)
+            matches = self._matches_without_dns(directive)
             if matches is None:
                 matches = yield from self._matches(directive, domain)
             if matches:
-                return _Match(directive.word, domain, directive.text, record.explanation)
+                return _Match(directive.result, domain, directive.text, record.explanation)
         if record.redirect is None:
             return _Match("neutral", domain)
-        return (yield from self._redirected(record.redirect, domain))
+        return (yield from self._follow_redirect(record.redirect, domain))
 
-    def _redirected(self, redirect: MacroString, domain: str) -> Steps[_Match]:
+    def _follow_redirect(self, redirect: MacroString, domain: str) -> DnsSteps[_Match]:
         self._count_term()
-        target = yield from self._target(redirect, domain)
-        match = yield from self._check(target)
-        if match.word == "none":
+        target = yield from self._expand_domain(redirect, domain)
+        match = yield from self._check_host(target)
+        if match.result == "none":
             raise _Permerror(f"redirect= in the record of {domain} leads to no record")
         return match
 
-    def _record(self, domain: str) -> Steps[SpfRecord | None]:
+    def _fetch_record(self, domain: str) -> DnsSteps[SpfRecord | None]:
         """Return the record of *domain* (RFC 7208 §4.3 to §4.5)."""
         if "." not in domain:
             return None
-        answer = yield from self._ask(domain, "TXT")
+        answer = yield from self._query(domain, "TXT")
         texts = [text for strings in answer.records if is_record(text := b"".join(strings).decode("latin-1"))]
         if len(texts) > 1:
             raise _Permerror(f"{domain} has {len(texts)} records")
         return parse_record(texts[0]) if texts else None
 
-    def _matches_at_once(self, directive: Directive) -> bool | None:
+    def _matches_without_dns(self, directive: Directive) -> bool | None:
         """Return whether a mechanism matches, or ``None`` if it needs a DNS lookup."""
         match directive.mechanism:
             case "ip4":
-                return self._kind == "A" and self._is_near(directive.network, directive)
+                return self._address_type == "A" and self._in_network(directive.network, directive)
             case "ip6":
-                return self._kind == "AAAA" and self._is_near(directive.network, directive)
+                return self._address_type == "AAAA" and self._in_network(directive.network, directive)
             case "all":
                 return True
         return None
 
-    def _is_near(self, number: int, directive: Directive) -> bool:
-        shift = 32 - directive.bits4 if self._kind == "A" else 128 - directive.bits6
-        return number >> shift == self._number >> shift
+    def _in_network(self, network: int, directive: Directive) -> bool:
+        shift = 32 - directive.bits4 if self._address_type == "A" else 128 - directive.bits6
+        return network >> shift == self._ip_int >> shift
 
-    def _matches(self, directive: Directive, domain: str) -> Steps[bool]:
+    def _matches(self, directive: Directive, domain: str) -> DnsSteps[bool]:
         self._count_term()
-        target = domain if directive.target is None else (yield from self._target(directive.target, domain))
+        target = domain if directive.target is None else (yield from self._expand_domain(directive.target, domain))
         match directive.mechanism:
             case "include":
-                return (yield from self._includes(target))
+                return (yield from self._matches_include(target))
             case "a":
-                return self._is_host((yield from self._ask(target, self._kind)), directive)
+                return self._matches_a((yield from self._query(target, self._address_type)), directive)
             case "mx":
-                return (yield from self._is_mail_host(target, directive))
+                return (yield from self._matches_mx(target, directive))
             case "ptr":
-                names = yield from self._valid_names()
+                names = yield from self._validated_names()
                 return any(name == target or name.endswith("." + target) for name in names)
-        answer = yield from self._ask(target, "A")  # exists: always an A query (RFC 7208 §5.7)
+        answer = yield from self._query(target, "A")  # exists: always an A query (RFC 7208 §5.7)
         self._count_void(answer)
         return bool(answer.records)
 
-    def _includes(self, target: str) -> Steps[bool]:
-        match = yield from self._check(target)
-        if match.word == "none":
-            raise _Permerror(f"{_shown(target)} is included and has no record")
-        return match.word == "pass"
+    def _matches_include(self, target: str) -> DnsSteps[bool]:
+        match = yield from self._check_host(target)
+        if match.result == "none":
+            raise _Permerror(f"{_display_name(target)} is included and has no record")
+        return match.result == "pass"
 
-    def _is_host(self, answer: DnsAnswer, directive: Directive) -> bool:
+    def _matches_a(self, answer: DnsAnswer, directive: Directive) -> bool:
         self._count_void(answer)
-        return self._holds(answer, directive)
+        return self._contains_client(answer, directive)
 
-    def _holds(self, answer: DnsAnswer, directive: Directive) -> bool:
-        return any(self._is_near(int(ipaddress.ip_address(ip)), directive) for ip in answer.records)
+    def _contains_client(self, answer: DnsAnswer, directive: Directive) -> bool:
+        return any(self._in_network(int(ipaddress.ip_address(ip)), directive) for ip in answer.records)
 
-    def _is_mail_host(self, target: str, directive: Directive) -> Steps[bool]:
-        answer = yield from self._ask(target, "MX")
+    def _matches_mx(self, target: str, directive: Directive) -> DnsSteps[bool]:
+        answer = yield from self._query(target, "MX")
         self._count_void(answer)
         hosts = [host for _, host in sorted(answer.records)]
         if len(hosts) > MAX_MX:
-            raise _Permerror(f"{_shown(target)} has more than {MAX_MX} mail hosts")
-        answers = yield from self._ask_all([Question(host, self._kind) for host in hosts])
+            raise _Permerror(f"{_display_name(target)} has more than {MAX_MX} mail hosts")
+        answers = yield from self._query_all([DnsQuery(host, self._address_type) for host in hosts])
         is_void = False
         for host, addresses in zip(hosts, answers, strict=True):
-            found = _settled(addresses, host)
-            if found.found is Found.NO_NAME and not is_void:  # lacking the client's address family is fine
+            host_answer = _require_answer(addresses, host)
+            if host_answer.status is DnsStatus.NO_NAME and not is_void:  # lacking the client's address family is fine
                 is_void = True  # a term counts once
-                self._count_void(found)
-            if self._holds(found, directive):
+                self._count_void(host_answer)
+            if self._contains_client(host_answer, directive):
                 return True
         return False
 
-    def _valid_names(self) -> Steps[list[str]]:
+    def _validated_names(self) -> DnsSteps[list[str]]:
         """Return the client's forward-confirmed PTR names (RFC 7208 §5.5), skipping failed lookups."""
-        if self._names is None:
+        if self._ptr_names is None:
             # The sender does not control the client's reverse DNS, so these never count as void lookups.
-            (pointers,) = yield from self._ask_all([Question(self._client.ip.reverse_pointer, "PTR")])
-            names = list(pointers.records[:MAX_NAMES])
-            answers = yield from self._ask_all([Question(name, self._kind) for name in names])
-            self._names = [
+            (ptr_answer,) = yield from self._query_all([DnsQuery(self._client.ip.reverse_pointer, "PTR")])
+            names = list(ptr_answer.records[:MAX_PTR_NAMES])
+            answers = yield from self._query_all([DnsQuery(name, self._address_type) for name in names])
+            self._ptr_names = [
                 name
                 for name, answer in zip(names, answers, strict=True)
-                if any(int(ipaddress.ip_address(ip)) == self._number for ip in answer.records)
+                if any(int(ipaddress.ip_address(ip)) == self._ip_int for ip in answer.records)
             ]
-        return self._names
+        return self._ptr_names
 
-    def _explanation(self, explanation: MacroString, domain: str) -> Steps[str | None]:
+    def _fetch_explanation(self, explanation: MacroString, domain: str) -> DnsSteps[str | None]:
         """Fetch and expand the ``exp=`` text; return ``None`` unless it is one printable line (RFC 7208 §6.2)."""
         try:
-            target = yield from self._target(explanation, domain)
-            answer = yield from self._ask(target, "TXT")
+            target = yield from self._expand_domain(explanation, domain)
+            answer = yield from self._query(target, "TXT")
             if len(answer.records) != 1:
                 return None
-            pieces = parse_explanation(b"".join(answer.records[0]).decode("latin-1"))
-            text = yield from self._expanded(pieces, domain)
-        except (_Permerror, _Temperror, RecordError):
+            macro_string = parse_explanation(b"".join(answer.records[0]).decode("latin-1"))
+            text = yield from self._expand(macro_string, domain)
+        except (_Permerror, _Temperror, SpfSyntaxError):
             return None
         return text[:MAX_EXPLANATION] if _is_printable(text) else None
 
-    def _target(self, pieces: MacroString, domain: str) -> Steps[str]:
+    def _expand_domain(self, macro_string: MacroString, domain: str) -> DnsSteps[str]:
         """Expand a ``domain-spec`` (RFC 7208 §7.3); return an empty string if it has no valid expansion."""
-        if len(pieces) == 1 and isinstance(pieces[0], str):
-            name = pieces[0]
-        elif uses(pieces, "sl") and not self._local_part.isascii():
+        if len(macro_string) == 1 and isinstance(macro_string[0], str):
+            name = macro_string[0]
+        elif uses_macro(macro_string, "sl") and not self._local_part.isascii():
             return ""  # RFC 8616 §4: such terms match nothing
         else:
-            name = yield from self._expanded(pieces, domain)
+            name = yield from self._expand(macro_string, domain)
         name = name.removesuffix(".").lower()
-        while len(name) > _NAME_MAX:
+        while len(name) > _MAX_NAME_LENGTH:
             name = name.partition(".")[2]
         return name
 
-    def _expanded(self, pieces: MacroString, domain: str) -> Steps[str]:
-        if uses(pieces, "p"):
-            yield from self._valid_names()
-        return expand(pieces, lambda letter: self._value(letter, domain))
+    def _expand(self, macro_string: MacroString, domain: str) -> DnsSteps[str]:
+        if uses_macro(macro_string, "p"):
+            yield from self._validated_names()
+        return expand(macro_string, lambda letter: self._macro_value(letter, domain))
 
-    def _value(self, letter: str, domain: str) -> str:
+    def _macro_value(self, letter: str, domain: str) -> str:
         """Return the value of a macro (RFC 7208 §7.2)."""
         client = self._client
         match letter:
@@ -289,9 +289,9 @@ class HostCheck:
             case "d":
                 return domain
             case "i":
-                return ".".join(f"{self._number:032X}") if client.ip.version == 6 else str(client.ip)
+                return ".".join(f"{self._ip_int:032X}") if client.ip.version == 6 else str(client.ip)
             case "p":
-                return self._name_for(domain)
+                return self._best_ptr_name(domain)
             case "v":
                 return "ip6" if client.ip.version == 6 else "in-addr"
             case "h":
@@ -302,49 +302,51 @@ class HostCheck:
                 return client.receiver or "unknown"
         return "0" if client.now is None else str(int(client.now.timestamp()))
 
-    def _name_for(self, domain: str) -> str:
-        names = self._names or ["unknown"]
-        below = (name for name in names if name.endswith("." + domain))
-        return domain if domain in names else next(below, names[0])
+    def _best_ptr_name(self, domain: str) -> str:
+        names = self._ptr_names or ["unknown"]
+        subdomains = (name for name in names if name.endswith("." + domain))
+        return domain if domain in names else next(subdomains, names[0])
 
     def _count_term(self) -> None:
-        self._terms += 1
-        if self._terms > MAX_TERMS:
-            raise _Permerror(f"more than {MAX_TERMS} terms that ask DNS")
+        self._dns_terms += 1
+        if self._dns_terms > MAX_DNS_TERMS:
+            raise _Permerror(f"more than {MAX_DNS_TERMS} terms that ask DNS")
 
     def _count_void(self, answer: DnsAnswer) -> None:
-        if answer.found is not Found.RECORDS and answer is not _NO_NAME:
-            self._voids += 1
-            if self._voids > MAX_VOIDS:
-                raise _Permerror(f"more than {MAX_VOIDS} names without records")
+        if answer.status is not DnsStatus.RECORDS and answer is not _NO_NAME:
+            self._void_lookups += 1
+            if self._void_lookups > MAX_VOID_LOOKUPS:
+                raise _Permerror(f"more than {MAX_VOID_LOOKUPS} names without records")
 
-    def _ask(self, name: str, kind: RecordType) -> Steps[DnsAnswer]:
+    def _query(self, name: str, record_type: RecordType) -> DnsSteps[DnsAnswer]:
         """Return the answer to one query, raising ``_Temperror`` if the lookup fails."""
-        (answer,) = yield from self._ask_all([Question(name, kind)])
-        return _settled(answer, name)
+        (answer,) = yield from self._query_all([DnsQuery(name, record_type)])
+        return _require_answer(answer, name)
 
-    def _ask_all(self, questions: Sequence[Question]) -> Steps[list[DnsAnswer]]:
+    def _query_all(self, queries: Sequence[DnsQuery]) -> DnsSteps[list[DnsAnswer]]:
         """Return the answers, including failures. Invalid names are not queried (RFC 7208 §4.8)."""
-        known = self._known
-        missing = [question for question in questions if question not in known and is_name(question.name)]
+        dns_cache = self._dns_cache
+        missing = [query for query in queries if query not in dns_cache and is_valid_dns_name(query.name)]
         if missing:
-            if len(known) + len(missing) > MAX_QUESTIONS:
+            if len(dns_cache) + len(missing) > MAX_QUERIES:
                 raise _Permerror("too many DNS questions")
             missing = list(dict.fromkeys(missing))
-            known.update(zip(missing, (yield missing), strict=True))
-        return [known.get(question, _NO_NAME) for question in questions]
+            dns_cache.update(zip(missing, (yield missing), strict=True))
+        return [dns_cache.get(query, _NO_NAME) for query in queries]
 
 
-def is_name(name: str) -> bool:
+def is_valid_dns_name(name: str) -> bool:
     """Return whether *name* can be used in a DNS query."""
-    return 0 < len(name) <= _NAME_MAX and name.isascii() and all(0 < len(label) < 64 for label in name.split("."))
+    return (
+        0 < len(name) <= _MAX_NAME_LENGTH and name.isascii() and all(0 < len(label) < 64 for label in name.split("."))
+    )
 
 
-def _settled(answer: DnsAnswer, name: str) -> DnsAnswer:
-    if answer.found is Found.FAILED:
-        raise _Temperror(f"no answer from DNS for {_shown(name)}")
+def _require_answer(answer: DnsAnswer, name: str) -> DnsAnswer:
+    if answer.status is DnsStatus.FAILED:
+        raise _Temperror(f"no answer from DNS for {_display_name(name)}")
     return answer
 
 
-def _shown(name: str) -> str:
+def _display_name(name: str) -> str:
     return name if len(name) <= 80 and _is_printable(name) else "a name that is none"

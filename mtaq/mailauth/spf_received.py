@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import re
 
-from mtaq.mailauth.spf import MAX_HELO, SpfResult
-from mtaq.model.address import address_text
+from mtaq.mailauth.spf import MAX_HELO_LENGTH, SpfResult
+from mtaq.model.address import format_address
 
 #: In bytes. Even fully escaped, a value fits a 998-byte line (RFC 5322 §2.1.1).
 _MAX_VALUE = 450
@@ -21,27 +21,27 @@ _UNSAFE_COMMENT = re.compile(r"[^ -~]|[()\\]")
 _ESCAPED = re.compile(r'(["\\])')
 
 
-def received_spf(result: SpfResult) -> bytes:
+def format_received_spf(result: SpfResult) -> bytes:
     """Return the folded header, including its final CRLF.
 
     A non-ASCII envelope sender is written as UTF-8, like the other headers of such a message (RFC 6532 §3.2).
     """
     pairs = [
         ("client-ip", result.client_ip),
-        ("envelope-from", address_text(result.envelope)),
-        ("helo", result.helo[:MAX_HELO]),
+        ("envelope-from", format_address(result.envelope)),
+        ("helo", result.helo[:MAX_HELO_LENGTH]),
         ("receiver", result.receiver),
         ("identity", "helo" if result.mail_from is None else "mailfrom"),
     ]
     if result.identity.mechanism is not None:
         pairs.append(("mechanism", result.identity.mechanism))
     comment = _UNSAFE_COMMENT.sub("?", f"{result.receiver}: {result.explanation}"[:_MAX_COMMENT])
-    lines = [f"Received-SPF: {result.word} ({comment})", *(f"{key}={_value(text)};" for key, text in pairs)]
+    lines = [f"Received-SPF: {result.result} ({comment})", *(f"{key}={_format_value(text)};" for key, text in pairs)]
     lines[-1] = lines[-1].removesuffix(";")
     return ("\r\n\t".join(lines) + "\r\n").encode()
 
 
-def _value(text: str) -> str:
+def _format_value(text: str) -> str:
     text = _UNSAFE.sub("?", text).encode()[:_MAX_VALUE].decode("utf-8", "ignore")
     if _is_dot_atom(text):
         return text

@@ -15,16 +15,16 @@ from typing import Literal, NamedTuple
 from urllib.parse import quote
 
 Mechanism = Literal["all", "include", "a", "mx", "ptr", "ip4", "ip6", "exists"]
-Qualified = Literal["pass", "fail", "softfail", "neutral"]
+QualifierResult = Literal["pass", "fail", "softfail", "neutral"]
 
-_QUALIFIERS: dict[str, Qualified] = {"": "pass", "+": "pass", "-": "fail", "~": "softfail", "?": "neutral"}
-_CACHED_CHARACTERS = 2048
+_QUALIFIERS: dict[str, QualifierResult] = {"": "pass", "+": "pass", "-": "fail", "~": "softfail", "?": "neutral"}
+_MAX_CACHED_LENGTH = 2048
 """Longer records are not cached, so that an attacker cannot exhaust memory."""
-MAX_OTHER_TERMS = 50
+MAX_NON_IP_TERMS = 50
 """Limit on terms other than ``ip4`` and ``ip6``. At most 10 may query DNS, and parsing 64 KB would be expensive."""
-MAX_MACROS = 512
+MAX_MACRO_STRING_LENGTH = 512
 """Limit on the length of a macro string, for the same reason; about twice the length of a domain name."""
-_MANY_PARTS = 9999
+_ALL_PARTS = 9999
 
 _match_version = re.compile(r"v=spf1(?: |\Z)", re.IGNORECASE).match
 _match_modifier = re.compile(r"([a-z][a-z0-9_.-]*)=(.*)", re.IGNORECASE).fullmatch
@@ -38,7 +38,7 @@ _is_printable = re.compile(r"[ -~]*").fullmatch
 _is_hyphenated = re.compile(r"[0-9a-z](?:[0-9a-z-]*[0-9a-z])?", re.IGNORECASE).fullmatch
 
 
-class RecordError(Exception):
+class SpfSyntaxError(Exception):
     """An invalid SPF record. The error text may quote printable ASCII from it."""
 
 
@@ -77,7 +77,7 @@ class Directive(NamedTuple):
     """
 
     text: str
-    word: Qualified
+    result: QualifierResult
     mechanism: Mechanism
     target: MacroString | None = None
     bits4: int = 32
@@ -105,24 +105,24 @@ def parse_record(text: str) -> SpfRecord:
     Raises:
         SpfSyntaxError: The record is invalid.
     """
-    return _parse_cached(text) if len(text) <= _CACHED_CHARACTERS else _parse(text)
+    return _parse_cached(text) if len(text) <= _MAX_CACHED_LENGTH else _parse(text)
 
 
 def _parse(text: str) -> SpfRecord:
     if not _is_printable(text):
-        raise RecordError("the record is not printable ASCII")
+        raise SpfSyntaxError("the record is not printable ASCII")
     directives: list[Directive] = []
     modifiers: dict[str, MacroString] = {}
-    others = 0
+    non_ip_terms = 0
     for term in filter(None, text[len("v=spf1") :].split(" ")):
         modifier = _match_modifier(term)
         if modifier is None:
             directives.append(_parse_directive(term))
         else:
             _add_modifier(modifiers, modifier[1].lower(), modifier[2])
-        others += modifier is not None or directives[-1].mechanism not in ("ip4", "ip6")
-        if others > MAX_OTHER_TERMS:
-            raise RecordError(f"more than {MAX_OTHER_TERMS} terms that are no addresses")
+        non_ip_terms += modifier is not None or directives[-1].mechanism not in ("ip4", "ip6")
+        if non_ip_terms > MAX_NON_IP_TERMS:
+            raise SpfSyntaxError(f"more than {MAX_NON_IP_TERMS} terms that are no addresses")
     return SpfRecord(tuple(directives), modifiers.get("redirect"), modifiers.get("exp"))
 
 
@@ -131,95 +131,97 @@ _parse_cached = lru_cache(maxsize=1024)(_parse)
 
 def _add_modifier(modifiers: dict[str, MacroString], name: str, value: str) -> None:
     if name not in ("redirect", "exp"):
-        _scan(value, is_explanation=False)  # unknown modifiers are ignored but must be valid (RFC 7208 §6)
+        _parse_macro_string(
+            value, is_explanation=False
+        )  # unknown modifiers are ignored but must be valid (RFC 7208 §6)
         return
     if name in modifiers:
-        raise RecordError(f"{name}= stands there twice")
+        raise SpfSyntaxError(f"{name}= stands there twice")
     modifiers[name] = _parse_domain(value)
 
 
 def _parse_directive(term: str) -> Directive:
     match = _match_directive(term)
-    known = None if match is None else _MECHANISMS.get(match[2].lower())
-    if match is None or known is None:
-        raise RecordError(f"unknown mechanism {_shown(term)}")
-    mechanism, with_argument = known
-    return with_argument(Directive(term, _QUALIFIERS[match[1]], mechanism), match[3])
+    definition = None if match is None else _MECHANISMS.get(match[2].lower())
+    if match is None or definition is None:
+        raise SpfSyntaxError(f"unknown mechanism {_truncate(term)}")
+    mechanism, parse_argument = definition
+    return parse_argument(Directive(term, _QUALIFIERS[match[1]], mechanism), match[3])
 
 
-def _all(directive: Directive, argument: str) -> Directive:
+def _parse_all(directive: Directive, argument: str) -> Directive:
     if argument:
-        raise RecordError(f"{_shown(directive.text)} may have no argument")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} may have no argument")
     return directive
 
 
-def _named(directive: Directive, argument: str) -> Directive:
+def _parse_required_domain(directive: Directive, argument: str) -> Directive:
     if not argument.startswith(":"):
-        raise RecordError(f"{_shown(directive.text)} needs a domain")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} needs a domain")
     return directive._replace(target=_parse_domain(argument[1:]))
 
 
-def _maybe_named(directive: Directive, argument: str) -> Directive:
-    return _named(directive, argument) if argument else directive
+def _parse_optional_domain(directive: Directive, argument: str) -> Directive:
+    return _parse_required_domain(directive, argument) if argument else directive
 
 
-def _hosts(directive: Directive, argument: str) -> Directive:
+def _parse_domain_and_cidr(directive: Directive, argument: str) -> Directive:
     match = _match_dual_cidr(argument)
     assert match is not None
     domain, bits4, bits6 = match.groups()
-    return _maybe_named(directive, domain)._replace(
-        bits4=_bits(directive, bits4, 32), bits6=_bits(directive, bits6, 128)
+    return _parse_optional_domain(directive, domain)._replace(
+        bits4=_parse_prefix_length(directive, bits4, 32), bits6=_parse_prefix_length(directive, bits6, 128)
     )
 
 
-def _ip4(directive: Directive, argument: str) -> Directive:
+def _parse_ip4(directive: Directive, argument: str) -> Directive:
     match = _match_ip4(argument)
     if match is None:
-        raise RecordError(f"{_shown(directive.text)} is no IPv4 network")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} is no IPv4 network")
     a, b, c, d, digits = match.groups()
     network = (int(a) << 24) | (int(b) << 16) | (int(c) << 8) | int(d)
-    text, word, mechanism, *_ = directive
-    return Directive(text, word, mechanism, None, _bits(directive, digits, 32), 128, network)
+    text, result, mechanism, *_ = directive
+    return Directive(text, result, mechanism, None, _parse_prefix_length(directive, digits, 32), 128, network)
 
 
-def _ip6(directive: Directive, argument: str) -> Directive:
+def _parse_ip6(directive: Directive, argument: str) -> Directive:
     match = _match_ip6(argument)
     try:
         network = int(ipaddress.IPv6Address(match[1])) if match else None
     except ValueError:
         network = None
     if match is None or network is None:
-        raise RecordError(f"{_shown(directive.text)} is no IPv6 network")
-    return directive._replace(bits6=_bits(directive, match[2], 128), network=network)
+        raise SpfSyntaxError(f"{_truncate(directive.text)} is no IPv6 network")
+    return directive._replace(bits6=_parse_prefix_length(directive, match[2], 128), network=network)
 
 
 _MECHANISMS: dict[str, tuple[Mechanism, Callable[[Directive, str], Directive]]] = {
-    "all": ("all", _all),
-    "include": ("include", _named),
-    "a": ("a", _hosts),
-    "mx": ("mx", _hosts),
-    "ptr": ("ptr", _maybe_named),
-    "ip4": ("ip4", _ip4),
-    "ip6": ("ip6", _ip6),
-    "exists": ("exists", _named),
+    "all": ("all", _parse_all),
+    "include": ("include", _parse_required_domain),
+    "a": ("a", _parse_domain_and_cidr),
+    "mx": ("mx", _parse_domain_and_cidr),
+    "ptr": ("ptr", _parse_optional_domain),
+    "ip4": ("ip4", _parse_ip4),
+    "ip6": ("ip6", _parse_ip6),
+    "exists": ("exists", _parse_required_domain),
 }
 
 
-def _bits(directive: Directive, digits: str | None, most: int) -> int:
-    bits = most if digits is None else int(digits)
-    if bits > most:
-        raise RecordError(f"the prefix of {_shown(directive.text)} is too long")
+def _parse_prefix_length(directive: Directive, digits: str | None, max_bits: int) -> int:
+    bits = max_bits if digits is None else int(digits)
+    if bits > max_bits:
+        raise SpfSyntaxError(f"the prefix of {_truncate(directive.text)} is too long")
     return bits
 
 
 def _parse_domain(text: str) -> MacroString:
     """Parse a ``domain-spec``, which must end in a macro or a dot and a top-level label (RFC 7208 §7.1)."""
-    pieces, ends_in_macro = _scan(text, is_explanation=False)
+    pieces, ends_in_macro = _parse_macro_string(text, is_explanation=False)
     if ends_in_macro:
         return pieces
     _, dot, top = text.removesuffix(".").rpartition(".")
     if not dot or top.isdigit() or not _is_hyphenated(top):
-        raise RecordError(f"{_shown(text)} is no domain")
+        raise SpfSyntaxError(f"{_truncate(text)} is no domain")
     return pieces
 
 
@@ -230,48 +232,50 @@ def parse_explanation(text: str) -> MacroString:
         SpfSyntaxError: The text is invalid.
     """
     if not _is_printable(text):
-        raise RecordError("the explanation is not printable ASCII")
-    return _scan(text, is_explanation=True)[0]
+        raise SpfSyntaxError("the explanation is not printable ASCII")
+    return _parse_macro_string(text, is_explanation=True)[0]
 
 
-def _scan(text: str, *, is_explanation: bool) -> tuple[MacroString, bool]:
+def _parse_macro_string(text: str, *, is_explanation: bool) -> tuple[MacroString, bool]:
     """Parse a ``macro-string``; return its parts and whether it ends in a macro."""
-    if len(text) > MAX_MACROS:
-        raise RecordError(f"{_shown(text)} is too long")
+    if len(text) > MAX_MACRO_STRING_LENGTH:
+        raise SpfSyntaxError(f"{_truncate(text)} is too long")
     pieces: list[str | Macro] = []
     end = 0
     for match in _find_macros(text):
-        pieces += [_literal(text[end : match.start()]), _piece(match, is_explanation)]
+        pieces += [_check_literal(text[end : match.start()]), _parse_macro(match, is_explanation)]
         end = match.end()
-    pieces.append(_literal(text[end:]))
+    pieces.append(_check_literal(text[end:]))
     return tuple(piece for piece in pieces if piece), 0 < end == len(text)
 
 
-def _literal(text: str) -> str:
+def _check_literal(text: str) -> str:
     if "%" in text:
-        raise RecordError(f"{_shown(text)} is no macro")
+        raise SpfSyntaxError(f"{_truncate(text)} is no macro")
     return text
 
 
-def _piece(match: re.Match[str], is_explanation: bool) -> str | Macro:
+def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
     sign, letter, digits, reverse, delimiters = match.groups()
     if sign:
         return {"%": "%", "_": " ", "-": "%20"}[sign]
     if letter in "crtCRT" and not is_explanation:
-        raise RecordError(f"{match[0]} is for explanations only")
-    kept = digits.lstrip("0")
-    if digits and not kept:
-        raise RecordError(f"{_shown(match[0])} keeps no part")
-    parts = (int(kept) if len(kept) < 5 else _MANY_PARTS) if kept else None
+        raise SpfSyntaxError(f"{match[0]} is for explanations only")
+    significant_digits = digits.lstrip("0")
+    if digits and not significant_digits:
+        raise SpfSyntaxError(f"{_truncate(match[0])} keeps no part")
+    parts = (int(significant_digits) if len(significant_digits) < 5 else _ALL_PARTS) if significant_digits else None
     return Macro(letter.lower(), parts, bool(reverse), delimiters or ".", letter.isupper())
 
 
 def expand(pieces: MacroString, value_of: Callable[[str], str]) -> str:
     """Return *pieces* with every macro replaced by what *value_of* returns for its letter."""
-    return "".join(piece if isinstance(piece, str) else _expanded(piece, value_of(piece.letter)) for piece in pieces)
+    return "".join(
+        piece if isinstance(piece, str) else _expand_macro(piece, value_of(piece.letter)) for piece in pieces
+    )
 
 
-def _expanded(macro: Macro, value: str) -> str:
+def _expand_macro(macro: Macro, value: str) -> str:
     first = macro.delimiters[0]
     for delimiter in macro.delimiters[1:]:
         value = value.replace(delimiter, first)
@@ -282,10 +286,10 @@ def _expanded(macro: Macro, value: str) -> str:
     return quote(value, safe="", errors="replace") if macro.is_escaped else value
 
 
-def uses(pieces: MacroString, letters: str) -> bool:
+def uses_macro(pieces: MacroString, letters: str) -> bool:
     """Return whether *pieces* contains a macro with one of *letters*."""
     return any(piece.letter in letters for piece in pieces if not isinstance(piece, str))
 
 
-def _shown(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= 60 else text[:57] + "..."

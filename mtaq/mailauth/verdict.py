@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
-Word = Literal["none", "pass", "fail", "softfail", "neutral", "policy", "temperror", "permerror"]
+AuthResult = Literal["none", "pass", "fail", "softfail", "neutral", "policy", "temperror", "permerror"]
 """The result keywords of RFC 8601 §2.7."""
 
 

@@ -10,7 +10,7 @@ import re
 from typing import Final
 
 #: Maximum addresses extracted from one header.
-ADDRESS_LIMIT: Final = 1_000
+MAX_ADDRESSES: Final = 1_000
 
 #: Tokenizes an address header; every character belongs to a token.
 ADDRESS_TOKEN: Final = re.compile(
@@ -25,14 +25,14 @@ _match_one: Final = re.compile(
 ).fullmatch
 
 
-def addresses_in(value: str) -> list[str]:
+def extract_addresses(value: str) -> list[str]:
     """Return the addresses in a field such as ``To`` (RFC 5322 §3.4): no display names, comments or group names."""
-    one = _match_one(value)
-    return [one[1] or one[2]] if one is not None else _many_addresses_in(value)
+    match = _match_one(value)
+    return [match[1] or match[2]] if match is not None else _extract_address_list(value)
 
 
-def _many_addresses_in(value: str) -> list[str]:
-    found: list[str] = []
+def _extract_address_list(value: str) -> list[str]:
+    addresses: list[str] = []
     text, angle, depth = "", "", 0
     for match in ADDRESS_TOKEN.finditer(value):
         kind = match.lastgroup
@@ -45,17 +45,17 @@ def _many_addresses_in(value: str) -> list[str]:
         elif kind == "group":
             text = ""
         elif kind == "end":
-            _add(found, angle or text)
+            _add_address(addresses, angle or text)
             text = angle = ""
         else:
             text += match[0]
-        if len(found) == ADDRESS_LIMIT:
-            return found
-    _add(found, angle or text)
-    return found
+        if len(addresses) == MAX_ADDRESSES:
+            return addresses
+    _add_address(addresses, angle or text)
+    return addresses
 
 
-def _add(found: list[str], text: str) -> None:
+def _add_address(addresses: list[str], text: str) -> None:
     address = text.strip()
     if "@" in address:
-        found.append(address)
+        addresses.append(address)

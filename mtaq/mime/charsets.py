@@ -11,10 +11,10 @@ import functools
 import re
 
 #: Python codecs that are not mail charsets; some take quadratic time.
-_NO_CHARSETS = {"idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined"}
+_NON_MAIL_CODECS = {"idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined"}
 
 #: Python codec → the superset that senders actually use.
-_LARGER = {
+_SUPERSETS = {
     "iso8859-1": "cp1252",
     "iso8859-9": "cp1254",
     "iso8859-11": "cp874",
@@ -27,7 +27,7 @@ _LARGER = {
 }
 
 #: Labels unknown to Python that the patterns in ``_normalize_name`` do not cover.
-_NAMES = {
+_ALIASES = {
     "unicode-1-1-utf-8": "utf-8",
     "unicode11utf8": "utf-8",
     "unicode20utf8": "utf-8",
@@ -63,35 +63,35 @@ _NAMES = {
     "cseucpkdfmtjapanese": "euc-jp",
 }
 
-_LONGEST_NAME = 64
+_MAX_NAME_LENGTH = 64
 
 #: Labels that browsers reject.
-_REFUSED = {"unicode-1-1-utf-7", "csunicode11utf7"}
+_REJECTED_LABELS = {"unicode-1-1-utf-7", "csunicode11utf7"}
 
 _code_page = re.compile(r"(?:cp|ibm|dos|ms|win|windows)[-_ ]?([0-9]{3,5})").fullmatch
 _iso_8859 = re.compile(r"(?:cs)?iso[-_ ]?8859[-_ ]?([0-9]{1,2}?)(?:-?[ei])?").fullmatch
 
 
-def codec_of(charset: str) -> str | None:
+def find_codec(charset: str) -> str | None:
     """Return the exact Python codec for *charset*, or ``None`` if it is unknown or not a mail charset."""
-    return _codec_of(charset.strip(" \t\r\n\f\"'").lower()) if len(charset) <= _LONGEST_NAME else None
+    return _find_codec(charset.strip(" \t\r\n\f\"'").lower()) if len(charset) <= _MAX_NAME_LENGTH else None
 
 
 @functools.lru_cache(maxsize=256)
-def _codec_of(name: str) -> str | None:
-    if name in _REFUSED:
+def _find_codec(name: str) -> str | None:
+    if name in _REJECTED_LABELS:
         return None
-    found = _python_name(name) or _python_name(_spelled(name.removeprefix("x-")))
-    return None if found in _NO_CHARSETS else found
+    codec = _python_name(name) or _python_name(_normalize_name(name.removeprefix("x-")))
+    return None if codec in _NON_MAIL_CODECS else codec
 
 
-def _spelled(name: str) -> str:
+def _normalize_name(name: str) -> str:
     """Translate a charset label to its likely Python name."""
     if (match := _code_page(name)) is not None:
         return f"cp{match[1]}"
     if (match := _iso_8859(name)) is not None:
         return f"iso8859-{match[1]}"
-    return _NAMES.get(name, name)
+    return _ALIASES.get(name, name)
 
 
 def _python_name(name: str) -> str | None:
@@ -102,16 +102,16 @@ def _python_name(name: str) -> str | None:
         return None
 
 
-def decode(octets: bytes, charset: str | None = None) -> str:
+def decode(data: bytes, charset: str | None = None) -> str:
     """Decode *data* with *charset* if known, falling back to UTF-8 and then Windows-1252."""
-    codec = codec_of(charset) if charset else None
+    codec = find_codec(charset) if charset else None
     if codec in (None, "ascii"):  # "ascii" content is often mislabeled
         try:
-            return octets.decode("utf-8")
+            return data.decode("utf-8")
         except UnicodeDecodeError:
             codec = "cp1252"
     try:
-        text = octets.decode(_LARGER.get(codec or "", codec or "cp1252"), "replace")
+        text = data.decode(_SUPERSETS.get(codec or "", codec or "cp1252"), "replace")
     except (UnicodeError, LookupError):
-        text = octets.decode("latin-1")
+        text = data.decode("latin-1")
     return text if text.isascii() else text.encode("utf-8", "replace").decode("utf-8")

@@ -11,15 +11,15 @@ from collections.abc import Iterator
 from typing import Any
 
 from mtaq.mime.charsets import decode
-from mtaq.mime.entity import DEPTH_LIMIT, PARTS_LIMIT, Entity, entity_at, inner_places, parameters
+from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, child_spans, parse_entity, parse_parameters
 from mtaq.mime.tnef import is_tnef, unpack
-from mtaq.mime.transfer import decoded
+from mtaq.mime.transfer import decode_body
 
 #: Maximum total characters of the text bodies, and separately of the HTML bodies.
-TEXT_LIMIT = 262_144
-_NAME_MAX = 255
+MAX_TEXT_LENGTH = 262_144
+_MAX_NAME_LENGTH = 255
 
-DESCRIBED_NAMES = ("text", "html", "attachments", "truncated")
+BODY_PROPERTIES = ("text", "html", "attachments", "truncated")
 """The properties that ``parse_full`` can return."""
 
 
@@ -31,31 +31,31 @@ def parse_full(content: bytes) -> dict[str, Any]:
     ``cid``. Files inside a TNEF container follow it, with its name in ``container``. ``truncated`` is true if anything
     was omitted.
     """
-    view = _View()
-    for entity in _leaves(content, view):
-        view.add(content, entity)
-    return view.finished()
+    summary = _BodySummary()
+    for entity in _iter_leaves(content, summary):
+        summary.add(content, entity)
+    return summary.to_json()
 
 
-def _leaves(content: bytes, view: _View) -> Iterator[Entity]:
+def _iter_leaves(content: bytes, summary: _BodySummary) -> Iterator[Entity]:
     """Yield the leaf parts in order. Attached messages count as leaves."""
-    waiting = [(0, len(content), 0)]
-    for _ in range(PARTS_LIMIT):
-        if not waiting:
+    stack = [(0, len(content), 0)]
+    for _ in range(MAX_PARTS):
+        if not stack:
             return
-        start, end, depth = waiting.pop()
-        entity = entity_at(content, start, end)
-        inner = list(inner_places(content, entity)) if entity.media_type.startswith("multipart/") else []
-        if not inner:
+        start, end, depth = stack.pop()
+        entity = parse_entity(content, start, end)
+        children = list(child_spans(content, entity)) if entity.media_type.startswith("multipart/") else []
+        if not children:
             yield entity
-        elif depth == DEPTH_LIMIT:
-            view.truncated = True
+        elif depth == MAX_DEPTH:
+            summary.truncated = True
         else:
-            waiting += [(*place, depth + 1) for place in reversed(inner)]
-    view.truncated = view.truncated or bool(waiting)
+            stack += [(*span, depth + 1) for span in reversed(children)]
+    summary.truncated = summary.truncated or bool(stack)
 
 
-class _View:
+class _BodySummary:
     """Accumulates the text bodies and attachments of a message."""
 
     def __init__(self) -> None:
@@ -64,35 +64,35 @@ class _View:
         self._attachments: list[dict[str, Any]] = []
 
     def add(self, content: bytes, entity: Entity) -> None:
-        octets = decoded(content[entity.body : entity.end], entity.encoding)
+        data = decode_body(content[entity.body_start : entity.end], entity.encoding)
         kind = {"text/plain": "text", "text/html": "html"}.get(entity.media_type)
         disposition, name = _disposition(entity)
         if kind and disposition != "attachment" and not name:
-            charset = parameters(entity.text(b"content-type")).get("charset")
-            self._add_text(kind, decode(octets, charset))
+            charset = parse_parameters(entity.text(b"content-type")).get("charset")
+            self._add_text(kind, decode(data, charset))
         else:
-            self._add_attachment(entity, octets, disposition, name)
+            self._add_attachment(entity, data, disposition, name)
 
     def _add_text(self, kind: str, text: str) -> None:
-        room = TEXT_LIMIT - sum(map(len, self._texts[kind]))
-        self.truncated = self.truncated or len(text) > room
-        if text and room > 0:
-            self._texts[kind].append(text[:room])
+        remaining = MAX_TEXT_LENGTH - sum(map(len, self._texts[kind]))
+        self.truncated = self.truncated or len(text) > remaining
+        if text and remaining > 0:
+            self._texts[kind].append(text[:remaining])
 
-    def _add_attachment(self, entity: Entity, octets: bytes, disposition: str, name: str) -> None:
-        described = _described(name, entity.media_type, octets)
+    def _add_attachment(self, entity: Entity, data: bytes, disposition: str, name: str) -> None:
+        attachment = _describe_attachment(name, entity.media_type, data)
         if disposition:
-            described["disposition"] = disposition
-        if cid := entity.text(b"content-id").strip(" \t<>")[:_NAME_MAX]:
-            described["cid"] = cid
-        self._attachments.append(described)
-        if is_tnef(entity.media_type, octets):
-            found, complete = unpack(octets)
+            attachment["disposition"] = disposition
+        if cid := entity.text(b"content-id").strip(" \t<>")[:_MAX_NAME_LENGTH]:
+            attachment["cid"] = cid
+        self._attachments.append(attachment)
+        if is_tnef(entity.media_type, data):
+            embedded, complete = unpack(data)
             self.truncated = self.truncated or not complete
             container = name or "winmail.dat"
-            self._attachments += [_described(*inner) | {"container": container} for inner in found]
+            self._attachments += [_describe_attachment(*inner) | {"container": container} for inner in embedded]
 
-    def finished(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         result: dict[str, Any] = {kind: "\n".join(texts) for kind, texts in self._texts.items() if texts}
         result["attachments"] = self._attachments
         if self.truncated:
@@ -103,15 +103,15 @@ class _View:
 def _disposition(entity: Entity) -> tuple[str, str]:
     """Return the disposition (RFC 2183) and filename, each empty if absent."""
     value = entity.text(b"content-disposition")
-    word = value.partition(";")[0].strip().lower()
-    name = parameters(value).get("filename") or parameters(entity.text(b"content-type")).get("name", "")
-    return (word if word in ("attachment", "inline") else "attachment" if word else ""), name
+    disposition = value.partition(";")[0].strip().lower()
+    name = parse_parameters(value).get("filename") or parse_parameters(entity.text(b"content-type")).get("name", "")
+    return (disposition if disposition in ("attachment", "inline") else "attachment" if disposition else ""), name
 
 
-def _described(name: str, media_type: str, octets: bytes) -> dict[str, Any]:
-    described: dict[str, Any] = {"filename": name[:_NAME_MAX]} if name else {}
-    return described | {
+def _describe_attachment(name: str, media_type: str, data: bytes) -> dict[str, Any]:
+    attachment: dict[str, Any] = {"filename": name[:_MAX_NAME_LENGTH]} if name else {}
+    return attachment | {
         "type": media_type,
-        "size": len(octets),
-        "sha256": hashlib.sha256(octets).hexdigest(),
+        "size": len(data),
+        "sha256": hashlib.sha256(data).hexdigest(),
     }

@@ -12,34 +12,34 @@ import re
 from collections.abc import Iterator
 
 from mtaq.mime.entity import (
-    DEPTH_LIMIT,
-    PARTS_LIMIT,
+    MAX_DEPTH,
+    MAX_PARTS,
     Delimiters,
     Entity,
-    boundary_of,
-    delimiters,
-    entity_at,
+    find_delimiters,
+    parse_boundary,
+    parse_entity,
 )
-from mtaq.mime.transfer import IDENTITIES, decoded, to_base64, to_quoted_printable
+from mtaq.mime.transfer import IDENTITY_ENCODINGS, decode_body, to_base64, to_quoted_printable
 
 CRLF = b"\r\n"
 #: RFC 5321 §4.5.3.1.6, excluding the CRLF.
-_LINE_MAX = 998
+_MAX_LINE_BYTES = 998
 
 _LINE_END = re.compile(rb"\r?\n")
-_find_unfit = re.compile(rb"\r(?!\n)|(?<!\r)\n|\0").search
-_find_long_line = re.compile(rb"[^\r\n]{%d}" % (_LINE_MAX + 1)).search
+_find_invalid_byte = re.compile(rb"\r(?!\n)|(?<!\r)\n|\0").search
+_find_long_line = re.compile(rb"[^\r\n]{%d}" % (_MAX_LINE_BYTES + 1)).search
 #: Composite types, which cannot be encoded themselves (RFC 2046 §5.1, §5.2.1).
-_MESSAGES = ("message/rfc822", "message/global")
+_MESSAGE_TYPES = ("message/rfc822", "message/global")
 #: Signed or encrypted types, which must not be modified.
-_SEALED = ("multipart/signed", "multipart/encrypted")
+_PROTECTED_TYPES = ("multipart/signed", "multipart/encrypted")
 
 
-class CannotConvert(Exception):
+class ConversionError(Exception):
     """The content cannot be converted safely. The message is user-facing."""
 
 
-def without_binary(content: bytes, *, seven_bit: bool = False) -> bytes:
+def downconvert(content: bytes, *, seven_bit: bool = False) -> bytes:
     """Convert possibly binary *content* so that it can be sent with DATA.
 
     Args:
@@ -49,98 +49,98 @@ def without_binary(content: bytes, *, seven_bit: bool = False) -> bytes:
     Raises:
         ConversionError: Conversion would damage the message.
     """
-    return b"".join(_Converter(content, seven_bit=seven_bit).entity(0, len(content), 0))
+    return b"".join(_Converter(content, seven_bit=seven_bit).convert_entity(0, len(content), 0))
 
 
-def with_crlf_header(content: bytes) -> bytes:
+def normalize_header_line_endings(content: bytes) -> bytes:
     """Convert LF to CRLF in the headers only."""
-    top = entity_at(content, 0, len(content))
-    section = content[: top.body]
-    mended = _LINE_END.sub(CRLF, section)
-    return content if mended == section else mended + content[top.body :]
+    top = parse_entity(content, 0, len(content))
+    section = content[: top.body_start]
+    normalized = _LINE_END.sub(CRLF, section)
+    return content if normalized == section else normalized + content[top.body_start :]
 
 
 class _Converter:
     def __init__(self, content: bytes, *, seven_bit: bool) -> None:
         self._content = content
         self._seven_bit = seven_bit
-        self._parts = 0
+        self._part_count = 0
 
-    def entity(self, start: int, end: int, depth: int) -> Iterator[bytes]:
+    def convert_entity(self, start: int, end: int, depth: int) -> Iterator[bytes]:
         """Yield the converted entity in chunks."""
-        self._parts += 1
-        if depth > DEPTH_LIMIT or self._parts > PARTS_LIMIT:
-            raise CannotConvert("the MIME parts are too many or nested too deeply")
-        entity = entity_at(self._content, start, end)
+        self._part_count += 1
+        if depth > MAX_DEPTH or self._part_count > MAX_PARTS:
+            raise ConversionError("the MIME parts are too many or nested too deeply")
+        entity = parse_entity(self._content, start, end)
         media_type = entity.media_type
-        if media_type.startswith("multipart/") and entity.encoding in IDENTITIES:
-            pieces = list(self._multipart(entity, media_type, depth))
-        elif media_type in _MESSAGES and entity.encoding in IDENTITIES:
-            pieces = list(self.entity(entity.body, entity.end, depth + 1))
+        if media_type.startswith("multipart/") and entity.encoding in IDENTITY_ENCODINGS:
+            pieces = list(self._convert_multipart(entity, media_type, depth))
+        elif media_type in _MESSAGE_TYPES and entity.encoding in IDENTITY_ENCODINGS:
+            pieces = list(self.convert_entity(entity.body_start, entity.end, depth + 1))
         else:
-            yield from self._leaf(entity)
+            yield from self._convert_leaf(entity)
             return
         encoding = b"7bit" if all(piece.isascii() for piece in pieces) else b"8bit"
-        yield from self._header(entity, encoding if entity.encoding in ("7bit", "8bit", "binary") else None)
+        yield from self._convert_header(entity, encoding if entity.encoding in ("7bit", "8bit", "binary") else None)
         yield from pieces
 
-    def _leaf(self, entity: Entity) -> Iterator[bytes]:
-        body = self._content[entity.body : entity.end]
-        if self._seven_bit and not body.isascii() and _says_what_it_is(entity) and _fits(body):
+    def _convert_leaf(self, entity: Entity) -> Iterator[bytes]:
+        body = self._content[entity.body_start : entity.end]
+        if self._seven_bit and not body.isascii() and _has_mime_headers(entity) and _is_data_safe(body):
             is_text = entity.media_type.startswith("text/")
-            yield from self._header(entity, b"quoted-printable" if is_text else b"base64")
-            yield _quoted(body) if is_text else to_base64(body, CRLF) + self._end(entity)
-        elif _fits(body):
+            yield from self._convert_header(entity, b"quoted-printable" if is_text else b"base64")
+            yield _encode_quoted_printable(body) if is_text else to_base64(body, CRLF) + self._final_crlf(entity)
+        elif _is_data_safe(body):
             encoding = entity.encoding
-            holds = None if encoding != "binary" else b"7bit" if body.isascii() else b"8bit"
-            yield from self._header(entity, holds)
+            new_encoding = None if encoding != "binary" else b"7bit" if body.isascii() else b"8bit"
+            yield from self._convert_header(entity, new_encoding)
             yield body
         elif entity.encoding == "base64":
-            yield from self._header(entity, None)
-            yield to_base64(decoded(body, "base64"), CRLF) + self._end(entity)
-        elif entity.encoding not in IDENTITIES:
-            raise CannotConvert(
+            yield from self._convert_header(entity, None)
+            yield to_base64(decode_body(body, "base64"), CRLF) + self._final_crlf(entity)
+        elif entity.encoding not in IDENTITY_ENCODINGS:
+            raise ConversionError(
                 f"a part declares the encoding {entity.encoding[:40]!r} but contains binary data or overlong lines"
             )
         else:
-            yield from self._header(entity, b"base64")
-            yield to_base64(body, CRLF) + self._end(entity)
+            yield from self._convert_header(entity, b"base64")
+            yield to_base64(body, CRLF) + self._final_crlf(entity)
 
-    def _end(self, entity: Entity) -> bytes:
+    def _final_crlf(self, entity: Entity) -> bytes:
         """Return CRLF at the end of the message only; elsewhere it belongs to the next delimiter."""
         return CRLF if entity.end == len(self._content) else b""
 
-    def _multipart(self, entity: Entity, media_type: str, depth: int) -> Iterator[bytes]:
+    def _convert_multipart(self, entity: Entity, media_type: str, depth: int) -> Iterator[bytes]:
         values = entity.values(b"content-type")
-        boundary = boundary_of(values[0]) if len(values) == 1 else None
+        boundary = parse_boundary(values[0]) if len(values) == 1 else None
         if boundary is None:
-            raise CannotConvert("the MIME boundaries are ambiguous")
-        cuts = delimiters(self._content, boundary, entity.body, entity.end)
-        if cuts.doubtful or not cuts.lines or len(cuts.lines) > PARTS_LIMIT:
-            raise CannotConvert("the MIME boundaries are ambiguous")
-        body = self._content[entity.body : entity.end]
-        if media_type in _SEALED and not (_fits(body) and (body.isascii() or not self._seven_bit)):
-            raise CannotConvert(f"it contains non-ASCII {media_type} content, which must not be modified")
-        yield from self._between(cuts, entity, boundary, depth)
+            raise ConversionError("the MIME boundaries are ambiguous")
+        boundaries = find_delimiters(self._content, boundary, entity.body_start, entity.end)
+        if boundaries.ambiguous or not boundaries.lines or len(boundaries.lines) > MAX_PARTS:
+            raise ConversionError("the MIME boundaries are ambiguous")
+        body = self._content[entity.body_start : entity.end]
+        if media_type in _PROTECTED_TYPES and not (_is_data_safe(body) and (body.isascii() or not self._seven_bit)):
+            raise ConversionError(f"it contains non-ASCII {media_type} content, which must not be modified")
+        yield from self._convert_children(boundaries, entity, boundary, depth)
 
-    def _between(self, cuts: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:
-        preamble = self._content[entity.body : cuts.lines[0][0]]
-        yield preamble if _fits(preamble) else b""
-        for number, (_, behind, closes) in enumerate(cuts.lines):
-            stop = cuts.lines[number + 1][0] if number + 1 < len(cuts.lines) else entity.end
-            yield b"--" + boundary + (b"--" if closes else b"") + CRLF
-            if closes:
-                epilogue = self._content[behind:stop]
-                yield epilogue if _fits(epilogue) else b""
+    def _convert_children(self, boundaries: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:
+        preamble = self._content[entity.body_start : boundaries.lines[0][0]]
+        yield preamble if _is_data_safe(preamble) else b""
+        for number, (_, part_start, is_closing) in enumerate(boundaries.lines):
+            stop = boundaries.lines[number + 1][0] if number + 1 < len(boundaries.lines) else entity.end
+            yield b"--" + boundary + (b"--" if is_closing else b"") + CRLF
+            if is_closing:
+                epilogue = self._content[part_start:stop]
+                yield epilogue if _is_data_safe(epilogue) else b""
                 continue
-            is_last = number + 1 == len(cuts.lines)
-            yield from self.entity(
-                behind, stop if is_last else _before_line_end(self._content, behind, stop), depth + 1
+            is_last = number + 1 == len(boundaries.lines)
+            yield from self.convert_entity(
+                part_start, stop if is_last else _trim_line_end(self._content, part_start, stop), depth + 1
             )
             if not is_last:
                 yield CRLF
 
-    def _header(self, entity: Entity, encoding: bytes | None) -> Iterator[bytes]:
+    def _convert_header(self, entity: Entity, encoding: bytes | None) -> Iterator[bytes]:
         """Yield the headers and the blank line, replacing the transfer encoding if *encoding* is given."""
         kept, position = [], entity.start
         if encoding is not None:
@@ -148,37 +148,39 @@ class _Converter:
                 if field.name == b"content-transfer-encoding":
                     kept.append(self._content[position : field.start])
                     position = field.end
-        section = _LINE_END.sub(CRLF, b"".join([*kept, self._content[position : entity.stop]]))
+        section = _LINE_END.sub(CRLF, b"".join([*kept, self._content[position : entity.header_end]]))
         if section and not section.endswith(CRLF):
             section += CRLF
-        if not _fits(section):
-            raise CannotConvert(f"the headers contain a bare CR, a NUL, or a line of more than {_LINE_MAX} bytes")
+        if not _is_data_safe(section):
+            raise ConversionError(
+                f"the headers contain a bare CR, a NUL, or a line of more than {_MAX_LINE_BYTES} bytes"
+            )
         yield section
         if encoding is not None:
             yield b"Content-Transfer-Encoding: " + encoding + CRLF
         yield CRLF
 
 
-def _fits(body: bytes) -> bool:
+def _is_data_safe(body: bytes) -> bool:
     """Return whether *body* can be sent with DATA."""
-    return _find_unfit(body) is None and _find_long_line(body) is None
+    return _find_invalid_byte(body) is None and _find_long_line(body) is None
 
 
-def _says_what_it_is(entity: Entity) -> bool:
+def _has_mime_headers(entity: Entity) -> bool:
     """Return whether the part has the MIME headers that a recipient needs to decode it."""
     return entity.encoding in ("8bit", "binary") or (
-        entity.encoding in IDENTITIES and bool(entity.values(b"content-type"))
+        entity.encoding in IDENTITY_ENCODINGS and bool(entity.values(b"content-type"))
     )
 
 
-def _quoted(body: bytes) -> bytes:
+def _encode_quoted_printable(body: bytes) -> bytes:
     """Encode *body* as quoted-printable without adding a final line break."""
     if body.endswith(CRLF):
         return to_quoted_printable(body, CRLF)
     return to_quoted_printable(body + CRLF, CRLF).removesuffix(CRLF)
 
 
-def _before_line_end(content: bytes, start: int, end: int) -> int:
+def _trim_line_end(content: bytes, start: int, end: int) -> int:
     for line_end in (CRLF, b"\n"):
         if content.endswith(line_end, start, end):
             return end - len(line_end)

@@ -18,8 +18,8 @@ from mtaq.mime.words import encode_words
 from mtaq.model.errors import BadMessage
 
 #: RFC 5322 §2.1.1: the required and recommended line limits, excluding CRLF.
-LINE_MAX = 998
-LINE_FOLDED = 78
+MAX_LINE_BYTES = 998
+FOLD_LINE_BYTES = 78
 
 _OPERATIONS = ("remove", "replace", "update", "prepend", "append", "add")
 _RAW_FIELD = re.compile(rb"[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)")
@@ -28,7 +28,7 @@ _is_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
 # Includes lone surrogates, which cannot be encoded as UTF-8.
 _find_control = re.compile("[\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]").search
 _TOKEN = re.compile(rb"[ \t]*[^ \t]+")
-_BLANKS_OR_WORD = re.compile(r"[ \t]+|[^ \t]+")
+_WHITESPACE_OR_WORD = re.compile(r"[ \t]+|[^ \t]+")
 #: Address header tokens: whitespace, quoted string, bracketed address, display name word, or any other character.
 _PHRASE_PIECE = re.compile(
     r'[ \t]+|"(?:[^"\\]++|\\.?)*+"?|<[^<>]*>|(?:[A-Za-z0-9!#$%&\'*+/=?^_`{|}~.-]|[^\x00-\x7f])+|.'
@@ -38,7 +38,7 @@ _find_encoded_address = re.compile(r"\?=@|@=\?").search
 _ADDRESS_FIELDS = {"from", "sender", "reply-to", "to", "cc", "bcc"}
 
 
-class _Section:
+class _HeaderSection:
     """Headers as (lowercase name, raw bytes) pairs. Malformed lines have an empty name."""
 
     def __init__(self, section: bytes) -> None:
@@ -49,8 +49,8 @@ class _Section:
                 name = _RAW_NAME.match(raw)
                 self.fields.append((name[1].lower() if name is not None else b"", raw))
         if self.fields and not self.fields[-1][1].endswith(b"\n"):
-            name_, raw = self.fields[-1]
-            self.fields[-1] = (name_, raw + b"\r\n")
+            last_name, raw = self.fields[-1]
+            self.fields[-1] = (last_name, raw + b"\r\n")
 
     def remove(self, name: bytes) -> None:
         self.fields = [field for field in self.fields if field[0] != name]
@@ -82,8 +82,8 @@ def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = F
         if operation not in _OPERATIONS:
             raise BadMessage(f"headers.{operation}: one of {', '.join(_OPERATIONS)} is expected")
     end = header_end(content)
-    section = _Section(content[:end])
-    for name in _names(edits):
+    section = _HeaderSection(content[:end])
+    for name in _names_to_remove(edits):
         section.remove(name)
     for operation in ("replace", "update"):
         for name, raw in _new_fields(edits, operation, smtputf8, single=True):
@@ -94,38 +94,41 @@ def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = F
     return b"".join([*(raw for _, raw in (*top, *section.fields, *bottom)), content[end:]])
 
 
-def _names(edits: Mapping[str, Any]) -> Iterator[bytes]:
+def _names_to_remove(edits: Mapping[str, Any]) -> Iterator[bytes]:
     names = edits.get("remove")
     if names is None:
         return
     for name in [names] if isinstance(names, str) else names if isinstance(names, list) else [None]:
-        yield _checked_name(name, "headers.remove").lower().encode("ascii")
+        yield _validate_name(name, "headers.remove").lower().encode("ascii")
 
 
 def _new_fields(
     edits: Mapping[str, Any], operation: str, smtputf8: bool, *, single: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    wanted = edits.get(operation)
-    if wanted is None:
+    headers = edits.get(operation)
+    if headers is None:
         return
-    where = f"headers.{operation}"
-    if not isinstance(wanted, Mapping):
-        raise BadMessage(f"{where}: an object of names and values is expected")
-    for name, values in wanted.items():
-        _checked_name(name, where)
+    location = f"headers.{operation}"
+    if not isinstance(headers, Mapping):
+        raise BadMessage(f"{location}: an object of names and values is expected")
+    for name, values in headers.items():
+        _validate_name(name, location)
         for value in values if isinstance(values, list) and not single else [values]:
-            yield name.lower().encode("ascii"), make_field(name, value, where=f"{where}.{name}", smtputf8=smtputf8)
+            yield (
+                name.lower().encode("ascii"),
+                make_field(name, value, location=f"{location}.{name}", smtputf8=smtputf8),
+            )
 
 
-def _checked_name(name: Any, where: str) -> str:
+def _validate_name(name: Any, location: str) -> str:
     if not isinstance(name, str):
-        raise BadMessage(f"{where}: a header name or an array of names is expected")
+        raise BadMessage(f"{location}: a header name or an array of names is expected")
     if not _is_name(name):
-        raise BadMessage(f"{where}: {name[:80]!r} is not a valid header name")
+        raise BadMessage(f"{location}: {name[:80]!r} is not a valid header name")
     return name
 
 
-def make_field(name: str, value: Any, *, where: str, smtputf8: bool) -> bytes:
+def make_field(name: str, value: Any, *, location: str, smtputf8: bool) -> bytes:
     """Return a folded header field, including its CRLF.
 
     Args:
@@ -136,58 +139,58 @@ def make_field(name: str, value: Any, *, where: str, smtputf8: bool) -> bytes:
         BadMessage: *value* is not a string, or contains a control character or a word too long to fold.
     """
     if not isinstance(value, str):
-        raise BadMessage(f"{where}: a string is expected")
+        raise BadMessage(f"{location}: a string is expected")
     if _find_control(value):
-        raise BadMessage(f"{where}: a header cannot contain line breaks or control characters")
+        raise BadMessage(f"{location}: a header cannot contain line breaks or control characters")
     if not smtputf8 and not value.isascii():
-        value = _encoded_value(name, value, where)
-    lines = _folded(name.encode("ascii") + b":", value.strip(" \t").encode("utf-8"))
-    if any(len(line) > LINE_MAX for line in lines):
-        raise BadMessage(f"{where}: a word of more than {LINE_MAX} bytes cannot be folded")
+        value = _encode_value(name, value, location)
+    lines = _fold(name.encode("ascii") + b":", value.strip(" \t").encode("utf-8"))
+    if any(len(line) > MAX_LINE_BYTES for line in lines):
+        raise BadMessage(f"{location}: a word of more than {MAX_LINE_BYTES} bytes cannot be folded")
     return b"\r\n".join(lines) + b"\r\n"
 
 
-def _folded(start: bytes, value: bytes) -> list[bytes]:
+def _fold(start: bytes, value: bytes) -> list[bytes]:
     """Fold before whitespace, so that unfolding restores *value*, but never before the first word."""
     lines = [start]
     for number, token in enumerate(_TOKEN.findall(b" " + value)):
-        if number and len(lines[-1]) + len(token) > LINE_FOLDED:
+        if number and len(lines[-1]) + len(token) > FOLD_LINE_BYTES:
             lines.append(token)
         else:
             lines[-1] += token
     return lines
 
 
-def _encoded_value(name: str, value: str, where: str) -> str:
+def _encode_value(name: str, value: str, location: str) -> str:
     if name.lower().removeprefix("resent-") not in _ADDRESS_FIELDS:
-        return _encoded_runs(_BLANKS_OR_WORD.findall(value))
-    encoded = _encoded_runs([_unquoted(piece) for piece in _PHRASE_PIECE.findall(value)])
+        return _encode_runs(_WHITESPACE_OR_WORD.findall(value))
+    encoded = _encode_runs([_unquote(token) for token in _PHRASE_PIECE.findall(value)])
     if not encoded.isascii() or _find_encoded_address(encoded):
-        raise BadMessage(f"{where}: a non-ASCII address needs smtputf8")
+        raise BadMessage(f"{location}: a non-ASCII address needs smtputf8")
     return encoded
 
 
-def _unquoted(piece: str) -> str:
+def _unquote(token: str) -> str:
     """Unquote a non-ASCII display name, since encoded-words are not allowed inside quotes (RFC 2047 §5)."""
-    if piece.isascii() or not piece.startswith('"'):
-        return piece
-    return re.sub(r"\\(.)", r"\1", piece[1:].removesuffix('"'))
+    if token.isascii() or not token.startswith('"'):
+        return token
+    return re.sub(r"\\(.)", r"\1", token[1:].removesuffix('"'))
 
 
-def _encoded_runs(pieces: list[str]) -> str:
+def _encode_runs(tokens: list[str]) -> str:
     """Encode non-ASCII tokens, merging adjacent ones because whitespace between encoded-words is dropped."""
     out: list[str] = []
-    run = blanks = ""
-    for piece in [*pieces, ""]:
-        if not piece.isascii() and not piece.startswith("<"):
-            run += (blanks if run else "") + piece
-        elif run and piece.isspace():
-            blanks = piece
+    run = whitespace = ""
+    for token in [*tokens, ""]:
+        if not token.isascii() and not token.startswith("<"):
+            run += (whitespace if run else "") + token
+        elif run and token.isspace():
+            whitespace = token
             continue
         else:
             if run:
-                out += [encode_words(run), blanks or (" " if piece.startswith("<") else "")]
-            out.append(piece)
+                out += [encode_words(run), whitespace or (" " if token.startswith("<") else "")]
+            out.append(token)
             run = ""
-        blanks = ""
+        whitespace = ""
     return "".join(out)

@@ -12,16 +12,16 @@ from typing import NamedTuple
 
 from mtaq.mime.charsets import decode
 from mtaq.mime.headers import unfold
-from mtaq.mime.words import decode_words, text_of
+from mtaq.mime.words import decode_header_bytes, decode_words
 
 #: Parts beyond these limits are not parsed.
-DEPTH_LIMIT = 50
-PARTS_LIMIT = 1_000
+MAX_DEPTH = 50
+MAX_PARTS = 1_000
 
 #: Longer header values are truncated.
-_VALUE_LIMIT = 16_384
-_PARAMETERS_LIMIT = 100
-_BOUNDARY_MAX = 200  # RFC 2046 §5.1.1 says 70
+_MAX_VALUE_BYTES = 16_384
+_MAX_PARAMETERS = 100
+_MAX_BOUNDARY_LENGTH = 200  # RFC 2046 §5.1.1 says 70
 
 _EMPTY_LINE = re.compile(rb"\n\r?\n")
 # Whitespace and folding before the colon are invalid, but some clients accept them.
@@ -33,7 +33,7 @@ _FIELD = re.compile(
 _REST_OF_DELIMITER = re.compile(rb"(--)?[ \t]*\r?(?:\n|\Z)")
 _BOUNDARY = re.compile(
     rb""";\s*boundary\s*=\s*(?:"([^"\\\r\n\x00]{1,%d})"|([A-Za-z0-9'()+_,./:=?-]{1,%d}))\s*(?=;|\Z)"""
-    % (_BOUNDARY_MAX, _BOUNDARY_MAX),
+    % (_MAX_BOUNDARY_LENGTH, _MAX_BOUNDARY_LENGTH),
     re.IGNORECASE,
 )
 _PARAMETER = re.compile(r""";\s*([^\s=;*"]{1,60})(\*[0-9]{0,3}\*?)?\s*=\s*("(?:[^"\\]|\\.)*+"?|[^;]*)""", re.DOTALL)
@@ -55,15 +55,15 @@ class Entity(NamedTuple):
 
     Attributes:
         start: The start of the headers.
-        stop: The end of the headers, at the blank line.
-        body: The start of the body; equal to *end* if there is none.
+        header_end: The end of the headers, at the blank line.
+        body_start: The start of the body; equal to *end* if there is none.
         end: The end of the part, excluding the line break before the next delimiter (RFC 2046 §5.1.1).
         fields: The headers that describe the body.
     """
 
     start: int
-    stop: int
-    body: int
+    header_end: int
+    body_start: int
     end: int
     fields: tuple[ContentField, ...]
 
@@ -73,13 +73,13 @@ class Entity(NamedTuple):
 
     def text(self, name: bytes) -> str:
         """Return the first value of header *name* as text, or an empty string."""
-        return next((text_of(value[:_VALUE_LIMIT]) for value in self.values(name)), "")
+        return next((decode_header_bytes(value[:_MAX_VALUE_BYTES]) for value in self.values(name)), "")
 
     @property
     def media_type(self) -> str:
         """The first content type, lowercased and without parameters; ``text/plain`` if missing or invalid."""
-        word = self.text(b"content-type").partition(";")[0].strip().lower()
-        return word if re.fullmatch(r"[!-~]{1,80}/[!-~]{1,80}", word) else "text/plain"
+        media_type = self.text(b"content-type").partition(";")[0].strip().lower()
+        return media_type if re.fullmatch(r"[!-~]{1,80}/[!-~]{1,80}", media_type) else "text/plain"
 
     @property
     def encoding(self) -> str:
@@ -96,17 +96,17 @@ class Delimiters(NamedTuple):
     """
 
     lines: list[tuple[int, int, bool]]
-    doubtful: list[int]
+    ambiguous: list[int]
 
 
-def entity_at(content: bytes | bytearray, start: int, end: int) -> Entity:
+def parse_entity(content: bytes | bytearray, start: int, end: int) -> Entity:
     """Parse the part at ``content[start:end]``."""
-    stop, body = _header_section(content, start, end)
-    found = tuple(
+    header_end, body_start = _header_section(content, start, end)
+    fields = tuple(
         ContentField(match[1].lower(), unfold(match[2]), match.start(), match.end())
-        for match in _FIELD.finditer(content, start, stop)
+        for match in _FIELD.finditer(content, start, header_end)
     )
-    return Entity(start, stop, body, end, found)
+    return Entity(start, header_end, body_start, end, fields)
 
 
 def _header_section(content: bytes | bytearray, start: int, end: int) -> tuple[int, int]:
@@ -117,81 +117,85 @@ def _header_section(content: bytes | bytearray, start: int, end: int) -> tuple[i
     return (match.start() + 1, match.end()) if match is not None else (end, end)
 
 
-def boundary_of(value: bytes) -> bytes | None:
+def parse_boundary(value: bytes) -> bytes | None:
     """Return the boundary of a Content-Type value, or ``None`` if it is missing or ambiguous."""
-    match = _BOUNDARY.search(value[:_VALUE_LIMIT])
-    if match is None or len(value) > _VALUE_LIMIT:
+    match = _BOUNDARY.search(value[:_MAX_VALUE_BYTES])
+    if match is None or len(value) > _MAX_VALUE_BYTES:
         return None
-    others = value[: match.start()] + value[match.end() :]
-    others_ = b"boundary" not in others.lower()
+    remainder = value[: match.start()] + value[match.end() :]
+    is_unique = b"boundary" not in remainder.lower()
     boundary = (match[1] or match[2] or b"").rstrip(b" \t")
-    return boundary if boundary and others_ else None
+    return boundary if boundary and is_unique else None
 
 
-def delimiters(content: bytes | bytearray, boundary: bytes, start: int, end: int) -> Delimiters:
+def find_delimiters(content: bytes | bytearray, boundary: bytes, start: int, end: int) -> Delimiters:
     """Find the delimiter lines of *boundary*. *start* must be at the start of a line.
 
     The search stops after more than ``MAX_PARTS`` delimiters or ambiguous lines.
     """
-    found, dash_boundary = Delimiters([], []), b"--" + boundary
+    result, dash_boundary = Delimiters([], []), b"--" + boundary
     position = content.find(dash_boundary, start, end)
-    while position >= 0 and len(found.lines) <= PARTS_LIMIT and len(found.doubtful) <= PARTS_LIMIT:
-        behind = position + len(dash_boundary)
-        before = content[position - 1] if position > start else 0x0A
-        rest = _REST_OF_DELIMITER.match(content, behind, end)
-        if before == 0x0A and rest is not None:
-            found.lines.append((position, rest.end(), rest[1] is not None))
-            behind = rest.end()
-        elif before in b"\r\n":
-            found.doubtful.append(position)
-        position = content.find(dash_boundary, behind, end)
-    return found
+    while position >= 0 and len(result.lines) <= MAX_PARTS and len(result.ambiguous) <= MAX_PARTS:
+        next_position = position + len(dash_boundary)
+        previous_byte = content[position - 1] if position > start else 0x0A
+        rest = _REST_OF_DELIMITER.match(content, next_position, end)
+        if previous_byte == 0x0A and rest is not None:
+            result.lines.append((position, rest.end(), rest[1] is not None))
+            next_position = rest.end()
+        elif previous_byte in b"\r\n":
+            result.ambiguous.append(position)
+        position = content.find(dash_boundary, next_position, end)
+    return result
 
 
-def parts_between(content: bytes | bytearray, cuts: Delimiters, end: int) -> Iterator[tuple[int, int]]:
+def part_spans(content: bytes | bytearray, boundaries: Delimiters, end: int) -> Iterator[tuple[int, int]]:
     """Yield ``(start, end)`` of the part after each non-closing delimiter."""
-    for start, stop, closes in _pieces(content, cuts, end):
-        if not closes:
+    for start, stop, is_closing in _spans_after_delimiters(content, boundaries, end):
+        if not is_closing:
             yield start, stop
 
 
-def inner_places(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
+def child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
     """Yield ``(start, end)`` of each child of a multipart entity; nothing if it has no boundary."""
-    boundary = parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
+    boundary = parse_parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
     if boundary:
-        cuts = delimiters(content, boundary.encode("utf-8", "replace"), entity.body, entity.end)
-        yield from parts_between(content, cuts, entity.end)
+        boundaries = find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
+        yield from part_spans(content, boundaries, entity.end)
 
 
-def gaps_between(content: bytes | bytearray, cuts: Delimiters, entity: Entity) -> Iterator[tuple[int, int]]:
+def preamble_and_epilogue_spans(
+    content: bytes | bytearray, boundaries: Delimiters, entity: Entity
+) -> Iterator[tuple[int, int]]:
     """Yield ``(start, end)`` of the preamble and any epilogues."""
-    if cuts.lines:
-        yield entity.body, _before_line_end(content, entity.body, cuts.lines[0][0])
+    if boundaries.lines:
+        yield entity.body_start, _trim_line_end(content, entity.body_start, boundaries.lines[0][0])
     else:
-        yield entity.body, entity.end
-    for start, stop, closes in _pieces(content, cuts, entity.end):
-        if closes:
+        yield entity.body_start, entity.end
+    for start, stop, is_closing in _spans_after_delimiters(content, boundaries, entity.end):
+        if is_closing:
             yield start, stop
 
 
-def _pieces(content: bytes | bytearray, cuts: Delimiters, end: int) -> Iterator[tuple[int, int, bool]]:
-    for (_, start, closes), following in zip(cuts.lines, [*cuts.lines[1:], None], strict=False):
-        yield start, _before_line_end(content, start, following[0]) if following else end, closes
+def _spans_after_delimiters(
+    content: bytes | bytearray, boundaries: Delimiters, end: int
+) -> Iterator[tuple[int, int, bool]]:
+    for (_, start, is_closing), following in zip(boundaries.lines, [*boundaries.lines[1:], None], strict=False):
+        yield start, _trim_line_end(content, start, following[0]) if following else end, is_closing
 
 
-def _before_line_end(content: bytes | bytearray, start: int, end: int) -> int:
+def _trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:
     for line_end in (b"\r\n", b"\n"):
         if content.endswith(line_end, start, end):
             return end - len(line_end)
     return end
 
 
-def parameters(value: str) -> dict[str, str]:
+def parse_parameters(value: str) -> dict[str, str]:
     """Return a header's parameters by lowercase name, decoding RFC 2231 and the common RFC 2047 form."""
     plain: dict[str, str] = {}
-    pieces: dict[str, list[tuple[str, str]]] = {}
+    continuations: dict[str, list[tuple[str, str]]] = {}
     for number, match in enumerate(_PARAMETER.finditer(value)):
-        if number == _PARAMETERS_LIMIT:
+        if number == _MAX_PARAMETERS:
             break
         name, section, text = match[1].lower(), match[2], match[3].strip()
         if text.startswith('"'):
@@ -199,19 +203,19 @@ def parameters(value: str) -> dict[str, str]:
         if section is None:
             plain.setdefault(name, decode_words(text))
         else:
-            pieces.setdefault(name, []).append((section, text))
-    return {name: _joined(sections) for name, sections in pieces.items()} | plain
+            continuations.setdefault(name, []).append((section, text))
+    return {name: _join_continuations(sections) for name, sections in continuations.items()} | plain
 
 
-def _joined(sections: list[tuple[str, str]]) -> str:
+def _join_continuations(sections: list[tuple[str, str]]) -> str:
     """Join and decode parameter continuations (RFC 2231 §3, §4)."""
     sections.sort(key=lambda piece: int(piece[0].strip("*") or 0))
-    charset, octets = "", b""
+    charset, data = "", b""
     for number, (section, text) in enumerate(sections):
         if not section.endswith("*"):
-            octets += text.encode("utf-8", "replace")
+            data += text.encode("utf-8", "replace")
             continue
         if number == 0 and text.count("'") >= 2:
             charset, _, text = text.split("'", 2)
-        octets += _PERCENT.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode("utf-8", "replace"))
-    return decode(octets, charset or "utf-8")
+        data += _PERCENT.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode("utf-8", "replace"))
+    return decode(data, charset or "utf-8")

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from mtaq.mime.addresses import ADDRESS_LIMIT, addresses_in
-from mtaq.mime.describe import DESCRIBED_NAMES, parse_full
-from mtaq.mime.headers import texts_by_name
+from mtaq.mime.addresses import MAX_ADDRESSES, extract_addresses
+from mtaq.mime.describe import BODY_PROPERTIES, parse_full
+from mtaq.mime.headers import headers_to_dict
 from mtaq.mime.words import decode_words
 from mtaq.model.address import address_parts
 
 EXTRACTED_NAMES: Final = frozenset(
-    ("from", "to", "cc", "subject", "date", "message-id", "headers", "envelope", "recipient", *DESCRIBED_NAMES)
+    ("from", "to", "cc", "subject", "date", "message-id", "headers", "envelope", "recipient", *BODY_PROPERTIES)
 )
 """The keys that mtaq sets in ``extracted``; any others come from user code."""
 
-_SHOWN: Final = frozenset(("from", "to", "cc", "subject", "date", "message-id"))
+_SUMMARY_HEADERS: Final = frozenset(("from", "to", "cc", "subject", "date", "message-id"))
 
 
 def extracted(content: bytes, envelope: str, recipient: str, *, full: bool = False) -> dict[str, Any]:
@@ -41,22 +41,22 @@ def extracted_shared(content: bytes, envelope: str, *, full: bool = False) -> di
     undecoded values, with a list for repeated headers. *full* adds the result of ``describe.parse_full``, which should
     run in a thread for large messages.
     """
-    headers = texts_by_name(content)
-    found: dict[str, Any] = {"to": [], "cc": []}
+    headers = headers_to_dict(content)
+    result: dict[str, Any] = {"to": [], "cc": []}
     for name, value in headers.items():
-        if name not in _SHOWN:
+        if name not in _SUMMARY_HEADERS:
             continue
         texts = value if isinstance(value, list) else [value]
         if name in ("to", "cc"):
             for text in texts:
-                found[name] += addresses_in(text)
-            del found[name][ADDRESS_LIMIT:]
+                result[name] += extract_addresses(text)
+            del result[name][MAX_ADDRESSES:]
         elif name != "from":
-            found[name] = decode_words(texts[0]) if "=?" in texts[0] and name == "subject" else texts[0]
-        elif senders := addresses_in(texts[0]):
-            found["from"] = senders[0]
-    found["headers"] = headers
-    found["envelope"] = address_parts(envelope)
+            result[name] = decode_words(texts[0]) if "=?" in texts[0] and name == "subject" else texts[0]
+        elif senders := extract_addresses(texts[0]):
+            result["from"] = senders[0]
+    result["headers"] = headers
+    result["envelope"] = address_parts(envelope)
     if full:
-        found |= parse_full(content)
-    return found
+        result |= parse_full(content)
+    return result

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from mtaq.mime.words import text_of
+from mtaq.mime.words import decode_header_bytes
 
 #: Limits for informational parsing. Headers that affect sending or editing are parsed in full.
-HEADER_LIMIT_BYTES: Final = 262_144
-FIELD_LIMIT: Final = 1_000
+MAX_HEADER_BYTES: Final = 262_144
+MAX_FIELDS: Final = 1_000
 #: A higher limit for trace headers, so that mail loops are still detected.
-TRACE_LIMIT_BYTES: Final = 2**20
+MAX_TRACE_BYTES: Final = 2**20
 
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 #: A name is printable ASCII except colon (RFC 5322 §2.2). Whitespace before the colon is obsolete but common (§4.5).
@@ -27,7 +27,7 @@ _FOLD: Final = re.compile(rb"\r?\n(?=[ \t])")
 _TEXT_FIELD: Final = re.compile(_FIELD.pattern.decode("ascii"), re.MULTILINE)
 _TEXT_FOLD: Final = re.compile(_FOLD.pattern.decode("ascii"))
 #: Matches lowercased headers. Starting with a literal newline is five times faster than ``^``.
-_NOTED: Final = re.compile(
+_SPECIAL_HEADERS: Final = re.compile(
     rb"\n(x-mq-|(?:received|date|message-id|dkim-signature|bcc|resent-bcc|content-length|return-path)(?=[ \t]*+:))"
 )
 #: Control characters that lenient parsers ignore inside a name.
@@ -61,57 +61,57 @@ def body_start(content: bytes) -> int:
     return end + (2 if content.startswith(b"\r\n", end) else content.startswith(b"\n", end))
 
 
-def fields(content: bytes, *, whole: bool = False) -> Iterator[Field]:
+def iter_fields(content: bytes, *, unlimited: bool = False) -> Iterator[Field]:
     """Yield the header fields in order.
 
     Args:
         unlimited: Ignore the size and count limits. Required when the headers determine what is sent, or to whom.
     """
-    end = header_end(content, None if whole else HEADER_LIMIT_BYTES)
-    for match in islice(_FIELD.finditer(content, 0, end), None if whole else FIELD_LIMIT):
+    end = header_end(content, None if unlimited else MAX_HEADER_BYTES)
+    for match in islice(_FIELD.finditer(content, 0, end), None if unlimited else MAX_FIELDS):
         name, value = match.groups()
         yield Field(name, unfold(value))
 
 
-def noted_names(content: bytes) -> list[bytes]:
+def find_special_headers(content: bytes) -> list[bytes]:
     """Return the lowercase name of each header occurrence that the SMTP server acts on.
 
     This single scan lets later steps skip unnecessary work. ``x-mq-`` represents any line with that prefix, and
     ``authentication-results`` is reported if the name appears anywhere, even obfuscated. Only the first
     ``MAX_TRACE_BYTES`` are scanned; for larger headers, those two are always reported.
     """
-    section = b"\n" + content[: header_end(content, TRACE_LIMIT_BYTES)].lower()
-    names: list[bytes] = _NOTED.findall(section)
-    is_cut = len(section) > TRACE_LIMIT_BYTES
-    if is_cut or section.translate(None, _CONTROLS).find(b"authentication-results") >= 0:
+    section = b"\n" + content[: header_end(content, MAX_TRACE_BYTES)].lower()
+    names: list[bytes] = _SPECIAL_HEADERS.findall(section)
+    is_truncated = len(section) > MAX_TRACE_BYTES
+    if is_truncated or section.translate(None, _CONTROLS).find(b"authentication-results") >= 0:
         names.append(b"authentication-results")
-    if is_cut:
+    if is_truncated:
         names.append(b"x-mq-")
     return names
 
 
-def texts_by_name(content: bytes) -> dict[str, str | list[str]]:
+def headers_to_dict(content: bytes) -> dict[str, str | list[str]]:
     """Map lowercase header names to values, decoded as UTF-8 (RFC 6532) or else Latin-1.
 
     Repeated headers map to a list.
     """
-    section = content[: header_end(content, HEADER_LIMIT_BYTES)].decode("utf-8", "surrogateescape")
+    section = content[: header_end(content, MAX_HEADER_BYTES)].decode("utf-8", "surrogateescape")
     texts: dict[str, str | list[str]] = {}
-    for match in islice(_TEXT_FIELD.finditer(section), FIELD_LIMIT):
+    for match in islice(_TEXT_FIELD.finditer(section), MAX_FIELDS):
         name, text = match.groups()
         if "\n" in text:
             text = _TEXT_FOLD.sub("", text)
         text = text.strip(" \t\r\n")
         if not text.isascii():
-            text = text_of(text.encode("utf-8", "surrogateescape"))
+            text = decode_header_bytes(text.encode("utf-8", "surrogateescape"))
         name = name.lower()
-        known = texts.get(name)
-        if known is None:
+        existing = texts.get(name)
+        if existing is None:
             texts[name] = text
-        elif isinstance(known, list):
-            known.append(text)
+        elif isinstance(existing, list):
+            existing.append(text)
         else:
-            texts[name] = [known, text]
+            texts[name] = [existing, text]
     return texts
 
 

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import html
 
-_END_A_LINE = ("br", "/p", "/div", "/tr", "/li", "/h")
+_LINE_BREAK_TAGS = ("br", "/p", "/div", "/tr", "/li", "/h")
 
 
 def text_of_html(markup: str) -> str:
     """Return the text of *markup*, without styles and scripts."""
     first, *tags = markup.split("<")
-    found, unseen = [first], ""
+    parts, hidden_tag = [first], ""
     for tag in tags:
         name, _, text = tag.partition(">")
         name = name[:8].lower()
-        if unseen:
-            if not name.startswith(f"/{unseen}"):
+        if hidden_tag:
+            if not name.startswith(f"/{hidden_tag}"):
                 continue
-            unseen = ""
+            hidden_tag = ""
         elif name.startswith(("style", "script")):
-            unseen = name[:5]
+            hidden_tag = name[:5]
             continue
-        found += ["\n", text] if name.startswith(_END_A_LINE) else [text]
-    return html.unescape("".join(found))
+        parts += ["\n", text] if name.startswith(_LINE_BREAK_TAGS) else [text]
+    return html.unescape("".join(parts))

@@ -15,7 +15,7 @@ from mtaq.mime.headers import header_end, unfold
 
 PREFIX = "x-mq-"
 
-_starts_with_one = re.compile(rb"[xX]-[mM][qQ]-").match
+_starts_with_prefix = re.compile(rb"[xX]-[mM][qQ]-").match
 #: Finds the end of the headers or the first x-mq header. The leading literal makes the search fast.
 _find_end_or_field = re.compile(rb"\n(?:(\r?\n)|[xX]-[mM][qQ]-)").search
 _LINES = re.compile(rb"^[xX]-[mM][qQ]-[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)", re.MULTILINE)
@@ -36,15 +36,15 @@ class MqField(NamedTuple):
 
 def has_mq_fields(content: bytes) -> bool:
     """Return whether *content* has any ``x-mq-*`` header."""
-    if _starts_with_one(content):
+    if _starts_with_prefix(content):
         return True
     if content.startswith((b"\r\n", b"\n")):
         return False
-    found = _find_end_or_field(content)
-    return found is not None and found[1] is None
+    match = _find_end_or_field(content)
+    return match is not None and match[1] is None
 
 
-def split_mq_fields(content: bytes, most: int | None = None) -> tuple[bytes, list[bytes]]:
+def split_mq_fields(content: bytes, max_fields: int | None = None) -> tuple[bytes, list[bytes]]:
     """Remove up to *max_fields* ``x-mq-*`` headers; return the content and the raw headers, in order.
 
     The same content object is returned if there are none. The headers are left for ``parse_mq_field``, so that callers
@@ -53,14 +53,14 @@ def split_mq_fields(content: bytes, most: int | None = None) -> tuple[bytes, lis
     if not has_mq_fields(content):
         return content, []
     kept: list[bytes | memoryview] = []
-    taken: list[bytes] = []
+    removed: list[bytes] = []
     view, position = memoryview(content), 0
-    for match in islice(_LINES.finditer(content, 0, header_end(content)), most):
+    for match in islice(_LINES.finditer(content, 0, header_end(content)), max_fields):
         kept.append(view[position : match.start()])
-        taken.append(match[0])
+        removed.append(match[0])
         position = match.end()
     kept.append(view[position:])
-    return b"".join(kept), taken
+    return b"".join(kept), removed
 
 
 def strip_mq_fields(content: bytes) -> bytes:
@@ -71,7 +71,7 @@ def strip_mq_fields(content: bytes) -> bytes:
     return b"".join((_LINES.sub(b"", content[:end]), memoryview(content)[end:]))
 
 
-def read_mq_field(lines: bytes) -> MqField:
+def parse_mq_field(lines: bytes) -> MqField:
     """Parse the raw *lines* of one header."""
     match = _split_field(lines)
     if match is None:

@@ -16,24 +16,24 @@ from math import floor
 from typing import Final
 
 from mtaq.mime.headers import header_end
-from mtaq.model.message import TlsFacts
+from mtaq.model.message import TlsInfo
 
-_NAME_MAX: Final = 255  #: RFC 1035 §2.3.4
-_PATH_MAX: Final = 900  #: fits a 998-byte line (RFC 5322 §2.1.1)
+_MAX_NAME_LENGTH: Final = 255  #: RFC 1035 §2.3.4
+_MAX_PATH_BYTES: Final = 900  #: fits a 998-byte line (RFC 5322 §2.1.1)
 _UNSAFE: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
 _UNSAFE_PATH: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
 _SIGNATURES: Final = re.compile(rb"^dkim-signature[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE)
 _find_signed_names: Final = re.compile(rb"(?:^|;)h=([^;]*)").search
 
 
-def received_field(
+def build_received_header(
     *,
     helo: str,
     remote_ip: str,
     hostname: str,
     esmtp: bool,
-    tls: TlsFacts | None,
-    is_logged_in: bool,
+    tls: TlsInfo | None,
+    is_authenticated: bool,
     smtputf8: bool,
     transaction_id: str,
     recipient: str,
@@ -50,45 +50,49 @@ def received_field(
     """
     protocol = "SMTP"  # RFC 3848, RFC 6531 §4.3
     if esmtp:
-        protocol = ("UTF8SMTP" if smtputf8 else "ESMTP") + ("S" if tls else "") + ("A" if is_logged_in else "")
-    lines = [_way(helo, remote_ip, hostname, protocol, "" if tls is None else tls.version), f"id {transaction_id}"]
-    is_readable = recipient.isascii() or protocol.startswith("UTF8")
-    if recipient and is_readable and not _UNSAFE_PATH.search(recipient) and len(recipient.encode()) <= _PATH_MAX:
+        protocol = ("UTF8SMTP" if smtputf8 else "ESMTP") + ("S" if tls else "") + ("A" if is_authenticated else "")
+    lines = [
+        _format_from_by(helo, remote_ip, hostname, protocol, "" if tls is None else tls.version),
+        f"id {transaction_id}",
+    ]
+    is_encodable = recipient.isascii() or protocol.startswith("UTF8")
+    if recipient and is_encodable and not _UNSAFE_PATH.search(recipient) and len(recipient.encode()) <= _MAX_PATH_BYTES:
         lines.append(f"for <{recipient}>")
     if tls is not None:
         lines.append(f"tls {_UNSAFE.sub('?', tls.cipher)}")  # RFC 8314 §4.3
     lines[-1] += ";"
-    lines.append(date_text(now))
+    lines.append(format_header_date(now))
     return ("\r\n\t".join(lines) + "\r\n").encode("utf-8")
 
 
 @lru_cache(maxsize=256)
-def _way(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
+def _format_from_by(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
     """Return the first two lines, which are the same for every message in a session."""
-    client = _UNSAFE.sub("?", helo[:_NAME_MAX]) or "unknown"
+    client = _UNSAFE.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
     version = f" ({_UNSAFE.sub('?', tls_version)})" if tls_version else ""
     return (
-        f"Received: from {client} ({_literal(remote_ip)})\r\n\tby {_UNSAFE.sub('?', hostname)} with {protocol}{version}"
+        f"Received: from {client} ({_address_literal(remote_ip)})\r\n\tby "
+        f"{_UNSAFE.sub('?', hostname)} with {protocol}{version}"
     )
 
 
-def return_path_field(envelope: str) -> bytes:
+def build_return_path_header(envelope: str) -> bytes:
     """Return the ``Return-Path`` header with its CRLF (RFC 5321 §4.4). An empty *envelope* is the null sender."""
     return f"Return-Path: <{_UNSAFE_PATH.sub('?', envelope)}>\r\n".encode()
 
 
-def date_text(now: datetime) -> str:
+def format_header_date(now: datetime) -> str:
     """Format the timezone-aware *now* for a header (RFC 5322 §3.3)."""
-    return _date_text(floor(now.timestamp()), now.tzinfo)
+    return _format_timestamp(floor(now.timestamp()), now.tzinfo)
 
 
 @lru_cache(maxsize=4)
-def _date_text(seconds: int, zone: tzinfo | None) -> str:
+def _format_timestamp(seconds: int, zone: tzinfo | None) -> str:
     # Cached because a busy server formats the same second hundreds of times.
     return format_datetime(datetime.fromtimestamp(seconds, zone))
 
 
-def _literal(ip: str) -> str:
+def _address_literal(ip: str) -> str:
     """Return the address literal of *ip* (RFC 5321 §4.1.3)."""
     try:
         return f"[IPv6:{ip}]" if ipaddress.ip_address(ip).version == 6 else f"[{ip}]"
@@ -96,7 +100,9 @@ def _literal(ip: str) -> str:
         return f"[{_UNSAFE.sub('?', ip)}]"
 
 
-def missing_fields(content: bytes, names: Collection[bytes], *, now: datetime, message_id: str) -> dict[str, bytes]:
+def build_missing_headers(
+    content: bytes, names: Collection[bytes], *, now: datetime, message_id: str
+) -> dict[str, bytes]:
     """Return the ``date`` and ``message-id`` headers that *content* lacks, each with its CRLF.
 
     A header whose absence is DKIM-signed (RFC 6376 §5.4) is omitted, since adding it would break the signature.
@@ -106,7 +112,7 @@ def missing_fields(content: bytes, names: Collection[bytes], *, now: datetime, m
     """
     missing = {}
     if b"date" not in names:
-        missing["date"] = f"Date: {date_text(now)}\r\n".encode("ascii")
+        missing["date"] = f"Date: {format_header_date(now)}\r\n".encode("ascii")
     if b"message-id" not in names:
         missing["message-id"] = f"Message-ID: <{message_id}>\r\n".encode()
     if missing and b"dkim-signature" in names:
@@ -119,7 +125,7 @@ def _signed_names(content: bytes) -> set[str]:
     """Return the lowercase header names in the ``h=`` tags of all DKIM signatures."""
     names: set[str] = set()
     for match in _SIGNATURES.finditer(content[: header_end(content)].lower()):
-        found = _find_signed_names(b"".join(match[1].split()))
-        if found is not None:
-            names.update(found[1].decode("latin-1").split(":"))
+        h_tag = _find_signed_names(b"".join(match[1].split()))
+        if h_tag is not None:
+            names.update(h_tag[1].decode("latin-1").split(":"))
     return names

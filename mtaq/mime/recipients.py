@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterable
 
 from mtaq.mime.addresses import ADDRESS_TOKEN
-from mtaq.mime.headers import Field, fields
-from mtaq.mime.words import text_of
+from mtaq.mime.headers import Field, iter_fields
+from mtaq.mime.words import decode_header_bytes
 
 RECIPIENT_FIELDS = (b"to", b"cc", b"bcc")
 _RESENT = b"resent-"
@@ -20,18 +20,18 @@ _is_closed_quote = re.compile(r'"(?:[^"\\]++|\\.)*+"', re.DOTALL).fullmatch
 _is_address_like = re.compile(r"[^\s@]+@[^\s@]+").fullmatch
 
 
-def recipients_of(content: bytes) -> list[str]:
+def extract_recipients(content: bytes) -> list[str]:
     """Return all recipients in ``To``, ``Cc`` and ``Bcc``, or in the ``Resent-`` headers if there are any.
 
     Raises:
         ValueError: A header is ambiguous.
     """
-    found = list(fields(content, whole=True))
-    again = [field for field in found if field.name.lower().startswith(_RESENT)]
-    return recipients_in([field._replace(name=field.name[len(_RESENT) :]) for field in again] or found)
+    headers = list(iter_fields(content, unlimited=True))
+    resent = [field for field in headers if field.name.lower().startswith(_RESENT)]
+    return recipients_from_headers([field._replace(name=field.name[len(_RESENT) :]) for field in resent] or headers)
 
 
-def recipients_in(found: Iterable[Field]) -> list[str]:
+def recipients_from_headers(headers: Iterable[Field]) -> list[str]:
     """Return the recipients in *headers*, without display names, comments or group names.
 
     Raises:
@@ -39,19 +39,19 @@ def recipients_in(found: Iterable[Field]) -> list[str]:
     """
     return [
         recipient
-        for field in found
+        for field in headers
         if field.name.lower() in RECIPIENT_FIELDS
-        for recipient in mailboxes_in(text_of(field.value))
+        for recipient in parse_mailboxes(decode_header_bytes(field.value))
     ]
 
 
-def mailboxes_in(value: str) -> list[str]:
+def parse_mailboxes(value: str) -> list[str]:
     """Return the mailboxes in an address header, including those without a domain.
 
     Raises:
         ValueError: A quote or comment is not closed.
     """
-    found: list[str] = []
+    mailboxes: list[str] = []
     text, angles, depth = "", list[str](), 0
     for match in ADDRESS_TOKEN.finditer(value):
         kind = match.lastgroup
@@ -63,10 +63,10 @@ def mailboxes_in(value: str) -> list[str]:
             angles.append(match[0][1:-1].strip())
         elif kind == "group":
             if _is_address_like(text.strip()):  # a stray colon, not a group name
-                found.append(text.strip())
+                mailboxes.append(text.strip())
             text = ""
         elif kind == "end":
-            found += angles or [text.strip()]
+            mailboxes += angles or [text.strip()]
             text, angles = "", []
         elif kind == "quoted" and not _is_closed_quote(match[0]):
             raise ValueError(f"a quote is not closed: {match[0][:80]!r}")
@@ -74,5 +74,5 @@ def mailboxes_in(value: str) -> list[str]:
             text += match[0]
     if depth:
         raise ValueError(f"a comment is not closed: {value[:80]!r}")
-    found += angles or [text.strip()]
-    return [mailbox for mailbox in found if mailbox]
+    mailboxes += angles or [text.strip()]
+    return [mailbox for mailbox in mailboxes if mailbox]

@@ -7,7 +7,7 @@ import re
 from mtaq.mime.headers import header_end
 
 #: Bcc reveals recipients, Content-Length may be stale, and only the final server adds Return-Path (RFC 5321 §4.4).
-HIDDEN = frozenset((b"bcc", b"resent-bcc", b"content-length", b"return-path"))
+HIDDEN_HEADERS = frozenset((b"bcc", b"resent-bcc", b"content-length", b"return-path"))
 
 _HIDDEN_FIELDS = re.compile(
     rb"^(?:(?:resent-)?bcc|content-length|return-path)[ \t]*+:[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)",
@@ -15,7 +15,7 @@ _HIDDEN_FIELDS = re.compile(
 )
 
 
-def without_hidden(content: bytes) -> bytes:
+def remove_hidden_headers(content: bytes) -> bytes:
     """Return *content* without the ``HIDDEN_HEADERS``."""
     end = header_end(content)
     return b"".join((_HIDDEN_FIELDS.sub(b"", content[:end]), memoryview(content)[end:]))

@@ -18,16 +18,16 @@ from tnefparse.mapi import IMESSAGE_SIG, decode_mapi
 
 from mtaq.mime.charsets import decode
 
-SIZE_LIMIT = 32 * 1024 * 1024
-ATTACHMENTS_LIMIT = 1_000
-DEPTH_LIMIT = 3
+MAX_BYTES = 32 * 1024 * 1024
+MAX_ATTACHMENTS = 1_000
+MAX_DEPTH = 3
 
 _SIGNATURE = b"\x78\x9f\x3e\x22"
-_OBJECTS_LIMIT = 10_000
-_PROPERTIES_LIMIT = 1_000
-_READS_LIMIT = 20_000
-_OBJECT_HEAD = 9
-_OBJECT_MIN = 12
+_MAX_OBJECTS = 10_000
+_MAX_PROPERTIES = 1_000
+_MAX_READS = 20_000
+_OBJECT_HEADER_BYTES = 9
+_MIN_OBJECT_BYTES = 12
 
 _is_media_type = re.compile("[!-.0-~]{1,80}/[!-.0-~]{1,80}").fullmatch
 
@@ -35,68 +35,68 @@ _is_media_type = re.compile("[!-.0-~]{1,80}/[!-.0-~]{1,80}").fullmatch
 logging.getLogger("tnefparse").setLevel(logging.CRITICAL + 1)
 
 
-class Unpacked(NamedTuple):
+class TnefAttachment(NamedTuple):
     """An attachment's filename, media type and content."""
 
     name: str
     media_type: str
-    octets: bytes
+    data: bytes
 
 
-def is_tnef(media_type: str, octets: bytes) -> bool:
+def is_tnef(media_type: str, data: bytes) -> bool:
     """Return whether a part is a TNEF container, based on its type and signature."""
-    return octets.startswith(_SIGNATURE) and media_type.startswith("application/")
+    return data.startswith(_SIGNATURE) and media_type.startswith("application/")
 
 
-def unpack(octets: bytes, depth: int = 0) -> tuple[list[Unpacked], bool]:
+def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
     """Return the attachments, including those of embedded messages, and whether the list is complete."""
-    if len(octets) > SIZE_LIMIT or depth == DEPTH_LIMIT:
+    if len(data) > MAX_BYTES or depth == MAX_DEPTH:
         return [], False
     codepage, raw, complete = "cp1252", list[dict[str, Any]](), True
     try:
-        for item in _objects(octets):
+        for item in _iter_objects(data):
             if item.name == TNEF.ATTOEMCODEPAGE:
                 codepage = Codepage(int.from_bytes(item.data[:4], "little")).best_guess() or codepage
             elif item.name == TNEF.ATTATTACHRENDDATA:
                 raw.append({})
             elif item.level == TNEF.LVL_ATTACHMENT and raw:
-                raw[-1] |= _said_by(item, codepage)
+                raw[-1] |= _attachment_properties(item, codepage)
     except Exception:  # tnefparse raises arbitrary errors on malformed input
         complete = False
-    found: list[Unpacked] = []
-    complete = complete and len(raw) <= ATTACHMENTS_LIMIT
-    for attachment in raw[:ATTACHMENTS_LIMIT]:
-        inner, all_of_it = _opened(attachment, depth)
-        found += inner
-        complete = complete and all_of_it
-    return found[:ATTACHMENTS_LIMIT], complete and len(found) <= ATTACHMENTS_LIMIT
+    attachments: list[TnefAttachment] = []
+    complete = complete and len(raw) <= MAX_ATTACHMENTS
+    for attachment in raw[:MAX_ATTACHMENTS]:
+        inner, inner_complete = _expand_attachment(attachment, depth)
+        attachments += inner
+        complete = complete and inner_complete
+    return attachments[:MAX_ATTACHMENTS], complete and len(attachments) <= MAX_ATTACHMENTS
 
 
-class _Guarded(bytes):
+class _GuardedBytes(bytes):
     """Bytes that raise an error when read past the end or too often, to stop runaway parser loops."""
 
     reads = 0
 
     def __getitem__(self, key: Any) -> Any:
         self.reads += 1
-        if self.reads > _READS_LIMIT or (isinstance(key, slice) and key.start is not None and key.start >= len(self)):
+        if self.reads > _MAX_READS or (isinstance(key, slice) and key.start is not None and key.start >= len(self)):
             raise ValueError("no such property")
         return super().__getitem__(key)
 
 
-def _objects(octets: bytes) -> Iterator[TNEFObject]:
+def _iter_objects(data: bytes) -> Iterator[TNEFObject]:
     offset = len(_SIGNATURE) + 2
-    for _ in range(_OBJECTS_LIMIT):
-        if offset + _OBJECT_MIN > len(octets):
+    for _ in range(_MAX_OBJECTS):
+        if offset + _MIN_OBJECT_BYTES > len(data):
             return
         # Slice first: the library copies all remaining data for each object.
-        size = int.from_bytes(octets[offset + 5 : offset + _OBJECT_HEAD], "little") + _OBJECT_HEAD + 2
-        yield TNEFObject(octets[offset : offset + size])
+        size = int.from_bytes(data[offset + 5 : offset + _OBJECT_HEADER_BYTES], "little") + _OBJECT_HEADER_BYTES + 2
+        yield TNEFObject(data[offset : offset + size])
         offset += size
     raise ValueError("too many TNEF objects")
 
 
-def _said_by(item: TNEFObject, codepage: str) -> dict[str, Any]:
+def _attachment_properties(item: TNEFObject, codepage: str) -> dict[str, Any]:
     """Return the attachment properties stored in one TNEF object."""
     if item.name == TNEF.ATTATTACHTITLE:
         return {"title": decode(item.data, codepage)}
@@ -104,35 +104,35 @@ def _said_by(item: TNEFObject, codepage: str) -> dict[str, Any]:
         return {"octets": item.data}
     if item.name != TNEF.ATTATTACHMENT:
         return {}
-    if int.from_bytes(item.data[:4], "little") > _PROPERTIES_LIMIT:
+    if int.from_bytes(item.data[:4], "little") > _MAX_PROPERTIES:
         raise ValueError("too many attachment properties")
-    said: dict[str, Any] = {}
-    for attribute in decode_mapi(_Guarded(item.data), codepage):
-        if attribute.name in _WANTED:
-            said[_WANTED[attribute.name]] = attribute.data
+    properties: dict[str, Any] = {}
+    for attribute in decode_mapi(_GuardedBytes(item.data), codepage):
+        if attribute.name in _PROPERTY_NAMES:
+            properties[_PROPERTY_NAMES[attribute.name]] = attribute.data
         elif attribute.name == mapi.MAPI_ATTACH_DATA_OBJ:  # ``data`` would strip trailing NULs
-            said["octets"] = b"".join(attribute.raw_data)
-    return said
+            properties["octets"] = b"".join(attribute.raw_data)
+    return properties
 
 
-_WANTED = {
+_PROPERTY_NAMES = {
     mapi.MAPI_ATTACH_LONG_FILENAME: "long name",
     mapi.MAPI_ATTACH_FILENAME: "title",
     mapi.MAPI_ATTACH_MIME_TAG: "type",
 }
 
 
-def _opened(said: dict[str, Any], depth: int) -> tuple[list[Unpacked], bool]:
+def _expand_attachment(properties: dict[str, Any], depth: int) -> tuple[list[TnefAttachment], bool]:
     """Return an attachment, plus its contents if it is an embedded message."""
-    octets = said.get("octets", b"")
-    name = _plain(said.get("long name")) or _plain(said.get("title"))
-    if octets.startswith(IMESSAGE_SIG):
-        inner, complete = unpack(octets[len(IMESSAGE_SIG) :], depth + 1)
-        return [Unpacked(name, "application/ms-tnef", octets[len(IMESSAGE_SIG) :]), *inner], complete
-    media_type = _plain(said.get("type")).lower()
-    return [Unpacked(name, media_type if _is_media_type(media_type) else "application/octet-stream", octets)], True
+    data = properties.get("octets", b"")
+    name = _clean_name(properties.get("long name")) or _clean_name(properties.get("title"))
+    if data.startswith(IMESSAGE_SIG):
+        inner, complete = unpack(data[len(IMESSAGE_SIG) :], depth + 1)
+        return [TnefAttachment(name, "application/ms-tnef", data[len(IMESSAGE_SIG) :]), *inner], complete
+    media_type = _clean_name(properties.get("type")).lower()
+    return [TnefAttachment(name, media_type if _is_media_type(media_type) else "application/octet-stream", data)], True
 
 
-def _plain(text: Any) -> str:
+def _clean_name(text: Any) -> str:
     """Strip trailing NULs from a name; return an empty string for non-text values."""
     return text.rstrip("\0").encode("utf-8", "replace").decode("utf-8")[:255] if isinstance(text, str) else ""

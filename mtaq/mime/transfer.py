@@ -9,16 +9,16 @@ import base64
 import binascii
 import re
 
-IDENTITIES = ("", "7bit", "8bit", "binary")
+IDENTITY_ENCODINGS = ("", "7bit", "8bit", "binary")
 
-_NO_BASE64 = re.compile(rb"[^A-Za-z0-9+/]+")
-_LINE_MAX = 998
+_NON_BASE64 = re.compile(rb"[^A-Za-z0-9+/]+")
+_MAX_LINE_BYTES = 998
 
 #: RFC 2045 §6.7: longest line of quoted-printable.
-_QP_LINE = 76
+_MAX_QP_LINE_LENGTH = 76
 
 
-def decoded(body: bytes, encoding: str) -> bytes:
+def decode_body(body: bytes, encoding: str) -> bytes:
     """Decode *body*. It is returned unchanged if the encoding is unknown."""
     if encoding == "base64":
         return _from_base64(body)
@@ -29,42 +29,42 @@ def decoded(body: bytes, encoding: str) -> bytes:
 
 def _from_base64(body: bytes) -> bytes:
     """Decode base64, continuing after embedded padding as some clients do, so that no content is missed."""
-    octets = b""
+    data = b""
     for piece in body.split(b"=") if b"=" in body.rstrip(b"=\r\n\t ") else [body]:
-        letters = _NO_BASE64.sub(b"", piece)
-        letters = letters[: len(letters) - 1] if len(letters) % 4 == 1 else letters
-        octets += base64.b64decode(letters + b"=" * (-len(letters) % 4))
-    return octets
+        digits = _NON_BASE64.sub(b"", piece)
+        digits = digits[: len(digits) - 1] if len(digits) % 4 == 1 else digits
+        data += base64.b64decode(digits + b"=" * (-len(digits) % 4))
+    return data
 
 
-def to_base64(octets: bytes, newline: bytes) -> bytes:
+def to_base64(data: bytes, newline: bytes) -> bytes:
     """Encode *data* as base64 in 76-character lines, without a final line break."""
-    return base64.encodebytes(octets).replace(b"\n", newline).removesuffix(newline)
+    return base64.encodebytes(data).replace(b"\n", newline).removesuffix(newline)
 
 
-def to_quoted_printable(octets: bytes, newline: bytes) -> bytes:
+def to_quoted_printable(data: bytes, newline: bytes) -> bytes:
     """Encode *data*, whose lines end in *newline*, as quoted-printable. No output line starts with ``--``."""
-    encoded = binascii.b2a_qp(octets, istext=True)
+    encoded = binascii.b2a_qp(data, istext=True)
     if not encoded.startswith(b"--") and b"\n--" not in encoded:
         return encoded
     # Such a line could be mistaken for a MIME delimiter.
-    return re.sub(rb"^--[^\r\n]*", lambda match: _without_dashes(match[0], newline), encoded, flags=re.MULTILINE)
+    return re.sub(rb"^--[^\r\n]*", lambda match: _escape_leading_dashes(match[0], newline), encoded, flags=re.MULTILINE)
 
 
-def _without_dashes(line: bytes, newline: bytes) -> bytes:
+def _escape_leading_dashes(line: bytes, newline: bytes) -> bytes:
     """Escape a leading ``--``, adding a soft line break if the line becomes too long."""
     if not line.startswith(b"--"):
         return line
-    if len(line) <= _QP_LINE - 2:
+    if len(line) <= _MAX_QP_LINE_LENGTH - 2:
         return b"=2D" + line[1:]
-    cut = _QP_LINE // 2
+    cut = _MAX_QP_LINE_LENGTH // 2
     while b"=" in line[cut - 2 : cut]:
         cut -= 1
-    return b"=2D" + line[1:cut] + b"=" + newline + _without_dashes(line[cut:], newline)
+    return b"=2D" + line[1:cut] + b"=" + newline + _escape_leading_dashes(line[cut:], newline)
 
 
-def fits_unencoded(octets: bytes, *, eight_bit: bool) -> bool:
+def fits_unencoded(data: bytes, *, eight_bit: bool) -> bool:
     """Return whether *data* can be used as a part body without a transfer encoding."""
-    if not (eight_bit or octets.isascii()) or b"\0" in octets:
+    if not (eight_bit or data.isascii()) or b"\0" in data:
         return False
-    return not any(len(line) > _LINE_MAX or line.startswith(b"--") for line in octets.splitlines())
+    return not any(len(line) > _MAX_LINE_BYTES or line.startswith(b"--") for line in data.splitlines())

@@ -10,7 +10,7 @@ import base64
 import binascii
 import re
 
-from mtaq.mime.charsets import codec_of, decode
+from mtaq.mime.charsets import decode, find_codec
 
 #: RFC 2047 §2 allows 75 characters per word. The delimiters take 12, and base64 adds a third.
 _BYTES_PER_WORD = 45
@@ -20,7 +20,7 @@ _GAP_BETWEEN_WORDS = re.compile(r"(\?=)[ \t]+(?==\?)")
 _Q_OCTET = re.compile(rb"=([0-9A-Fa-f]{2})")
 
 
-def text_of(value: bytes) -> str:
+def decode_header_bytes(value: bytes) -> str:
     """Decode a header value as UTF-8 (RFC 6532) or else Latin-1, leaving encoded-words alone."""
     try:
         return value.decode("utf-8")
@@ -37,37 +37,37 @@ def decode_words(text: str) -> str:
     position = 0
     text = _GAP_BETWEEN_WORDS.sub(r"\1", text)
     for match in _WORD.finditer(text):
-        charset, octets = match[1].lower(), _octets(match[2], match[3])
-        if octets is None or codec_of(charset) is None:
+        charset, payload = match[1].lower(), _decode_payload(match[2], match[3])
+        if payload is None or find_codec(charset) is None:
             continue
         between = text[position : match.start()]
         if pending is not None and not between and pending[0] == charset:
-            pending = (charset, pending[1] + octets)
+            pending = (charset, pending[1] + payload)
         else:
-            pieces += [_decoded(pending), between]
-            pending = (charset, octets)
+            pieces += [_decode_pending(pending), between]
+            pending = (charset, payload)
         position = match.end()
-    return "".join([*pieces, _decoded(pending), text[position:]])
+    return "".join([*pieces, _decode_pending(pending), text[position:]])
 
 
 def encode_words(text: str) -> str:
     """Encode *text* as space-separated UTF-8 encoded-words."""
     words: list[str] = []
-    octets = b""
+    payload = b""
     for character in text:
         encoded = character.encode("utf-8", "replace")
-        if len(octets) + len(encoded) > _BYTES_PER_WORD:
-            words.append(_word(octets))
-            octets = b""
-        octets += encoded
-    return " ".join([*words, _word(octets)])
+        if len(payload) + len(encoded) > _BYTES_PER_WORD:
+            words.append(_encode_word(payload))
+            payload = b""
+        payload += encoded
+    return " ".join([*words, _encode_word(payload)])
 
 
-def _word(octets: bytes) -> str:
-    return f"=?utf-8?B?{base64.b64encode(octets).decode('ascii')}?="
+def _encode_word(payload: bytes) -> str:
+    return f"=?utf-8?B?{base64.b64encode(payload).decode('ascii')}?="
 
 
-def _octets(encoding: str, text: str) -> bytes | None:
+def _decode_payload(encoding: str, text: str) -> bytes | None:
     data = text.encode("ascii")
     if encoding in "Qq":
         return _Q_OCTET.sub(lambda match: bytes.fromhex(match[1].decode()), data.replace(b"_", b" "))
@@ -77,5 +77,5 @@ def _octets(encoding: str, text: str) -> bytes | None:
         return None
 
 
-def _decoded(word: tuple[str, bytes] | None) -> str:
+def _decode_pending(word: tuple[str, bytes] | None) -> str:
     return "" if word is None else decode(word[1], word[0])

@@ -27,9 +27,9 @@ class Address(NamedTuple):
         return self.local_part.isascii() and self.domain.isascii()
 
 
-def address_text(path: Address | None) -> str:
+def format_address(address: Address | None) -> str:
     """Format an address for JSON and logs; the null sender is an empty string."""
-    return "" if path is None else str(path)
+    return "" if address is None else str(address)
 
 
 def address_parts(address: str) -> dict[str, str]:

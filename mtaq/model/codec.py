@@ -22,12 +22,12 @@ def is_stored(properties: Mapping[str, Any]) -> bool:
     return properties.get("key") is not None and all(properties.get(name) is None for name in CONTENT_PROPERTIES)
 
 
-def content_names(properties: Mapping[str, Any]) -> tuple[str, ...]:
+def content_property_names(properties: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the names of the properties that hold or reference this message's content."""
     return (*CONTENT_PROPERTIES, *STORED_PROPERTIES) if is_stored(properties) else CONTENT_PROPERTIES
 
 
-def content_property(content: bytes) -> tuple[Literal["mime", "mime-base64"], str]:
+def encode_content(content: bytes) -> tuple[Literal["mime", "mime-base64"], str]:
     """Return the property name and value for *content*: text if it is valid UTF-8, otherwise base64."""
     try:
         return "mime", content.decode()
@@ -37,39 +37,39 @@ def content_property(content: bytes) -> tuple[Literal["mime", "mime-base64"], st
 
 def stored_properties(header: bytes, key: str) -> dict[str, str]:
     """Return the properties for a message with inline *header* and a body stored under *key*."""
-    name, text = content_property(header)
+    name, text = encode_content(header)
     return {name.replace("mime", "mime-header", 1): text, "key": key}
 
 
-def stored_header_of(properties: Mapping[str, Any]) -> bytes | None:
+def get_stored_header(properties: Mapping[str, Any]) -> bytes | None:
     """Return the inline headers of a stored message, or ``None`` if there are none.
 
     Raises:
         BadMessage: The property is malformed.
     """
     text, encoded = (properties.get(name) for name in HEADER_PROPERTIES)
-    return None if text is None and encoded is None else content_of({"mime": text, "mime-base64": encoded})
+    return None if text is None and encoded is None else decode_content({"mime": text, "mime-base64": encoded})
 
 
-def shown_content_of(properties: Mapping[str, Any]) -> bytes:
+def get_inline_content(properties: Mapping[str, Any]) -> bytes:
     """Return the inline content: the whole message or, if it is stored, at most its headers.
 
     Raises:
         BadMessage: The content is missing or malformed.
     """
-    return (stored_header_of(properties) or b"") if is_stored(properties) else content_of(properties)
+    return (get_stored_header(properties) or b"") if is_stored(properties) else decode_content(properties)
 
 
-def put_shown_content(properties: MutableMapping[str, Any], content: bytes) -> None:
+def set_inline_content(properties: MutableMapping[str, Any], content: bytes) -> None:
     """Replace the content returned by ``get_inline_content``."""
     stored = stored_properties(content, properties["key"]) if is_stored(properties) else None
-    changed = stored or dict([content_property(content)])
-    for name in content_names(properties):
+    updates = stored or dict([encode_content(content)])
+    for name in content_property_names(properties):
         properties.pop(name, None)
-    properties.update(changed)
+    properties.update(updates)
 
 
-def content_of(properties: Mapping[str, Any]) -> bytes:
+def decode_content(properties: Mapping[str, Any]) -> bytes:
     """Decode the content from *properties*.
 
     Raises:
@@ -80,13 +80,13 @@ def content_of(properties: Mapping[str, Any]) -> bytes:
         if isinstance(text, dict):
             raise BadMessage("mime: an object is not rendered until delivery; use mtaq render to preview it")
         if not isinstance(text, str):
-            raise BadMessage(f"mime: expected a string, not {kind_of(text)}")
+            raise BadMessage(f"mime: expected a string, not {describe_json_type(text)}")
         return text.encode()
     encoded = properties.get("mime-base64")
     if encoded is None:
         raise BadMessage("no content: set mime or mime-base64")
     if not isinstance(encoded, str):
-        raise BadMessage(f"mime-base64: expected a string, not {kind_of(encoded)}")
+        raise BadMessage(f"mime-base64: expected a string, not {describe_json_type(encoded)}")
     try:
         return base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
@@ -97,7 +97,7 @@ def content_of(properties: Mapping[str, Any]) -> bytes:
         raise BadMessage(f"mime-base64: {error}") from error
 
 
-def kind_of(value: object) -> str:
+def describe_json_type(value: object) -> str:
     """Return the JSON type of *value* with its article, for error messages."""
     names = {dict: "an object", list: "an array", str: "a string", bool: "a boolean", type(None): "null"}
     return names.get(type(value), "a number")

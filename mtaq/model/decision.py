@@ -13,7 +13,7 @@ from mtaq.model.reply import Reply
 Action = Literal["accept", "reject", "defer", "drop"]
 """Accept, reject permanently, reject temporarily, or accept and discard."""
 
-FACTS = (
+READ_ONLY_PROPERTIES = (
     "message-id", "received", "hostname", "connection", "spool", "size", "body", "smtputf8", "requiretls", "checks",
 )  # fmt: skip
 """Properties that hooks cannot change, because they record the session and the check results."""

@@ -23,14 +23,14 @@ CANONICALIZATIONS: tuple[str, ...] = get_args(Canonicalizations)
 #: Maximum signatures per message; verifiers ignore more anyway.
 MAX_REQUESTS = 8
 #: Maximum additional headers per signature.
-MAX_NAMES = 100
+MAX_HEADER_NAMES = 100
 #: ``expire`` values up to this (31 years) are lifetimes in seconds; larger ones are Unix timestamps.
 MAX_LIFETIME_S = 10**9
 #: RFC 6376 §3.5 allows twelve digits, which would overflow ``datetime``.
-_LATEST_S = 10**11
+_MAX_TIMESTAMP = 10**11
 
 # Valid in ``h=``: a header name (RFC 5322 §3.6.8) without semicolons (RFC 6376 §3.5).
-_is_name = re.compile(r"[!-9<-~]{1,76}").fullmatch
+_is_header_name = re.compile(r"[!-9<-~]{1,76}").fullmatch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class DkimRequest:
         protocols: A DKIM signature, an ARC seal, or both.
     """
 
-    where: str
+    json_path: str
     domain: str
     selector: str
     key: str = field(repr=False)
@@ -68,12 +68,12 @@ def decode_dkim(value: object) -> tuple[DkimRequest, ...]:
         BadMessage: The property is malformed.
     """
     if isinstance(value, dict):
-        return (_request(value, "dkim"),)
+        return (_parse_request(value, "dkim"),)
     if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
         raise BadMessage("dkim: expected an object or an array of objects")
     if len(value) > MAX_REQUESTS:
         raise BadMessage(f"dkim: expected at most {MAX_REQUESTS} signatures")
-    return tuple(_request(item, f"dkim[{number}]") for number, item in enumerate(value))
+    return tuple(_parse_request(item, f"dkim[{index}]") for index, item in enumerate(value))
 
 
 def without_keys(value: Any) -> Any:
@@ -83,72 +83,74 @@ def without_keys(value: Any) -> Any:
     return [without_keys(item) for item in value] if isinstance(value, list) else value
 
 
-def _request(item: Mapping[str, Any], where: str) -> DkimRequest:
-    expires_at, lifetime = _end(item, where)
+def _parse_request(item: Mapping[str, Any], json_path: str) -> DkimRequest:
+    expires_at, lifetime = _parse_expiry(item, json_path)
     return DkimRequest(
-        where=where,
-        domain=_text(item, "domain", where),
-        selector=_text(item, "selector", where),
-        key=_text(item, "key", where),
-        headers=_names(item.get("headers"), f"{where}.headers"),
-        oversign=_oversign(item.get("oversign"), f"{where}.oversign"),
+        json_path=json_path,
+        domain=_require_string(item, "domain", json_path),
+        selector=_require_string(item, "selector", json_path),
+        key=_require_string(item, "key", json_path),
+        headers=_parse_header_names(item.get("headers"), f"{json_path}.headers"),
+        oversign=_parse_oversign(item.get("oversign"), f"{json_path}.oversign"),
         expires_at=expires_at,
         lifetime=lifetime,
-        canonicalization=_canonicalization(item.get("canonicalization"), f"{where}.canonicalization"),
-        protocols=_protocols(item.get("protocols"), f"{where}.protocols"),
+        canonicalization=_parse_canonicalization(item.get("canonicalization"), f"{json_path}.canonicalization"),
+        protocols=_parse_protocols(item.get("protocols"), f"{json_path}.protocols"),
     )
 
 
-def _text(item: Mapping[str, Any], name: str, where: str) -> str:
+def _require_string(item: Mapping[str, Any], name: str, json_path: str) -> str:
     value = item.get(name)
     if not isinstance(value, str) or not value:
-        raise BadMessage(f"{where}.{name}: expected a string")
+        raise BadMessage(f"{json_path}.{name}: expected a string")
     return value
 
 
-def _names(value: Any, where: str) -> tuple[str, ...]:
+def _parse_header_names(value: Any, json_path: str) -> tuple[str, ...]:
     if value is None:
         return ()
-    if not isinstance(value, list) or len(value) > MAX_NAMES:
-        raise BadMessage(f"{where}: expected an array of at most {MAX_NAMES} header names")
+    if not isinstance(value, list) or len(value) > MAX_HEADER_NAMES:
+        raise BadMessage(f"{json_path}: expected an array of at most {MAX_HEADER_NAMES} header names")
     for name in value:
-        if not isinstance(name, str) or not _is_name(name):
-            raise BadMessage(f"{where}: expected an array of header names")
+        if not isinstance(name, str) or not _is_header_name(name):
+            raise BadMessage(f"{json_path}: expected an array of header names")
     return tuple(name.lower() for name in value)
 
 
-def _oversign(value: Any, where: str) -> tuple[str, ...] | Literal[True]:
+def _parse_oversign(value: Any, json_path: str) -> tuple[str, ...] | Literal[True]:
     if isinstance(value, bool):
         return True if value else ()
-    return _names(value, where)
+    return _parse_header_names(value, json_path)
 
 
-def _end(item: Mapping[str, Any], where: str) -> tuple[datetime | None, timedelta | None]:
+def _parse_expiry(item: Mapping[str, Any], json_path: str) -> tuple[datetime | None, timedelta | None]:
     value = item.get("expire")
     if value is None:
         return None, None
-    if isinstance(value, int) and not isinstance(value, bool) and 0 < value < _LATEST_S:
+    if isinstance(value, int) and not isinstance(value, bool) and 0 < value < _MAX_TIMESTAMP:
         if value <= MAX_LIFETIME_S:
             return None, timedelta(seconds=value)
         return datetime.fromtimestamp(value, UTC), None
     try:
         return parse_time(value), None
     except (ValueError, TypeError, AttributeError) as error:
-        raise BadMessage(f"{where}.expire: expected a time as YYYY-MM-DD HH:MM:SS, or seconds") from error
+        raise BadMessage(f"{json_path}.expire: expected a time as YYYY-MM-DD HH:MM:SS, or seconds") from error
 
 
-def _canonicalization(value: Any, where: str) -> Canonicalizations:
+def _parse_canonicalization(value: Any, json_path: str) -> Canonicalizations:
     if value is None:
         return "relaxed/relaxed"
-    known: Canonicalizations | None = next((word for word in get_args(Canonicalizations) if word == value), None)
-    if known is None:
-        raise BadMessage(f"{where}: expected one of {', '.join(CANONICALIZATIONS)}")
-    return known
+    canonicalization: Canonicalizations | None = next(
+        (choice for choice in get_args(Canonicalizations) if choice == value), None
+    )
+    if canonicalization is None:
+        raise BadMessage(f"{json_path}: expected one of {', '.join(CANONICALIZATIONS)}")
+    return canonicalization
 
 
-def _protocols(value: Any, where: str) -> tuple[SigningProtocol, ...]:
+def _parse_protocols(value: Any, json_path: str) -> tuple[SigningProtocol, ...]:
     if value is None:
         return ("dkim",)
-    if not isinstance(value, list) or not value or not all(word in PROTOCOLS for word in value):
-        raise BadMessage(f"{where}: expected an array of {' and '.join(PROTOCOLS)}")
+    if not isinstance(value, list) or not value or not all(protocol in PROTOCOLS for protocol in value):
+        raise BadMessage(f"{json_path}: expected an array of {' and '.join(PROTOCOLS)}")
     return tuple(dict.fromkeys(value))

@@ -14,14 +14,14 @@ T = TypeVar("T")
 RecordType = Literal["A", "AAAA", "CNAME", "MX", "PTR", "TXT", "TLSA"]
 
 
-class Question(NamedTuple):
+class DnsQuery(NamedTuple):
     """A DNS query. ``name`` is case-insensitive, in A-labels, without a trailing dot."""
 
     name: str
-    kind: RecordType
+    record_type: RecordType
 
 
-class Found(enum.Enum):
+class DnsStatus(enum.Enum):
     """The status of a DNS answer."""
 
     RECORDS = "records"
@@ -43,34 +43,34 @@ class DnsAnswer:
         out_of_sockets: Whether it failed because no socket could be opened.
     """
 
-    found: Found
+    status: DnsStatus
     records: tuple[Any, ...] = ()
     secure: bool = False
     reason: str = ""
-    unasked: bool = False
+    out_of_sockets: bool = False
 
-    def failure(self, what: str) -> ResolverTimeout:
+    def to_error(self, subject: str) -> ResolverTimeout:
         """Return the exception for a failed lookup of *subject*."""
-        return (OutOfFiles if self.unasked else ResolverTimeout)(f"{what}: {self.reason}")
+        return (OutOfFiles if self.out_of_sockets else ResolverTimeout)(f"{subject}: {self.reason}")
 
 
 @dataclass(frozen=True, slots=True)
-class Located(Generic[T]):
+class Resolved(Generic[T]):
     """Resolved MX hosts or IP addresses.
 
     Attributes:
         secure: Whether every answer involved, including negative ones, was DNSSEC-validated.
     """
 
-    found: tuple[T, ...]
+    items: tuple[T, ...]
     secure: bool = False
 
 
-Ask = Callable[[Question], Awaitable[DnsAnswer]]
+DnsLookup = Callable[[DnsQuery], Awaitable[DnsAnswer]]
 """Resolves a query. Failures are returned as answers, never raised."""
 
 
-class MailHost(NamedTuple):
+class MxHost(NamedTuple):
     """An MX host (RFC 5321 §5.1).
 
     Attributes:

@@ -14,11 +14,11 @@ from typing import Any, Literal
 Ret = Literal["FULL", "HDRS"]
 """How much of the original message a DSN returns (RFC 3461 §4.3)."""
 
-NOTIFY_WORDS = ("FAILURE", "DELAY", "SUCCESS")
+NOTIFY_KEYWORDS = ("FAILURE", "DELAY", "SUCCESS")
 """NOTIFY keywords that can be combined; ``NEVER`` must appear alone (RFC 3461 §4.1)."""
 
 #: RFC 3461 §4.4, §4.2.
-_ENVID_MAX, _ORCPT_MAX = 100, 500
+_MAX_ENVID_LENGTH, _MAX_ORCPT_LENGTH = 100, 500
 _match_orcpt = re.compile(r"([A-Za-z0-9-]{1,40});(.+)", re.DOTALL).fullmatch
 # C0, DEL, C1, the line and paragraph separators, lone surrogates.
 _find_unprintable = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").search
@@ -41,19 +41,19 @@ class DsnRequest:
     envid: str | None = None
 
 
-NOTHING_ASKED = DsnRequest()
+EMPTY_DSN_REQUEST = DsnRequest()
 
 
-def parse_notify_words(text: str) -> tuple[str, ...]:
+def parse_notify_keywords(text: str) -> tuple[str, ...]:
     """Parse comma-separated NOTIFY keywords, ignoring case.
 
     Raises:
         ValueError: A keyword is unknown, repeated, or combined with ``NEVER``.
     """
-    words = tuple(word.strip().upper() for word in text.split(","))
-    if words != ("NEVER",) and (len(set(words)) < len(words) or not set(words) <= set(NOTIFY_WORDS)):
+    keywords = tuple(keyword.strip().upper() for keyword in text.split(","))
+    if keywords != ("NEVER",) and (len(set(keywords)) < len(keywords) or not set(keywords) <= set(NOTIFY_KEYWORDS)):
         raise ValueError("expected NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS")
-    return words
+    return keywords
 
 
 def parse_dsn(properties: Mapping[str, Any]) -> DsnRequest:
@@ -67,29 +67,29 @@ def parse_dsn(properties: Mapping[str, Any]) -> DsnRequest:
             raise ValueError(f"{name}: expected a string")
     notify, ret = properties.get("notify"), properties.get("ret")
     try:
-        words = None if notify is None else parse_notify_words(notify)
+        keywords = None if notify is None else parse_notify_keywords(notify)
     except ValueError as error:
         raise ValueError(f"notify: {error}") from None
     if ret is not None and ret.upper() not in ("FULL", "HDRS"):
         raise ValueError("ret: expected FULL or HDRS")
     return DsnRequest(
-        notify=words,
+        notify=keywords,
         ret=None if ret is None else ("FULL" if ret.upper() == "FULL" else "HDRS"),
-        orcpt=_orcpt(properties.get("orcpt")),
-        envid=_envid(properties.get("envid")),
+        orcpt=_parse_orcpt(properties.get("orcpt")),
+        envid=_parse_envid(properties.get("envid")),
     )
 
 
-def _orcpt(text: str | None) -> str | None:
+def _parse_orcpt(text: str | None) -> str | None:
     if text is None:
         return None
     match = _match_orcpt(text)
-    if match is None or len(text) > _ORCPT_MAX or _find_unprintable(text):
+    if match is None or len(text) > _MAX_ORCPT_LENGTH or _find_unprintable(text):
         raise ValueError("orcpt: expected type;address, such as rfc822;ada@example.com")
     return text if text.isascii() else f"utf-8;{match[2]}"  # RFC 6533 §3: non-ASCII requires type utf-8
 
 
-def _envid(text: str | None) -> str | None:
-    if text is not None and not (0 < len(text) <= _ENVID_MAX and text.isascii() and text.isprintable()):
-        raise ValueError(f"envid: expected 1 to {_ENVID_MAX} printable ASCII characters")
+def _parse_envid(text: str | None) -> str | None:
+    if text is not None and not (0 < len(text) <= _MAX_ENVID_LENGTH and text.isascii() and text.isprintable()):
+        raise ValueError(f"envid: expected 1 to {_MAX_ENVID_LENGTH} printable ASCII characters")
     return text

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final
 
 #: Keeps a message ID (server ID, two dots, 26 base32 characters and up to five digits) within 64 characters.
-MAX_SERVER_ID: Final = 31
+MAX_SERVER_ID_LENGTH: Final = 31
 
 
 #: Random bytes needed by ``transaction_id``.
@@ -32,8 +32,8 @@ def transaction_id(server_id: str, *, now: datetime, random: bytes) -> str:
     """
     time = int(now.timestamp() * 1000) << 2 & 0x3_FFFF_FFFF_FFFF
     high, middle, low = _PAIRS[time >> 40], _PAIRS[time >> 30 & 1023], _PAIRS[time >> 20 & 1023]
-    chance = random.translate(_TO_DIGIT).decode("ascii")
-    return f"{server_id}.{high}{middle}{low}{_PAIRS[time >> 10 & 1023]}{_PAIRS[time & 1023]}{chance}"
+    entropy = random.translate(_TO_DIGIT).decode("ascii")
+    return f"{server_id}.{high}{middle}{low}{_PAIRS[time >> 10 & 1023]}{_PAIRS[time & 1023]}{entropy}"
 
 
 def recipient_id(transaction: str, number: int) -> str:
@@ -45,11 +45,11 @@ def recipient_id(transaction: str, number: int) -> str:
 TRACE_RANDOM_BYTES: Final = 24
 
 
-def trace_parent(random: bytes, *, share: int = 0) -> str:
+def trace_parent(random: bytes, *, sample_threshold: int = 0) -> str:
     """Return the ``traceparent`` of a new trace (W3C Trace Context §3.2).
 
     Args:
         random: ``TRACE_RANDOM_BYTES`` random bytes.
         sample_threshold: How many of every 256 traces are sampled.
     """
-    return f"00-{random[:16].hex()}-{random[16:].hex()}-{'01' if random[15] < share else '00'}"
+    return f"00-{random[:16].hex()}-{random[16:].hex()}-{'01' if random[15] < sample_threshold else '00'}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 
-def plain_address(ip: str | IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+def parse_unmapped_ip(ip: str | IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
     """Parse *ip*, converting an IPv4-mapped IPv6 address to IPv4 (RFC 4291 §2.5.5.2).
 
     Raises:

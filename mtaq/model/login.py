@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 
 
-class LoginVerdict(enum.Enum):
+class AuthVerdict(enum.Enum):
     """Whether a username and password are valid.
 
     Attributes:

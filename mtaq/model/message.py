@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Literal, NamedTuple
 
 from mtaq.model.dkim_property import DkimRequest
-from mtaq.model.dsn import NOTHING_ASKED, DsnRequest
+from mtaq.model.dsn import EMPTY_DSN_REQUEST, DsnRequest
 from mtaq.model.stored_key import StoredKey
 
 Body = Literal["7bit", "8bitmime", "binarymime"]
@@ -30,7 +30,7 @@ class ClientCertificate:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TlsFacts:
+class TlsInfo:
     """The TLS parameters of a session.
 
     Attributes:
@@ -45,7 +45,7 @@ class TlsFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ConnectionFacts:
+class ConnectionInfo:
     """The connection that a message arrived on; ``connection`` in the JSON.
 
     Attributes:
@@ -60,13 +60,13 @@ class ConnectionFacts:
     remote_ip: str
     remote_port: int
     helo: str
-    tls: TlsFacts | None = None
+    tls: TlsInfo | None = None
     user: str | None = None
     proxy: tuple[str, int] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SpoolFacts:
+class SpoolFileInfo:
     """The spool file that a message came from; ``spool`` in the JSON.
 
     Attributes:
@@ -173,7 +173,7 @@ class OutboxMessage:
     queues: Mapping[str, str | None] = field(default_factory=dict)
     header_edits: Mapping[str, Any] | None = None
     dkim: tuple[DkimRequest, ...] = ()
-    dsn: DsnRequest = NOTHING_ASKED
+    dsn: DsnRequest = EMPTY_DSN_REQUEST
     idempotency_key: str | None = None
     idempotency_scope: str = ""
     template: bytes | Mapping[str, Any] | None = field(default=None, repr=False)

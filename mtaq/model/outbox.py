@@ -18,26 +18,26 @@ import orjson
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     STORED_PROPERTIES,
-    content_names,
-    content_of,
-    content_property,
+    content_property_names,
+    decode_content,
+    describe_json_type,
+    encode_content,
+    get_stored_header,
     is_stored,
-    kind_of,
-    stored_header_of,
     stored_properties,
 )
+from mtaq.model.coercion import coerce_address, coerce_properties
 from mtaq.model.dkim_property import decode_dkim, without_keys
 from mtaq.model.dsn import DsnRequest, parse_dsn
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import Body, OutboxMessage, Security, Smarthost
-from mtaq.model.spellings import plain_path, published_form
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import parse_time
 
 #: Maximum length of ``idempotency-key``, in characters.
-MAX_IDEMPOTENCY_KEY: Final = 1000
+MAX_IDEMPOTENCY_KEY_LENGTH: Final = 1000
 #: Maximum length of a smarthost username or password, in characters.
-MAX_CREDENTIAL: Final = 512
+MAX_CREDENTIAL_LENGTH: Final = 512
 #: Replaces passwords in results.
 _MASK: Final = "***"
 
@@ -53,26 +53,26 @@ def decode_outbox(body: bytes) -> OutboxMessage:
     try:
         properties = orjson.loads(body)
     except orjson.JSONDecodeError as error:
-        properties = _marked_json(body, error)
+        properties = _parse_json_with_bom(body, error)
     if not isinstance(properties, dict):
-        raise BadMessage(f"expected a JSON object, not {kind_of(properties)}")
+        raise BadMessage(f"expected a JSON object, not {describe_json_type(properties)}")
     mime = properties.get("mime")
     structure = mime if isinstance(mime, dict) else None
     key = None
     if isinstance(mime, str):
         content = mime.encode()
     elif is_stored(properties):
-        content, key = _stored(properties)
+        content, key = _parse_stored_content(properties)
     else:
-        content = b"" if structure is not None else content_of(properties)
-    for name in CONTENT_PROPERTIES if key is None else content_names(properties):
+        content = b"" if structure is not None else decode_content(properties)
+    for name in CONTENT_PROPERTIES if key is None else content_property_names(properties):
         properties.pop(name, None)
-    return _outbox_message(properties, content, structure, key)
+    return _parse_message(properties, content, structure, key)
 
 
-def _stored(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
+def _parse_stored_content(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
     """Return the inline headers and the key. Without inline headers, the key covers the whole content."""
-    text, header = properties["key"], stored_header_of(properties)
+    text, header = properties["key"], get_stored_header(properties)
     try:
         key = parse_key(text if isinstance(text, str) else "")
     except ValueError as error:
@@ -80,7 +80,7 @@ def _stored(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
     return (b"", key._replace(header_bytes=0)) if header is None else (header, key)
 
 
-def _marked_json(body: bytes, error: orjson.JSONDecodeError) -> Any:
+def _parse_json_with_bom(body: bytes, error: orjson.JSONDecodeError) -> Any:
     """Parse JSON with a byte order mark or in UTF-16, as some Windows tools write it."""
     try:
         return orjson.loads(body.decode(json.detect_encoding(body)))
@@ -89,7 +89,7 @@ def _marked_json(body: bytes, error: orjson.JSONDecodeError) -> Any:
 
 
 #: Properties that rules cannot change: identity, content, history, and private keys, which would reach the journal.
-_FIXED: Final = frozenset(
+_IMMUTABLE_PROPERTIES: Final = frozenset(
     {
         *CONTENT_PROPERTIES,
         *STORED_PROPERTIES,
@@ -105,7 +105,7 @@ _FIXED: Final = frozenset(
 )
 
 
-def change_outbox(
+def apply_outbox_changes(
     message: OutboxMessage,
     changes: Mapping[str, Any],
     *,
@@ -119,32 +119,32 @@ def change_outbox(
     """
     properties = dict(message.properties)
     for name, value in changes.items():
-        if value is None and name not in _FIXED:
+        if value is None and name not in _IMMUTABLE_PROPERTIES:
             properties.pop(name, None)
-        elif name not in _FIXED:
+        elif name not in _IMMUTABLE_PROPERTIES:
             properties[name] = value
     if envelope is not None:
         properties["envelope"] = envelope
     if recipient is not None:
         properties["recipient"] = recipient
-    changed = _outbox_message(properties, message.content, message.template, message.key)
+    changed = _parse_message(properties, message.content, message.template, message.key)
     return changed if message.stored is None else replace(changed, stored=message.stored)
 
 
 _Template = bytes | Mapping[str, Any] | None
 
 
-def _outbox_message(
+def _parse_message(
     properties: dict[str, Any], content: bytes, template: _Template, key: StoredKey | None
 ) -> OutboxMessage:
     """Try the strict parser first, so that only non-canonical messages pay for coercion."""
     try:
-        return _published_message(properties, content, template, key)
+        return _parse_canonical_message(properties, content, template, key)
     except BadMessage:
-        return _published_message(published_form(properties), content, template, key)
+        return _parse_canonical_message(coerce_properties(properties), content, template, key)
 
 
-def _published_message(
+def _parse_canonical_message(
     properties: dict[str, Any], content: bytes, template: _Template, key: StoredKey | None
 ) -> OutboxMessage:
     for name in ("envelope", "recipient"):
@@ -152,19 +152,19 @@ def _published_message(
         if text is None:
             properties[name] = ""
         elif isinstance(text, str) and (text[:1] <= " " or text[-1:] in "> \t\r\n"):  # not a bare address
-            properties[name] = plain_path(text)
+            properties[name] = coerce_address(text)
     if properties["recipient"] == "":
         raise BadMessage("no recipient")
     fields: dict[str, Any] = {}
     for name, value in properties.items():
         if value is None or name not in _FIELDS:
             continue
-        field, form, read = _FIELDS[name]
-        if not isinstance(value, form):
-            raise BadMessage(f"{name}: expected {_FORMS[form]}, not {kind_of(value)}")
-        fields[field] = value if read is None else read(name, value)
+        field, expected_type, parse = _FIELDS[name]
+        if not isinstance(value, expected_type):
+            raise BadMessage(f"{name}: expected {_TYPE_NAMES[expected_type]}, not {describe_json_type(value)}")
+        fields[field] = value if parse is None else parse(name, value)
     if "nextattempt" in properties or "delayed" in properties:
-        fields["due_at"] = _due_at(properties)
+        fields["due_at"] = _parse_due_time(properties)
     if template is None and ("data" in fields or fields.get("inline_css")):
         template = content
     return OutboxMessage(properties=properties, content=content, template=template, key=key, **fields)
@@ -172,10 +172,10 @@ def _published_message(
 
 def encode_outbox(message: OutboxMessage, changes: Mapping[str, Any]) -> bytes:
     """Encode *message* for republishing to the outbox, with *changes* applied."""
-    return orjson.dumps({**message.properties, **changes, **_content_as_it_came(message)})
+    return orjson.dumps({**message.properties, **changes, **_original_content_properties(message)})
 
 
-def _content_as_it_came(message: OutboxMessage) -> dict[str, Any]:
+def _original_content_properties(message: OutboxMessage) -> dict[str, Any]:
     """Return the content properties, keeping templates unrendered so that values are never expanded twice."""
     template, key = message.template, message.key
     if isinstance(template, Mapping):
@@ -183,7 +183,7 @@ def _content_as_it_came(message: OutboxMessage) -> dict[str, Any]:
     if key is not None:
         # Inline the headers only if the key records where the body starts.
         return stored_properties(message.content, str(key)) if key.sha256 and message.content else {"key": str(key)}
-    name, text = content_property(message.content if template is None else template)
+    name, text = encode_content(message.content if template is None else template)
     return {name: text}
 
 
@@ -199,29 +199,29 @@ def encode_result(
     if extracted is not None:
         properties["extracted"] = extracted
     if message.keep_content:
-        properties |= _content_as_it_came(message)
+        properties |= _original_content_properties(message)
     return orjson.dumps(properties)
 
 
-def _count(name: str, value: object) -> int:
+def _parse_count(name: str, value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
         raise BadMessage(f"{name}: expected a non-negative whole number")
     return value
 
 
-def _one_of(words: tuple[str, ...]) -> Callable[[str, object], object]:
+def _one_of(choices: tuple[str, ...]) -> Callable[[str, object], object]:
     def read(name: str, value: object) -> object:
-        if value not in words:
-            raise BadMessage(f"{name}: expected one of {', '.join(words)}")
+        if value not in choices:
+            raise BadMessage(f"{name}: expected one of {', '.join(choices)}")
         return value
 
     return read
 
 
-_security: Final = _one_of(get_args(Security))
+_parse_security: Final = _one_of(get_args(Security))
 
 
-def _time(name: str, value: Any) -> datetime:
+def _parse_timestamp(name: str, value: Any) -> datetime:
     try:
         if len(value) > 8 and value.isdecimal():  # a Unix timestamp could be misread as a compact date
             raise ValueError(value)
@@ -230,74 +230,74 @@ def _time(name: str, value: Any) -> datetime:
         raise BadMessage(f"{name}: expected a time as YYYY-MM-DD HH:MM:SS") from error
 
 
-def _due_at(properties: Mapping[str, Any]) -> datetime | None:
+def _parse_due_time(properties: Mapping[str, Any]) -> datetime | None:
     """Return the due time; delivery's ``nextattempt.time`` overrides the sender's ``delayed``."""
     next_attempt, delayed = properties.get("nextattempt"), properties.get("delayed")
     if next_attempt is not None and not isinstance(next_attempt, dict):
-        raise BadMessage(f"nextattempt: expected {_FORMS[dict]}, not {kind_of(next_attempt)}")
+        raise BadMessage(f"nextattempt: expected {_TYPE_NAMES[dict]}, not {describe_json_type(next_attempt)}")
     if next_attempt is not None and "time" in next_attempt:
-        moment = next_attempt["time"]
-        return None if moment is None else _time("nextattempt.time", moment)
-    return None if delayed is None else _time("delayed", delayed)
+        due_time = next_attempt["time"]
+        return None if due_time is None else _parse_timestamp("nextattempt.time", due_time)
+    return None if delayed is None else _parse_timestamp("delayed", delayed)
 
 
-def _retries(name: str, values: list[Any]) -> tuple[int, ...]:
+def _parse_retries(name: str, values: list[Any]) -> tuple[int, ...]:
     if not values or any(isinstance(value, bool) or not isinstance(value, int) or value < 0 for value in values):
         raise BadMessage(f"{name}: expected an array of seconds")
     return tuple(values)
 
 
-def _texts(name: str, values: list[Any]) -> tuple[str, ...]:
+def _parse_strings(name: str, values: list[Any]) -> tuple[str, ...]:
     for value in values:
         if not isinstance(value, str):
             raise BadMessage(f"{name}: expected an array of strings")
     return tuple(values)
 
 
-def _local_ip(_: str, connection: Mapping[str, Any]) -> str | None:
+def _parse_local_ip(_: str, connection: Mapping[str, Any]) -> str | None:
     ip = connection.get("local-ip")
     return ip if isinstance(ip, str) else None
 
 
-def _header_edits(_: str, edits: Mapping[str, Any]) -> Mapping[str, Any]:
+def _parse_header_edits(_: str, edits: Mapping[str, Any]) -> Mapping[str, Any]:
     """Check the types only; ``mime.edit`` validates operations and header values."""
-    for operation, wanted in edits.items():
-        if operation == "remove" or wanted is None:
+    for operation, headers in edits.items():
+        if operation == "remove" or headers is None:
             continue
-        if not isinstance(wanted, dict):
+        if not isinstance(headers, dict):
             raise BadMessage(f"headers.{operation}: expected an object of names and values")
-        for name, value in wanted.items():
-            if not isinstance(value, str) and (operation in ("replace", "update") or not _are_texts(value)):
+        for name, value in headers.items():
+            if not isinstance(value, str) and (operation in ("replace", "update") or not _is_string_list(value)):
                 raise BadMessage(f"headers.{operation}.{name}: expected a string")
     return edits
 
 
-def _are_texts(value: object) -> bool:
+def _is_string_list(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(item, str) for item in value)
 
 
-def _smarthost(_: str, named: Mapping[str, Any]) -> Smarthost:
-    hostname, port, security = named.get("hostname"), named.get("port", 25), named.get("security")
+def _parse_smarthost(_: str, smarthost: Mapping[str, Any]) -> Smarthost:
+    hostname, port, security = smarthost.get("hostname"), smarthost.get("port", 25), smarthost.get("security")
     if not isinstance(hostname, str) or not _is_host(hostname):
         raise BadMessage("smarthost.hostname: expected a hostname or IP address")
     if isinstance(port, bool) or not isinstance(port, int) or not 0 < port < 65536:
         raise BadMessage("smarthost.port: expected a number from 1 to 65535")
-    username, password = _credential(named, "username"), _credential(named, "password")
+    username, password = _parse_credential(smarthost, "username"), _parse_credential(smarthost, "password")
     if (username is None) != (password is None):
         raise BadMessage("smarthost: username and password must be set together")
     if security is not None:
-        _security("smarthost.security", security)
+        _parse_security("smarthost.security", security)
     return Smarthost(
         hostname=hostname.lower().rstrip("."), port=port, username=username, password=password, security=security
     )
 
 
-def _credential(named: Mapping[str, Any], name: str) -> str | None:
-    value = named.get(name)
+def _parse_credential(smarthost: Mapping[str, Any], name: str) -> str | None:
+    value = smarthost.get(name)
     if value is None:
         return None
     # Reject NUL (RFC 4616 §2) and anything that could inject a log line.
-    if not isinstance(value, str) or not value.isprintable() or not 0 < len(value) <= MAX_CREDENTIAL:
+    if not isinstance(value, str) or not value.isprintable() or not 0 < len(value) <= MAX_CREDENTIAL_LENGTH:
         raise BadMessage(f"smarthost.{name}: expected a string without control characters")
     return value
 
@@ -305,58 +305,58 @@ def _credential(named: Mapping[str, Any], name: str) -> str | None:
 _is_host: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
 
 
-def _dsn(_: str, asked: Mapping[str, Any]) -> DsnRequest:
+def _parse_dsn_property(_: str, parameters: Mapping[str, Any]) -> DsnRequest:
     try:
-        return parse_dsn(asked)
+        return parse_dsn(parameters)
     except ValueError as error:
         raise BadMessage(f"dsn.{error}") from error
 
 
-def _idempotency_key(name: str, key: str) -> str:
-    if not 0 < len(key) <= MAX_IDEMPOTENCY_KEY:
-        raise BadMessage(f"{name}: expected 1 to {MAX_IDEMPOTENCY_KEY} characters")
+def _parse_idempotency_key(name: str, key: str) -> str:
+    if not 0 < len(key) <= MAX_IDEMPOTENCY_KEY_LENGTH:
+        raise BadMessage(f"{name}: expected 1 to {MAX_IDEMPOTENCY_KEY_LENGTH} characters")
     return key
 
 
-def _queues(_: str, overrides: Mapping[str, Any]) -> dict[str, str | None]:
-    chosen: dict[str, str | None] = {}
+def _parse_queue_overrides(_: str, overrides: Mapping[str, Any]) -> dict[str, str | None]:
+    queues: dict[str, str | None] = {}
     for name in ("results", "success", "failure", "retry", "dsn"):
         if name not in overrides:
             continue
         value = overrides[name]
         if value is not None and (not isinstance(value, str) or not value or value.startswith("amq.")):
             raise BadMessage(f"queues.{name}: expected a queue name or null")
-        chosen[name] = value
-    return chosen
+        queues[name] = value
+    return queues
 
 
-_FORMS: Final[Mapping[type, str]] = {str: "a string", dict: "an object", list: "an array", bool: "true or false"}
+_TYPE_NAMES: Final[Mapping[type, str]] = {str: "a string", dict: "an object", list: "an array", bool: "true or false"}
 
 _FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
     "message-id": ("message_id", str, None),
     "envelope": ("envelope", str, None),
     "recipient": ("recipient", str, None),
     "results": ("attempts", list, lambda _, results: len(results)),
-    "seen": ("seen_at", object, _time),
-    "maxdelivertime": ("expires_at", object, _time),
-    "maxattempts": ("max_attempts", object, _count),
-    "retries": ("retries_s", list, _retries),
-    "ips": ("ips", list, _texts),
+    "seen": ("seen_at", object, _parse_timestamp),
+    "maxdelivertime": ("expires_at", object, _parse_timestamp),
+    "maxattempts": ("max_attempts", object, _parse_count),
+    "retries": ("retries_s", list, _parse_retries),
+    "ips": ("ips", list, _parse_strings),
     "pool": ("pool", str, lambda _, name: name or None),
-    "tags": ("tags", list, _texts),
-    "connection": ("local_ip", dict, _local_ip),
+    "tags": ("tags", list, _parse_strings),
+    "connection": ("local_ip", dict, _parse_local_ip),
     "body": ("body", object, _one_of(get_args(Body))),
     "smtputf8": ("smtputf8", bool, None),
     "requiretls": ("requiretls", bool, None),
-    "security": ("security", object, _security),
-    "smarthost": ("smarthost", dict, _smarthost),
-    "priority": ("priority", object, _count),
+    "security": ("security", object, _parse_security),
+    "smarthost": ("smarthost", dict, _parse_smarthost),
+    "priority": ("priority", object, _parse_count),
     "keepmime": ("keep_content", bool, None),
-    "queues": ("queues", dict, _queues),
-    "headers": ("header_edits", dict, _header_edits),
-    "dkim": ("dkim", object, lambda _, asked: decode_dkim(asked)),
-    "dsn": ("dsn", dict, _dsn),
-    "idempotency-key": ("idempotency_key", str, _idempotency_key),
+    "queues": ("queues", dict, _parse_queue_overrides),
+    "headers": ("header_edits", dict, _parse_header_edits),
+    "dkim": ("dkim", object, lambda _, parameters: decode_dkim(parameters)),
+    "dsn": ("dsn", dict, _parse_dsn_property),
+    "idempotency-key": ("idempotency_key", str, _parse_idempotency_key),
     "idempotency-scope": ("idempotency_scope", str, None),
     "data": ("data", dict, None),
     "inlinecss": ("inline_css", bool, None),

@@ -11,7 +11,7 @@ State = Literal[
 ]  # fmt: skip
 """The stages of an attempt, in order; ``state`` in results."""
 
-ResultWord = Literal["accepted", "timeout", "lost", "invalid", "error"]
+ResultCode = Literal["accepted", "timeout", "lost", "invalid", "error"]
 
 
 class Outcome(TypedDict):

@@ -10,9 +10,9 @@ import re
 import secrets
 from typing import NamedTuple
 
-_match = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
+_match_key = re.compile(r"([0-9a-f]{32})\.([0-9]{1,9})\.([0-9]{1,15})\.([0-9]{1,15})\.([0-9a-f]{64})").fullmatch
 #: Rejects path traversal and hidden files.
-_is_foreign_name = re.compile(
+_is_external_name = re.compile(
     r"(?!.*(?:^|/)\.)[^/\\\x00-\x1f\x7f]{1,200}(?:/[^/\\\x00-\x1f\x7f]{1,200}){0,8}"
 ).fullmatch
 #: File systems limit each path segment, and S3 limits the whole name.
@@ -50,7 +50,7 @@ class StoredKey(NamedTuple):
         return f"{self.name}.{self.copies}.{self.header_bytes}.{self.size_bytes}.{self.sha256}"
 
 
-def new_name(store_id: str, digest: str | None = None) -> str:
+def new_object_name(store_id: str, digest: str | None = None) -> str:
     """Return the name for a new object: random, or derived from a hexadecimal *digest*."""
     return f"{(digest or secrets.token_hex())[:18]}{_NAME_TAG}{store_id}"
 
@@ -67,11 +67,11 @@ def parse_key(text: str) -> StoredKey:
     Raises:
         ValueError: It is not a valid object name.
     """
-    match = _match(text)
+    match = _match_key(text)
     if match is not None:
         name, copies, header_bytes, size_bytes, sha256 = match.groups()
         return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), sha256)
-    if not _is_foreign_name(text):
+    if not _is_external_name(text):
         raise ValueError("expected the name of an object in the message store")
     encoded = text.encode()
     if len(encoded) > _MAX_NAME_BYTES or max(map(len, encoded.split(b"/"))) > _MAX_SEGMENT_BYTES:

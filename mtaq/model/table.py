@@ -17,32 +17,32 @@ from itertools import chain
 from typing import IO, NamedTuple
 
 #: Maximum line length, in characters.
-LONGEST_LINE = 5000
+MAX_LINE_LENGTH = 5000
 
 _BLOCK_BYTES = 1 << 16
-_LONGEST_LINE_BYTES = 4 * LONGEST_LINE
-_MOST_LINES_ABOVE = 50
-_MOST_LINES_IN_CELL = 50
+_MAX_LINE_BYTES = 4 * MAX_LINE_LENGTH
+_MAX_PREAMBLE_LINES = 50
+_MAX_LINES_PER_CELL = 50
 _SEPARATORS = ",;\t|"
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"),
 )  # fmt: skip
-_WINDOWS = "cp1252"
+_FALLBACK_ENCODING = "cp1252"
 _find_separator = re.compile(f"[{_SEPARATORS}]").search
 
 
 def encoding_of(head: bytes) -> str | None:
     """Detect the encoding from a byte order mark or a UTF-16 byte pattern; otherwise return ``None``."""
-    for mark, name in _MARKS:
-        if head.startswith(mark):
+    for bom, name in _BYTE_ORDER_MARKS:
+        if head.startswith(bom):
             return name
     if re.match(rb"[^\0]\0[^\0]\0", head, re.DOTALL):
         return "utf-16-le"
     return "utf-16-be" if re.match(rb"\0[^\0]\0[^\0]", head, re.DOTALL) else None
 
 
-def in_utf8(content: bytes) -> bytes:
+def to_utf8(content: bytes) -> bytes:
     """Convert Unicode text to UTF-8 without a byte order mark. Other encodings are left unchanged."""
     encoding = encoding_of(content[:4])
     if encoding is None or encoding == "utf-8-sig":
@@ -66,7 +66,7 @@ def _decode_line(line: bytes) -> tuple[str, bool]:
     try:
         return line.decode(), False
     except UnicodeDecodeError:
-        return line.decode(_WINDOWS, "replace"), True
+        return line.decode(_FALLBACK_ENCODING, "replace"), True
 
 
 class TableError(ValueError):
@@ -89,8 +89,8 @@ class Column(NamedTuple):
 
     name: str
     synonyms: tuple[str, ...] = ()
-    weaker: tuple[str, ...] = ()
-    resembling: str = "(?!)"
+    fallback_names: tuple[str, ...] = ()
+    ambiguous_pattern: str = "(?!)"
 
 
 class Row(NamedTuple):
@@ -104,13 +104,13 @@ class Row(NamedTuple):
 
     line: int
     cells: tuple[str, ...]
-    mistake: str = ""
+    error: str = ""
 
 
 class _Line(NamedTuple):
     number: int
     text: str
-    is_guessed: bool
+    is_encoding_guessed: bool
 
 
 class Table:
@@ -135,15 +135,15 @@ class Table:
         Raises:
             TableError: The columns cannot be identified.
         """
-        self.notes: list[str] = []
+        self.warnings: list[str] = []
         self._columns = columns
         self._is_key = is_key
         self._encoding = encoding
         self._separator: str | None = None
         self._header: list[str] = []
-        self._places: list[int | None] = []
-        self._above: list[_Line] = []
-        self._waiting: deque[_Line] = deque()
+        self._column_indexes: list[int | None] = []
+        self._preamble: list[_Line] = []
+        self._pending_lines: deque[_Line] = deque()
         self._lines = self._read_lines(file)
         self._find_header()
 
@@ -153,78 +153,85 @@ class Table:
         Raises:
             TableError: A different header appears partway through the file.
         """
-        nothing = ("",) * len(self._columns)
-        for above in self._above:
+        empty_cells = ("",) * len(self._columns)
+        for skipped in self._preamble:
             yield Row(
-                above.number,
-                nothing,
-                f"{above.text!r} is neither data nor a known header; expected a column {self._key}",
+                skipped.number,
+                empty_cells,
+                f"{skipped.text!r} is neither data nor a known header; expected a column {self._key_name}",
             )
         while (line := self._next_line()) is not None:
             try:
                 cells = self._split(line.text)
                 if any(cells) and not self._repeats_header(line, cells):
-                    yield Row(line.number, self._ordered(line, cells))
+                    yield Row(line.number, self._reorder_cells(line, cells))
             except TableError:
                 raise
             except ValueError as error:
-                yield Row(line.number, nothing, str(error))
+                yield Row(line.number, empty_cells, str(error))
 
     def _next_line(self) -> _Line | None:
         """Return the next row, joining multi-line cells, or ``None`` at the end of the file."""
-        line = self._waiting.popleft() if self._waiting else next(self._lines, None)
-        if line is None or not self._header or not _is_open(line.text):
+        line = self._pending_lines.popleft() if self._pending_lines else next(self._lines, None)
+        if line is None or not self._header or not _has_unclosed_quote(line.text):
             return line
-        more: list[_Line] = []
-        keys = int(self._place_of_key(line.text + '"') is not None)
-        while len(more) < _MOST_LINES_IN_CELL and (
-            following := self._waiting.popleft() if self._waiting else next(self._lines, None)
+        continuation: list[_Line] = []
+        key_count = int(self._find_key(line.text + '"') is not None)
+        while len(continuation) < _MAX_LINES_PER_CELL and (
+            next_line := self._pending_lines.popleft() if self._pending_lines else next(self._lines, None)
         ):
-            more.append(following)
-            keys += self._place_of_key(following.text) is not None
-            if keys > 1:  # a missing closing quote: these are separate rows
+            continuation.append(next_line)
+            key_count += self._find_key(next_line.text) is not None
+            if key_count > 1:  # a missing closing quote: these are separate rows
                 break
-            if _is_open(following.text):
+            if _has_unclosed_quote(next_line.text):
                 return _Line(
-                    line.number, " ".join(each.text for each in (line, *more)), any(e.is_guessed for e in (line, *more))
+                    line.number,
+                    " ".join(part.text for part in (line, *continuation)),
+                    any(segment.is_encoding_guessed for segment in (line, *continuation)),
                 )
-        self._waiting.extendleft(reversed(more))
+        self._pending_lines.extendleft(reversed(continuation))
         return line
 
     @property
-    def _key(self) -> str:
+    def _key_name(self) -> str:
         return self._columns[0].name
 
-    def _ordered(self, line: _Line, cells: list[str]) -> tuple[str, ...]:
+    def _reorder_cells(self, line: _Line, cells: list[str]) -> tuple[str, ...]:
         """Return the cells in the requested column order."""
         names = self._header or [column.name for column in self._columns]
-        number = len(cells)
-        if number > len(names) and any(cells[len(names) :]):
+        cell_count = len(cells)
+        if cell_count > len(names) and any(cells[len(names) :]):
             raise ValueError(
-                f"{number} columns; expected at most {len(names)}: {','.join(names)} (a cell with commas needs quotes)"
+                f"{cell_count} columns; expected at most {len(names)}: "
+                f"{','.join(names)} (a cell with commas needs quotes)"
             )
-        if self._places:
-            found = tuple(cells[place] if place is not None and place < number else "" for place in self._places)
+        if self._column_indexes:
+            ordered = tuple(
+                cells[position] if position is not None and position < cell_count else ""
+                for position in self._column_indexes
+            )
         else:
-            found = (*cells[: len(names)], *[""] * (len(names) - number))
-            if "@" in found[1] and self._is_key(found[1].strip()):
+            ordered = (*cells[: len(names)], *[""] * (len(names) - cell_count))
+            if "@" in ordered[1] and self._is_key(ordered[1].strip()):
                 raise ValueError(
-                    f"found {found[1]!r} in the {names[1]} column; put one {self._key} on each line, or add a header"
+                    f"found {ordered[1]!r} in the {names[1]} column; "
+                    f"put one {self._key_name} on each line, or add a header"
                 )
-        if (line.is_guessed and not found[0].isascii()) or "\ufffd" in found[0]:
+        if (line.is_encoding_guessed and not ordered[0].isascii()) or "\ufffd" in ordered[0]:
             raise ValueError(
-                f"{found[0]!r} is not valid UTF-8 and may be misread; save the file as UTF-8, or use --encoding"
+                f"{ordered[0]!r} is not valid UTF-8 and may be misread; save the file as UTF-8, or use --encoding"
             )
-        return found
+        return ordered
 
     def _repeats_header(self, line: _Line, cells: list[str]) -> bool:
         """Return whether this row repeats the header, as in concatenated files."""
         if "@" in cells[0] or "." in cells[0]:
             return False
-        names = [plain for cell in cells if (plain := _plain(cell))]
-        if self._header and names == [plain for cell in self._header if (plain := _plain(cell))]:
+        names = [normalized for cell in cells if (normalized := _normalize_name(cell))]
+        if self._header and names == [normalized for cell in self._header if (normalized := _normalize_name(cell))]:
             return True
-        if len(names) > (1 if self._header else 0) and all(self._column_of(name) is not None for name in names):
+        if len(names) > (1 if self._header else 0) and all(self._find_column(name) is not None for name in names):
             raise TableError(
                 line.number, f"{line.text!r} is a header in the middle of the data; import each part separately"
             )
@@ -233,25 +240,25 @@ class Table:
     # Lines
 
     def _read_lines(self, file: IO[bytes]) -> Iterator[_Line]:
-        for number, octets in enumerate(_split_lines(self._in_utf8(file)), 1):
-            text, is_guessed = _decode_line(octets)
+        for number, raw_line in enumerate(_split_lines(self._read_utf8_blocks(file)), 1):
+            text, is_encoding_guessed = _decode_line(raw_line)
             text = text.strip("\r\n\ufeff")
             if number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
                 self._separator = match[1]  # Excel's delimiter hint
                 continue
-            bare = text.strip()
-            if not bare or bare.startswith("#"):
+            stripped = text.strip()
+            if not stripped or stripped.startswith("#"):
                 continue
-            if is_guessed and not self._is_noted:
-                self._is_noted = True
-                self.notes.append(
+            if is_encoding_guessed and not self._warned_about_encoding:
+                self._warned_about_encoding = True
+                self.warnings.append(
                     f"line {number} is not valid UTF-8 and was read as Windows-1252; use --encoding to override"
                 )
-            yield _Line(number, text.rstrip() if text.startswith("\t") else bare, is_guessed)
+            yield _Line(number, text.rstrip() if text.startswith("\t") else stripped, is_encoding_guessed)
 
-    _is_noted = False
+    _warned_about_encoding = False
 
-    def _in_utf8(self, file: IO[bytes]) -> Iterator[bytes]:
+    def _read_utf8_blocks(self, file: IO[bytes]) -> Iterator[bytes]:
         """Yield blocks of the file, converted to UTF-8 if the encoding is known."""
         first = file.read(_BLOCK_BYTES)
         encoding = encoding_of(first) or self._encoding
@@ -267,124 +274,132 @@ class Table:
     # Cells
 
     def _split(self, text: str) -> list[str]:
-        if len(text) >= LONGEST_LINE:
-            raise ValueError(f"longer than {LONGEST_LINE} characters")
+        if len(text) >= MAX_LINE_LENGTH:
+            raise ValueError(f"longer than {MAX_LINE_LENGTH} characters")
         if self._separator is None:
             if _find_separator(text) is None:
-                return _cells(text, ",")
-            place = self._place_of_key(text)
-            if place is None:
-                return _cells(text, ",")
-            if place.separator is None:
+                return _split_cells(text, ",")
+            position = self._find_key(text)
+            if position is None:
+                return _split_cells(text, ",")
+            if position.separator is None:
                 return [text]
-            self._separator = place.separator
+            self._separator = position.separator
         if "<" in text and not self._header and self._is_key(text):  # "Miller, Ann" <ann@example.com>
             return [text]
-        return _cells(text, self._separator)
+        return _split_cells(text, self._separator)
 
-    def _place_of_key(self, text: str) -> _Place | None:
+    def _find_key(self, text: str) -> _KeyPosition | None:
         """Find the leftmost key cell in a line, trying each possible delimiter."""
         if self._is_key(text):
-            return _Place(None, 0)
-        places = []
+            return _KeyPosition(None, 0)
+        positions = []
         for separator in self._separator or _SEPARATORS:
-            found = separator if separator in text else None
-            if found or separator == ",":  # a single cell may have quotes, too
-                cells = _cells_or_none(text, separator)
-                places += [_Place(found, index) for index, cell in enumerate(cells) if self._is_key(cell)]
-        return min(places, key=lambda place: place.column, default=None)
+            used_separator = separator if separator in text else None
+            if used_separator or separator == ",":  # a single cell may have quotes, too
+                cells = _try_split_cells(text, separator)
+                positions += [
+                    _KeyPosition(used_separator, index) for index, cell in enumerate(cells) if self._is_key(cell)
+                ]
+        return min(positions, key=lambda position: position.column, default=None)
 
     # Header
 
     def _find_header(self) -> None:
-        above: list[_Line] = []
+        preamble: list[_Line] = []
         for line in self._lines:
-            place = self._place_of_key(line.text)
-            if place is None and self._take_header(line):
+            position = self._find_key(line.text)
+            if position is None and self._try_parse_header(line):
                 return
-            above.append(line)
-            if place is not None:
-                self._begin_without_header(above, place)
+            preamble.append(line)
+            if position is not None:
+                self._start_without_header(preamble, position)
                 return
-            if len(above) == _MOST_LINES_ABOVE:
+            if len(preamble) == _MAX_PREAMBLE_LINES:
                 break
-        self._waiting.extend(above)
+        self._pending_lines.extend(preamble)
 
-    def _begin_without_header(self, above: list[_Line], place: _Place) -> None:
-        *above, first = above
-        above = [line for line in above if _plain(line.text)]
-        if place.column > 0 or (
-            above and place.separator and "@" not in above[-1].text and place.separator in above[-1].text
+    def _start_without_header(self, preamble: list[_Line], position: _KeyPosition) -> None:
+        *preamble, first = preamble
+        preamble = [line for line in preamble if _normalize_name(line.text)]
+        if position.column > 0 or (
+            preamble and position.separator and "@" not in preamble[-1].text and position.separator in preamble[-1].text
         ):
-            line = above[-1] if above else first
-            known = ", ".join(column.name for column in self._columns)
+            line = preamble[-1] if preamble else first
+            expected_names = ", ".join(column.name for column in self._columns)
             raise TableError(
                 line.number,
-                f"cannot identify the {self._key} column in {line.text!r}; add a header with these names: {known}",
+                f"cannot identify the {self._key_name} column in {line.text!r}; "
+                f"add a header with these names: {expected_names}",
             )
-        self._above = above
-        self._waiting.append(first)
+        self._preamble = preamble
+        self._pending_lines.append(first)
 
-    def _take_header(self, line: _Line) -> bool:
+    def _try_parse_header(self, line: _Line) -> bool:
         """Map the columns if *line* is the header; return whether it is."""
-        headers = [(separator, _cells_or_none(line.text, separator)) for separator in self._separator or _SEPARATORS]
+        headers = [(separator, _try_split_cells(line.text, separator)) for separator in self._separator or _SEPARATORS]
         separator, header = max(
-            headers, key=lambda found: sum(self._column_of(_plain(cell)) is not None for cell in found[1])
+            headers,
+            key=lambda candidate: sum(self._find_column(_normalize_name(cell)) is not None for cell in candidate[1]),
         )
-        if not any(self._column_of(_plain(cell)) is self._columns[0] for cell in header):
+        if not any(self._find_column(_normalize_name(cell)) is self._columns[0] for cell in header):
             return False
         self._header = [cell.strip() for cell in header]
         self._separator = separator if len(header) > 1 else self._separator
-        self._places = [self._place_of(column, line) for column in self._columns]
-        unread = [cell for place, cell in enumerate(self._header) if cell and place not in self._places]
-        for name in unread:
-            self._check_unread(name, line)
-        if unread:
-            self.notes.append(f"ignored columns: {', '.join(unread)}")
+        self._column_indexes = [self._find_column_index(column, line) for column in self._columns]
+        ignored = [cell for position, cell in enumerate(self._header) if cell and position not in self._column_indexes]
+        for name in ignored:
+            self._check_ignored_column(name, line)
+        if ignored:
+            self.warnings.append(f"ignored columns: {', '.join(ignored)}")
         return True
 
-    def _place_of(self, column: Column, line: _Line) -> int | None:
-        plain = [_plain(cell) for cell in self._header]
-        for names in ((column.name, *column.synonyms), column.weaker):
-            wanted = {_plain(name) for name in names}
-            places = [place for place, name in enumerate(plain) if name in wanted]
-            if len(places) > 1:
-                both = " and ".join(repr(self._header[place]) for place in places)
+    def _find_column_index(self, column: Column, line: _Line) -> int | None:
+        normalized = [_normalize_name(cell) for cell in self._header]
+        for names in ((column.name, *column.synonyms), column.fallback_names):
+            wanted = {_normalize_name(name) for name in names}
+            positions = [position for position, name in enumerate(normalized) if name in wanted]
+            if len(positions) > 1:
+                candidates = " and ".join(repr(self._header[position]) for position in positions)
                 raise TableError(
-                    line.number, f"{both} could each be the {column.name} column; rename or remove all but one"
+                    line.number, f"{candidates} could each be the {column.name} column; rename or remove all but one"
                 )
-            if places:
-                return places[0]
+            if positions:
+                return positions[0]
         return None
 
-    def _check_unread(self, name: str, line: _Line) -> None:
-        plain = _plain(name)
+    def _check_ignored_column(self, name: str, line: _Line) -> None:
+        normalized = _normalize_name(name)
         for column in self._columns:
-            names = [_plain(each) for each in (column.name, *column.synonyms)]
-            is_weaker = plain in {_plain(each) for each in column.weaker}
-            if not is_weaker and (re.search(column.resembling, plain) or get_close_matches(plain, names, 1, 0.85)):
+            names = [_normalize_name(alias) for alias in (column.name, *column.synonyms)]
+            is_fallback = normalized in {_normalize_name(alias) for alias in column.fallback_names}
+            if not is_fallback and (
+                re.search(column.ambiguous_pattern, normalized) or get_close_matches(normalized, names, 1, 0.85)
+            ):
                 raise TableError(
                     line.number,
                     f"unknown column {name!r}; rename it to {column.name} or remove it",
                 )
 
-    def _column_of(self, plain: str) -> Column | None:
-        return self._known.get(plain)
+    def _find_column(self, normalized: str) -> Column | None:
+        return self._columns_by_name.get(normalized)
 
     @cached_property
-    def _known(self) -> dict[str, Column]:
+    def _columns_by_name(self) -> dict[str, Column]:
         """The columns by all their names."""
         return {
-            _plain(name): column for column in self._columns for name in (column.name, *column.synonyms, *column.weaker)
+            _normalize_name(name): column
+            for column in self._columns
+            for name in (column.name, *column.synonyms, *column.fallback_names)
         }
 
 
-class _Place(NamedTuple):
+class _KeyPosition(NamedTuple):
     separator: str | None
     column: int
 
 
-def _plain(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return re.sub(r"[\W_]+", "", name.casefold())
 
 
@@ -396,18 +411,18 @@ def _split_lines(blocks: Iterator[bytes]) -> Iterator[bytes]:
         # The last line, or its CRLF, may continue in the next block.
         rest = lines.pop() if lines and not lines[-1].endswith(b"\n") else b""
         yield from lines
-        if len(rest) > _LONGEST_LINE_BYTES and not rest.endswith(b"\r"):
-            rest = rest[:_LONGEST_LINE_BYTES]
+        if len(rest) > _MAX_LINE_BYTES and not rest.endswith(b"\r"):
+            rest = rest[:_MAX_LINE_BYTES]
     if rest:
         yield rest
 
 
-def _is_open(text: str) -> bool:
+def _has_unclosed_quote(text: str) -> bool:
     """Return whether the line has an odd number of quotes."""
     return '"' in text and text.count('"') % 2 == 1
 
 
-def _cells(text: str, separator: str) -> list[str]:
+def _split_cells(text: str, separator: str) -> list[str]:
     if '"' not in text:
         return text.split(separator)
     try:
@@ -418,8 +433,8 @@ def _cells(text: str, separator: str) -> list[str]:
         raise ValueError(f"invalid CSV: {error}; enclose the cell in quotes and double any quotes inside it") from None
 
 
-def _cells_or_none(text: str, separator: str) -> list[str]:
+def _try_split_cells(text: str, separator: str) -> list[str]:
     try:
-        return _cells(text, separator)
+        return _split_cells(text, separator)
     except ValueError:
         return []

@@ -14,11 +14,11 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 def format_time(moment: datetime) -> str:
     """Format a timezone-aware *moment* in UTC, truncated to the second."""
     # Far from 1970, a float loses microsecond precision and may round up to the next second.
-    return _second_text(floor(moment.timestamp() - moment.microsecond / 1e6 + 0.5))
+    return _format_unix_time(floor(moment.timestamp() - moment.microsecond / 1e6 + 0.5))
 
 
 @lru_cache(maxsize=4)
-def _second_text(seconds: int) -> str:
+def _format_unix_time(seconds: int) -> str:
     # Cached because a busy server formats the same second hundreds of times.
     return (_EPOCH + timedelta(seconds=seconds)).isoformat(" ", "seconds")[:19]
 
@@ -36,20 +36,20 @@ def parse_time(text: str) -> datetime:
         raise ValueError(f"{text} is outside the years 1 to 9999 in UTC") from error
 
 
-def duration_text(seconds: float) -> str:
+def humanize_duration(seconds: float) -> str:
     """Format a duration in at most two units: ``9 ms``, ``1.2 s``, ``4 min 11 s``, ``3 d 2 h``."""
     if seconds < 0.95:
         return f"{seconds * 1000:.0f} ms" if seconds else "0 s"
     if seconds < 9.95:
         return f"{seconds:.1f} s".replace(".0 s", " s")
-    left = round(seconds)
-    names = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
-    first = next(place for place, (_, length) in enumerate(names) if left >= length)
+    remaining = round(seconds)
+    units = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
+    first = next(index for index, (_, unit_s) in enumerate(units) if remaining >= unit_s)
     parts = []
-    for name, length in names[first : first + 2]:
-        number, left = divmod(left, length)
-        if number:
-            parts.append(f"{number} {name}")
+    for name, unit_s in units[first : first + 2]:
+        count, remaining = divmod(remaining, unit_s)
+        if count:
+            parts.append(f"{count} {name}")
     return " ".join(parts)
 
 

@@ -19,41 +19,43 @@ _FIB_LOCAL_PREFIX = re.compile(r"/(\d+) host LOCAL")
 _NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
 #: The only allocated range (RFC 4291 §2.4). Other ranges can embed IPv4 addresses (RFC 4291 §2.5.5.1, RFC 8215).
 _GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
-_LANS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
+_LAN_NETWORKS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 
 
-def own_addresses(proc_net: Path = Path("/proc/net")) -> tuple[Network, ...]:
+def local_networks(proc_net: Path = Path("/proc/net")) -> tuple[Network, ...]:
     """Return this host's addresses (as /32 or /128) and fully local networks.
 
     They are read from the LOCAL routes in ``fib_trie`` and from ``if_inet6``; the result is empty if those files are
     missing.
     """
-    return tuple(sorted(_own_v4(proc_net), key=str)) + tuple(sorted(_own_v6(proc_net), key=str))
+    return tuple(sorted(_local_ipv4_networks(proc_net), key=str)) + tuple(
+        sorted(_local_ipv6_networks(proc_net), key=str)
+    )
 
 
-def is_own(ip: str, networks: Sequence[Network] | None = None) -> bool:
+def is_local_ip(ip: str, networks: Sequence[Network] | None = None) -> bool:
     """Return whether a connection to *ip* would reach this host.
 
     Args:
         networks: A cached result of ``local_networks``, or ``None`` to read it now.
     """
-    address = _plain(ip)
+    address = _parse_and_unwrap(ip)
     if address.is_loopback or address.is_unspecified:
         return True
     if networks is None:
-        networks = own_addresses()
+        networks = local_networks()
     return any(address in network for network in networks) if networks else can_bind(str(address))
 
 
 def is_loopback(ip: str) -> bool:
     """Return whether *ip* is in 127.0.0.0/8 or is ::1."""
-    return _plain(ip).is_loopback
+    return _parse_and_unwrap(ip).is_loopback
 
 
 def is_internal(ip: str) -> bool:
     """Return whether *ip* is a loopback, link-local or LAN address (RFC 1918, RFC 4193)."""
     address = ipaddress.ip_address(ip)
-    return address.is_loopback or address.is_link_local or any(address in network for network in _LANS)
+    return address.is_loopback or address.is_link_local or any(address in network for network in _LAN_NETWORKS)
 
 
 def is_private(ip: str) -> bool:
@@ -61,7 +63,7 @@ def is_private(ip: str) -> bool:
 
     IPv4-mapped, 6to4 and NAT64 addresses are classified by their embedded IPv4 address.
     """
-    address = _plain(ip)
+    address = _parse_and_unwrap(ip)
     if isinstance(address, ipaddress.IPv6Address) and address not in _GLOBAL_UNICAST:
         return True
     return not address.is_global or address.is_multicast
@@ -78,27 +80,27 @@ def can_bind(ip: str) -> bool:
     return True
 
 
-def _own_v4(proc_net: Path) -> set[Network]:
-    found: set[Network] = set()
-    for address, lines in _FIB_LOCAL.findall(_read(proc_net / "fib_trie")):
+def _local_ipv4_networks(proc_net: Path) -> set[Network]:
+    networks: set[Network] = set()
+    for address, lines in _FIB_LOCAL.findall(_read_or_empty(proc_net / "fib_trie")):
         for prefix in _FIB_LOCAL_PREFIX.findall(lines):
-            found.add(ipaddress.IPv4Network(f"{address}/{prefix}"))
-    return found
+            networks.add(ipaddress.IPv4Network(f"{address}/{prefix}"))
+    return networks
 
 
-def _own_v6(proc_net: Path) -> set[Network]:
-    words = (line.split() for line in _read(proc_net / "if_inet6").splitlines())
-    return {ipaddress.IPv6Network((bytes.fromhex(line[0]), 128)) for line in words if line}
+def _local_ipv6_networks(proc_net: Path) -> set[Network]:
+    rows = (line.split() for line in _read_or_empty(proc_net / "if_inet6").splitlines())
+    return {ipaddress.IPv6Network((bytes.fromhex(line[0]), 128)) for line in rows if line}
 
 
-def _read(path: Path) -> str:
+def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text("ascii")
     except OSError:
         return ""
 
 
-def _plain(ip: str) -> _Ip:
+def _parse_and_unwrap(ip: str) -> _Ip:
     address = ipaddress.ip_address(ip)
     if isinstance(address, ipaddress.IPv4Address):
         return address
@@ -109,5 +111,5 @@ def _plain(ip: str) -> _Ip:
 
 def host_ips(proc_net: Path = Path("/proc/net")) -> list[str]:
     """Return this host's possible source IPs, excluding loopback and link-local addresses."""
-    singles = [network[0] for network in own_addresses(proc_net) if network.num_addresses == 1]
-    return [str(ip) for ip in singles if not ip.is_loopback and not ip.is_link_local]
+    host_addresses = [network[0] for network in local_networks(proc_net) if network.num_addresses == 1]
+    return [str(ip) for ip in host_addresses if not ip.is_loopback and not ip.is_link_local]

@@ -11,20 +11,20 @@ import asyncio
 from collections.abc import Callable
 
 
-class Alarm:
+class DeadlineTimer:
     """Calls *callback* once, with the loop time, at the earliest deadline set."""
 
-    def __init__(self, ring: Callable[[float], None]) -> None:
-        self._ring = ring
-        self._at = 0.0
+    def __init__(self, callback: Callable[[float], None]) -> None:
+        self._callback = callback
+        self._deadline = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def set(self, at: float) -> None:
+    def set(self, deadline: float) -> None:
         """Fire no later than *deadline*, in event loop time."""
-        if self._timer is None or at < self._at:
+        if self._timer is None or deadline < self._deadline:
             self.cancel()
-            self._at = at
-            self._timer = asyncio.get_running_loop().call_at(at, self._go_off)
+            self._deadline = deadline
+            self._timer = asyncio.get_running_loop().call_at(deadline, self._fire)
 
     def cancel(self) -> None:
         """Cancel the timer, releasing the loop's reference to the owner."""
@@ -32,6 +32,6 @@ class Alarm:
             self._timer.cancel()
             self._timer = None
 
-    def _go_off(self) -> None:
+    def _fire(self) -> None:
         self._timer = None
-        self._ring(max(self._at, asyncio.get_running_loop().time()))  # uvloop timers can fire slightly early
+        self._callback(max(self._deadline, asyncio.get_running_loop().time()))  # uvloop timers can fire slightly early

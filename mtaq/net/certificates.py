@@ -21,22 +21,22 @@ from typing import Any
 
 from mtaq.config import ReceiveOptions
 from mtaq.model.errors import ConfigError
-from mtaq.model.message import ClientCertificate, TlsFacts
-from mtaq.net.tls import Floor, server_context, tls_facts
+from mtaq.model.message import ClientCertificate, TlsInfo
+from mtaq.net.tls import TlsVersion, server_context, tls_info
+from mtaq.telemetry.event_types import CERTIFICATE_REFUSED, CERTIFICATE_RENEWED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import CERTIFICATE_REFUSED, CERTIFICATE_RENEWED
 
-LOOK_EVERY_S = 1.0
+RELOAD_CHECK_INTERVAL_S = 1.0
 
 #: Longer names are skipped, to keep logs and JSON manageable.
-LONGEST_NAME = 255
+MAX_NAME_LENGTH = 255
 
 _SHORT_NAMES = {
     "commonName": "CN", "countryName": "C", "localityName": "L", "stateOrProvinceName": "ST",
     "organizationName": "O", "organizationalUnitName": "OU",
 }  # fmt: skip
 
-Signature = tuple[tuple[int, ...] | None, ...]
+FileSignature = tuple[tuple[int, ...] | None, ...]
 """File metadata for change detection; ``None`` for a file that cannot be accessed."""
 
 
@@ -55,32 +55,34 @@ class TlsOptions:
     certificate: Path
     key: Path
     ciphers: str | None = None
-    floor: Floor = "1.2"
-    client_authorities: Path | None = None
+    min_version: TlsVersion = "1.2"
+    client_ca_file: Path | None = None
 
     def load(self) -> ssl.SSLContext:
         """Load the files into a new context. Raises ``ConfigError`` naming any unusable file."""
         return server_context(
-            self.certificate, self.key, ciphers=self.ciphers, floor=self.floor,
-            client_authorities=self.client_authorities,
+            self.certificate, self.key, ciphers=self.ciphers, min_version=self.min_version,
+            client_ca_file=self.client_ca_file,
         )  # fmt: skip
 
-    def signature(self) -> Signature:
+    def file_signature(self) -> FileSignature:
         """Return the files' current metadata, following symlinks."""
-        return tuple(_seen(path) for path in (self.certificate, self.key, self.client_authorities) if path is not None)
+        return tuple(
+            _stat_signature(path) for path in (self.certificate, self.key, self.client_ca_file) if path is not None
+        )
 
 
 def tls_options(options: ReceiveOptions) -> TlsOptions | None:
     """Return a port's TLS settings, or ``None`` if it has no certificate."""
     if options.smtp_certificate is None or options.smtp_key is None:
         return None
-    authorities = options.smtp_tls_client_ca
+    ca_file = options.smtp_tls_client_ca
     return TlsOptions(
         certificate=Path(options.smtp_certificate),
         key=Path(options.smtp_key),
         ciphers=options.smtp_ciphers,
-        floor=options.smtp_tls_min,
-        client_authorities=Path(authorities) if authorities is not None else None,
+        min_version=options.smtp_tls_min,
+        client_ca_file=Path(ca_file) if ca_file is not None else None,
     )
 
 
@@ -99,48 +101,48 @@ class ServerTls:
         self._options = options
         self._events = events
         self._clock = clock
-        self._looked_at = clock()
-        self._signature = options.signature()  # before loading, so that a concurrent change is noticed
-        self._refused: Signature | None = None
+        self._checked_at = clock()
+        self._signature = options.file_signature()  # before loading, so that a concurrent change is noticed
+        self._rejected_signature: FileSignature | None = None
         self._context = options.load()
 
     @property
     def context(self) -> ssl.SSLContext:
         """The context for the next handshake."""
         now = self._clock()
-        if now - self._looked_at >= LOOK_EVERY_S:
-            self._looked_at = now
-            self._look()
+        if now - self._checked_at >= RELOAD_CHECK_INTERVAL_S:
+            self._checked_at = now
+            self._reload_if_changed()
         return self._context
 
-    def facts(self, session: ssl.SSLObject) -> TlsFacts:
+    def session_info(self, session: ssl.SSLObject) -> TlsInfo:
         """Describe an established TLS *session* for the message JSON and logs."""
-        certificate = _certificate(session)
-        client = None if certificate is None else ClientCertificate(subject=_subject_text(certificate), verified=True)
-        return replace(tls_facts(session), client_cert=client)
+        certificate = _peer_certificate(session)
+        client = None if certificate is None else ClientCertificate(subject=_format_subject(certificate), verified=True)
+        return replace(tls_info(session), client_cert=client)
 
     def peer_user(self, session: ssl.SSLObject) -> str | None:
         """Return the username from the client's certificate, or ``None`` if it presented none."""
-        certificate = _certificate(session)
-        return None if certificate is None else next(_names(certificate))
+        certificate = _peer_certificate(session)
+        return None if certificate is None else next(_candidate_names(certificate))
 
-    def _look(self) -> None:
-        found = self._options.signature()
-        if found == self._signature:
-            self._refused = None
+    def _reload_if_changed(self) -> None:
+        signature = self._options.file_signature()
+        if signature == self._signature:
+            self._rejected_signature = None
             return
         try:
             self._context = self._options.load()
         except ConfigError as error:
-            if found != self._refused:
+            if signature != self._rejected_signature:
                 self._events.write(CERTIFICATE_REFUSED, file=str(self._options.certificate), error=str(error))
-            self._refused = found
+            self._rejected_signature = signature
             return
-        self._signature, self._refused = found, None
+        self._signature, self._rejected_signature = signature, None
         self._events.write(CERTIFICATE_RENEWED, file=str(self._options.certificate))
 
 
-def _certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
+def _peer_certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
     """Return the client's certificate, if any. The handshake has already verified it."""
     try:
         return session.getpeercert() or None
@@ -148,33 +150,37 @@ def _certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
         return None
 
 
-def _subject_text(certificate: dict[str, Any]) -> str:
-    parts = [(_SHORT_NAMES.get(name, name), value) for name, value in _subject(certificate) if _is_showable(value)]
-    return ", ".join(f"{name}={value}" for name, value in parts) or next(_names(certificate))
+def _format_subject(certificate: dict[str, Any]) -> str:
+    parts = [
+        (_SHORT_NAMES.get(name, name), value)
+        for name, value in _subject_attributes(certificate)
+        if _is_displayable(value)
+    ]
+    return ", ".join(f"{name}={value}" for name, value in parts) or next(_candidate_names(certificate))
 
 
-def _names(certificate: dict[str, Any]) -> Iterator[str]:
+def _candidate_names(certificate: dict[str, Any]) -> Iterator[str]:
     """Yield the names in a ``getpeercert`` result, in order of preference."""
-    alternatives = certificate.get("subjectAltName", ())
-    names = [value for kind, value in alternatives if kind == "email"]
-    names += [value for name, value in _subject(certificate) if name == "commonName"]
-    names += [value for kind, value in alternatives if kind == "DNS"]
-    yield from (name for name in names if _is_showable(name))
+    alt_names = certificate.get("subjectAltName", ())
+    names = [value for name_type, value in alt_names if name_type == "email"]
+    names += [value for name, value in _subject_attributes(certificate) if name == "commonName"]
+    names += [value for name_type, value in alt_names if name_type == "DNS"]
+    yield from (name for name in names if _is_displayable(name))
     yield f"serial {certificate['serialNumber']}"
 
 
-def _subject(certificate: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _subject_attributes(certificate: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for relative_name in certificate.get("subject", ()):
         yield from relative_name
 
 
-def _is_showable(name: str) -> bool:
-    return 0 < len(name) <= LONGEST_NAME and name.isprintable()
+def _is_displayable(name: str) -> bool:
+    return 0 < len(name) <= MAX_NAME_LENGTH and name.isprintable()
 
 
-def _seen(path: Path) -> tuple[int, ...] | None:
+def _stat_signature(path: Path) -> tuple[int, ...] | None:
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return None
-    return (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
+    return (stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)

@@ -15,15 +15,15 @@ import ssl
 from typing import Any, Final, cast
 
 from mtaq.model.errors import SourceUnusable
-from mtaq.model.ip import plain_address
-from mtaq.net.alarm import Alarm
+from mtaq.model.ip import parse_unmapped_ip
+from mtaq.net.alarm import DeadlineTimer
 
 #: The maximum size of one read, and the buffer size at which reading pauses.
 READ_LIMIT: Final = 65_536
 #: The write buffer size at which ``drain`` blocks.
 WRITE_LIMIT: Final = 65_536
 #: Extra time after a timeout for the event loop to process data that has already arrived.
-LAST_LOOK_S: Final = 0.05
+TIMEOUT_GRACE_S: Final = 0.05
 #: Effectively disables the event loop's handshake timeout; the caller sets its own.
 _HANDSHAKE_TIMEOUT_S: Final = 3_600.0
 #: ``linux/in.h``; Python 3.11 has no name for it.
@@ -48,19 +48,19 @@ class TcpStream(asyncio.Protocol):
         self._buffer = b""
         self._reading_paused = False
         self._writing_paused = False
-        self._ended = False
-        self._lost: OSError | None = None
-        self._arrival: asyncio.Future[None] | None = None
-        self._until: float | None = None  # deadline of the pending read
-        self._alarm = Alarm(self._time_out)
-        self._writers: list[asyncio.Future[None]] = []
+        self._at_eof = False
+        self._error: OSError | None = None
+        self._read_waiter: asyncio.Future[None] | None = None
+        self._read_deadline: float | None = None  # deadline of the pending read
+        self._timer = DeadlineTimer(self._on_deadline)
+        self._drain_waiters: list[asyncio.Future[None]] = []
 
     @property
     def tls(self) -> ssl.SSLObject | None:
         """The TLS session, or ``None`` for plaintext."""
         return cast("ssl.SSLObject | None", self._transport.get_extra_info("ssl_object"))
 
-    async def read(self, until: float | None = None) -> bytes:
+    async def read(self, deadline: float | None = None) -> bytes:
         """Read up to 64 KB; return empty bytes at EOF. Supports one reader at a time.
 
         Args:
@@ -72,43 +72,43 @@ class TcpStream(asyncio.Protocol):
             OSError: The connection failed, and all earlier data has been read.
         """
         while not self._buffer:
-            if self._lost is not None:
-                raise self._lost
-            if self._ended:
+            if self._error is not None:
+                raise self._error
+            if self._at_eof:
                 return b""
-            self._until = until
-            if until is not None:
-                self._alarm.set(until)
+            self._read_deadline = deadline
+            if deadline is not None:
+                self._timer.set(deadline)
             try:
-                await self.arrival()
+                await self.wait_readable()
             finally:
-                self._until = None
+                self._read_deadline = None
         data, self._buffer = self._buffer[:READ_LIMIT], self._buffer[READ_LIMIT:]
         if self._reading_paused and len(self._buffer) < READ_LIMIT:
             self._reading_paused = False
             self._transport.resume_reading()
         return data
 
-    def _time_out(self, now: float) -> None:
-        if self._until is None or self._arrival is None:
+    def _on_deadline(self, now: float) -> None:
+        if self._read_deadline is None or self._read_waiter is None:
             return
-        if now < self._until:
-            self._alarm.set(self._until)
+        if now < self._read_deadline:
+            self._timer.set(self._read_deadline)
         else:  # after a stall the reply may already be here, and missing a 250 would duplicate the mail
-            self._loop.call_later(LAST_LOOK_S, _give_up, self._arrival)
+            self._loop.call_later(TIMEOUT_GRACE_S, _fail_with_timeout, self._read_waiter)
 
-    def arrival(self) -> asyncio.Future[None]:
+    def wait_readable(self) -> asyncio.Future[None]:
         """Return a future that resolves when ``read`` would not block, unless a reader gives up first."""
-        if self._arrival is None or self._arrival.done():
-            self._arrival = self._loop.create_future()
-            if self._buffer or self._ended or self._lost is not None:
-                self._arrival.set_result(None)
-        return self._arrival
+        if self._read_waiter is None or self._read_waiter.done():
+            self._read_waiter = self._loop.create_future()
+            if self._buffer or self._at_eof or self._error is not None:
+                self._read_waiter.set_result(None)
+        return self._read_waiter
 
     def write(self, data: bytes) -> None:
         """Queue *data* for sending. Connection errors are reported by ``drain`` and ``read``."""
         self.bytes_written += len(data)
-        if self._lost is None:
+        if self._error is None:
             self._transport.write(data)
 
     async def drain(self) -> None:
@@ -117,15 +117,15 @@ class TcpStream(asyncio.Protocol):
         Raises:
             OSError: The connection was lost.
         """
-        while self._writing_paused and self._lost is None:
+        while self._writing_paused and self._error is None:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._writers.append(waiter)
+            self._drain_waiters.append(waiter)
             try:
                 await waiter
             finally:
-                self._writers.remove(waiter)
-        if self._lost is not None:
-            raise self._lost
+                self._drain_waiters.remove(waiter)
+        if self._error is not None:
+            raise self._error
 
     async def start_tls(self, context: ssl.SSLContext, server_name: str) -> None:
         """Perform a client TLS handshake.
@@ -144,11 +144,11 @@ class TcpStream(asyncio.Protocol):
             raise
 
     async def _start_tls(self, context: ssl.SSLContext, server_name: str) -> None:
-        if self._lost is not None:
-            raise self._lost
+        if self._error is not None:
+            raise self._error
         if self._buffer:
             raise ConnectionAbortedError(errno.ECONNABORTED, "the peer sent plaintext after its reply to STARTTLS")
-        if self._ended:
+        if self._at_eof:
             raise ConnectionResetError(errno.ECONNRESET, "the peer closed before the TLS handshake")
         try:
             transport = await asyncio.get_running_loop().start_tls(
@@ -169,8 +169,8 @@ class TcpStream(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close immediately, without flushing. Idempotent; never raises."""
-        if self._lost is None:
-            self._lost = ConnectionAbortedError(errno.ECONNABORTED, "connection closed locally")
+        if self._error is None:
+            self._error = ConnectionAbortedError(errno.ECONNABORTED, "connection closed locally")
             self._wake_all()
         self._transport.abort()
 
@@ -178,8 +178,8 @@ class TcpStream(asyncio.Protocol):
         """Record the transport and both IP addresses."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_LIMIT)
-        self.local_ip = _ip_of(transport.get_extra_info("sockname"))
-        self.remote_ip = _ip_of(transport.get_extra_info("peername"))
+        self.local_ip = _ip_from_sockaddr(transport.get_extra_info("sockname"))
+        self.remote_ip = _ip_from_sockaddr(transport.get_extra_info("peername"))
 
     def data_received(self, data: bytes) -> None:
         """Buffer incoming data, pausing when the buffer is full."""
@@ -191,17 +191,19 @@ class TcpStream(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Flush and close on EOF; SMTP has no use for half-closed connections."""
-        self._ended = True
+        self._at_eof = True
         self._wake_reader()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Record the error, if any, and wake all waiters."""
-        if self._lost is None and not (self._ended and exc is None):
-            self._lost = exc if isinstance(exc, OSError) else ConnectionResetError(errno.ECONNRESET, _reason(exc))
-        elif self._lost is None and self._writing_paused:
-            self._lost = ConnectionResetError(errno.ECONNRESET, "the peer closed before everything was sent")
-        self._ended = True
+        if self._error is None and not (self._at_eof and exc is None):
+            self._error = (
+                exc if isinstance(exc, OSError) else ConnectionResetError(errno.ECONNRESET, _describe_error(exc))
+            )
+        elif self._error is None and self._writing_paused:
+            self._error = ConnectionResetError(errno.ECONNRESET, "the peer closed before everything was sent")
+        self._at_eof = True
         self._wake_all()
 
     def pause_writing(self) -> None:
@@ -214,16 +216,16 @@ class TcpStream(asyncio.Protocol):
         self._wake_writers()
 
     def _wake_all(self) -> None:
-        self._alarm.cancel()
+        self._timer.cancel()
         self._wake_reader()
         self._wake_writers()
 
     def _wake_reader(self) -> None:
-        if self._arrival is not None and not self._arrival.done():
-            self._arrival.set_result(None)
+        if self._read_waiter is not None and not self._read_waiter.done():
+            self._read_waiter.set_result(None)
 
     def _wake_writers(self) -> None:
-        for waiter in self._writers:
+        for waiter in self._drain_waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
@@ -236,7 +238,7 @@ async def connect(address: str, port: int, *, source: str | None = None) -> TcpS
         OSError: The connection failed, or *source* is in a different address family.
     """
     loop = asyncio.get_running_loop()
-    sock = _prepared_socket(address, source)
+    sock = _create_socket(address, source)
     try:
         await loop.sock_connect(sock, (address, port))
         _, stream = await loop.create_connection(TcpStream, sock=sock)
@@ -253,19 +255,19 @@ async def connect_by_name(host: str, port: int) -> TcpStream:
         OSError: The host has no address, or all connections failed (the last error is raised).
     """
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except ValueError as error:  # a label that is empty or too long
         raise OSError(errno.EINVAL, f"{host!r} is not a valid hostname") from error
-    refused: OSError = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
-    for address in dict.fromkeys(str(each[4][0]) for each in found):
+    last_error: OSError = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
+    for address in dict.fromkeys(str(info[4][0]) for info in address_infos):
         try:
             return await connect(address, port)
         except OSError as failure:
-            refused = failure
-    raise refused
+            last_error = failure
+    raise last_error
 
 
-def _prepared_socket(address: str, source: str | None) -> socket.socket:
+def _create_socket(address: str, source: str | None) -> socket.socket:
     family = _family(address)
     if source is not None and _family(source) != family:
         raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: different address family")
@@ -296,15 +298,15 @@ def _family(ip: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
-def _give_up(arrival: asyncio.Future[None]) -> None:
-    if not arrival.done():
-        arrival.set_exception(TimeoutError())
+def _fail_with_timeout(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_exception(TimeoutError())
 
 
-def _ip_of(name: Any) -> str:
+def _ip_from_sockaddr(sockaddr: Any) -> str:
     """Return the IP of a socket address; empty if the peer has already disconnected."""
-    return str(plain_address(name[0])) if name else ""
+    return str(parse_unmapped_ip(sockaddr[0])) if sockaddr else ""
 
 
-def _reason(error: Exception | None) -> str:
+def _describe_error(error: Exception | None) -> str:
     return "connection lost" if error is None else str(error)

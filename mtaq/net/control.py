@@ -13,10 +13,10 @@ import socket
 from typing import Any
 
 #: Far larger than even settings with many per-port overrides.
-LINE_BYTES = 4 * 1024 * 1024
+MAX_LINE_BYTES = 4 * 1024 * 1024
 
 
-class Control:
+class ControlChannel:
     """One end of the channel."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -30,12 +30,12 @@ class Control:
         return ours.detach(), theirs.detach()
 
     @classmethod
-    async def open(cls, fd: int) -> Control:
+    async def open(cls, fd: int) -> ControlChannel:
         """Take ownership of *fd*, one end of a socket pair, and make it non-inheritable."""
         sock = socket.socket(fileno=fd)
         sock.setblocking(False)
         os.set_inheritable(fd, False)
-        reader, writer = await asyncio.open_connection(sock=sock, limit=LINE_BYTES)
+        reader, writer = await asyncio.open_connection(sock=sock, limit=MAX_LINE_BYTES)
         return cls(reader, writer)
 
     def send(self, **message: Any) -> None:

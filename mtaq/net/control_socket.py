@@ -15,26 +15,26 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-QUESTION_BYTES = 64 * 1024
-ANSWER_BYTES = 64 * 1024 * 1024
+MAX_REQUEST_BYTES = 64 * 1024
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 TIMEOUT_S = 10.0
-MOST_AT_ONCE = 16
+MAX_CONCURRENT_REQUESTS = 16
 
-Answer = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
+RequestHandler = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 class ControlSocket:
     """Serves control requests until closed."""
 
-    def __init__(self, path: Path, answer: Answer) -> None:
+    def __init__(self, path: Path, handler: RequestHandler) -> None:
         self._path = path
-        self._answer = answer
+        self._handler = handler
         self._server: asyncio.Server | None = None
-        self._open = 0
+        self._active_requests = 0
 
     async def start(self) -> None:
         """Start listening. Raises ``OSError`` if the socket cannot be created."""
-        self._server = await start_private_server(self._serve, self._path, limit=QUESTION_BYTES)
+        self._server = await start_private_server(self._serve, self._path, limit=MAX_REQUEST_BYTES)
 
     async def close(self) -> None:
         """Stop listening and remove the socket."""
@@ -43,27 +43,27 @@ class ControlSocket:
             self._path.unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open += 1
+        self._active_requests += 1
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                writer.write(await self._reply(reader) + b"\n")
+                writer.write(await self._handle_request(reader) + b"\n")
                 await writer.drain()
         except (OSError, TimeoutError):  # the client disconnected or timed out
             pass
         finally:
-            self._open -= 1
+            self._active_requests -= 1
             writer.close()
 
-    async def _reply(self, reader: asyncio.StreamReader) -> bytes:
-        if self._open > MOST_AT_ONCE:
+    async def _handle_request(self, reader: asyncio.StreamReader) -> bytes:
+        if self._active_requests > MAX_CONCURRENT_REQUESTS:
             return _encode({"error": "too many concurrent requests"})
         try:
-            question = json.loads(await reader.readline())
+            request = json.loads(await reader.readline())
         except ValueError:  # invalid JSON or an overlong line
             return _encode({"error": "the request is not a JSON object"})
-        if not isinstance(question, dict):
+        if not isinstance(request, dict):
             return _encode({"error": "the request is not a JSON object"})
-        return _encode(await self._answer(question))
+        return _encode(await self._handler(request))
 
 
 async def start_private_server(
@@ -84,18 +84,18 @@ async def start_private_server(
 @contextlib.contextmanager
 def short_path(path: Path) -> Iterator[str]:
     """Yield an alias for *path* that fits the 108-byte limit on Unix socket addresses."""
-    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield f"/proc/self/fd/{folder}/{path.name}"
+        yield f"/proc/self/fd/{directory_fd}/{path.name}"
     finally:
-        os.close(folder)
+        os.close(directory_fd)
 
 
-def _encode(answer: dict[str, Any]) -> bytes:
-    return json.dumps(answer, ensure_ascii=False).encode()
+def _encode(response: dict[str, Any]) -> bytes:
+    return json.dumps(response, ensure_ascii=False).encode()
 
 
-async def ask(path: Path, **question: Any) -> dict[str, Any]:
+async def send_control_request(path: Path, **request: Any) -> dict[str, Any]:
     """Send a request to the control socket at *path* and return the response.
 
     Raises:
@@ -103,10 +103,10 @@ async def ask(path: Path, **question: Any) -> dict[str, Any]:
     """
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            with short_path(path) as short:
-                reader, writer = await asyncio.open_unix_connection(short, limit=ANSWER_BYTES)
+            with short_path(path) as address:
+                reader, writer = await asyncio.open_unix_connection(address, limit=MAX_RESPONSE_BYTES)
             try:
-                writer.write(json.dumps(question).encode() + b"\n")
+                writer.write(json.dumps(request).encode() + b"\n")
                 line = await reader.readline()
             finally:
                 writer.close()
@@ -115,9 +115,9 @@ async def ask(path: Path, **question: Any) -> dict[str, Any]:
     except TimeoutError:
         raise OSError(f"{path}: no answer within {TIMEOUT_S:g} s") from None
     try:
-        answer = json.loads(line)
+        response = json.loads(line)
     except ValueError:
         raise OSError(f"{path}: the response is not JSON") from None
-    if not isinstance(answer, dict):
+    if not isinstance(response, dict):
         raise OSError(f"{path}: the response is not a JSON object")
-    return answer
+    return response

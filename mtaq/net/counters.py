@@ -20,8 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from mtaq.limits.gcra import next_place, next_turn
-from mtaq.limits.window import PARTS, Window
+from mtaq.limits.gcra import check_rate, reserve_slot
+from mtaq.limits.window import BUCKET_COUNT, SlidingWindow
 from mtaq.net.shared_file import SharedFile
 
 T = TypeVar("T")
@@ -32,8 +32,8 @@ WAYS = 8
 _HEADER_BYTES = 4096
 _HEADER = struct.Struct("<8s36s")
 _TAG_BYTES = 8
-_TOUCHED = struct.Struct("<d")
-_PAYLOAD = _TAG_BYTES + _TOUCHED.size
+_LAST_USED = struct.Struct("<d")
+_PAYLOAD_OFFSET = _TAG_BYTES + _LAST_USED.size
 
 
 def uptime_s() -> float:
@@ -49,45 +49,45 @@ def boot_id() -> bytes:
 class _Table:
     """A shared hash table of fixed-size payloads, which start as zeros."""
 
-    def __init__(self, path: Path, kind: bytes, payload_bytes: int, boot: bytes) -> None:
-        self._entry = _PAYLOAD + payload_bytes
-        self._set = self._entry * WAYS
-        size = _HEADER_BYTES + self._set * SETS
-        self._file = SharedFile(path, size, used=[(0, size)])
+    def __init__(self, path: Path, magic: bytes, payload_bytes: int, boot: bytes) -> None:
+        self._entry_bytes = _PAYLOAD_OFFSET + payload_bytes
+        self._set_bytes = self._entry_bytes * WAYS
+        size = _HEADER_BYTES + self._set_bytes * SETS
+        self._file = SharedFile(path, size, used_ranges=[(0, size)])
         self._empty = bytes(payload_bytes)
-        self._begin(_HEADER.pack(kind, boot), size)
+        self._reset_if_stale(_HEADER.pack(magic, boot), size)
 
-    def change(self, key: bytes, now: float, work: Callable[[bytes], tuple[bytes, T]]) -> T:
+    def update(self, key: bytes, now: float, transform: Callable[[bytes], tuple[bytes, T]]) -> T:
         """Update *key* under lock. *transform* maps the old payload to the new payload and a return value."""
-        number, tag = _place(key)
-        start = _HEADER_BYTES + number * self._set
+        set_index, tag = _hash_key(key)
+        start = _HEADER_BYTES + set_index * self._set_bytes
         # Fails if the holder is stalled; one of the two updates may then be lost.
-        locked = self._file.lock(_HEADER_BYTES + number)
+        locked = self._file.lock(_HEADER_BYTES + set_index)
         try:
-            found = self._file.memory[start : start + self._set]
-            at = self._find(found, tag)
-            old = self._empty if at is None else found[at + _PAYLOAD : at + self._entry]
-            at = start + (self._oldest(found) if at is None else at)
-            new, answer = work(old)
-            self._file.memory[at : at + self._entry] = tag + _TOUCHED.pack(now) + new
-            return answer
+            set_data = self._file.memory[start : start + self._set_bytes]
+            offset = self._find(set_data, tag)
+            old = self._empty if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
+            offset = start + (self._find_oldest(set_data) if offset is None else offset)
+            new, result = transform(old)
+            self._file.memory[offset : offset + self._entry_bytes] = tag + _LAST_USED.pack(now) + new
+            return result
         finally:
             if locked:
-                self._file.unlock(_HEADER_BYTES + number)
+                self._file.unlock(_HEADER_BYTES + set_index)
 
     def look_up(self, key: bytes) -> bytes:
         """Return the payload of *key*."""
-        number, tag = _place(key)
-        start = _HEADER_BYTES + number * self._set
-        found = self._file.memory[start : start + self._set]
-        at = self._find(found, tag)
-        return self._empty if at is None else found[at + _PAYLOAD : at + self._entry]
+        set_index, tag = _hash_key(key)
+        start = _HEADER_BYTES + set_index * self._set_bytes
+        set_data = self._file.memory[start : start + self._set_bytes]
+        offset = self._find(set_data, tag)
+        return self._empty if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
 
     def close(self) -> None:
         """Close the file, keeping its contents."""
         self._file.close()
 
-    def _begin(self, header: bytes, size: int) -> None:
+    def _reset_if_stale(self, header: bytes, size: int) -> None:
         """Reset the table if it has a different type or is from an earlier boot."""
         locked = self._file.lock(0)
         try:
@@ -98,15 +98,16 @@ class _Table:
             if locked:
                 self._file.unlock(0)
 
-    def _find(self, found: bytes, tag: bytes) -> int | None:
-        for at in range(0, self._set, self._entry):
-            if found.startswith(tag, at):
-                return at
+    def _find(self, set_data: bytes, tag: bytes) -> int | None:
+        for offset in range(0, self._set_bytes, self._entry_bytes):
+            if set_data.startswith(tag, offset):
+                return offset
         return None
 
-    def _oldest(self, found: bytes) -> int:
+    def _find_oldest(self, set_data: bytes) -> int:
         return min(
-            range(0, self._set, self._entry), key=lambda at: float(_TOUCHED.unpack_from(found, at + _TAG_BYTES)[0])
+            range(0, self._set_bytes, self._entry_bytes),
+            key=lambda offset: float(_LAST_USED.unpack_from(set_data, offset + _TAG_BYTES)[0]),
         )
 
 
@@ -125,7 +126,7 @@ class RateTable:
     def __init__(self, path: Path, *, boot: bytes | None = None) -> None:
         self._table = _Table(path, b"rates\0\0\1", self._DUE.size, boot or boot_id())
 
-    def take(self, key: bytes, *, per_minute: float, burst: int = 1, now: float) -> float:
+    def acquire(self, key: bytes, *, per_minute: float, burst: int = 1, now: float) -> float:
         """Count one event for *key* if the rate allows it.
 
         Args:
@@ -137,18 +138,20 @@ class RateTable:
             0 if the event was counted; otherwise the seconds to wait.
         """
 
-        def work(old: bytes) -> tuple[bytes, int]:
-            turn = next_turn(self._DUE.unpack(old)[0], per_minute=per_minute, burst=burst, now_ns=int(now * 1e9))
-            return self._DUE.pack(turn.due_ns), turn.wait_ns
+        def transform(old: bytes) -> tuple[bytes, int]:
+            decision = check_rate(self._DUE.unpack(old)[0], per_minute=per_minute, burst=burst, now_ns=int(now * 1e9))
+            return self._DUE.pack(decision.due_ns), decision.wait_ns
 
-        return self._table.change(key, now, work) / 1e9
+        return self._table.update(key, now, transform) / 1e9
 
-    def look(self, key: bytes, *, now: float) -> float:
+    def peek(self, key: bytes, *, now: float) -> float:
         """Return the seconds until *key*'s backlog clears. With a burst of 1, this is the wait for the next slot."""
         due_ns: int = self._DUE.unpack(self._table.look_up(key))[0]
         return max(0.0, due_ns / 1e9 - now)
 
-    def reserve(self, key: bytes, *, takes_s: float, not_before_s: float, within_s: float, now: float) -> float | None:
+    def reserve(
+        self, key: bytes, *, duration_s: float, not_before_s: float, within_s: float, now: float
+    ) -> float | None:
         """Reserve the next time slot for *key*; see ``mtaq.limits.gcra``.
 
         Args:
@@ -161,19 +164,19 @@ class RateTable:
             The seconds until the slot, or ``None`` if none is available in time.
         """
 
-        def work(old: bytes) -> tuple[bytes, float | None]:
-            begin_ns = int((now + not_before_s) * 1e9)
-            place = next_place(
+        def transform(old: bytes) -> tuple[bytes, float | None]:
+            earliest_ns = int((now + not_before_s) * 1e9)
+            reservation = reserve_slot(
                 self._DUE.unpack(old)[0],
-                takes_ns=max(1, int(takes_s * 1e9)),
-                from_ns=begin_ns,
+                cost_ns=max(1, int(duration_s * 1e9)),
+                from_ns=earliest_ns,
                 until_ns=int((now + within_s) * 1e9),
             )
-            if place is None:
+            if reservation is None:
                 return old, None
-            return self._DUE.pack(place.due_ns), not_before_s + place.wait_ns / 1e9
+            return self._DUE.pack(reservation.due_ns), not_before_s + reservation.wait_ns / 1e9
 
-        return self._table.change(key, now, work)
+        return self._table.update(key, now, transform)
 
     def close(self) -> None:
         """Close the file, keeping its contents."""
@@ -190,60 +193,62 @@ class CountTable:
         OSError: The file is not writable, or the disk is full.
     """
 
-    _WINDOW = struct.Struct(f"<Q{PARTS}I")
+    _WINDOW = struct.Struct(f"<Q{BUCKET_COUNT}I")
 
     def __init__(self, path: Path, *, window_s: float, boot: bytes | None = None) -> None:
-        self._part_s = window_s / (PARTS - 1)
-        kind = b"count" + struct.pack("<H", int(window_s)) + b"\1"
-        self._table = _Table(path, kind, self._WINDOW.size, boot or boot_id())
+        self._part_s = window_s / (BUCKET_COUNT - 1)
+        magic = b"count" + struct.pack("<H", int(window_s)) + b"\1"
+        self._table = _Table(path, magic, self._WINDOW.size, boot or boot_id())
 
-    def take(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
+    def acquire(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
         """Add *count* for *key* if the total stays within *limit* or the window is empty.
 
         Returns:
             0 if it was added; otherwise the seconds to wait.
         """
 
-        def work(old: bytes) -> tuple[bytes, int]:
-            window = self._window(old, now)
-            parts = window.parts_until_room(limit, count)
-            return self._packed(window if parts else window.with_more(count)), parts
+        def transform(old: bytes) -> tuple[bytes, int]:
+            window = self._unpack_window(old, now)
+            parts = window.buckets_until_allowed(limit, count)
+            return self._pack_window(window if parts else window.add(count)), parts
 
-        return self._seconds(self._table.change(key, now, work), now)
+        return self._wait_seconds(self._table.update(key, now, transform), now)
 
-    def look(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
+    def peek(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
         """Like ``acquire``, but without counting."""
-        return self._seconds(self._window(self._table.look_up(key), now).parts_until_room(limit, count), now)
+        return self._wait_seconds(
+            self._unpack_window(self._table.look_up(key), now).buckets_until_allowed(limit, count), now
+        )
 
     def add(self, key: bytes, *, now: float) -> int:
         """Increment the count for *key* and return the new total."""
 
-        def work(old: bytes) -> tuple[bytes, int]:
-            window = self._window(old, now).with_more()
-            return self._packed(window), window.total
+        def transform(old: bytes) -> tuple[bytes, int]:
+            window = self._unpack_window(old, now).add()
+            return self._pack_window(window), window.total
 
-        return self._table.change(key, now, work)
+        return self._table.update(key, now, transform)
 
     def count(self, key: bytes, *, now: float) -> int:
         """Return the count for *key* in the current window."""
-        return self._window(self._table.look_up(key), now).total
+        return self._unpack_window(self._table.look_up(key), now).total
 
     def close(self) -> None:
         """Close the file, keeping its contents."""
         self._table.close()
 
-    def _seconds(self, parts: int, now: float) -> float:
+    def _wait_seconds(self, parts: int, now: float) -> float:
         return parts * self._part_s - now % self._part_s if parts else 0.0
 
-    def _window(self, packed: bytes, now: float) -> Window:
+    def _unpack_window(self, packed: bytes, now: float) -> SlidingWindow:
         part, *counts = self._WINDOW.unpack(packed)
-        return Window(part, counts).at(int(now / self._part_s))
+        return SlidingWindow(part, counts).advance_to(int(now / self._part_s))
 
-    def _packed(self, window: Window) -> bytes:
-        return self._WINDOW.pack(window.part, *window.counts)
+    def _pack_window(self, window: SlidingWindow) -> bytes:
+        return self._WINDOW.pack(window.bucket, *window.counts)
 
 
-class TallyTable:
+class TotalsTable:
     """A running total for each key. Unlike the other tables, it survives a reboot.
 
     Args:
@@ -257,22 +262,22 @@ class TallyTable:
     _COUNT = struct.Struct("<Q")
 
     def __init__(self, path: Path, *, legacy_path: Path | None = None) -> None:
-        kind, any_boot = b"tally\0\0\1", b""
+        magic, any_boot = b"tally\0\0\1", b""
         if legacy_path is not None and legacy_path.exists() and not path.exists():
             with tempfile.NamedTemporaryFile(dir=path.parent) as copy, contextlib.suppress(FileExistsError):
-                copy.write(_HEADER.pack(kind, any_boot) + legacy_path.read_bytes()[_HEADER.size :])
+                copy.write(_HEADER.pack(magic, any_boot) + legacy_path.read_bytes()[_HEADER.size :])
                 copy.flush()
                 os.link(copy.name, path)  # fails if another worker was faster
-        self._table = _Table(path, kind, self._COUNT.size, any_boot)
+        self._table = _Table(path, magic, self._COUNT.size, any_boot)
 
-    def take(self, key: bytes, *, limit: int) -> bool:
+    def try_increment(self, key: bytes, *, limit: int) -> bool:
         """Increment the total for *key* if it is below *limit*; return whether it was incremented."""
 
-        def work(old: bytes) -> tuple[bytes, bool]:
+        def transform(old: bytes) -> tuple[bytes, bool]:
             count = self._COUNT.unpack(old)[0]
             return (old, False) if count >= limit else (self._COUNT.pack(count + 1), True)
 
-        return self._table.change(key, time.time(), work)  # by uptime, keys from before a reboot would look newest
+        return self._table.update(key, time.time(), transform)  # by uptime, keys from before a reboot would look newest
 
     def count(self, key: bytes) -> int:
         """Return the total for *key*."""
@@ -283,6 +288,6 @@ class TallyTable:
         self._table.close()
 
 
-def _place(key: bytes) -> tuple[int, bytes]:
+def _hash_key(key: bytes) -> tuple[int, bytes]:
     digest = hashlib.blake2b(key, digest_size=_TAG_BYTES + 4).digest()
     return int.from_bytes(digest[_TAG_BYTES:], "big") % SETS, digest[:_TAG_BYTES]

@@ -11,28 +11,28 @@ _PIDFD_OPEN = 434
 _CLOEXEC = 1
 
 
-def memory_file(name: str) -> BinaryIO:
+def create_memfd(name: str) -> BinaryIO:
     """Return an empty, unbuffered in-memory file. *name* appears in ``/proc``."""
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create(name)
     else:
-        descriptor = _checked(_c_library().memfd_create(name.encode(), _CLOEXEC))
+        descriptor = _check_result(_libc().memfd_create(name.encode(), _CLOEXEC))
     return open(descriptor, "w+b", buffering=0)
 
 
-def process_descriptor(pid: int) -> int:
+def open_pidfd(pid: int) -> int:
     """Return a descriptor that becomes readable when the process exits. Raises OSError if it does not exist."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _checked(_c_library().syscall(_PIDFD_OPEN, pid, 0))
+    return _check_result(_libc().syscall(_PIDFD_OPEN, pid, 0))
 
 
-def _c_library() -> ctypes.CDLL:
+def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _checked(descriptor: int) -> int:
+def _check_result(descriptor: int) -> int:
     if descriptor < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+        error_code = ctypes.get_errno()
+        raise OSError(error_code, os.strerror(error_code))
     return descriptor

@@ -17,19 +17,21 @@ from typing import Any
 import orjson
 
 from mtaq.net.control_socket import short_path, start_private_server
-from mtaq.telemetry.events import EventLog, json_line
+from mtaq.telemetry.events import EventLog, format_json_line
 from mtaq.telemetry.tally import Tally
 
-SOCKET = "console.sock"
+SOCKET_NAME = "console.sock"
 
 #: The maximum frame size, and the write buffer size beyond which frames are dropped.
-FRAME_BYTES = 4 << 20
+MAX_FRAME_BYTES = 4 << 20
 
 Frame = dict[str, Any]
 """``node``, ``process``, ``pid`` and ``at`` (seconds), plus ``Tally.drain`` and the process's status fields."""
 
 
-async def hand_on(events: EventLog, folder: Path, process: str, about: Callable[[], dict[str, Any]] = dict) -> None:
+async def stream_stats(
+    events: EventLog, directory: Path, process: str, get_status: Callable[[], dict[str, Any]] = dict
+) -> None:
     """Send the event counts to the console every second, until cancelled.
 
     Args:
@@ -37,20 +39,20 @@ async def hand_on(events: EventLog, folder: Path, process: str, about: Callable[
         process: The process name, such as ``deliver 1``.
         get_status: Returns additional fields for each frame.
     """
-    path = folder / SOCKET
+    path = directory / SOCKET_NAME
     writer: asyncio.StreamWriter | None = None
     try:
         while True:
             await asyncio.sleep(1 - time.time() % 1)
             if writer is None:
-                writer = await _connected(path)
+                writer = await _try_connect(path)
                 events.tally = None if writer is None else Tally()
             elif writer.is_closing():
                 writer = events.tally = None
             elif events.tally is not None:
                 frame = {"node": events.node, "process": process, "pid": os.getpid(), "at": int(time.time())}
-                line = json_line(frame | about() | events.tally.take())
-                if writer.transport.get_write_buffer_size() + len(line) <= FRAME_BYTES:
+                line = format_json_line(frame | get_status() | events.tally.drain())
+                if writer.transport.get_write_buffer_size() + len(line) <= MAX_FRAME_BYTES:
                     writer.write(line)
     finally:
         events.tally = None
@@ -58,11 +60,11 @@ async def hand_on(events: EventLog, folder: Path, process: str, about: Callable[
             writer.close()
 
 
-async def _connected(path: Path) -> asyncio.StreamWriter | None:
+async def _try_connect(path: Path) -> asyncio.StreamWriter | None:
     try:
-        with short_path(path) as short:
+        with short_path(path) as address:
             async with asyncio.timeout(1):
-                reader, writer = await asyncio.open_unix_connection(short)
+                reader, writer = await asyncio.open_unix_connection(address)
     except (OSError, TimeoutError):
         return None
     reader.feed_eof()  # the console never replies
@@ -72,18 +74,18 @@ async def _connected(path: Path) -> asyncio.StreamWriter | None:
 class FrameServer:
     """Receives frames from all processes of an instance. Only one can run at a time."""
 
-    def __init__(self, folder: Path, take: Callable[[Frame], None]) -> None:
+    def __init__(self, directory: Path, on_frame: Callable[[Frame], None]) -> None:
         """Pass each frame to *on_frame*. *directory* is the ``run-directory``."""
-        self._path = folder / SOCKET
-        self._take = take
+        self._path = directory / SOCKET_NAME
+        self._on_frame = on_frame
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
         """Start listening. Raises ``OSError`` if the socket cannot be created or another console is using it."""
-        if (other := await _connected(self._path)) is not None:
+        if (other := await _try_connect(self._path)) is not None:
             other.close()
             raise OSError(f"another console is already running for this instance, listening on {self._path}")
-        self._server = await start_private_server(self._serve, self._path, limit=FRAME_BYTES)
+        self._server = await start_private_server(self._serve, self._path, limit=MAX_FRAME_BYTES)
 
     def close(self) -> None:
         """Stop listening and remove the socket."""
@@ -95,7 +97,7 @@ class FrameServer:
         try:
             while line := await reader.readline():
                 with contextlib.suppress(orjson.JSONDecodeError):  # truncated because the process died
-                    self._take(orjson.loads(line))
+                    self._on_frame(orjson.loads(line))
         except (OSError, ValueError):  # disconnected, or an overlong line
             pass
         except asyncio.CancelledError:  # shutting down; asyncio would log this as an error

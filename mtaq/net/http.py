@@ -16,7 +16,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 import h11
 
-from mtaq.net.streams import connected, system_context
+from mtaq.net.streams import open_stream, system_context
 from mtaq.version import __version__
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -72,23 +72,25 @@ async def request(
     if parts.scheme not in _DEFAULT_PORTS or not parts.hostname:
         raise ValueError("expected a URL like https://host/path")
     http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
-    message = _message(http, method, parts, headers or {}, body)
+    message = _encode_request(http, method, parts, headers or {}, body)
     port = parts.port or _DEFAULT_PORTS[parts.scheme]
-    tls = _tls(parts, verify)
-    async with connected(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address) as (reader, writer):
+    tls = _tls_setting(parts, verify)
+    async with open_stream(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address) as (reader, writer):
         writer.write(message)
         with contextlib.suppress(ConnectionError):  # a server may answer and close before it has read everything
             await writer.drain()
         return await read_response(reader, http, max_bytes=max_response_bytes)
 
 
-def _tls(parts: SplitResult, verify: bool | ssl.SSLContext) -> bool | ssl.SSLContext:
+def _tls_setting(parts: SplitResult, verify: bool | ssl.SSLContext) -> bool | ssl.SSLContext:
     if parts.scheme == "http":
         return False
     return system_context(verified=False) if verify is False else verify
 
 
-def _message(http: h11.Connection, method: str, parts: SplitResult, headers: Mapping[str, str], body: bytes) -> bytes:
+def _encode_request(
+    http: h11.Connection, method: str, parts: SplitResult, headers: Mapping[str, str], body: bytes
+) -> bytes:
     fields = {
         "Host": parts.netloc.rpartition("@")[2],
         "User-Agent": f"mtaq/{__version__}",
@@ -96,7 +98,7 @@ def _message(http: h11.Connection, method: str, parts: SplitResult, headers: Map
         "Connection": "close",
     }
     if parts.username is not None:
-        fields["Authorization"] = basic(unquote(parts.username), unquote(parts.password or ""))
+        fields["Authorization"] = basic_auth_header(unquote(parts.username), unquote(parts.password or ""))
     if body or method not in ("GET", "HEAD"):
         fields["Content-Length"] = str(len(body))
     fields |= headers
@@ -109,7 +111,7 @@ def _message(http: h11.Connection, method: str, parts: SplitResult, headers: Map
         raise ValueError(f"invalid URL or header: {error}") from error
 
 
-def basic(user: str, password: str) -> str:
+def basic_auth_header(user: str, password: str) -> str:
     """Return the ``Authorization`` header value for Basic credentials, encoded as UTF-8 (RFC 7617 §2.1)."""
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
@@ -139,14 +141,14 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
             if len(body) > max_bytes:
                 raise BadResponse(f"the response has more than {max_bytes} bytes")
         elif isinstance(event, h11.EndOfMessage) and head is not None:
-            return HttpResponse(head.status_code, _joined(head), bytes(body))
+            return HttpResponse(head.status_code, _merge_headers(head), bytes(body))
         elif interim == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
             raise BadResponse("no final HTTP response")
         else:
             interim += 1
 
 
-def _joined(head: h11.Response) -> dict[str, str]:
+def _merge_headers(head: h11.Response) -> dict[str, str]:
     headers: dict[str, str] = {}
     for raw_name, raw_value in head.headers:
         name, value = raw_name.decode(), raw_value.decode("latin-1")

@@ -19,7 +19,7 @@ ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - see above
 BACKLOG = 1024
 
 
-class _QuickSocket(socket.socket):
+class _FastAcceptSocket(socket.socket):
     """A socket with integer family and type, which avoids five enum conversions per accepted connection."""
 
     family: Any = socket.SocketType.family
@@ -28,7 +28,7 @@ class _QuickSocket(socket.socket):
 
     def accept(self) -> tuple[socket.socket, Any]:
         fd, address = self._accept()
-        return _QuickSocket(self.family, self.type, self.proto, fd), address
+        return _FastAcceptSocket(self.family, self.type, self.proto, fd), address
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +48,12 @@ class Listener:
     @classmethod
     def from_fd(cls, fd: int, *, implicit_tls: bool = False) -> Self:
         """Adopt the inherited socket *fd* and make it non-inheritable. Raises ``OSError`` if it is not a socket."""
-        sock = _QuickSocket(fileno=fd)
+        sock = _FastAcceptSocket(fileno=fd)
         sock.set_inheritable(False)
-        return cls._of(sock, implicit_tls)
+        return cls._from_socket(sock, implicit_tls)
 
     @classmethod
-    def _of(cls, sock: socket.socket, implicit_tls: bool) -> Self:
+    def _from_socket(cls, sock: socket.socket, implicit_tls: bool) -> Self:
         sock.setblocking(False)
         name = sock.getsockname()
         return cls(sock, name[0], name[1], implicit_tls)
@@ -67,10 +67,10 @@ class Listener:
         try:
             self.sock.listen(BACKLOG)
         except OSError as error:
-            raise _refused(error, self.ip, self.port) from error
+            raise _listen_error(error, self.ip, self.port) from error
 
     def __str__(self) -> str:
-        return _spell(self.ip, self.port)
+        return _format_endpoint(self.ip, self.port)
 
 
 def listen(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False) -> list[Listener]:
@@ -100,7 +100,7 @@ def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False
         for port in ports:
             for ip in ips or ALL_ADDRESSES:
                 try:
-                    listeners.append(Listener._of(_bound(ip, port), implicit_tls))
+                    listeners.append(Listener._from_socket(_bind_socket(ip, port), implicit_tls))
                 except OSError as error:
                     if ips or ip != "::" or error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
                         raise
@@ -111,7 +111,7 @@ def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False
     return listeners
 
 
-def _bound(ip: str, port: int) -> socket.socket:
+def _bind_socket(ip: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ipaddress.ip_address(ip).version == 6 else socket.AF_INET
     try:
         sock = socket.socket(family, socket.SOCK_STREAM)
@@ -124,20 +124,20 @@ def _bound(ip: str, port: int) -> socket.socket:
             sock.close()
             raise
     except OSError as error:
-        raise _refused(error, ip, port) from error
+        raise _listen_error(error, ip, port) from error
     return sock
 
 
-def _refused(error: OSError, ip: str, port: int) -> OSError:
-    return OSError(error.errno, f"cannot listen on {_spell(ip, port)}: {_reason(error, port)}")
+def _listen_error(error: OSError, ip: str, port: int) -> OSError:
+    return OSError(error.errno, f"cannot listen on {_format_endpoint(ip, port)}: {_describe_error(error, port)}")
 
 
-def _reason(error: OSError, port: int) -> str:
+def _describe_error(error: OSError, port: int) -> str:
     reason = error.strerror or str(error)
     if error.errno == errno.EACCES and port < 1024:
         return f"{reason} (ports below 1024 need root or CAP_NET_BIND_SERVICE)"
     return reason
 
 
-def _spell(ip: str, port: int) -> str:
+def _format_endpoint(ip: str, port: int) -> str:
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"

@@ -16,7 +16,7 @@ from socketserver import TCPServer
 from typing import Any, NamedTuple
 
 
-class WebPage(NamedTuple):
+class MonitorResponse(NamedTuple):
     """An HTTP response."""
 
     status: int
@@ -24,21 +24,21 @@ class WebPage(NamedTuple):
     body: bytes
 
 
-class Monitor:
+class MonitorServer:
     """Serves *pages* on *host*:*port* until closed.
 
     Raises:
         OSError: The port cannot be bound. The message names the address.
     """
 
-    def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], WebPage]]) -> None:
+    def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], MonitorResponse]]) -> None:
         handler = type("Handler", (_Handler,), {"pages": pages})
-        server = _Server6 if ":" in host else _Server
+        server_class = _Server6 if ":" in host else _Server
         try:
-            self._server = server((host, port), handler)
+            self._server = server_class((host, port), handler)
         except OSError as error:
-            where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-            raise OSError(error.errno, f"cannot listen on {where}: {error.strerror or error}") from error
+            endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            raise OSError(error.errno, f"cannot listen on {endpoint}: {error.strerror or error}") from error
         self._thread = threading.Thread(target=self._server.serve_forever, name="monitor", daemon=True)
         self._thread.start()
 
@@ -72,26 +72,26 @@ class _Server6(_Server):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    pages: Mapping[str, Callable[[], WebPage]]
+    pages: Mapping[str, Callable[[], MonitorResponse]]
     timeout = 10  # request timeout, in seconds
     server_version = "mtaq"
     sys_version = ""
 
     def do_GET(self) -> None:
-        page = self.pages.get(self.path.partition("?")[0], _no_such_page)
+        page = self.pages.get(self.path.partition("?")[0], _not_found)
         try:
-            answer = page()
+            response = page()
         except OSError:  # an exited worker's metrics file was removed during the read
-            answer = WebPage(HTTPStatus.INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", b"try again\n")
-        self.send_response(answer.status)
-        self.send_header("Content-Type", answer.content_type)
-        self.send_header("Content-Length", str(len(answer.body)))
+            response = MonitorResponse(HTTPStatus.INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", b"try again\n")
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.body)))
         self.end_headers()
-        self.wfile.write(answer.body)
+        self.wfile.write(response.body)
 
     def log_message(self, format: str, *args: Any) -> None:
         """Disable access logging."""
 
 
-def _no_such_page() -> WebPage:
-    return WebPage(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"not found\n")
+def _not_found() -> MonitorResponse:
+    return MonitorResponse(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"not found\n")

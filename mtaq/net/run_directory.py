@@ -110,7 +110,7 @@ class WorkerNumbers:
     """The worker numbers of one role. They name history and report files, so they must be unique across supervisors."""
 
     def __init__(self, run_directory: Path, role: str) -> None:
-        self._file = SharedFile(run_directory / f"workers-{role}", MAX_WORKERS, used=[(0, MAX_WORKERS)])
+        self._file = SharedFile(run_directory / f"workers-{role}", MAX_WORKERS, used_ranges=[(0, MAX_WORKERS)])
 
     def reserve(self, count: int) -> list[int]:
         """Reserve the lowest *count* free numbers until ``close``. Call this once per process."""

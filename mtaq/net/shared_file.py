@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Final
 
 #: Retry limits for ``lock``. Locks are held for microseconds unless the holder is suspended.
-LOCK_TRIES: Final = 50
-LOCK_PAUSE_S: Final = 0.0002
+MAX_LOCK_ATTEMPTS: Final = 50
+LOCK_RETRY_S: Final = 0.0002
 
 #: The 64-bit ``struct flock``: type, whence, start, length, pid.
 _FLOCK: Final = struct.Struct("@hhqqi")
@@ -42,12 +42,12 @@ class SharedFile:
         OSError: The file is not writable, or the disk is full.
     """
 
-    def __init__(self, path: Path, size: int, *, used: Iterable[tuple[int, int]]) -> None:
+    def __init__(self, path: Path, size: int, *, used_ranges: Iterable[tuple[int, int]]) -> None:
         self.fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             if os.fstat(self.fd).st_size < size:
                 os.ftruncate(self.fd, size)
-            for offset, length in used:
+            for offset, length in used_ranges:
                 os.posix_fallocate(self.fd, offset, length)
             self.memory = mmap.mmap(self.fd, size)
         except OSError as error:
@@ -64,10 +64,10 @@ class SharedFile:
 
     def lock(self, offset: int) -> bool:
         """Lock the byte at *offset*, waiting up to about 10 ms; return whether it was acquired."""
-        for _ in range(LOCK_TRIES):
+        for _ in range(MAX_LOCK_ATTEMPTS):
             if self.try_lock(offset):
                 return True
-            time.sleep(LOCK_PAUSE_S)  # blocks the event loop, but only briefly
+            time.sleep(LOCK_RETRY_S)  # blocks the event loop, but only briefly
         return False
 
     def unlock(self, offset: int) -> None:
@@ -76,8 +76,8 @@ class SharedFile:
 
     def is_locked(self, offset: int) -> bool:
         """Return whether another process has locked the byte at *offset*."""
-        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
-        return bool(_FLOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, asked))[0] != fcntl.F_UNLCK)
+        request = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
+        return bool(_FLOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, request))[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
         """Close the file, releasing all locks. Idempotent."""

@@ -24,37 +24,37 @@ from mtaq.config import Settings
 from mtaq.limits.clients import client_key
 from mtaq.net.shared_file import SharedFile
 
-Side = Literal["in", "out"]
+SlotDirection = Literal["in", "out"]
 
 #: The file in the run directory.
-SLOTS = "slots"
+SLOTS_FILE = "slots"
 
 #: The capacity of each pool. The layout is fixed, so processes with different limits can share the file.
-MOST = 1 << 20
+MAX_SLOTS = 1 << 20
 
-_TOTAL = 0
-_SIDES: dict[Side, int] = {"in": MOST, "out": 2 * MOST}
-_MARKS_END = 3 * MOST
-_CLIENTS = 4 * MOST
-_CLIENT_BYTES = 8
-_SIZE = _CLIENTS + _CLIENT_BYTES * MOST
-_NOBODY = bytes(_CLIENT_BYTES)
+_TOTAL_OFFSET = 0
+_DIRECTION_OFFSETS: dict[SlotDirection, int] = {"in": MAX_SLOTS, "out": 2 * MAX_SLOTS}
+_MARKS_END = 3 * MAX_SLOTS
+_TAGS_OFFSET = 4 * MAX_SLOTS
+_TAG_BYTES = 8
+_FILE_BYTES = _TAGS_OFFSET + _TAG_BYTES * MAX_SLOTS
+_NO_TAG = bytes(_TAG_BYTES)
 #: Keeps the low six bits of every tag byte nonzero. The bloom filter in ``bytes.count`` then scans a mostly empty table
 #: ten times faster.
-_NEVER_ZERO = int.from_bytes(b"\x01" * _CLIENT_BYTES, "big")
+_NONZERO_MASK = int.from_bytes(b"\x01" * _TAG_BYTES, "big")
 
 #: Lock offsets beyond the end of the file, for owner IDs and for serializing a client's claims.
-_SEATS = 1 << 40
-_CLAIMS = 1 << 41
-_CLAIM_LOCKS = 1021
+_OWNER_LOCKS_OFFSET = 1 << 40
+_CLAIM_LOCKS_OFFSET = 1 << 41
+_CLAIM_LOCK_COUNT = 1021
 
 _FREE = 0
 _FREE_MARK = bytes((_FREE,))
 #: Shared by processes that find all IDs taken. Their slots have to be probed individually.
-_CROWD = 255
+_OVERFLOW_OWNER = 255
 
 
-class Slots:
+class ConnectionSlots:
     """The connection slots, as used by one direction.
 
     Args:
@@ -67,46 +67,46 @@ class Slots:
         OSError: The file is not writable, or the disk is full.
     """
 
-    def __init__(self, path: Path, total: int, *, side: Side = "in", cap: int | None = None) -> None:
-        used = [(base, max(total, 1)) for base in (_TOTAL, *_SIDES.values())]
-        self._file = SharedFile(path, _SIZE, used=[*used, (_CLIENTS, _CLIENT_BYTES * max(total, 1))])
-        self._seats = _Seats(self._file)
-        self._all = _Row(self._file, self._seats, _TOTAL, total)
-        self._side = None
-        if cap is not None and cap < total:
-            self._side = _Row(self._file, self._seats, _SIDES[side], cap)
-        self._of_side: dict[int, int] = {}
-        self._clients_end = _CLIENTS + _CLIENT_BYTES * total
+    def __init__(self, path: Path, total: int, *, direction: SlotDirection = "in", limit: int | None = None) -> None:
+        used = [(base, max(total, 1)) for base in (_TOTAL_OFFSET, *_DIRECTION_OFFSETS.values())]
+        self._file = SharedFile(path, _FILE_BYTES, used_ranges=[*used, (_TAGS_OFFSET, _TAG_BYTES * max(total, 1))])
+        self._owners = _Owners(self._file)
+        self._total_pool = _SlotPool(self._file, self._owners, _TOTAL_OFFSET, total)
+        self._direction_pool = None
+        if limit is not None and limit < total:
+            self._direction_pool = _SlotPool(self._file, self._owners, _DIRECTION_OFFSETS[direction], limit)
+        self._direction_slots: dict[int, int] = {}
+        self._tags_end = _TAGS_OFFSET + _TAG_BYTES * total
 
     @property
-    def taken(self) -> int:
+    def held_count(self) -> int:
         """The number of slots that this process holds."""
-        return len(self._all.held)
+        return len(self._total_pool.held)
 
-    def take(self) -> int | None:
+    def acquire(self) -> int | None:
         """Acquire a slot; return ``None`` if a limit has been reached."""
-        if self._side is None:
-            return self._all.take()
-        of_side = self._side.take()
-        if of_side is None:
+        if self._direction_pool is None:
+            return self._total_pool.acquire()
+        direction_slot = self._direction_pool.acquire()
+        if direction_slot is None:
             return None
-        slot = self._all.take()
+        slot = self._total_pool.acquire()
         if slot is None:
-            self._side.release(of_side)
+            self._direction_pool.release(direction_slot)
         else:
-            self._of_side[slot] = of_side
+            self._direction_slots[slot] = direction_slot
         return slot
 
     def release(self, slot: int) -> None:
         """Release *slot*, if this process holds it."""
-        if slot not in self._all.held:
+        if slot not in self._total_pool.held:
             return
-        self._note(slot, _NOBODY)
-        self._all.release(slot)
-        if self._side is not None:
-            self._side.release(self._of_side.pop(slot))
+        self._set_tag(slot, _NO_TAG)
+        self._total_pool.release(slot)
+        if self._direction_pool is not None:
+            self._direction_pool.release(self._direction_slots.pop(slot))
 
-    def claim(self, slot: int, client_ip: str, cap: int) -> bool:
+    def claim(self, slot: int, client_ip: str, limit: int) -> bool:
         """Assign a held *slot* to a client, unless that exceeds the client's limit.
 
         Args:
@@ -116,74 +116,74 @@ class Slots:
         Returns:
             False if the client is at its limit. The slot is then still held, but unassigned.
         """
-        return self._claim(slot, _note_of(client_key(client_ip)), cap)
+        return self._claim(slot, _tag_for(client_key(client_ip)), limit)
 
-    def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
+    def claim_for(self, slot: int, counter: bytes, limit: int) -> bool:
         """Like ``claim``, for an arbitrary *counter* key. It must not be 8 bytes long, which denotes a client."""
-        return self._claim(slot, _note_of(counter), cap)
+        return self._claim(slot, _tag_for(counter), limit)
 
-    def _claim(self, slot: int, key: bytes, cap: int) -> bool:
-        assert slot in self._all.held
+    def _claim(self, slot: int, tag: bytes, limit: int) -> bool:
+        assert slot in self._total_pool.held
         # Tag first, then count: the last concurrent writer sees all tags, so the limit is never exceeded. Hundreds of
         # stores separate the two steps, so the tag has left the CPU's store buffer.
-        self._note(slot, key)
-        marks = self._all.marks()
-        if len(marks) - marks.count(_FREE) <= cap:  # fast path: even the total is within the limit
+        self._set_tag(slot, tag)
+        marks = self._total_pool.marks()
+        if len(marks) - marks.count(_FREE) <= limit:  # fast path: even the total is within the limit
             return True
-        return self._clients().count(key) <= cap or self._claim_in_turn(slot, key, cap)
+        return self._read_tags().count(tag) <= limit or self._claim_under_lock(slot, tag, limit)
 
-    def _claim_in_turn(self, slot: int, key: bytes, cap: int) -> bool:
+    def _claim_under_lock(self, slot: int, tag: bytes, limit: int) -> bool:
         """Recheck an apparently excess claim under a lock, so that concurrent claims are not all rejected."""
-        lock = _CLAIMS + int.from_bytes(key, "big") % _CLAIM_LOCKS
+        lock = _CLAIM_LOCKS_OFFSET + int.from_bytes(tag, "big") % _CLAIM_LOCK_COUNT
         # Fails only if the holder is stalled. Concurrent claims may then both be rejected, but never both admitted.
         locked = self._file.lock(lock)
         try:
-            within = self._clients().count(key) <= cap or self._count(key) <= cap
-            if not within:
-                self._note(slot, _NOBODY)
-            return within
+            is_within_limit = self._read_tags().count(tag) <= limit or self._count_tagged(tag) <= limit
+            if not is_within_limit:
+                self._set_tag(slot, _NO_TAG)
+            return is_within_limit
         finally:
             if locked:
                 self._file.unlock(lock)
 
-    def claimed(self, counter: bytes) -> int:
+    def count_claimed(self, counter: bytes) -> int:
         """Return the number of slots assigned to *counter* across all processes."""
-        return self._count(_note_of(counter))
+        return self._count_tagged(_tag_for(counter))
 
-    def in_use(self, side: Side | None = None) -> int:
+    def in_use(self, direction: SlotDirection | None = None) -> int:
         """Count the slots in use across all processes. A *direction* is tracked only if it has its own limit."""
-        base = _TOTAL if side is None else _SIDES[side]
-        row = _Row(self._file, self._seats, base, (self._clients_end - _CLIENTS) // _CLIENT_BYTES)
-        marks = row.marks()
-        uncertain = _find_all(marks, _CROWD, 0, len(marks))
-        return sum(map(marks.count, self._seats.living(marks))) + sum(map(row.is_taken, uncertain))
+        base = _TOTAL_OFFSET if direction is None else _DIRECTION_OFFSETS[direction]
+        pool = _SlotPool(self._file, self._owners, base, (self._tags_end - _TAGS_OFFSET) // _TAG_BYTES)
+        marks = pool.marks()
+        uncertain = _find_all(marks, _OVERFLOW_OWNER, 0, len(marks))
+        return sum(map(marks.count, self._owners.alive(marks))) + sum(map(pool.is_taken, uncertain))
 
     def close(self) -> None:
         """Release all slots and close the file."""
-        for slot in list(self._all.held):
+        for slot in list(self._total_pool.held):
             self.release(slot)
         self._file.close()
 
-    def _clients(self) -> bytes:
-        return self._file.memory[_CLIENTS : self._clients_end]
+    def _read_tags(self) -> bytes:
+        return self._file.memory[_TAGS_OFFSET : self._tags_end]
 
-    def _note(self, slot: int, key: bytes) -> None:
-        at = _CLIENTS + _CLIENT_BYTES * slot
-        self._file.memory[at : at + _CLIENT_BYTES] = key
+    def _set_tag(self, slot: int, tag: bytes) -> None:
+        offset = _TAGS_OFFSET + _TAG_BYTES * slot
+        self._file.memory[offset : offset + _TAG_BYTES] = tag
 
-    def _count(self, key: bytes) -> int:
+    def _count_tagged(self, tag: bytes) -> int:
         """Count a client's slots exactly, ignoring dead processes and matches that span two tags."""
-        clients, marks = self._clients(), self._all.marks()
-        living = self._seats.living(marks)
-        found, at = 0, clients.find(key)
-        while at >= 0:
-            slot, beside = divmod(at, _CLIENT_BYTES)
-            found += not beside and (marks[slot] in living or self._all.is_taken(slot))
-            at = clients.find(key, at + 1)
-        return found
+        tags, marks = self._read_tags(), self._total_pool.marks()
+        alive = self._owners.alive(marks)
+        count, offset = 0, tags.find(tag)
+        while offset >= 0:
+            slot, misalignment = divmod(offset, _TAG_BYTES)
+            count += not misalignment and (marks[slot] in alive or self._total_pool.is_taken(slot))
+            offset = tags.find(tag, offset + 1)
+        return count
 
 
-class _Seats:
+class _Owners:
     """Tracks live processes. Each one locks an owner ID and marks its slots with it.
 
     Attributes:
@@ -192,55 +192,64 @@ class _Seats:
 
     def __init__(self, file: SharedFile) -> None:
         self._file = file
-        self.mine = next((seat for seat in range(_FREE + 1, _CROWD) if file.try_lock(_SEATS + seat)), _CROWD)
-        self._known: set[int] = set()
-        if self.mine != _CROWD:
-            self._tidy_up()
+        self.own_id = next(
+            (
+                owner_id
+                for owner_id in range(_FREE + 1, _OVERFLOW_OWNER)
+                if file.try_lock(_OWNER_LOCKS_OFFSET + owner_id)
+            ),
+            _OVERFLOW_OWNER,
+        )
+        self._known_alive: set[int] = set()
+        if self.own_id != _OVERFLOW_OWNER:
+            self._clear_stale_marks()
 
-    def living(self, marks: bytes) -> set[int]:
+    def alive(self, marks: bytes) -> set[int]:
         """Return the owner IDs in *marks* that are definitely alive, at one system call each."""
-        self._known = {seat for seat in self._known if self._lives(seat)}
-        for seat in self._others(marks):
-            if self._lives(seat):
-                self._known.add(seat)
-        return self._known
+        self._known_alive = {owner_id for owner_id in self._known_alive if self._is_alive(owner_id)}
+        for owner_id in self._unknown_owners(marks):
+            if self._is_alive(owner_id):
+                self._known_alive.add(owner_id)
+        return self._known_alive
 
     def uncertain(self, marks: bytes) -> list[int]:
         """Return the owner IDs in *marks* that are not known to be alive."""
-        self.living(marks)
-        return list(self._others(marks))
+        self.alive(marks)
+        return list(self._unknown_owners(marks))
 
-    def _others(self, marks: bytes) -> Iterator[int]:
-        rest = marks.translate(None, bytes((_FREE, *self._known)))
+    def _unknown_owners(self, marks: bytes) -> Iterator[int]:
+        rest = marks.translate(None, bytes((_FREE, *self._known_alive)))
         while rest:
             yield rest[0]
             rest = rest.translate(None, rest[:1])
 
-    def _lives(self, seat: int) -> bool:
-        return seat != _CROWD and (seat == self.mine or self._file.is_locked(_SEATS + seat))
+    def _is_alive(self, owner_id: int) -> bool:
+        return owner_id != _OVERFLOW_OWNER and (
+            owner_id == self.own_id or self._file.is_locked(_OWNER_LOCKS_OFFSET + owner_id)
+        )
 
-    def _tidy_up(self) -> None:
+    def _clear_stale_marks(self) -> None:
         """Clear the marks left by the previous holder of this owner ID."""
         memory, marks = self._file.memory, os.pread(self._file.fd, _MARKS_END, 0)
-        at = marks.find(self.mine)
-        while at >= 0:
-            if self._file.try_lock(at):  # otherwise another process is acquiring it
-                memory[at] = _FREE
-                self._file.unlock(at)
-            at = marks.find(self.mine, at + 1)
+        offset = marks.find(self.own_id)
+        while offset >= 0:
+            if self._file.try_lock(offset):  # otherwise another process is acquiring it
+                memory[offset] = _FREE
+                self._file.unlock(offset)
+            offset = marks.find(self.own_id, offset + 1)
 
 
-class _Row:
+class _SlotPool:
     """A pool of slots: total, inbound or outbound.
 
     Attributes:
         held: The slots held by this process.
     """
 
-    def __init__(self, file: SharedFile, seats: _Seats, base: int, count: int) -> None:
+    def __init__(self, file: SharedFile, owners: _Owners, base: int, count: int) -> None:
         self.held: set[int] = set()
         self._file = file
-        self._seats = seats
+        self._owners = owners
         self._base = base
         self._count = count
         # Processes begin far from each other, so that the first try usually succeeds.
@@ -254,15 +263,15 @@ class _Row:
         """Return whether a live process holds *slot*."""
         return slot in self.held or self._file.is_locked(self._base + slot)
 
-    def take(self) -> int | None:
+    def acquire(self) -> int | None:
         """Acquire a slot that is free or whose owner has died."""
         end = self._base + self._count
-        likely = self._file.memory.find(_FREE_MARK, self._base + self._next, end) - self._base
-        if likely >= 0 and self._take(likely):
-            return likely
-        return next((slot for slot in self._candidates(self.marks()) if self._take(slot)), None)
+        candidate = self._file.memory.find(_FREE_MARK, self._base + self._next, end) - self._base
+        if candidate >= 0 and self._try_acquire(candidate):
+            return candidate
+        return next((slot for slot in self._candidates(self.marks()) if self._try_acquire(slot)), None)
 
-    def _take(self, slot: int) -> bool:
+    def _try_acquire(self, slot: int) -> bool:
         # try_lock also succeeds for this process's own locks.
         if slot in self.held or not self._file.try_lock(self._base + slot):
             return False
@@ -278,34 +287,36 @@ class _Row:
 
     def _mark(self, slot: int) -> None:
         memory = self._file.memory
-        if self._base == _TOTAL:  # clear any tag left by a dead process
-            memory[_CLIENTS + _CLIENT_BYTES * slot : _CLIENTS + _CLIENT_BYTES * (slot + 1)] = _NOBODY
-        memory[self._base + slot] = self._seats.mine
+        if self._base == _TOTAL_OFFSET:  # clear any tag left by a dead process
+            memory[_TAGS_OFFSET + _TAG_BYTES * slot : _TAGS_OFFSET + _TAG_BYTES * (slot + 1)] = _NO_TAG
+        memory[self._base + slot] = self._owners.own_id
         self.held.add(slot)
         self._next = (slot + 1) % self._count
 
     def _candidates(self, marks: bytes) -> Iterator[int]:
         yield from _find_all(marks, _FREE, self._next, self._count)
         yield from _find_all(marks, _FREE, 0, self._next)
-        for seat in self._seats.uncertain(marks):
-            yield from _find_all(marks, seat, 0, self._count)
+        for owner_id in self._owners.uncertain(marks):
+            yield from _find_all(marks, owner_id, 0, self._count)
 
 
 @lru_cache(maxsize=1024)
-def _note_of(name: bytes) -> bytes:
-    digest = hashlib.blake2b(name, digest_size=_CLIENT_BYTES).digest()
-    return (int.from_bytes(digest, "big") | _NEVER_ZERO).to_bytes(_CLIENT_BYTES, "big")
+def _tag_for(name: bytes) -> bytes:
+    digest = hashlib.blake2b(name, digest_size=_TAG_BYTES).digest()
+    return (int.from_bytes(digest, "big") | _NONZERO_MASK).to_bytes(_TAG_BYTES, "big")
 
 
 def _find_all(marks: bytes, mark: int, start: int, end: int) -> Iterator[int]:
-    at = marks.find(mark, start, end)
-    while at >= 0:
-        yield at
-        at = marks.find(mark, at + 1, end)
+    offset = marks.find(mark, start, end)
+    while offset >= 0:
+        yield offset
+        offset = marks.find(mark, offset + 1, end)
 
 
-def slots_for(settings: Settings, side: Side) -> Slots:
+def open_slots(settings: Settings, direction: SlotDirection) -> ConnectionSlots:
     """Open the instance's connection slots for one direction. Call once per process."""
     listen = settings.listen
-    cap = listen.smtp_connections_in if side == "in" else listen.smtp_connections_out
-    return Slots(Path(settings.process.run_directory) / SLOTS, listen.smtp_connections, side=side, cap=cap)
+    limit = listen.smtp_connections_in if direction == "in" else listen.smtp_connections_out
+    return ConnectionSlots(
+        Path(settings.process.run_directory) / SLOTS_FILE, listen.smtp_connections, direction=direction, limit=limit
+    )

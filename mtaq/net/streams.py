@@ -19,11 +19,11 @@ from mtaq.net.tls import client_context
 
 #: The maximum line length, and the buffer size at which reading pauses.
 READ_LIMIT = 65_536
-_LARGEST_DATAGRAM = 65_535
+_MAX_DATAGRAM_BYTES = 65_535
 
 
 @asynccontextmanager
-async def connected(
+async def open_stream(
     host: str, port: int, *, tls: bool | ssl.SSLContext, timeout_s: float, address: str | None = None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Yield a connected reader and writer, and close them when the block ends.
@@ -38,7 +38,7 @@ async def connected(
         OSError: The connection or TLS failed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
-        reader, writer = await _open(host, port, await _context_of(tls), address or host)
+        reader, writer = await _open(host, port, await _resolve_tls_context(tls), address or host)
         try:
             yield reader, writer
         finally:
@@ -52,15 +52,15 @@ async def _open(
         name = host if context is not None else None
         return await asyncio.open_connection(address, port, ssl=context, server_hostname=name, limit=READ_LIMIT)
     except ValueError as error:
-        raise _no_name(host, error) from error
+        raise _invalid_hostname_error(host, error) from error
 
 
-def _no_name(host: str, error: ValueError) -> OSError:
+def _invalid_hostname_error(host: str, error: ValueError) -> OSError:
     """Convert an invalid-hostname error to ``OSError``. Certificate errors are already both types."""
     return error if isinstance(error, OSError) else OSError(errno.EINVAL, f"{host!r} is not a valid hostname")
 
 
-async def _context_of(tls: bool | ssl.SSLContext) -> ssl.SSLContext | None:
+async def _resolve_tls_context(tls: bool | ssl.SSLContext) -> ssl.SSLContext | None:
     if tls is True:
         return await asyncio.to_thread(system_context, verified=True)
     return tls or None
@@ -79,13 +79,13 @@ def system_context(*, verified: bool) -> ssl.SSLContext:
         raise OSError(errno.EIO, error.problem) from error
 
 
-async def exchange(
+async def udp_exchange(
     host: str,
     port: int,
     datagram: bytes,
     *,
-    is_answer: Callable[[bytes], bool],
-    again_after_s: float,
+    is_response: Callable[[bytes], bool],
+    retransmit_s: float,
     timeout_s: float,
 ) -> bytes:
     """Send *datagram* over UDP, retransmitting until a valid response arrives.
@@ -98,23 +98,23 @@ async def exchange(
         OSError: The port is closed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
-        with await _socket_to(host, port) as sock:
+        with await _connect_udp(host, port) as sock:
             while True:
                 await asyncio.get_running_loop().sock_sendall(sock, datagram)
-                answer = await _first(sock, is_answer, again_after_s)
-                if answer is not None:
-                    return answer
+                response = await _receive_response(sock, is_response, retransmit_s)
+                if response is not None:
+                    return response
 
 
-async def _socket_to(host: str, port: int) -> socket.socket:
+async def _connect_udp(host: str, port: int) -> socket.socket:
     """Return a plain UDP socket connected to *host*. uvloop leaks its own sockets if cancelled during setup."""
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except ValueError as error:
-        raise _no_name(host, error) from error
+        raise _invalid_hostname_error(host, error) from error
     failure = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
-    for family, kind, protocol, _, address in found:
-        sock = socket.socket(family, kind, protocol)
+    for family, socket_type, protocol, _, address in address_infos:
+        sock = socket.socket(family, socket_type, protocol)
         try:
             sock.setblocking(False)
             sock.connect(address)
@@ -126,12 +126,14 @@ async def _socket_to(host: str, port: int) -> socket.socket:
     raise failure
 
 
-async def _first(sock: socket.socket, is_answer: Callable[[bytes], bool], wait_s: float) -> bytes | None:
+async def _receive_response(
+    sock: socket.socket, is_response: Callable[[bytes], bool], timeout_s: float
+) -> bytes | None:
     try:
-        async with asyncio.timeout(wait_s):
+        async with asyncio.timeout(timeout_s):
             while True:
-                datagram = await asyncio.get_running_loop().sock_recv(sock, _LARGEST_DATAGRAM)
-                if is_answer(datagram):
+                datagram = await asyncio.get_running_loop().sock_recv(sock, _MAX_DATAGRAM_BYTES)
+                if is_response(datagram):
                     return datagram
     except TimeoutError:
         return None

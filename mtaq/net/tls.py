@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Literal
 from mtaq.model.errors import ConfigError
 
 if TYPE_CHECKING:
-    from mtaq.model.message import TlsFacts
+    from mtaq.model.message import TlsInfo
 
-Floor = Literal["1.2", "1.3"]
+TlsVersion = Literal["1.2", "1.3"]
 
-_FLOORS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 
 
-def client_context(*, verified: bool, authorities: Path | None = None) -> ssl.SSLContext:
+def client_context(*, verified: bool, ca_file: Path | None = None) -> ssl.SSLContext:
     """Create a context for outbound connections. Loading the CAs is slow, so reuse it.
 
     Args:
@@ -38,12 +38,12 @@ def client_context(*, verified: bool, authorities: Path | None = None) -> ssl.SS
         context.set_ciphers("DEFAULT:@SECLEVEL=1")
         return context
     try:
-        if authorities is None:
+        if ca_file is None:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)
         else:
-            context.load_verify_locations(authorities)
+            context.load_verify_locations(ca_file)
     except OSError as error:
-        raise ConfigError(f"cannot load the CA certificates in {authorities}: {_words(error)}") from error
+        raise ConfigError(f"cannot load the CA certificates in {ca_file}: {_describe_error(error)}") from error
     return context
 
 
@@ -52,8 +52,8 @@ def server_context(
     key: Path | None = None,
     *,
     ciphers: str | None = None,
-    floor: Floor = "1.2",
-    client_authorities: Path | None = None,
+    min_version: TlsVersion = "1.2",
+    client_ca_file: Path | None = None,
 ) -> ssl.SSLContext:
     """Create a context for a listener.
 
@@ -68,38 +68,38 @@ def server_context(
         ConfigError: A file is unreadable, the key does not match, or *ciphers* selects nothing.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _harden(context, floor)
-    for path in (certificate, key, client_authorities):
+    _harden(context, min_version)
+    for path in (certificate, key, client_ca_file):
         _check_readable(path)
     try:
         context.load_cert_chain(certificate, key, password=lambda: "")  # never prompt for a passphrase
     except (OSError, ValueError) as error:
         files = f"{certificate} and {key}" if key else f"{certificate}"
-        raise ConfigError(f"no usable certificate and key in {files}: {_words(error)}") from error
+        raise ConfigError(f"no usable certificate and key in {files}: {_describe_error(error)}") from error
     try:
         # Python's default list omits ciphers that old mail servers need, which would make them fall back to plaintext.
         context.set_ciphers("DEFAULT" if ciphers is None else ciphers)
     except ssl.SSLError as error:
         raise ConfigError(f"the cipher string {ciphers!r} selects no ciphers") from error
-    if client_authorities is not None:
+    if client_ca_file is not None:
         try:
-            context.load_verify_locations(client_authorities)
+            context.load_verify_locations(client_ca_file)
         except OSError as error:
-            raise ConfigError(f"no certificate authority in {client_authorities}: {_words(error)}") from error
+            raise ConfigError(f"no certificate authority in {client_ca_file}: {_describe_error(error)}") from error
         context.verify_mode = ssl.CERT_OPTIONAL
     return context
 
 
-def tls_facts(session: ssl.SSLObject) -> TlsFacts:
+def tls_info(session: ssl.SSLObject) -> TlsInfo:
     """Return the version and cipher of an established TLS *session*."""
     cipher = session.cipher()
-    from mtaq.model.message import TlsFacts  # slow import that `mtaq send` does not need
+    from mtaq.model.message import TlsInfo  # slow import that `mtaq send` does not need
 
-    return TlsFacts(version=session.version() or "", cipher=cipher[0] if cipher else "")
+    return TlsInfo(version=session.version() or "", cipher=cipher[0] if cipher else "")
 
 
-def _harden(context: ssl.SSLContext, floor: Floor) -> None:
-    context.minimum_version = _FLOORS[floor]
+def _harden(context: ssl.SSLContext, min_version: TlsVersion) -> None:
+    context.minimum_version = _TLS_VERSIONS[min_version]
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
 
 
@@ -114,6 +114,6 @@ def _check_readable(path: Path | None) -> None:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
 
 
-def _words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or str(error)
     return str(reason).lower().replace("_", " ")

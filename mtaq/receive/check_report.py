@@ -9,11 +9,11 @@ from typing import Any, cast
 
 from mtaq.config.message_checks import Check
 from mtaq.mailauth.verdict import CheckResult, Verdict
-from mtaq.telemetry.vocabulary import Fields
+from mtaq.telemetry.event_types import Fields
 
 
 @dataclass(frozen=True, slots=True)
-class Undecided:
+class InconclusiveResult:
     """A check that timed out or failed internally. ``reason`` never contains untrusted text."""
 
     check: Check
@@ -47,10 +47,10 @@ class CheckReport:
         """Return the Authentication-Results entries, in ``checks[]`` order."""
         return [verdict for result in self.results.values() for verdict in result.verdicts()]
 
-    def words(self, check: Check) -> list[str]:
+    def result_codes(self, check: Check) -> list[str]:
         """Return the results of *check*, such as ``pass``: one per signature for DKIM, none if it did not run."""
         return [str(item[check]) for item in self.items.get(check, ())]
 
-    def by_check(self) -> Fields:
+    def log_fields(self) -> Fields:
         """Return each check's distinct results as log fields."""
-        return cast(Fields, {check: ",".join(dict.fromkeys(self.words(check))) for check in self.items})
+        return cast(Fields, {check: ",".join(dict.fromkeys(self.result_codes(check))) for check in self.items})

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from mtaq.limits.clients import client_key
-from mtaq.model.message import ConnectionFacts
+from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
 from mtaq.net.addresses import is_internal
 from mtaq.net.counters import CountTable
@@ -20,10 +20,10 @@ from mtaq.state.state import State
 WINDOW_S = 600.0
 
 #: Abusive sessions within the window that trigger a block.
-MOST_ABUSES = 10
+MAX_ABUSIVE_SESSIONS = 10
 
 
-class Misdeeds:
+class AbuseTracker:
     """Counts failed logins and abusive sessions per client."""
 
     def __init__(self, *, counts: CountTable, state: State, now: Callable[[], float]) -> None:
@@ -34,28 +34,28 @@ class Misdeeds:
 
     def failed_logins(self, ip: str) -> int:
         """Return how many logins from this client failed within the window."""
-        return self._counts.count(_key(b"login ", ip), now=self._now())
+        return self._counts.count(_counter_key(b"login ", ip), now=self._now())
 
-    async def login_failed(self, ip: str, *, most: int, block: bool) -> bool:
+    async def record_failed_login(self, ip: str, *, max_failures: int, block: bool) -> bool:
         """Count a failed login; return whether the limit is reached, blocking the client if *block* is set."""
-        count = self._counts.add(_key(b"login ", ip), now=self._now())
-        if count < most:
+        count = self._counts.add(_counter_key(b"login ", ip), now=self._now())
+        if count < max_failures:
             return False
         if block:
             await self._block(ip, f"{count} failed logins")
         return True
 
-    async def abused(self, ip: str, *, block: bool) -> None:
+    async def record_abuse(self, ip: str, *, block: bool) -> None:
         """Count a session closed for protocol abuse, and block the client once it reaches the limit."""
-        count = self._counts.add(_key(b"abuse ", ip), now=self._now())
-        if count >= MOST_ABUSES and block:
+        count = self._counts.add(_counter_key(b"abuse ", ip), now=self._now())
+        if count >= MAX_ABUSIVE_SESSIONS and block:
             await self._block(ip, f"{count} sessions with protocol abuse")
 
     async def _block(self, ip: str, reason: str) -> None:
         await self._state.add_block(ip, reason=reason, duration_s=WINDOW_S, automatic=True)
 
 
-def is_abuse(final_reply: Reply, client: ConnectionFacts) -> bool:
+def is_abuse(final_reply: Reply, client: ConnectionInfo) -> bool:
     """Return whether a session that ended with *final_reply* counts towards blocking its client.
 
     Health probes talk early or speak HTTP. They come from this host or its LAN (a Docker gateway, a Kubernetes node),
@@ -66,5 +66,5 @@ def is_abuse(final_reply: Reply, client: ConnectionFacts) -> bool:
     return final_reply == codes.TOO_MANY_ERRORS
 
 
-def _key(kind: bytes, ip: str) -> bytes:
-    return kind + client_key(ip)
+def _counter_key(prefix: bytes, ip: str) -> bytes:
+    return prefix + client_key(ip)

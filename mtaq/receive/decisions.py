@@ -8,41 +8,41 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal
 
-from mtaq.model.address import address_text
+from mtaq.model.address import format_address
 from mtaq.model.decision import Decision, accept
 from mtaq.model.reply import Reply
-from mtaq.receive.message import Dropped, ReceivedMessage, Refusal, SessionFacts
+from mtaq.receive.message import MessageDropped, MessageRejected, ReceivedMessage, SessionContext
 from mtaq.smtp import codes
 from mtaq.smtp.grammar import parse_forward_path
 from mtaq.smtp.server_events import Command, Mail, MailTransaction, Rcpt
 
 
-async def command_decision(command: Command, facts: SessionFacts) -> Reply:
+async def call_command_hook(command: Command, context: SessionContext) -> Reply:
     """Return the hook's reply to a non-envelope command, or ``codes.OK`` to use the default reply."""
-    assert facts.hook is not None  # the session emits this event only if there is a hook
+    assert context.hook is not None  # the session emits this event only if there is a hook
     verb, argument = command.verb.decode(), command.argument.decode("utf-8", "replace")
-    decision = await facts.hook.command(command.verb, _session(facts, verb.lower(), argument=argument))
+    decision = await context.hook.command(command.verb, _build_hook_input(context, verb.lower(), argument=argument))
     return codes.OK if decision == accept() else decision.reply
 
 
-async def sender_decision(mail: Mail, facts: SessionFacts) -> Reply | None:
+async def call_sender_hook(mail: Mail, context: SessionContext) -> Reply | None:
     """Return the hook's rejection of the envelope sender, or ``None``."""
-    if facts.hook is None:
+    if context.hook is None:
         return None
-    session = _session(facts, "sender", _mail_parameters(mail), envelope=address_text(mail.reverse_path))
-    return _refusal(await facts.hook.sender(session))
+    session = _build_hook_input(context, "sender", _mail_parameters(mail), envelope=format_address(mail.reverse_path))
+    return _rejection_reply(await context.hook.sender(session))
 
 
-async def recipient_decision(rcpt: Rcpt, transaction: MailTransaction, facts: SessionFacts) -> Reply | None:
+async def call_recipient_hook(rcpt: Rcpt, transaction: MailTransaction, context: SessionContext) -> Reply | None:
     """Return the hook's rejection of a recipient, or ``None``."""
-    if facts.hook is None:
+    if context.hook is None:
         return None
-    envelope, recipient = address_text(transaction.reverse_path), str(rcpt.forward_path)
-    session = _session(facts, "recipient", _rcpt_parameters(rcpt), envelope=envelope, recipient=recipient)
-    return _refusal(await facts.hook.recipient(session))
+    envelope, recipient = format_address(transaction.reverse_path), str(rcpt.forward_path)
+    session = _build_hook_input(context, "recipient", _rcpt_parameters(rcpt), envelope=envelope, recipient=recipient)
+    return _rejection_reply(await context.hook.recipient(session))
 
 
-async def decide_message(message: ReceivedMessage, facts: SessionFacts) -> bool:
+async def call_message_hooks(message: ReceivedMessage, context: SessionContext) -> bool:
     """Run the hook and then the pipeline; return whether they changed the content or envelope sender.
 
     Raises:
@@ -50,36 +50,38 @@ async def decide_message(message: ReceivedMessage, facts: SessionFacts) -> bool:
         MessageDropped: One of them asked to accept and discard it.
     """
     before = message.content, message.envelope
-    if facts.hook is not None:
-        _apply(await facts.hook.message(message.to_json()), message, "message")
-    if facts.policy.pipeline is not None:
-        _apply(await facts.policy.pipeline.run(message.to_json()), message, "pipeline")
+    if context.hook is not None:
+        _apply_decision(await context.hook.message(message.to_json()), message, "message")
+    if context.policy.pipeline is not None:
+        _apply_decision(await context.policy.pipeline.run(message.to_json()), message, "pipeline")
     return (message.content, message.envelope) != before
 
 
-def _apply(decision: Decision, message: ReceivedMessage, point: Literal["message", "pipeline"]) -> None:
+def _apply_decision(decision: Decision, message: ReceivedMessage, point: Literal["message", "pipeline"]) -> None:
     if decision.action == "drop":
-        raise Dropped(decision.decided_by, point)
-    refusal = _refusal(decision)
-    if refusal is not None:
+        raise MessageDropped(decision.decided_by, point)
+    rejection = _rejection_reply(decision)
+    if rejection is not None:
         key = "smtp-hook" if point == "message" else "smtp-pipeline"
-        raise Refusal(refusal, stage="hook", reason=f"{key}: {refusal.text}")
+        raise MessageRejected(rejection, stage="hook", reason=f"{key}: {rejection.text}")
     if decision.message is not None:
         # The hook layer has already validated the addresses and content.
         texts = decision.message["recipients"]
-        recipients = [parse_forward_path(text.encode(), strict=False, smtputf8=True, bare=True) for text in texts]
-        message.change(decision.message, recipients)
+        recipients = [
+            parse_forward_path(text.encode(), strict=False, smtputf8=True, allow_unqualified=True) for text in texts
+        ]
+        message.apply_changes(decision.message, recipients)
 
 
-def _refusal(decision: Decision) -> Reply | None:
+def _rejection_reply(decision: Decision) -> Reply | None:
     return decision.reply if decision.action in ("reject", "defer") else None
 
 
 def _mail_parameters(mail: Mail) -> list[str]:
     """Return the MAIL parameters, omitting the default BODY=7BIT."""
     values = (("SIZE", mail.size), ("BODY", mail.body.upper()), ("RET", mail.ret), ("ENVID", mail.envid))
-    given = [f"{name}={value}" for name, value in values if value not in (None, "7BIT")]
-    return given + ["SMTPUTF8"] * mail.smtputf8 + ["REQUIRETLS"] * mail.requiretls
+    parameters = [f"{name}={value}" for name, value in values if value not in (None, "7BIT")]
+    return parameters + ["SMTPUTF8"] * mail.smtputf8 + ["REQUIRETLS"] * mail.requiretls
 
 
 def _rcpt_parameters(rcpt: Rcpt) -> list[str]:
@@ -87,17 +89,19 @@ def _rcpt_parameters(rcpt: Rcpt) -> list[str]:
     return notify + ([f"ORCPT={rcpt.orcpt}"] if rcpt.orcpt else [])
 
 
-def _session(facts: SessionFacts, point: str, parameters: Sequence[str] = (), **values: str) -> dict[str, Any]:
+def _build_hook_input(
+    context: SessionContext, point: str, parameters: Sequence[str] = (), **values: str
+) -> dict[str, Any]:
     """Build the JSON for a hook call without a message, omitting empty *parameters*."""
-    connection = facts.connection
+    connection = context.connection
     client: dict[str, Any] = {
         "ip": connection.remote_ip,
         "port": connection.remote_port,
         "helo": connection.helo,
-        "esmtp": facts.esmtp,
+        "esmtp": context.esmtp,
         "secure": connection.tls is not None,
     }
     if connection.user is not None:
         client["user"] = connection.user
-    session = {"hook": point, "hostname": facts.hostname, "client": client, **values}
+    session = {"hook": point, "hostname": context.hostname, "client": client, **values}
     return session | {"parameters": parameters} if parameters else session

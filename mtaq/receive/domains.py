@@ -11,7 +11,7 @@ import asyncio
 import re
 
 from mtaq.config import ReceiveOptions
-from mtaq.config.reception import DomainDemand
+from mtaq.config.inbound import DomainRequirement
 from mtaq.dns.resolver import Resolver
 from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain, ResolverError
@@ -33,32 +33,32 @@ class DomainCheck:
         self._resolver = resolver
         self._timeout_s = timeout_s
 
-    async def refuse_sender(self, path: Address | None, options: ReceiveOptions) -> Reply | None:
+    async def check_sender(self, address: Address | None, options: ReceiveOptions) -> Reply | None:
         """Return a rejection if the sender's domain is invalid, otherwise ``None``. The null sender passes."""
-        return await self._refuse(path, options.smtp_sender_domain, codes.SENDER_DOMAIN_BAD)
+        return await self._check(address, options.smtp_sender_domain, codes.BAD_SENDER_DOMAIN)
 
-    async def refuse_recipient(self, path: Address, options: ReceiveOptions) -> Reply | None:
+    async def check_recipient(self, address: Address, options: ReceiveOptions) -> Reply | None:
         """Return a rejection if the recipient's domain is invalid, otherwise ``None``."""
-        return await self._refuse(path, options.smtp_recipient_domain, codes.RECIPIENT_DOMAIN_BAD)
+        return await self._check(address, options.smtp_recipient_domain, codes.BAD_RECIPIENT_DOMAIN)
 
-    async def _refuse(self, path: Address | None, demand: DomainDemand, refusal: Reply) -> Reply | None:
-        if path is None or demand == "any" or path.domain.startswith("["):
+    async def _check(self, address: Address | None, requirement: DomainRequirement, rejection: Reply) -> Reply | None:
+        if address is None or requirement == "any" or address.domain.startswith("["):
             return None
-        if not path.domain:  # ``postmaster`` needs no domain (RFC 5321 §4.1.1.3)
-            return None if path.local_part.lower() == "postmaster" else refusal
-        if demand == "qualified":
+        if not address.domain:  # ``postmaster`` needs no domain (RFC 5321 §4.1.1.3)
+            return None if address.local_part.lower() == "postmaster" else rejection
+        if requirement == "qualified":
             return None
         try:
-            domain = a_label_domain(path.domain)
+            domain = a_label_domain(address.domain)
         except ValueError:
-            return refusal
+            return rejection
         if _is_bare_ipv4(domain):
-            return refusal
+            return rejection
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._resolver.mail_hosts(domain)
+                await self._resolver.resolve_mx(domain)
         except NoSuchDomain:
-            return refusal
+            return rejection
         except (ResolverError, TimeoutError):
-            return codes.DNS_SILENT
+            return codes.DNS_TEMPORARY_FAILURE
         return None

@@ -11,8 +11,8 @@ import asyncio
 import ssl
 from functools import lru_cache
 
-from mtaq.model.ip import plain_address
-from mtaq.model.message import ConnectionFacts, TlsFacts
+from mtaq.model.ip import parse_unmapped_ip
+from mtaq.model.message import ConnectionInfo, TlsInfo
 from mtaq.net.certificates import ServerTls
 from mtaq.receive.proxy import ProxyHeader
 
@@ -34,24 +34,24 @@ class Endpoints:
         self.remote = remote
         self.local = local
         self.proxy: tuple[str, int] | None = None
-        self.tls: TlsFacts | None = None
+        self.tls: TlsInfo | None = None
         self.user: str | None = None
 
-    def note_tls(self, tls: ServerTls, session: ssl.SSLObject) -> None:
+    def record_tls(self, tls: ServerTls, session: ssl.SSLObject) -> None:
         """Record the negotiated TLS parameters and the user named by the client certificate."""
-        self.tls = tls.facts(session)
+        self.tls = tls.session_info(session)
         self.user = tls.peer_user(session)
 
-    def believe(self, header: ProxyHeader) -> None:
+    def apply_proxy_header(self, header: ProxyHeader) -> None:
         """Adopt the client details from a trusted proxy's header."""
         self.proxy = self.remote
         self.remote = header.source or self.remote
         self.local = header.destination or self.local
         self.tls = header.tls or self.tls
 
-    def facts(self, helo: str) -> ConnectionFacts:
+    def info(self, helo: str) -> ConnectionInfo:
         """Return the connection details for the message JSON and logs."""
-        return ConnectionFacts(
+        return ConnectionInfo(
             local_ip=self.local[0],
             local_port=self.local[1],
             remote_ip=self.remote[0],
@@ -63,15 +63,15 @@ class Endpoints:
         )
 
 
-def endpoints_of(transport: asyncio.BaseTransport) -> Endpoints | None:
+def get_endpoints(transport: asyncio.BaseTransport) -> Endpoints | None:
     """Return the endpoints of *transport*, or ``None`` if the client has already disconnected."""
     remote, local = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
     if not remote or not local:
         return None
-    return Endpoints((plain_ip(remote[0]), remote[1]), (plain_ip(local[0]), local[1]))
+    return Endpoints((normalize_ip(remote[0]), remote[1]), (normalize_ip(local[0]), local[1]))
 
 
 @lru_cache(maxsize=1024)  # the same clients reconnect often
-def plain_ip(address: str) -> str:
+def normalize_ip(address: str) -> str:
     """Normalize an IP address: unwrap IPv4-mapped IPv6 and strip the zone."""
-    return str(plain_address(address.partition("%")[0]))
+    return str(parse_unmapped_ip(address.partition("%")[0]))

@@ -12,9 +12,9 @@ from mtaq.model.errors import StoreError, StoreFull
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
 from mtaq.smtp import codes
-from mtaq.smtp.content_lines import ContentLines
+from mtaq.smtp.content_lines import ContentDecoder
 from mtaq.smtp.server_events import MailTransaction
-from mtaq.store.content import Incoming
+from mtaq.store.content import ContentWriter
 
 
 class StoredContent(NamedTuple):
@@ -24,53 +24,53 @@ class StoredContent(NamedTuple):
     key: StoredKey
 
 
-class IncomingMail:
+class StreamedMessage:
     """The content of one transaction while it is streamed to the store."""
 
     def __init__(
-        self, transaction: MailTransaction, incoming: Incoming, lines: ContentLines, *, max_size_bytes: int
+        self, transaction: MailTransaction, writer: ContentWriter, decoder: ContentDecoder, *, max_size_bytes: int
     ) -> None:
         self.transaction = transaction
-        self._incoming = incoming
-        self._lines = lines
+        self._writer = writer
+        self._decoder = decoder
         self._max_size_bytes = max_size_bytes
         self._header: bytes | None = None
 
-    async def add(self, octets: bytes) -> Reply | None:
+    async def write_chunk(self, data: bytes) -> Reply | None:
         """Write a chunk of raw content; return a rejection if the content is invalid.
 
         Raises:
             StoreError: The write failed.
         """
-        await self._write(self._lines.feed(octets))
-        return self._lines.fault
+        await self._write(self._decoder.feed(data))
+        return self._decoder.rejection
 
-    async def _write(self, octets: bytes) -> None:
+    async def _write(self, data: bytes) -> None:
         if self._header is None:
-            self._header = octets[: body_start(octets)]
-        if octets:
-            await self._incoming.write(octets)
+            self._header = data[: body_start(data)]
+        if data:
+            await self._writer.write(data)
 
-    async def finish(self, octets: bytes) -> StoredContent | Reply:
+    async def finish(self, data: bytes) -> StoredContent | Reply:
         """Write the last chunk; return the stored content or a rejection.
 
         Raises:
             StoreError: The content could not be made durable.
         """
-        await self._write(self._lines.finish(octets))
-        fault = codes.TOO_BIG if self._incoming.size_bytes > self._max_size_bytes else self._lines.fault
-        if fault is not None:
-            return fault
-        self.transaction.repaired += self._lines.repaired
+        await self._write(self._decoder.finish(data))
+        rejection = codes.TOO_BIG if self._writer.size_bytes > self._max_size_bytes else self._decoder.rejection
+        if rejection is not None:
+            return rejection
+        self.transaction.repaired += self._decoder.repaired
         header = self._header or b""
-        key = await self._incoming.finish()
+        key = await self._writer.finish()
         return StoredContent(header, key._replace(header_bytes=len(header)))
 
     async def abort(self) -> None:
         """Discard the partially written content."""
-        await self._incoming.abort()
+        await self._writer.abort()
 
 
-def not_kept(error: StoreError) -> Reply:
+def store_error_reply(error: StoreError) -> Reply:
     """Return the transient reply for a message store failure."""
     return codes.NO_STORAGE if isinstance(error, StoreFull) else codes.TRY_LATER

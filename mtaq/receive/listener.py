@@ -21,27 +21,27 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple
 
 from mtaq.model.errors import is_out_of_files
-from mtaq.net.slots import Slots
+from mtaq.net.slots import ConnectionSlots
 from mtaq.receive.proxy import MalformedHeader, ProxyHeader
 from mtaq.receive.proxy_reader import read_header
 
 #: Polling interval while all slots are in use.
-RETRY_S: Final = 0.05
+RETRY_INTERVAL_S: Final = 0.05
 
 #: Maximum clients accepted per event loop iteration.
-MOST_AT_ONCE: Final = 8
+MAX_ACCEPTS_PER_ITERATION: Final = 8
 
 #: Timeout for the PROXY header.
-HEADER_S: Final = 5.0
+PROXY_HEADER_TIMEOUT_S: Final = 5.0
 
 #: Shorter timeout for a proxy connection without a slot, which will only get a 421.
-HEADER_WITHOUT_SLOT_S: Final = 1.0
+PROXY_HEADER_NO_SLOT_TIMEOUT_S: Final = 1.0
 
 #: Maximum input discarded before the greeting.
-EARLY_BYTES: Final = 4096
+MAX_EARLY_INPUT_BYTES: Final = 4096
 
 #: The FIONREAD result (a C int) when no input is pending.
-_NONE: Final = bytes(4)
+_NO_PENDING_INPUT: Final = bytes(4)
 
 
 #: ``tcpi_last_data_sent`` in TCP_INFO (``linux/tcp.h``), in milliseconds.
@@ -50,42 +50,42 @@ _LAST_DATA_SENT: Final = struct.Struct("=44xI")
 _BACKLOG: Final = struct.Struct("=24xI")
 
 
-class Handshake(NamedTuple):
+class HandshakeOptions(NamedTuple):
     """The TLS context and timeout for an implicit TLS handshake."""
 
     context: ssl.SSLContext
     timeout_s: float
 
 
-def is_secured(transport: asyncio.BaseTransport | None) -> bool:
+def is_tls_established(transport: asyncio.BaseTransport | None) -> bool:
     """Return whether the handshake completed; the event loop also returns normally after a disconnect."""
     return transport is not None and transport.get_extra_info("ssl_object") is not None
 
 
-def has_spoken(client: socket.socket) -> bool:
+def discard_early_input(client: socket.socket) -> bool:
     """Discard input sent before the greeting and return whether there was any (RFC 5321 §4.3.1).
 
     Unread input would turn our close into a reset and cut off the reply.
     """
     try:
         # The ioctl costs half as much as an empty read, which raises an exception.
-        if fcntl.ioctl(client, termios.FIONREAD, _NONE) == _NONE:
+        if fcntl.ioctl(client, termios.FIONREAD, _NO_PENDING_INPUT) == _NO_PENDING_INPUT:
             return False
-        return bool(client.recv(EARLY_BYTES))
+        return bool(client.recv(MAX_EARLY_INPUT_BYTES))
     except OSError:  # disconnected; the protocol will notice
         return False
 
 
-def waited_s(client: socket.socket) -> float:
+def connection_age_s(client: socket.socket) -> float:
     """Return how long a client that has not been greeted has been connected, including time in the backlog."""
-    told = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
-    milliseconds: int = _LAST_DATA_SENT.unpack(told)[0]
+    tcp_info = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
+    milliseconds: int = _LAST_DATA_SENT.unpack(tcp_info)[0]
     return milliseconds / 1000
 
 
-def backlog_of(listening: socket.socket) -> int:
+def backlog_length(sock: socket.socket) -> int:
     """Return the number of connections waiting to be accepted."""
-    count: int = _BACKLOG.unpack(listening.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG.size))[0]
+    count: int = _BACKLOG.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG.size))[0]
     return count
 
 
@@ -94,7 +94,7 @@ class WaitingClient(NamedTuple):
 
     client: socket.socket
     address: tuple[str, int]
-    until: float
+    deadline: float
 
 
 class Acceptor:
@@ -105,13 +105,13 @@ class Acceptor:
         sock: socket.socket,
         make_protocol: Callable[[int | None, ProxyHeader | None, bool], asyncio.BaseProtocol],
         *,
-        slots: Slots,
+        slots: ConnectionSlots,
         is_proxy: Callable[[str], bool],
-        admits: Callable[[str, int], bool],
-        header_refused: Callable[[str, int, str], None],
-        handshake: Callable[[], Handshake] | None,
+        is_allowed: Callable[[str, int], bool],
+        on_bad_header: Callable[[str, int, str], None],
+        handshake: Callable[[], HandshakeOptions] | None,
         wait_s: float,
-        make_room: Callable[[], None] = lambda: None,
+        close_idle: Callable[[], None] = lambda: None,
     ) -> None:
         """Create an acceptor for the listening socket *sock*.
 
@@ -122,27 +122,27 @@ class Acceptor:
             on_bad_header: Called with the IP, port and reason when a PROXY header is missing or invalid.
             handshake: Returns the implicit TLS options; ``None`` on plaintext ports.
             wait_s: How long a client over the limit waits for a slot.
-            make_room: Called to close idle connections when file descriptors run out.
+            close_idle: Called to close idle connections when file descriptors run out.
         """
         self._loop = asyncio.get_running_loop()
         self._sock = sock
         self._make_protocol = make_protocol
         self._slots = slots
         self._is_proxy = is_proxy
-        self._admits = admits
-        self._header_refused = header_refused
+        self._is_allowed = is_allowed
+        self._on_bad_header = on_bad_header
         self._handshake = handshake
         self._wait_s = wait_s
-        self._make_room = make_room
-        self._waiting: WaitingClient | None = None
-        self._retry: asyncio.TimerHandle | None = None
-        self._openings: set[asyncio.Task[None]] = set()
+        self._close_idle = close_idle
+        self._waiting_client: WaitingClient | None = None
+        self._retry_timer: asyncio.TimerHandle | None = None
+        self._setup_tasks: set[asyncio.Task[None]] = set()
         self._listening = False
 
     def start(self) -> None:
         """Start accepting connections."""
         self._listening = True
-        self._loop.add_reader(self._sock.fileno(), self._readable)
+        self._loop.add_reader(self._sock.fileno(), self._on_readable)
 
     def stop(self) -> None:
         """Stop accepting, leaving the backlog to other processes that share the socket."""
@@ -150,36 +150,36 @@ class Acceptor:
             self._loop.remove_reader(self._sock.fileno())
             self._sock.close()
         self._listening = False
-        if self._retry is not None:
-            self._retry.cancel()
-        if self._waiting is not None:
-            waiting, self._waiting = self._waiting, None
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
+        if self._waiting_client is not None:
+            waiting, self._waiting_client = self._waiting_client, None
             self._serve(waiting.client, waiting.address, None)
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         # Clients accepted together share broker writes, but taking the whole backlog would leave the other processes
         # idle.
-        for _ in range(min(backlog_of(self._sock) // 2 + 1, MOST_AT_ONCE)):
+        for _ in range(min(backlog_length(self._sock) // 2 + 1, MAX_ACCEPTS_PER_ITERATION)):
             if not self._accept():
                 return
 
     def _accept(self) -> bool:
         """Accept one client; return whether another may follow at once."""
-        slot = self._slots.take()
+        slot = self._slots.acquire()
         try:
             client, address = self._sock.accept()
         except (BlockingIOError, InterruptedError):
-            self._give_back(slot)
+            self._release_slot(slot)
             return False
         except OSError as error:  # client disconnected or out of file descriptors; retry shortly
-            self._give_back(slot)
+            self._release_slot(slot)
             if is_out_of_files(error):
-                self._make_room()
+                self._close_idle()
             self._pause()
             return False
         peer = address[0], address[1]  # IPv6 has two more parts
-        if slot is None and (left_s := self._wait_s - waited_s(client)) > 0:
-            self._waiting = WaitingClient(client, peer, self._loop.time() + left_s)
+        if slot is None and (remaining_s := self._wait_s - connection_age_s(client)) > 0:
+            self._waiting_client = WaitingClient(client, peer, self._loop.time() + remaining_s)
             self._pause()
             return False
         self._serve(client, peer, slot)
@@ -187,68 +187,70 @@ class Acceptor:
 
     def _serve(self, client: socket.socket, address: tuple[str, int], slot: int | None) -> None:
         if self._is_proxy(address[0]):
-            self._run(self._open_proxied(client, address, slot))
+            self._start_task(self._open_proxied(client, address, slot))
         elif self._may_open(address[0], slot):
-            self._run(self._open(client, slot, None))
+            self._start_task(self._open(client, slot, None))
         else:
-            self._turn_away(client, slot)
+            self._close_client(client, slot)
 
     def _pause(self) -> None:
         self._loop.remove_reader(self._sock.fileno())
-        self._retry = self._loop.call_later(RETRY_S, self._resume)
+        self._retry_timer = self._loop.call_later(RETRY_INTERVAL_S, self._resume)
 
     def _resume(self) -> None:
-        if self._waiting is not None:
-            slot = self._slots.take()
-            if slot is None and self._loop.time() < self._waiting.until:
-                self._retry = self._loop.call_later(RETRY_S, self._resume)
+        if self._waiting_client is not None:
+            slot = self._slots.acquire()
+            if slot is None and self._loop.time() < self._waiting_client.deadline:
+                self._retry_timer = self._loop.call_later(RETRY_INTERVAL_S, self._resume)
                 return
-            waiting, self._waiting = self._waiting, None
+            waiting, self._waiting_client = self._waiting_client, None
             self._serve(waiting.client, waiting.address, slot)
         if self._listening:
-            self._loop.add_reader(self._sock.fileno(), self._readable)
+            self._loop.add_reader(self._sock.fileno(), self._on_readable)
 
-    def _give_back(self, slot: int | None) -> None:
+    def _release_slot(self, slot: int | None) -> None:
         if slot is not None:
             self._slots.release(slot)
 
-    def _turn_away(self, client: socket.socket, slot: int | None) -> None:
+    def _close_client(self, client: socket.socket, slot: int | None) -> None:
         client.close()
-        self._give_back(slot)
+        self._release_slot(slot)
 
     def _may_open(self, client_ip: str, slot: int | None) -> bool:
         """Return whether to proceed; with implicit TLS, clients are checked before the handshake."""
-        return self._handshake is None or (slot is not None and self._admits(client_ip, slot))
+        return self._handshake is None or (slot is not None and self._is_allowed(client_ip, slot))
 
-    def _run(self, opening: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(opening)
-        self._openings.add(task)
-        task.add_done_callback(self._openings.discard)
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(coroutine)
+        self._setup_tasks.add(task)
+        task.add_done_callback(self._setup_tasks.discard)
 
     async def _open_proxied(self, client: socket.socket, peer: tuple[str, int], slot: int | None) -> None:
         client.setblocking(False)
         try:
-            header = await read_header(client, timeout_s=HEADER_S if slot is not None else HEADER_WITHOUT_SLOT_S)
+            header = await read_header(
+                client, timeout_s=PROXY_HEADER_TIMEOUT_S if slot is not None else PROXY_HEADER_NO_SLOT_TIMEOUT_S
+            )
         except (MalformedHeader, OSError) as error:
-            self._turn_away(client, slot)
-            self._header_refused(peer[0], peer[1], str(error) or "timed out waiting for the PROXY header")
+            self._close_client(client, slot)
+            self._on_bad_header(peer[0], peer[1], str(error) or "timed out waiting for the PROXY header")
             return
         except asyncio.CancelledError:
-            self._turn_away(client, slot)
+            self._close_client(client, slot)
             raise
         client_ip = header.source[0] if header.source else peer[0]
         # A proxy's health check is exempt from the client IP range.
         if (header.is_local and slot is not None) or self._may_open(client_ip, slot):
             await self._open(client, slot, header)
         else:
-            self._turn_away(client, slot)
+            self._close_client(client, slot)
 
     async def _open(self, client: socket.socket, slot: int | None, header: ProxyHeader | None) -> None:
-        spoke_early = self._handshake is None and header is None and has_spoken(client)
+        early_talker = self._handshake is None and header is None and discard_early_input(client)
         try:
-            protocol = self._make_protocol(slot, header, spoke_early)
+            protocol = self._make_protocol(slot, header, early_talker)
         except Exception:  # don't leak the socket or slot
-            self._turn_away(client, slot)
+            self._close_client(client, slot)
             raise
         try:
             if self._handshake is None:
@@ -258,7 +260,7 @@ class Acceptor:
             transport, _ = await self._loop.connect_accepted_socket(
                 lambda: protocol, client, ssl=context, ssl_handshake_timeout=timeout_s
             )
-            if not is_secured(transport):
+            if not is_tls_established(transport):
                 raise ConnectionResetError("the client disconnected")
         except OSError:  # disconnect or failed handshake; connection_made was not called
-            self._turn_away(client, slot)
+            self._close_client(client, slot)

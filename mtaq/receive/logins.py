@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import asyncio
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.model.reply import Reply
-from mtaq.receive.clients import Misdeeds
-from mtaq.receive.message import SessionFacts
+from mtaq.receive.clients import AbuseTracker
+from mtaq.receive.message import SessionContext
 from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys
-from mtaq.smtp.server_events import LoginProved, PasswordLogin, ScramKeysWanted
+from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from mtaq.smtpauth.authenticator import Authenticator
+from mtaq.telemetry.event_types import LOGIN_ACCEPTED, LOGIN_REFUSED, LOGIN_UNAVAILABLE, Fields
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.vocabulary import LOGIN_ACCEPTED, LOGIN_REFUSED, LOGIN_UNAVAILABLE, Fields
 
 #: Delay before replying to a failed login.
 FAILURE_DELAY_S = 1.0
@@ -26,64 +26,75 @@ FAILURE_DELAY_S = 1.0
 LOGINS = counter("mtaq_logins", "SMTP AUTH attempts, by outcome.", ("outcome",))
 
 
-class LoginDesk:
+class AuthHandler:
     """Handles SMTP AUTH for all sessions of a process."""
 
-    def __init__(self, *, misdeeds: Misdeeds, events: EventLog, failure_delay_s: float = FAILURE_DELAY_S) -> None:
-        self._misdeeds = misdeeds
+    def __init__(
+        self, *, abuse_tracker: AbuseTracker, events: EventLog, failure_delay_s: float = FAILURE_DELAY_S
+    ) -> None:
+        self._abuse_tracker = abuse_tracker
         self._events = events
         self._failure_delay_s = failure_delay_s
 
     async def respond(
-        self, event: PasswordLogin | ScramKeysWanted | LoginProved, back_ends: Authenticator, facts: SessionFacts
+        self,
+        event: PasswordLogin | ScramKeysRequest | ScramFinished,
+        authenticator: Authenticator,
+        context: SessionContext,
     ) -> Reply | ScramKeys | None:
         """Return the reply to *event*, or the requested SCRAM keys (``None`` for an unknown user)."""
         if isinstance(event, PasswordLogin):
-            return await self.check(event, back_ends, facts)
-        if isinstance(event, LoginProved):
-            return await self.proved(event, facts)
-        return await self.scram_keys(event, back_ends, facts)
+            return await self.check_password(event, authenticator, context)
+        if isinstance(event, ScramFinished):
+            return await self.finish_scram(event, context)
+        return await self.scram_keys(event, authenticator, context)
 
-    async def check(self, login: PasswordLogin, back_ends: Authenticator, facts: SessionFacts) -> Reply:
+    async def check_password(
+        self, login: PasswordLogin, authenticator: Authenticator, context: SessionContext
+    ) -> Reply:
         """Verify a username and password, and return the reply."""
-        if self._is_shut_out(facts):
+        if self._is_locked_out(context):
             return codes.TOO_MANY_LOGINS
-        client_ip = facts.connection.remote_ip
-        verdict = await back_ends.check(login.user, login.password, client_ip=client_ip)
-        return await self._answer(verdict, login.mechanism, login.user, facts)
+        client_ip = context.connection.remote_ip
+        verdict = await authenticator.check(login.user, login.password, client_ip=client_ip)
+        return await self._finish_attempt(verdict, login.mechanism, login.user, context)
 
     async def scram_keys(
-        self, wanted: ScramKeysWanted, back_ends: Authenticator, facts: SessionFacts
+        self, request: ScramKeysRequest, authenticator: Authenticator, context: SessionContext
     ) -> ScramKeys | Reply | None:
         """Return the user's SCRAM keys, or a rejection if the client is locked out."""
-        if self._is_shut_out(facts):
+        if self._is_locked_out(context):
             return codes.TOO_MANY_LOGINS
-        return await back_ends.scram_keys(wanted.user)
+        return await authenticator.scram_keys(request.user)
 
-    async def proved(self, proof: LoginProved, facts: SessionFacts) -> Reply:
+    async def finish_scram(self, proof: ScramFinished, context: SessionContext) -> Reply:
         """Return the reply that completes a SCRAM exchange."""
-        return await self._answer(
-            LoginVerdict.ACCEPTED if proof.ok else LoginVerdict.REFUSED, proof.mechanism, proof.user, facts
+        return await self._finish_attempt(
+            AuthVerdict.ACCEPTED if proof.ok else AuthVerdict.REFUSED, proof.mechanism, proof.user, context
         )
 
-    def _is_shut_out(self, facts: SessionFacts) -> bool:
-        most = facts.policy.options.smtp_auth_failures
-        return self._misdeeds.failed_logins(facts.connection.remote_ip) >= most
+    def _is_locked_out(self, context: SessionContext) -> bool:
+        max_failures = context.policy.options.smtp_auth_failures
+        return self._abuse_tracker.failed_logins(context.connection.remote_ip) >= max_failures
 
-    async def _answer(self, verdict: LoginVerdict, mechanism: str, user: str, facts: SessionFacts) -> Reply:
+    async def _finish_attempt(self, verdict: AuthVerdict, mechanism: str, user: str, context: SessionContext) -> Reply:
         LOGINS.labels(verdict.value).inc()
-        client: Fields = {"session_id": facts.session_id, "peer_ip": facts.connection.remote_ip, "mechanism": mechanism}
-        if verdict is LoginVerdict.ACCEPTED:
-            client["user"] = user
-            self._events.write(LOGIN_ACCEPTED, **client)
-            return codes.LOGGED_IN
-        if verdict is LoginVerdict.UNAVAILABLE:
-            self._events.write(LOGIN_UNAVAILABLE, **client)
-            return codes.NO_LOGIN_NOW
-        self._events.write(LOGIN_REFUSED, **client)
-        options = facts.policy.options
-        was_last = await self._misdeeds.login_failed(
-            facts.connection.remote_ip, most=options.smtp_auth_failures, block=options.smtp_protection
+        log_fields: Fields = {
+            "session_id": context.session_id,
+            "peer_ip": context.connection.remote_ip,
+            "mechanism": mechanism,
+        }
+        if verdict is AuthVerdict.ACCEPTED:
+            log_fields["user"] = user
+            self._events.write(LOGIN_ACCEPTED, **log_fields)
+            return codes.AUTH_SUCCEEDED
+        if verdict is AuthVerdict.UNAVAILABLE:
+            self._events.write(LOGIN_UNAVAILABLE, **log_fields)
+            return codes.AUTH_TEMPORARY_FAILURE
+        self._events.write(LOGIN_REFUSED, **log_fields)
+        options = context.policy.options
+        is_locked_out = await self._abuse_tracker.record_failed_login(
+            context.connection.remote_ip, max_failures=options.smtp_auth_failures, block=options.smtp_protection
         )
         await asyncio.sleep(self._failure_delay_s)
-        return codes.TOO_MANY_LOGINS if was_last else codes.LOGIN_FAILED
+        return codes.TOO_MANY_LOGINS if is_locked_out else codes.LOGIN_FAILED

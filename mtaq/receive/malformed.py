@@ -7,30 +7,30 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mtaq.model.message import ConnectionFacts
+from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
-from mtaq.smtp.client_reply import clean
+from mtaq.smtp.client_reply import sanitize_text
+from mtaq.telemetry.event_types import MESSAGE_REFUSED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import MESSAGE_REFUSED
 
-_LONGEST = 300
+_MAX_COMMAND_BYTES = 300
 
 
-def tell_malformed(
-    refused: Sequence[tuple[bytes, Reply]], session_id: str, facts: ConnectionFacts, events: EventLog
+def log_malformed_commands(
+    rejected_commands: Sequence[tuple[bytes, Reply]], session_id: str, connection: ConnectionInfo, events: EventLog
 ) -> None:
     """Log each rejected command with its reply."""
-    for command, reply in refused:
-        path = clean(command[:_LONGEST].partition(b":")[2]).strip("<> ")
+    for command, reply in rejected_commands:
+        address = sanitize_text(command[:_MAX_COMMAND_BYTES].partition(b":")[2]).strip("<> ")
         is_sender = command[:1] in b"Mm"
         events.write(
             MESSAGE_REFUSED,
             session_id=session_id,
-            peer_ip=facts.remote_ip,
-            helo=facts.helo,
-            user=facts.user,
-            reverse_path=path if is_sender else None,
-            forward_path=None if is_sender else path,
+            peer_ip=connection.remote_ip,
+            helo=connection.helo,
+            user=connection.user,
+            reverse_path=address if is_sender else None,
+            forward_path=None if is_sender else address,
             reply_code=reply.code,
             enhanced_code=reply.status,
             reason=reply.text,

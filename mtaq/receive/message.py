@@ -17,18 +17,18 @@ from typing import Any, Final, Literal, NamedTuple
 import orjson
 
 from mtaq.hooks.hook import Hook
-from mtaq.model.address import Address, address_text
+from mtaq.model.address import Address, format_address
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     STORED_PROPERTIES,
-    content_of,
-    content_property,
-    stored_header_of,
+    decode_content,
+    encode_content,
+    get_stored_header,
     stored_properties,
 )
-from mtaq.model.decision import FACTS
+from mtaq.model.decision import READ_ONLY_PROPERTIES
 from mtaq.model.identity import recipient_id
-from mtaq.model.message import ConnectionFacts, SpoolFacts, StoredBody
+from mtaq.model.message import ConnectionInfo, SpoolFileInfo, StoredBody
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
 from mtaq.model.times import format_time
@@ -37,14 +37,14 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.smtp.server_events import MailTransaction
 
 #: Larger content is encoded in chunks, because one emoji makes a Python string use four bytes per character.
-_PIECE_BYTES: Final = 2**20
+_CHUNK_BYTES: Final = 2**20
 
 Stage = Literal["mail", "rcpt", "data", "content", "hook", "check"]
 """The stage at which a message was rejected; ``refused.stage`` in the JSON."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SessionFacts:
+class SessionContext:
     """The session that a transaction belongs to.
 
     Attributes:
@@ -54,15 +54,15 @@ class SessionFacts:
     """
 
     session_id: str
-    connection: ConnectionFacts
+    connection: ConnectionInfo
     hostname: str
     esmtp: bool
     policy: PortPolicy
     hook: Hook | None = None
-    spool: SpoolFacts | None = None
+    spool: SpoolFileInfo | None = None
 
 
-class Refusal(Exception):
+class MessageRejected(Exception):
     """The message is rejected.
 
     Attributes:
@@ -78,7 +78,7 @@ class Refusal(Exception):
         self.reason = reason or reply.text
 
 
-class Dropped(Exception):
+class MessageDropped(Exception):
     """A hook or pipeline step asked to accept and discard the message.
 
     Attributes:
@@ -134,41 +134,47 @@ class ReceivedMessage:
     stored: StoredBody | None = field(default=None, repr=False)
     repaired: tuple[str, ...] = ()
     checks: CheckReport | None = field(default=None, repr=False)
-    added: bytes = b""
+    added_headers: bytes = b""
     published_bytes: int = 0
     highest_number: int = 0
 
     @classmethod
-    def of(
-        cls, transaction: MailTransaction, content: bytes, facts: SessionFacts, *, transaction_id: str, now: datetime
+    def from_transaction(
+        cls,
+        transaction: MailTransaction,
+        content: bytes,
+        context: SessionContext,
+        *,
+        transaction_id: str,
+        now: datetime,
     ) -> ReceivedMessage:
         """Create a message from a completed SMTP transaction."""
         properties: dict[str, Any] = {
-            "envelope": address_text(transaction.reverse_path),
+            "envelope": format_address(transaction.reverse_path),
             "received": format_time(now),
-            "hostname": facts.hostname,
-            "connection" if facts.spool is None else "spool": _origin(facts),
+            "hostname": context.hostname,
+            "connection" if context.spool is None else "spool": _origin_json(context),
             "size": len(content),
             "body": transaction.body,
         }
         if transaction.smtputf8:
             properties["smtputf8"] = True
-        if ips := facts.policy.mapped_ips(facts.connection.local_ip):
+        if ips := context.policy.mapped_ips(context.connection.local_ip):
             properties["ips"] = list(ips)
-        if tags := facts.policy.options.smtp_tags:
+        if tags := context.policy.options.smtp_tags:
             properties["tags"] = list(tags)
         if transaction.requiretls:
             properties["requiretls"] = True
-        ordered = {"ret": transaction.ret} if transaction.ret else {}
+        mail_dsn = {"ret": transaction.ret} if transaction.ret else {}
         if transaction.envid:
-            ordered["envid"] = transaction.envid
+            mail_dsn["envid"] = transaction.envid
         recipients = []
         for number, address in enumerate(transaction.forward_paths, 1):
-            dsn, own = ordered, transaction.dsn.get(number - 1)  # RFC 3461
-            if own is not None and own.notify:
-                dsn = dsn | {"notify": ",".join(own.notify)}
-            if own is not None and own.orcpt:
-                dsn = dsn | {"orcpt": own.orcpt}
+            dsn, rcpt_dsn = mail_dsn, transaction.dsn.get(number - 1)  # RFC 3461
+            if rcpt_dsn is not None and rcpt_dsn.notify:
+                dsn = dsn | {"notify": ",".join(rcpt_dsn.notify)}
+            if rcpt_dsn is not None and rcpt_dsn.orcpt:
+                dsn = dsn | {"orcpt": rcpt_dsn.orcpt}
             recipients.append(
                 InboxRecipient(recipient_id(transaction_id, number), address, {"dsn": dsn} if dsn else {})
             )
@@ -188,16 +194,19 @@ class ReceivedMessage:
         envelope: str = self.properties["envelope"]
         return envelope
 
-    def with_copy_to(self, address: Address | None) -> list[InboxRecipient]:
+    def recipients_with_bcc(self, address: Address | None) -> list[InboxRecipient]:
         """Return the recipients plus a blind copy to *address*, unless it is already a recipient.
 
         The copy never generates a DSN.
         """
-        if address is None or not self.recipients or any(one.address == address for one in self.recipients):
+        if address is None or not self.recipients or any(recipient.address == address for recipient in self.recipients):
             return self.recipients
-        shared = self.properties.pop("dsn", None)  # move it to each recipient so that the copy does not inherit it
-        if shared is not None:
-            self.recipients = [one._replace(properties={"dsn": shared, **one.properties}) for one in self.recipients]
+        shared_dsn = self.properties.pop("dsn", None)  # move it to each recipient so that the copy does not inherit it
+        if shared_dsn is not None:
+            self.recipients = [
+                recipient._replace(properties={"dsn": shared_dsn, **recipient.properties})
+                for recipient in self.recipients
+            ]
         copy = InboxRecipient(self._next_id(), address, {"dsn": {"notify": "NEVER"}})
         return [*self.recipients, copy]
 
@@ -213,10 +222,10 @@ class ReceivedMessage:
         properties = {"message-id": self.transaction_id, **self.properties, "recipients": recipients}
         if self.key is not None:
             return properties | stored_properties(self.content, str(self.key))
-        name, text = content_property(self.content)
+        name, text = encode_content(self.content)
         return properties | {name: text}
 
-    def change(self, message: Mapping[str, Any], recipients: Sequence[Address]) -> None:
+    def apply_changes(self, message: Mapping[str, Any], recipients: Sequence[Address]) -> None:
         """Apply a hook's changes to the output of ``to_json``. Session properties cannot be changed.
 
         Args:
@@ -226,22 +235,22 @@ class ReceivedMessage:
         Raises:
             BadMessage: The content is missing or invalid.
         """
-        apart = _NOT_SHARED if self.key is None else _NOT_SHARED.union(STORED_PROPERTIES)
+        excluded = _NOT_SHARED if self.key is None else _NOT_SHARED.union(STORED_PROPERTIES)
         if self.key is not None and message.get("key") == str(self.key):
-            self.content = stored_header_of(message) or b""
+            self.content = get_stored_header(message) or b""
         else:
-            self.content, self.key, self.stored = content_of(message), None, None
-        kept = {name: self.properties[name] for name in FACTS if name in self.properties}
-        changed = {name: value for name, value in message.items() if name not in apart}
-        self.properties = {**changed, **kept}
-        self.recipients = self._renumbered(recipients)
+            self.content, self.key, self.stored = decode_content(message), None, None
+        read_only = {name: self.properties[name] for name in READ_ONLY_PROPERTIES if name in self.properties}
+        changed = {name: value for name, value in message.items() if name not in excluded}
+        self.properties = {**changed, **read_only}
+        self.recipients = self._assign_ids(recipients)
 
-    def _renumbered(self, recipients: Sequence[Address]) -> list[InboxRecipient]:
+    def _assign_ids(self, recipients: Sequence[Address]) -> list[InboxRecipient]:
         """Keep the IDs of existing recipients and assign unused ones to new recipients."""
-        known = {recipient.address: recipient for recipient in self.recipients[::-1]}
+        existing = {recipient.address: recipient for recipient in self.recipients[::-1]}
         result = []
         for address in recipients:
-            recipient = known.pop(address, None)
+            recipient = existing.pop(address, None)
             if recipient is None:
                 recipient = InboxRecipient(self._next_id(), address)
             result.append(recipient)
@@ -253,39 +262,39 @@ _NOT_SHARED: Final = frozenset(("message-id", "recipient", "recipients", *CONTEN
 
 def merge_recipients(transaction: MailTransaction) -> None:
     """Remove duplicate recipients, ignoring case and keeping the first one's DSN parameters."""
-    paths, dsn = transaction.forward_paths, transaction.dsn
-    first: dict[tuple[str, str], int] = {}
-    for index, path in enumerate(paths):
-        first.setdefault((path.local_part.lower(), path.domain), index)
-    if len(first) == len(paths):
+    addresses, dsn = transaction.forward_paths, transaction.dsn
+    first_index: dict[tuple[str, str], int] = {}
+    for index, address in enumerate(addresses):
+        first_index.setdefault((address.local_part.lower(), address.domain), index)
+    if len(first_index) == len(addresses):
         return
-    transaction.forward_paths = [paths[index] for index in first.values()]
-    transaction.dsn = {number: dsn[index] for number, index in enumerate(first.values()) if index in dsn}
+    transaction.forward_paths = [addresses[index] for index in first_index.values()]
+    transaction.dsn = {number: dsn[index] for number, index in enumerate(first_index.values()) if index in dsn}
 
 
-def _origin(facts: SessionFacts) -> dict[str, Any]:
+def _origin_json(context: SessionContext) -> dict[str, Any]:
     """Build the ``connection`` or ``spool`` property."""
-    if (spool := facts.spool) is not None:
+    if (spool := context.spool) is not None:
         return {"directory": spool.directory, "file": spool.file, "user": spool.user, "size": spool.size_bytes}
-    known, tls = facts.connection, facts.connection.tls
+    info, tls = context.connection, context.connection.tls
     connection: dict[str, Any] = {
-        "local-ip": known.local_ip,
-        "local-port": known.local_port,
-        "remote-ip": known.remote_ip,
-        "remote-port": known.remote_port,
-        "helo": known.helo,
+        "local-ip": info.local_ip,
+        "local-port": info.local_port,
+        "remote-ip": info.remote_ip,
+        "remote-port": info.remote_port,
+        "helo": info.helo,
         "secure": tls is not None,
-        "trusted": facts.policy.is_trusted(known.remote_ip, logged_in=known.user is not None),
+        "trusted": context.policy.is_trusted(info.remote_ip, authenticated=info.user is not None),
     }
     if tls is not None:
         connection["tls"] = {"version": tls.version, "cipher": tls.cipher}
         if (certificate := tls.client_cert) is not None:
             client_cert = {"subject": certificate.subject, "verified": certificate.verified}
             connection["tls"]["client-cert"] = client_cert
-    if known.user is not None:
-        connection["user"] = known.user
-    if known.proxy is not None:
-        connection["proxy"] = {"ip": known.proxy[0], "port": known.proxy[1]}
+    if info.user is not None:
+        connection["user"] = info.user
+    if info.proxy is not None:
+        connection["proxy"] = {"ip": info.proxy[0], "port": info.proxy[1]}
     return connection
 
 
@@ -302,31 +311,33 @@ def encode_inbox(
         content: Our ``Received:`` header followed by the original content.
         key: The message store key; if given, *content* holds only the headers.
     """
-    end = _content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
+    content_parts = (
+        _content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
+    )
     content = b""
-    shared, varying = dict(properties), {}
+    shared, defaults = dict(properties), {}
     for recipient in recipients:
         for name in recipient.properties:
             if name in shared:
-                varying[name] = shared.pop(name)
-    described = b""  # the shared remainder of ``extracted``
+                defaults[name] = shared.pop(name)
+    extracted_json = b""  # the shared remainder of ``extracted``
     if isinstance(extracted := shared.pop("extracted", None), dict):
         if "recipient" in extracted:
             extracted = {name: value for name, value in extracted.items() if name != "recipient"}
-        described = b"," + orjson.dumps(extracted)[1:] if extracted else b"}"
+        extracted_json = b"," + orjson.dumps(extracted)[1:] if extracted else b"}"
     elif extracted is not None:
         shared["extracted"] = extracted
-    middle = described + b"," + orjson.dumps(shared)[1:-1]
+    shared_json = extracted_json + b"," + orjson.dumps(shared)[1:-1]
     for recipient in recipients:
         address = recipient.address
-        own: dict[str, Any] = {"message-id": recipient.message_id, "recipient": str(address)}
-        if varying or recipient.properties:
-            own |= {**varying, **recipient.properties}
-        if described:
-            own["extracted"] = {"recipient": {"local": address.local_part, "domain": address.domain}}
-        parts = [orjson.dumps(own)[: -2 if described else -1], middle, *end]
+        per_recipient: dict[str, Any] = {"message-id": recipient.message_id, "recipient": str(address)}
+        if defaults or recipient.properties:
+            per_recipient |= {**defaults, **recipient.properties}
+        if extracted_json:
+            per_recipient["extracted"] = {"recipient": {"local": address.local_part, "domain": address.domain}}
+        parts = [orjson.dumps(per_recipient)[: -2 if extracted_json else -1], shared_json, *content_parts]
         if recipient is recipients[-1]:
-            end = []
+            content_parts = []
         parts = [b"".join(parts)]
         yield recipient, parts.pop()  # pop, so that the generator holds no reference
 
@@ -334,13 +345,13 @@ def encode_inbox(
 def _content_json(content: bytes) -> list[bytes]:
     """Return JSON fragments for the content property (see ``codec.content_property``) and the closing brace."""
     try:
-        if len(content) <= _PIECE_BYTES:
+        if len(content) <= _CHUNK_BYTES:
             return [b',"mime":', orjson.dumps(content.decode()), b"}"]
         decode = codecs.getincrementaldecoder("utf-8")().decode
         parts = [b',"mime":"']
-        for start in range(0, len(content), _PIECE_BYTES):
-            piece = decode(content[start : start + _PIECE_BYTES], final=start + _PIECE_BYTES >= len(content))
-            parts.append(orjson.dumps(piece)[1:-1])
+        for start in range(0, len(content), _CHUNK_BYTES):
+            chunk = decode(content[start : start + _CHUNK_BYTES], final=start + _CHUNK_BYTES >= len(content))
+            parts.append(orjson.dumps(chunk)[1:-1])
         return [*parts, b'"}']
     except UnicodeDecodeError:
         return [b',"mime-base64":"', base64.b64encode(content), b'"}']

@@ -10,10 +10,10 @@ from collections.abc import Collection
 from mtaq.config import ReceiveOptions
 from mtaq.hooks.hook import Hook
 from mtaq.hooks.pipeline import Pipeline
-from mtaq.model.parcel import BrokerState
+from mtaq.model.queue_message import BrokerState
 from mtaq.model.reply import Reply
 from mtaq.net.addresses import is_internal
-from mtaq.receive.checks import Checks
+from mtaq.receive.checks import CheckRunner
 from mtaq.smtp import codes
 from mtaq.smtp.server_options import SessionOptions
 from mtaq.smtpauth.authenticator import Authenticator
@@ -21,13 +21,13 @@ from mtaq.spam.filter import SpamFilter
 from mtaq.state.hostnames import Hostnames
 
 #: TLS handshake timeout, unless ``smtp-timeout`` is shorter.
-HANDSHAKE_S = 30.0
+HANDSHAKE_TIMEOUT_S = 30.0
 
 #: A generous allowance for the JSON properties other than the content.
 JSON_OVERHEAD_BYTES = 16 * 1024
 
 
-def announced_size(max_size_bytes: int, broker_max_bytes: int | None) -> int:
+def advertised_size(max_size_bytes: int, broker_max_bytes: int | None) -> int:
     """Return the SIZE to advertise (RFC 1870): the largest content that fits the broker once encoded.
 
     This assumes base64, which is used for non-UTF-8 content. Text consisting mostly of control characters or line
@@ -48,7 +48,7 @@ class PortPolicy:
     Attributes:
         options: The port's options.
         port: The port number.
-        logins: The SMTP AUTH authenticator, if any.
+        authenticator: The SMTP AUTH authenticator, if any.
         hook: The ``smtp-hook``, if any.
         pipeline: The ``smtp-pipeline``, if any.
         needs_body: Whether large messages stay in memory for processing instead of streaming to the store.
@@ -64,37 +64,39 @@ class PortPolicy:
         hostnames: Hostnames,
         broker_max_bytes: int | None,
         starttls: bool,
-        logins: Authenticator | None = None,
+        authenticator: Authenticator | None = None,
         hook: Hook | None = None,
         pipeline: Pipeline | None = None,
-        checks: Checks | None = None,
+        checks: CheckRunner | None = None,
         spam: SpamFilter | None = None,
-        own_names: Collection[str] = (),
+        local_authserv_ids: Collection[str] = (),
         scram_secret: bytes = b"",
     ) -> None:
         self.options = options
         self.port = port
-        self.logins = logins
+        self.authenticator = authenticator
         self.hook = hook
         self.pipeline = pipeline
-        self.needs_body = options.smtp_parse == "full" or any(code and code.needs_body for code in (hook, pipeline))
+        self.needs_body = options.smtp_parse == "full" or any(
+            processor and processor.needs_body for processor in (hook, pipeline)
+        )
         self.checks = checks
         self.spam = spam
         self._relay = options.relay
-        self._own_names = frozenset(own_names)
+        self._local_authserv_ids = frozenset(local_authserv_ids)
         self._scram_secret = scram_secret
         self._hostnames = hostnames
         self._starttls = starttls
-        self._max_size_bytes = announced_size(options.smtp_maxsize, broker_max_bytes)
-        self._range_is_known = not options.smtp_range.covers_internet and self.may_relay(logged_in=False)
+        self._max_size_bytes = advertised_size(options.smtp_maxsize, broker_max_bytes)
+        self._range_is_trusted = not options.smtp_range.covers_internet and self.may_relay(authenticated=False)
         self._session_options: dict[tuple[str, bool], SessionOptions] = {}
 
     @property
     def handshake_timeout_s(self) -> float:
         """The TLS handshake timeout."""
-        return min(HANDSHAKE_S, float(self.options.smtp_timeout))
+        return min(HANDSHAKE_TIMEOUT_S, float(self.options.smtp_timeout))
 
-    def refuse_connection(
+    def check_connection(
         self, remote_ip: str, broker: BrokerState, *, blocked: bool = False, any_ip: bool = False
     ) -> Reply | None:
         """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``."""
@@ -106,56 +108,56 @@ class PortPolicy:
             return codes.UNAVAILABLE
         return None
 
-    def refuse_recipient(self, *, is_local: bool, logged_in: bool) -> Reply | None:
+    def check_relay(self, *, is_local: bool, authenticated: bool) -> Reply | None:
         """Return a rejection if relaying to the recipient is not allowed, otherwise ``None``."""
         relay = self._relay
-        if is_local or relay == "range" or (relay == "authenticated" and logged_in):
+        if is_local or relay == "range" or (relay == "authenticated" and authenticated):
             return None
         return codes.AUTH_REQUIRED if relay == "authenticated" else codes.RELAY_DENIED
 
-    def may_relay(self, *, logged_in: bool) -> bool:
+    def may_relay(self, *, authenticated: bool) -> bool:
         """Return whether a client within ``smtp-range`` may send to non-local addresses."""
-        return self.refuse_recipient(is_local=False, logged_in=logged_in) is None
+        return self.check_relay(is_local=False, authenticated=authenticated) is None
 
-    def is_own_client(self, remote_ip: str, *, logged_in: bool) -> bool:
+    def is_internal_client(self, remote_ip: str, *, authenticated: bool) -> bool:
         """Return whether the client is authenticated or on one of the operator's networks.
 
         Only these clients are offered DSN, which could be abused to mail third parties, and have their content
         repaired, which could otherwise enable SMTP smuggling.
         """
-        return logged_in or self._range_is_known or self.options.smtp_extract_range.contains(remote_ip)
+        return authenticated or self._range_is_trusted or self.options.smtp_extract_range.contains(remote_ip)
 
-    def is_trusted(self, remote_ip: str, *, logged_in: bool) -> bool:
+    def is_trusted(self, remote_ip: str, *, authenticated: bool) -> bool:
         """Return whether this client's mail may be DKIM-signed and bounced: it authenticated, or may relay.
 
         An open relay trusts only clients on private networks.
         """
-        return logged_in or self._range_is_known or (self._relay == "range" and is_internal(remote_ip))
+        return authenticated or self._range_is_trusted or (self._relay == "range" and is_internal(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
         """Return our hostname on *local_ip*: the IP's configured name, else the port's, else the detected one."""
         return (
-            self._hostnames.configured_for(local_ip)
+            self._hostnames.configured_name(local_ip)
             or self.options.smtp_hostname
-            or self._hostnames.found_for(local_ip)
+            or self._hostnames.resolved_name(local_ip)
         )
 
     def authserv_id(self, hostname: str) -> str:
         """Return our authserv-id for Authentication-Results, defaulting to *hostname*."""
         return self.options.smtp_authserv_id or hostname
 
-    def claimed_ids(self, hostname: str) -> frozenset[str]:
+    def authserv_ids(self, hostname: str) -> frozenset[str]:
         """Return every authserv-id that identifies this instance."""
-        return self._own_names | {hostname, self.authserv_id(hostname)}
+        return self._local_authserv_ids | {hostname, self.authserv_id(hostname)}
 
-    def session_options(self, local_ip: str, remote_ip: str, *, logged_in: bool) -> SessionOptions:
+    def session_options(self, local_ip: str, remote_ip: str, *, authenticated: bool) -> SessionOptions:
         """Return the extensions and limits for a session with this client."""
-        key = self.hostname(local_ip), self.is_own_client(remote_ip, logged_in=logged_in)
-        known = self._session_options.get(key)
-        if known is None:
-            hostname, is_own = key
+        key = self.hostname(local_ip), self.is_internal_client(remote_ip, authenticated=authenticated)
+        cached = self._session_options.get(key)
+        if cached is None:
+            hostname, is_internal_client = key
             options = self.options
-            known = self._session_options[key] = SessionOptions(
+            cached = self._session_options[key] = SessionOptions(
                 hostname=hostname,
                 max_size_bytes=self._max_size_bytes,
                 max_recipients=self.options.smtp_max_recipients,
@@ -164,22 +166,22 @@ class PortPolicy:
                 bare_recipients=self.options.smtp_recipient_domain == "any",
                 starttls=self._starttls,
                 timeout_s=self.options.smtp_timeout,
-                auth_mechanisms=self._mechanisms(),
-                dsn=is_own and options.dsn_advertise,
-                repairs=tuple(word for word in options.smtp_repair if is_own or word != "line-ends"),
+                auth_mechanisms=self._auth_mechanisms(),
+                dsn=is_internal_client and options.dsn_advertise,
+                repairs=tuple(repair for repair in options.smtp_repair if is_internal_client or repair != "line-ends"),
                 lenient="commands" in options.smtp_repair,
-                need_brackets=options.smtp_validate_address != "loose",
+                require_brackets=options.smtp_validate_address != "loose",
                 requiretls=True,
                 limits=True,
-                asked=self.hook.commands if self.hook is not None else frozenset(),
+                intercepted_commands=self.hook.commands if self.hook is not None else frozenset(),
                 scram_secret=self._scram_secret,
             )
-        return known
+        return cached
 
-    def _mechanisms(self) -> tuple[str, ...]:
-        if self.logins is None:
+    def _auth_mechanisms(self) -> tuple[str, ...]:
+        if self.authenticator is None:
             return ()
-        return ("PLAIN", "LOGIN", "SCRAM-SHA-256") if self.logins.knows_passwords else ("PLAIN", "LOGIN")
+        return ("PLAIN", "LOGIN", "SCRAM-SHA-256") if self.authenticator.supports_scram else ("PLAIN", "LOGIN")
 
     def mapped_ips(self, local_ip: str) -> tuple[str, ...]:
         """Return *local_ip* as the outbound source IP if it is mappable, otherwise nothing."""

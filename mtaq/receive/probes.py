@@ -9,10 +9,12 @@ from mtaq.config import ReceiveOptions
 from mtaq.model.address import Address
 
 
-def is_probe(path: Address | None, options: ReceiveOptions) -> bool:
+def is_probe(address: Address | None, options: ReceiveOptions) -> bool:
     """Return whether *address* is a probe sender, ignoring case. The null sender never is."""
-    return path is not None and any(_folded(path) == _folded(probe) for probe in options.smtp_probe_senders)
+    return address is not None and any(
+        _casefold_address(address) == _casefold_address(probe) for probe in options.smtp_probe_senders
+    )
 
 
-def _folded(path: Address) -> tuple[str, str]:
-    return path.local_part.casefold(), path.domain
+def _casefold_address(address: Address) -> tuple[str, str]:
+    return address.local_part.casefold(), address.domain

@@ -12,36 +12,36 @@ from typing import Final
 from mtaq.config import ReceiveOptions
 
 #: Minimum transfer rate for content once ``smtp-timeout`` has elapsed.
-LEAST_RATE: Final = 500
+MIN_BYTES_PER_S: Final = 500
 
 #: Time allowed for a closing connection to flush its output.
-CLOSING_S: Final = 10.0
+CLOSE_TIMEOUT_S: Final = 10.0
 
 
-class Progress:
+class ConnectionTimers:
     """A client's activity, in event loop time.
 
     Attributes:
         opened_at: When the client connected.
-        heard_at: The last activity in either direction.
+        last_activity_at: The last activity in either direction.
         replied_at: When we last sent a reply.
         content_bytes: Content received since that reply.
     """
 
-    __slots__ = ("content_bytes", "heard_at", "opened_at", "replied_at")
+    __slots__ = ("content_bytes", "last_activity_at", "opened_at", "replied_at")
 
     def __init__(self, now: float) -> None:
-        self.opened_at = self.heard_at = self.replied_at = now
+        self.opened_at = self.last_activity_at = self.replied_at = now
         self.content_bytes = 0
 
-    def overdue(self, now: float, options: ReceiveOptions) -> str:
+    def timeout_reason(self, now: float, options: ReceiveOptions) -> str:
         """Return which timeout has expired, or an empty string."""
-        if now - self.heard_at > options.smtp_timeout:
+        if now - self.last_activity_at > options.smtp_timeout:
             return "idle too long"
-        if now - self.replied_at > options.smtp_timeout + self.content_bytes / LEAST_RATE:
+        if now - self.replied_at > options.smtp_timeout + self.content_bytes / MIN_BYTES_PER_S:
             return "too slow"
         return "session too long" if now - self.opened_at > options.smtp_session_timeout else ""
 
-    def closes_too_slowly(self, now: float) -> bool:
+    def is_close_overdue(self, now: float) -> bool:
         """Return whether a closing connection has run out of time."""
-        return now - self.replied_at > CLOSING_S
+        return now - self.replied_at > CLOSE_TIMEOUT_S

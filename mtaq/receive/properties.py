@@ -14,11 +14,11 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from mtaq.config import ReceiveOptions
 from mtaq.config.values import boolean, choice, integer, queue_name
-from mtaq.mime.mq_fields import PREFIX, read_mq_field, split_mq_fields
+from mtaq.mime.mq_fields import PREFIX, parse_mq_field, split_mq_fields
 from mtaq.mime.words import decode_words
-from mtaq.model.address import address_text
+from mtaq.model.address import format_address
 from mtaq.model.errors import MtaqError
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.message import Security
 from mtaq.model.reply import Reply, reply
 from mtaq.model.times import format_time, parse_time
@@ -26,9 +26,9 @@ from mtaq.receive.message import InboxRecipient
 from mtaq.smtp.grammar import parse_reverse_path
 
 #: Per-message limits on header count, total size and name length.
-MOST_FIELDS = 100
-MOST_BYTES = 65_536
-LONGEST_NAME = 64
+MAX_HEADERS = 100
+MAX_TOTAL_BYTES = 65_536
+MAX_NAME_LENGTH = 64
 
 _YEAR_S = 366 * 86_400
 
@@ -42,7 +42,7 @@ RESERVED = frozenset(
 )  # fmt: skip
 """Properties that headers cannot set: session details, delivery state, and JSON-only structures."""
 
-_SET_OTHERWISE = {
+_INDIRECT_PROPERTIES = {
     "ips": "use x-mq-ip instead",
     "tags": "use x-mq-tag instead",
     "nextattempt": "use x-mq-delayed instead",
@@ -71,10 +71,10 @@ class BadField(MtaqError):
         reason: What was expected; never includes the value.
     """
 
-    def __init__(self, name: str, why: str) -> None:
-        super().__init__(f"{name}: {why}")
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(f"{name}: {reason}")
         self.name = name
-        self.why = why
+        self.reason = reason
 
     @property
     def reply(self) -> Reply:
@@ -96,7 +96,7 @@ class Extraction(NamedTuple):
     ignored: tuple[str, ...] = ()
 
 
-def treatment(options: ReceiveOptions, *, remote_ip: str, user: str | None) -> Literal["take", "strip", "leave"]:
+def extraction_mode(options: ReceiveOptions, *, remote_ip: str, user: str | None) -> Literal["take", "strip", "leave"]:
     """Return whether a client's ``x-mq-*`` headers are applied, stripped, or left in place."""
     if options.smtp_extract == "false":
         return "leave"
@@ -105,7 +105,7 @@ def treatment(options: ReceiveOptions, *, remote_ip: str, user: str | None) -> L
     return "strip"
 
 
-def take_properties(content: bytes, *, now: datetime, strict: bool = True) -> Extraction:
+def extract_properties(content: bytes, *, now: datetime, strict: bool = True) -> Extraction:
     """Remove the ``x-mq-*`` headers from *content* and parse them into properties.
 
     Args:
@@ -116,16 +116,16 @@ def take_properties(content: bytes, *, now: datetime, strict: bool = True) -> Ex
     Raises:
         BadField: The headers are malformed, too numerous, or contradictory.
     """
-    remaining, fields = split_mq_fields(content, MOST_FIELDS + 1)
+    remaining, fields = split_mq_fields(content, MAX_HEADERS + 1)
     if not fields:
         return Extraction(content, {})
-    taking = _Taking(now, strict)
+    builder = _PropertyBuilder(now, strict)
     for lines in fields:
-        taking.take(lines)
-    return Extraction(remaining, taking.finished(), tuple(dict.fromkeys(taking.ignored)))
+        builder.add_header(lines)
+    return Extraction(remaining, builder.build(), tuple(dict.fromkeys(builder.ignored)))
 
 
-def laid_over(
+def merge_properties(
     shared: Mapping[str, Any], recipients: Iterable[InboxRecipient], properties: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[InboxRecipient]]:
     """Merge *properties* from headers into the shared and per-recipient properties.
@@ -148,7 +148,7 @@ def _with_dsn(recipient: InboxRecipient, dsn: Mapping[str, Any]) -> InboxRecipie
     )
 
 
-class _Taking:
+class _PropertyBuilder:
     """Accumulates properties from headers."""
 
     def __init__(self, now: datetime, strict: bool) -> None:
@@ -156,58 +156,59 @@ class _Taking:
         self._strict = strict
         self._properties: dict[str, Any] = {}
         self._seen: set[str] = set()
-        self._fields = 0
-        self._bytes = 0
+        self._header_count = 0
+        self._total_bytes = 0
         self.ignored: list[str] = []
 
-    def take(self, lines: bytes) -> None:
-        self._fields += 1
-        self._bytes += len(lines)
-        if self._fields > MOST_FIELDS or self._bytes > MOST_BYTES:
+    def add_header(self, lines: bytes) -> None:
+        self._header_count += 1
+        self._total_bytes += len(lines)
+        if self._header_count > MAX_HEADERS or self._total_bytes > MAX_TOTAL_BYTES:
             raise BadField(
-                _shown(lines), f"x-mq headers exceed the limit of {MOST_FIELDS} headers or {MOST_BYTES} bytes"
+                _safe_header_name(lines),
+                f"x-mq headers exceed the limit of {MAX_HEADERS} headers or {MAX_TOTAL_BYTES} bytes",
             )
-        field = read_mq_field(lines)
-        name, shown = field.name, _shown(lines)
+        field = parse_mq_field(lines)
+        name, safe_name = field.name, _safe_header_name(lines)
         if name is None:
-            raise BadField(shown, "not a header field")
-        if not _is_name(name) or len(name) > LONGEST_NAME:
-            raise BadField(shown, f"expected a name of 1 to {LONGEST_NAME} letters, digits and single dashes")
+            raise BadField(safe_name, "not a header field")
+        if not _is_name(name) or len(name) > MAX_NAME_LENGTH:
+            raise BadField(safe_name, f"expected a name of 1 to {MAX_NAME_LENGTH} letters, digits and single dashes")
         if name in RESERVED:
             self.ignored.append(name)
             return
-        if name in _SET_OTHERWISE:
-            raise BadField(shown, _SET_OTHERWISE[name])
-        row = FIELDS.get(name) or _Row((name,), lambda text, _: text, "")
-        if name in self._seen and not row.repeats:
-            raise BadField(shown, "given more than once")
+        if name in _INDIRECT_PROPERTIES:
+            raise BadField(safe_name, _INDIRECT_PROPERTIES[name])
+        spec = HEADER_SPECS.get(name) or _HeaderSpec((name,), lambda text, _: text, "")
+        if name in self._seen and not spec.repeatable:
+            raise BadField(safe_name, "given more than once")
         self._seen.add(name)
-        self._put(row, self._parsed(row, shown, field.value))
+        self._set_property(spec, self._parse_value(spec, safe_name, field.value))
 
-    def _parsed(self, row: _Row, shown: str, value: bytes) -> Any:
+    def _parse_value(self, spec: _HeaderSpec, safe_name: str, value: bytes) -> Any:
         try:
             text = decode_words(value.decode("utf-8")).replace("\t", " ").strip(" ")
         except UnicodeDecodeError:
-            raise BadField(shown, "expected UTF-8 or encoded-words") from None
+            raise BadField(safe_name, "expected UTF-8 or encoded-words") from None
         if _find_control(text):
-            raise BadField(shown, "control characters are not allowed")
+            raise BadField(safe_name, "control characters are not allowed")
         try:
-            return row.parse(text, self)
+            return spec.parse(text, self)
         except (ValueError, OverflowError):
-            raise BadField(shown, f"expected {row.expected}") from None
+            raise BadField(safe_name, f"expected {spec.expected}") from None
 
-    def _put(self, row: _Row, value: Any) -> None:
-        inner = self._properties
-        for name in row.path[:-1]:
-            inner = inner.setdefault(name, {})
-        if not row.repeats:
-            inner[row.path[-1]] = value
+    def _set_property(self, spec: _HeaderSpec, value: Any) -> None:
+        parent = self._properties
+        for name in spec.path[:-1]:
+            parent = parent.setdefault(name, {})
+        if not spec.repeatable:
+            parent[spec.path[-1]] = value
             return
-        values = inner.setdefault(row.path[-1], [])
+        values = parent.setdefault(spec.path[-1], [])
         if value not in values:
             values.append(value)
 
-    def finished(self) -> dict[str, Any]:
+    def build(self) -> dict[str, Any]:
         smarthost = self._properties.get("smarthost")
         if smarthost is not None and "hostname" not in smarthost:
             raise BadField(f"{PREFIX}smarthost-{next(iter(smarthost))}", "requires x-mq-smarthost-hostname")
@@ -215,48 +216,48 @@ class _Taking:
 
     # Parsers that depend on the builder's settings.
 
-    def envelope(self, text: str) -> str:
+    def parse_envelope(self, text: str) -> str:
         path = text[1:-1] if text.startswith("<") and text.endswith(">") else text
-        return address_text(parse_reverse_path(path.encode(), strict=self._strict, smtputf8=True))
+        return format_address(parse_reverse_path(path.encode(), strict=self._strict, smtputf8=True))
 
-    def deadline(self, text: str) -> str:
+    def parse_deadline(self, text: str) -> str:
         if text.isdecimal():
             return format_time(self._now + timedelta(seconds=integer(1, 10 * _YEAR_S)(text)))
-        return _time(text)
+        return _parse_time(text)
 
 
-class _Row(NamedTuple):
+class _HeaderSpec(NamedTuple):
     """A header's JSON path, parser, description of valid values, and whether it may repeat."""
 
     path: tuple[str, ...]
-    parse: Callable[[str, _Taking], Any]
+    parse: Callable[[str, _PropertyBuilder], Any]
     expected: str
-    repeats: bool = False
+    repeatable: bool = False
 
 
-def _shown(lines: bytes) -> str:
+def _safe_header_name(lines: bytes) -> str:
     """Return a header's name, sanitized for use in an SMTP reply."""
-    name = lines[: LONGEST_NAME + len(PREFIX)].partition(b":")[0].decode("latin-1").lower().strip()
+    name = lines[: MAX_NAME_LENGTH + len(PREFIX)].partition(b":")[0].decode("latin-1").lower().strip()
     return re.sub("[^a-z0-9-]", "?", name)
 
 
-def _plain(parse: Callable[[str], Any]) -> Callable[[str, _Taking], Any]:
+def _stateless_parser(parse: Callable[[str], Any]) -> Callable[[str, _PropertyBuilder], Any]:
     return lambda text, _: parse(text)
 
 
-def _some(longest: int) -> Callable[[str, _Taking], str]:
+def _text_parser(max_length: int) -> Callable[[str, _PropertyBuilder], str]:
     """Return a parser for non-empty text of up to *max_length* characters."""
 
-    def parse(text: str, _: _Taking) -> str:
-        if not 1 <= len(text) <= longest:
+    def parse(text: str, _: _PropertyBuilder) -> str:
+        if not 1 <= len(text) <= max_length:
             raise ValueError
         return text
 
     return parse
 
 
-def _matching(pattern: Callable[[str], object]) -> Callable[[str, _Taking], str]:
-    def parse(text: str, _: _Taking) -> str:
+def _pattern_parser(pattern: Callable[[str], object]) -> Callable[[str, _PropertyBuilder], str]:
+    def parse(text: str, _: _PropertyBuilder) -> str:
         if not pattern(text):
             raise ValueError
         return text
@@ -264,28 +265,28 @@ def _matching(pattern: Callable[[str], object]) -> Callable[[str, _Taking], str]
     return parse
 
 
-def _time(text: str) -> str:
+def _parse_time(text: str) -> str:
     if not _is_time(text):
         raise ValueError
     return format_time(parse_time(text))
 
 
-def _retries(text: str) -> list[int]:
+def _parse_retries(text: str) -> list[int]:
     intervals = [integer(0, _YEAR_S)(item.strip()) for item in text.split(",")]
-    if len(intervals) > MOST_FIELDS:
+    if len(intervals) > MAX_HEADERS:
         raise ValueError
     return intervals
 
 
-def _notify(text: str) -> str:
+def _parse_notify(text: str) -> str:
     """Parse a NOTIFY value (RFC 3461 §4.1)."""
-    words = [word.strip().upper() for word in text.split(",")]
-    if words != ["NEVER"] and (not set(words) <= set(_NOTIFY) or len(set(words)) != len(words)):
+    keywords = [keyword.strip().upper() for keyword in text.split(",")]
+    if keywords != ["NEVER"] and (not set(keywords) <= set(_NOTIFY) or len(set(keywords)) != len(keywords)):
         raise ValueError
-    return ",".join(words)
+    return ",".join(keywords)
 
 
-def _orcpt(text: str) -> str:
+def _parse_orcpt(text: str) -> str:
     """Parse an ORCPT value (RFC 3461 §4.2). A bare address is accepted for MailerQ compatibility."""
     if "@" in text and ";" not in text:
         text = f"{'rfc822' if text.isascii() else 'utf-8'};{text}"
@@ -294,41 +295,61 @@ def _orcpt(text: str) -> str:
     return text
 
 
-_QUEUE = "a queue name of 1 to 255 bytes that does not start with amq."
-_YES_NO = "true, false, yes, no, 1 or 0"
+_EXPECTED_QUEUE = "a queue name of 1 to 255 bytes that does not start with amq."
+_EXPECTED_BOOLEAN = "true, false, yes, no, 1 or 0"
 
-FIELDS: Mapping[str, _Row] = {
-    "envelope": _Row(("envelope",), lambda text, taking: taking.envelope(text), "an address, or <>"),
-    "ip": _Row(("ips",), _plain(lambda text: str(plain_address(text))), "an IP address", repeats=True),
-    "pool": _Row(("pool",), _some(255), "a pool name of 1 to 255 characters"),
-    "tag": _Row(("tags",), _some(255), "a tag of 1 to 255 characters", repeats=True),
-    "delayed": _Row(("nextattempt", "time"), _plain(_time), "a time as YYYY-MM-DD HH:MM:SS, UTC"),
-    "maxdelivertime": _Row(
+HEADER_SPECS: Mapping[str, _HeaderSpec] = {
+    "envelope": _HeaderSpec(("envelope",), lambda text, builder: builder.parse_envelope(text), "an address, or <>"),
+    "ip": _HeaderSpec(
+        ("ips",), _stateless_parser(lambda text: str(parse_unmapped_ip(text))), "an IP address", repeatable=True
+    ),
+    "pool": _HeaderSpec(("pool",), _text_parser(255), "a pool name of 1 to 255 characters"),
+    "tag": _HeaderSpec(("tags",), _text_parser(255), "a tag of 1 to 255 characters", repeatable=True),
+    "delayed": _HeaderSpec(
+        ("nextattempt", "time"), _stateless_parser(_parse_time), "a time as YYYY-MM-DD HH:MM:SS, UTC"
+    ),
+    "maxdelivertime": _HeaderSpec(
         ("maxdelivertime",),
-        lambda text, taking: taking.deadline(text),
+        lambda text, builder: builder.parse_deadline(text),
         "a time as YYYY-MM-DD HH:MM:SS, UTC, or a positive number of seconds",
     ),
-    "maxattempts": _Row(("maxattempts",), _plain(integer(0, 1_000_000)), "a whole number from 0 to 1000000"),
-    "retries": _Row(("retries",), _plain(_retries), f"up to {MOST_FIELDS} comma-separated intervals in seconds"),
-    "idempotency-key": _Row(("idempotency-key",), _some(1000), "1 to 1000 characters"),
-    "inlinecss": _Row(("inlinecss",), _plain(boolean), _YES_NO),
-    "keepmime": _Row(("keepmime",), _plain(boolean), _YES_NO),
-    "priority": _Row(("priority",), _plain(integer(0, 255)), "a whole number from 0 to 255"),
-    "security": _Row(("security",), _plain(choice(*get_args(Security))), f"one of {', '.join(get_args(Security))}"),
-    "results-queue": _Row(("queues", "results"), _plain(queue_name), _QUEUE),
-    "success-queue": _Row(("queues", "success"), _plain(queue_name), _QUEUE),
-    "failure-queue": _Row(("queues", "failure"), _plain(queue_name), _QUEUE),
-    "retry-queue": _Row(("queues", "retry"), _plain(queue_name), _QUEUE),
-    "dsn-queue": _Row(("queues", "dsn"), _plain(queue_name), _QUEUE),
-    "smarthost-hostname": _Row(("smarthost", "hostname"), _matching(_is_host), "a host name or an IP address"),
-    "smarthost-port": _Row(("smarthost", "port"), _plain(integer(1, 65535)), "a whole number from 1 to 65535"),
-    "smarthost-username": _Row(("smarthost", "username"), _some(512), "1 to 512 characters"),
-    "smarthost-password": _Row(("smarthost", "password"), _some(512), "1 to 512 characters"),
-    "dsn-notify": _Row(
-        ("dsn", "notify"), _plain(_notify), "NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS"
+    "maxattempts": _HeaderSpec(
+        ("maxattempts",), _stateless_parser(integer(0, 1_000_000)), "a whole number from 0 to 1000000"
     ),
-    "dsn-ret": _Row(("dsn", "ret"), _plain(choice("FULL", "HDRS")), "FULL or HDRS"),
-    "dsn-orcpt": _Row(("dsn", "orcpt"), _plain(_orcpt), "a type and an address, such as rfc822;ada@example.com"),
-    "dsn-envid": _Row(("dsn", "envid"), _matching(re.compile("[!-~]{1,100}").fullmatch), "1 to 100 ASCII characters"),
+    "retries": _HeaderSpec(
+        ("retries",), _stateless_parser(_parse_retries), f"up to {MAX_HEADERS} comma-separated intervals in seconds"
+    ),
+    "idempotency-key": _HeaderSpec(("idempotency-key",), _text_parser(1000), "1 to 1000 characters"),
+    "inlinecss": _HeaderSpec(("inlinecss",), _stateless_parser(boolean), _EXPECTED_BOOLEAN),
+    "keepmime": _HeaderSpec(("keepmime",), _stateless_parser(boolean), _EXPECTED_BOOLEAN),
+    "priority": _HeaderSpec(("priority",), _stateless_parser(integer(0, 255)), "a whole number from 0 to 255"),
+    "security": _HeaderSpec(
+        ("security",), _stateless_parser(choice(*get_args(Security))), f"one of {', '.join(get_args(Security))}"
+    ),
+    "results-queue": _HeaderSpec(("queues", "results"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "success-queue": _HeaderSpec(("queues", "success"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "failure-queue": _HeaderSpec(("queues", "failure"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "retry-queue": _HeaderSpec(("queues", "retry"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "dsn-queue": _HeaderSpec(("queues", "dsn"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "smarthost-hostname": _HeaderSpec(
+        ("smarthost", "hostname"), _pattern_parser(_is_host), "a host name or an IP address"
+    ),
+    "smarthost-port": _HeaderSpec(
+        ("smarthost", "port"), _stateless_parser(integer(1, 65535)), "a whole number from 1 to 65535"
+    ),
+    "smarthost-username": _HeaderSpec(("smarthost", "username"), _text_parser(512), "1 to 512 characters"),
+    "smarthost-password": _HeaderSpec(("smarthost", "password"), _text_parser(512), "1 to 512 characters"),
+    "dsn-notify": _HeaderSpec(
+        ("dsn", "notify"),
+        _stateless_parser(_parse_notify),
+        "NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS",
+    ),
+    "dsn-ret": _HeaderSpec(("dsn", "ret"), _stateless_parser(choice("FULL", "HDRS")), "FULL or HDRS"),
+    "dsn-orcpt": _HeaderSpec(
+        ("dsn", "orcpt"), _stateless_parser(_parse_orcpt), "a type and an address, such as rfc822;ada@example.com"
+    ),
+    "dsn-envid": _HeaderSpec(
+        ("dsn", "envid"), _pattern_parser(re.compile("[!-~]{1,100}").fullmatch), "1 to 100 ASCII characters"
+    ),
 }
 """Known headers, without the ``x-mq-`` prefix. Any other name becomes a custom string property."""

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 
-from mtaq.model.ip import plain_address
-from mtaq.model.message import TlsFacts
+from mtaq.model.ip import parse_unmapped_ip
+from mtaq.model.message import TlsInfo
 
 #: Maximum version 1 line length including CRLF, from the specification.
 V1_MAX_BYTES = 107
@@ -22,10 +22,10 @@ V1_MAX_BYTES = 107
 V2_FIXED_BYTES = 16
 
 #: Addresses need at most 216 bytes and HAProxy's TLVs a few hundred more. nginx uses the same limit.
-V2_MAX_REST_BYTES = 4096
+V2_MAX_PAYLOAD_BYTES = 4096
 
 #: Maximum size of any header.
-MAX_BYTES = V2_FIXED_BYTES + V2_MAX_REST_BYTES
+MAX_BYTES = V2_FIXED_BYTES + V2_MAX_PAYLOAD_BYTES
 
 _V1_START = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
@@ -38,11 +38,11 @@ _TYPE_CRC32C, _TYPE_SSL = 0x03, 0x20
 _SSL_VERSION, _SSL_CN, _SSL_CIPHER = 0x21, 0x22, 0x23
 _CLIENT_SSL, _CLIENT_CERT = 0x01, 0x02 | 0x04
 
-_parse_v1 = re.compile(
+_match_v1 = re.compile(
     rb"PROXY (?:(UNKNOWN)(?: [^\r\n]*)?|(TCP[46]) ([0-9A-Fa-f:.]+) ([0-9A-Fa-f:.]+)"
     rb" (0|[1-9][0-9]{0,4}) (0|[1-9][0-9]{0,4}))\r\n"
 ).fullmatch
-_is_word = re.compile(r"[!-~]{1,100}").fullmatch
+_is_token = re.compile(r"[!-~]{1,100}").fullmatch
 
 
 class MalformedHeader(ValueError):
@@ -64,7 +64,7 @@ class ProxyHeader:
     is_local: bool = False
     source: tuple[str, int] | None = None
     destination: tuple[str, int] | None = None
-    tls: TlsFacts | None = None
+    tls: TlsInfo | None = None
     client_name: str | None = None
 
 
@@ -73,12 +73,12 @@ class HeaderParser:
 
     def __init__(self) -> None:
         self.header: ProxyHeader | None = None
-        self._start = bytearray()
+        self._buffer = bytearray()
 
     @property
-    def begun(self) -> bool:
+    def has_input(self) -> bool:
         """Whether any input has been received."""
-        return bool(self._start)
+        return bool(self._buffer)
 
     def feed(self, data: bytes) -> int:
         """Parse more input and return how many bytes of *data* belong to the header.
@@ -86,58 +86,58 @@ class HeaderParser:
         Raises:
             MalformedHeader: The input cannot be a valid header.
         """
-        known = len(self._start)
-        self._start += data
-        end = _end(self._start)
+        buffered_bytes = len(self._buffer)
+        self._buffer += data
+        end = _header_length(self._buffer)
         if end is None:
             return len(data)
-        self.header = _parsed(bytes(self._start[:end]))
-        return end - known
+        self.header = _parse_header(bytes(self._buffer[:end]))
+        return end - buffered_bytes
 
 
-def _end(start: bytearray) -> int | None:
+def _header_length(data: bytearray) -> int | None:
     """Return the length of the header at the start of *data*, or ``None`` if it is incomplete."""
-    if _V2_SIGNATURE.startswith(start[: len(_V2_SIGNATURE)]):
-        return _end_of_v2(start)
-    if _V1_START.startswith(start[: len(_V1_START)]):
-        return _end_of_v1(start)
+    if _V2_SIGNATURE.startswith(data[: len(_V2_SIGNATURE)]):
+        return _v2_length(data)
+    if _V1_START.startswith(data[: len(_V1_START)]):
+        return _v1_length(data)
     raise MalformedHeader("no PROXY header")
 
 
-def _end_of_v1(start: bytearray) -> int | None:
-    end = start.find(b"\n", 0, V1_MAX_BYTES) + 1
+def _v1_length(data: bytearray) -> int | None:
+    end = data.find(b"\n", 0, V1_MAX_BYTES) + 1
     if end:
         return end
-    if len(start) >= V1_MAX_BYTES:
+    if len(data) >= V1_MAX_BYTES:
         raise MalformedHeader(f"no end of line within {V1_MAX_BYTES} bytes")
     return None
 
 
-def _end_of_v2(start: bytearray) -> int | None:
-    if len(start) > 12 and start[12] not in (_LOCAL, _PROXY):
-        raise MalformedHeader(f"unknown version and command {start[12]:#04x}")
-    if len(start) < V2_FIXED_BYTES:
+def _v2_length(data: bytearray) -> int | None:
+    if len(data) > 12 and data[12] not in (_LOCAL, _PROXY):
+        raise MalformedHeader(f"unknown version and command {data[12]:#04x}")
+    if len(data) < V2_FIXED_BYTES:
         return None
-    rest_bytes = int.from_bytes(start[14:16], "big")
-    if rest_bytes > V2_MAX_REST_BYTES:
-        raise MalformedHeader(f"header length {rest_bytes} exceeds the limit of {V2_MAX_REST_BYTES} bytes")
-    end = V2_FIXED_BYTES + rest_bytes
-    return end if len(start) >= end else None
+    payload_bytes = int.from_bytes(data[14:16], "big")
+    if payload_bytes > V2_MAX_PAYLOAD_BYTES:
+        raise MalformedHeader(f"header length {payload_bytes} exceeds the limit of {V2_MAX_PAYLOAD_BYTES} bytes")
+    end = V2_FIXED_BYTES + payload_bytes
+    return end if len(data) >= end else None
 
 
-def _parsed(header: bytes) -> ProxyHeader:
-    return _parsed_v1(header) if header.startswith(_V1_START) else _parsed_v2(header)
+def _parse_header(header: bytes) -> ProxyHeader:
+    return _parse_v1_header(header) if header.startswith(_V1_START) else _parse_v2_header(header)
 
 
-def _parsed_v1(line: bytes) -> ProxyHeader:
-    match = _parse_v1(line)
+def _parse_v1_header(line: bytes) -> ProxyHeader:
+    match = _match_v1(line)
     if match is None:
         raise MalformedHeader("malformed version 1 header")
     if match[1]:  # the rest of an UNKNOWN line must be ignored
         return ProxyHeader()
     family = IPv4Address if match[2] == b"TCP4" else IPv6Address
     try:
-        source, destination = (str(plain_address(family(ip.decode("ascii")))) for ip in (match[3], match[4]))
+        source, destination = (str(parse_unmapped_ip(family(ip.decode("ascii")))) for ip in (match[3], match[4]))
     except ValueError:
         raise MalformedHeader("invalid address for the address family") from None
     source_port, destination_port = int(match[5]), int(match[6])
@@ -146,7 +146,7 @@ def _parsed_v1(line: bytes) -> ProxyHeader:
     return ProxyHeader(source=(source, source_port), destination=(destination, destination_port))
 
 
-def _parsed_v2(header: bytes) -> ProxyHeader:
+def _parse_v2_header(header: bytes) -> ProxyHeader:
     if header[12] == _LOCAL:  # all other fields of a LOCAL header must be ignored
         return ProxyHeader(is_local=True)
     family = header[13]
@@ -157,64 +157,68 @@ def _parsed_v2(header: bytes) -> ProxyHeader:
     tlvs_start = V2_FIXED_BYTES + _ADDRESS_BYTES[family]
     if len(header) < tlvs_start:
         raise MalformedHeader("truncated address block")
-    source, destination = _endpoints(family, header[V2_FIXED_BYTES:tlvs_start])
+    source, destination = _parse_endpoints(family, header[V2_FIXED_BYTES:tlvs_start])
     tls, client_name = None, None
-    for kind, start, value in _tlvs(header, tlvs_start):
-        if kind == _TYPE_CRC32C:
-            _check_sum(header, start, value)
-        elif kind == _TYPE_SSL:
-            tls, client_name = _tls_facts(value)
+    for tlv_type, start, value in _iter_tlvs(header, tlvs_start):
+        if tlv_type == _TYPE_CRC32C:
+            _verify_checksum(header, start, value)
+        elif tlv_type == _TYPE_SSL:
+            tls, client_name = _parse_tls_tlv(value)
     return ProxyHeader(source=source, destination=destination, tls=tls, client_name=client_name)
 
 
-def _endpoints(family: int, block: bytes) -> tuple[tuple[str, int] | None, tuple[str, int] | None]:
+def _parse_endpoints(family: int, block: bytes) -> tuple[tuple[str, int] | None, tuple[str, int] | None]:
     if family == _UNIX:
         return None, None
     ip = IPv4Address if family == _TCP4 else IPv6Address
     size = (len(block) - 4) // 2
     source_port, destination_port = struct.unpack("!HH", block[2 * size :])
-    return (str(plain_address(ip(block[:size]))), source_port), (
-        str(plain_address(ip(block[size : 2 * size]))),
+    return (str(parse_unmapped_ip(ip(block[:size]))), source_port), (
+        str(parse_unmapped_ip(ip(block[size : 2 * size]))),
         destination_port,
     )
 
 
-def _tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, bytes]]:
+def _iter_tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, bytes]]:
     """Yield the type, value offset and value of each TLV from *position* to the end of *block*."""
     while position < len(block):
         if position + 3 > len(block):
             raise MalformedHeader("truncated TLV")
-        kind, size = struct.unpack_from("!BH", block, position)
+        tlv_type, size = struct.unpack_from("!BH", block, position)
         position += 3
         if position + size > len(block):
             raise MalformedHeader("TLV length exceeds the available data")
-        yield kind, position, block[position : position + size]
+        yield tlv_type, position, block[position : position + size]
         position += size
 
 
-def _tls_facts(block: bytes) -> tuple[TlsFacts | None, str | None]:
+def _parse_tls_tlv(block: bytes) -> tuple[TlsInfo | None, str | None]:
     if len(block) < 5:
         raise MalformedHeader("truncated TLS TLV")
     client, verify = struct.unpack_from("!BI", block)
-    told = {kind: _text(value) for kind, _, value in _tlvs(block, 5) if kind in (_SSL_VERSION, _SSL_CN, _SSL_CIPHER)}
+    values = {
+        tlv_type: _decode_text(value)
+        for tlv_type, _, value in _iter_tlvs(block, 5)
+        if tlv_type in (_SSL_VERSION, _SSL_CN, _SSL_CIPHER)
+    }
     if not client & _CLIENT_SSL:
         return None, None
-    version, cipher = told.get(_SSL_VERSION, ""), told.get(_SSL_CIPHER, "")
-    if not _is_word(version) or (cipher and not _is_word(cipher)):
+    version, cipher = values.get(_SSL_VERSION, ""), values.get(_SSL_CIPHER, "")
+    if not _is_token(version) or (cipher and not _is_token(cipher)):
         raise MalformedHeader("invalid TLS version or cipher")
     # ``verify`` is also 0 when the client sent no certificate.
     verified = client & _CLIENT_CERT and verify == 0
-    return TlsFacts(version=version, cipher=cipher), told.get(_SSL_CN) if verified else None
+    return TlsInfo(version=version, cipher=cipher), values.get(_SSL_CN) if verified else None
 
 
-def _text(value: bytes) -> str:
+def _decode_text(value: bytes) -> str:
     try:
         return value.decode("utf-8")
     except UnicodeDecodeError:
         raise MalformedHeader("a TLV value is not UTF-8") from None
 
 
-def _check_sum(header: bytes, start: int, value: bytes) -> None:
+def _verify_checksum(header: bytes, start: int, value: bytes) -> None:
     """Verify the CRC, which covers the whole header with the checksum field zeroed."""
     if len(value) != 4 or crc32c(header[:start] + bytes(4) + header[start + 4 :]) != int.from_bytes(value, "big"):
         raise MalformedHeader("checksum mismatch")
@@ -223,15 +227,15 @@ def _check_sum(header: bytes, start: int, value: bytes) -> None:
 def crc32c(data: bytes) -> int:
     """Return the CRC-32C (Castagnoli) of *data*. At about 0.1 µs per byte, this is fast enough for headers."""
     crc = 0xFFFFFFFF
-    for octet in data:
-        crc = _CRC_TABLE[(crc ^ octet) & 0xFF] ^ (crc >> 8)
+    for byte in data:
+        crc = _CRC_TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
     return crc ^ 0xFFFFFFFF
 
 
-def _crc_row(octet: int) -> int:
+def _crc_table_entry(byte: int) -> int:
     for _ in range(8):
-        octet = (octet >> 1) ^ (0x82F63B78 if octet & 1 else 0)
-    return octet
+        byte = (byte >> 1) ^ (0x82F63B78 if byte & 1 else 0)
+    return byte
 
 
-_CRC_TABLE = tuple(_crc_row(octet) for octet in range(256))
+_CRC_TABLE = tuple(_crc_table_entry(byte) for byte in range(256))

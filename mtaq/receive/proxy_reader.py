@@ -22,11 +22,11 @@ async def read_header(client: socket.socket, *, timeout_s: float) -> ProxyHeader
     loop, parser = asyncio.get_running_loop(), HeaderParser()
     async with asyncio.timeout(timeout_s):
         while parser.header is None:
-            seen = await _peek(loop, client)
-            if not seen:
-                raise MalformedHeader("closed within the header" if parser.begun else "closed without a header")
+            data = await _peek(loop, client)
+            if not data:
+                raise MalformedHeader("closed within the header" if parser.has_input else "closed without a header")
             # Consume partial headers too, or the socket would stay readable.
-            client.recv(parser.feed(seen))
+            client.recv(parser.feed(data))
     return parser.header
 
 
@@ -40,13 +40,13 @@ async def _peek(loop: asyncio.AbstractEventLoop, client: socket.socket) -> bytes
 
 async def _wait_readable(loop: asyncio.AbstractEventLoop, client: socket.socket) -> None:
     readable: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(client.fileno(), _tell, readable)
+    loop.add_reader(client.fileno(), _set_readable, readable)
     try:
         await readable
     finally:
         loop.remove_reader(client.fileno())
 
 
-def _tell(readable: asyncio.Future[None]) -> None:
+def _set_readable(readable: asyncio.Future[None]) -> None:
     if not readable.done():  # the callback repeats until the socket is read
         readable.set_result(None)

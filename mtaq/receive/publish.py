@@ -14,7 +14,7 @@ from typing import Final
 
 from mtaq.broker.port import Broker
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.parcel import Parcel
+from mtaq.model.queue_message import QueueMessage
 
 #: Ensures that the client gets a 451 within 30 s.
 TIMEOUT_S: Final = 25.0
@@ -23,7 +23,7 @@ TIMEOUT_S: Final = 25.0
 WINDOW_BYTES: Final = 32 * 1024 * 1024
 
 
-async def publish_all(broker: Broker, copies: Iterator[tuple[str, Parcel]]) -> None:
+async def publish_all(broker: Broker, copies: Iterator[tuple[str, QueueMessage]]) -> None:
     """Publish ``(queue, message)`` pairs, consuming *copies* lazily, and wait for all confirms.
 
     Raises:
@@ -37,27 +37,27 @@ async def publish_all(broker: Broker, copies: Iterator[tuple[str, Parcel]]) -> N
     if second is None:  # common case: the broker enforces the timeout, so skip the task and timer
         await broker.publish(*first, timeout_s=TIMEOUT_S)
         return
-    waiting: set[asyncio.Task[None]] = set()
-    waiting_bytes = 0
+    pending: set[asyncio.Task[None]] = set()
+    pending_bytes = 0
     copies = chain((first, second), copies)
     del first, second
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            for queue, parcel in copies:
-                waiting_bytes += len(parcel.body)
-                waiting.add(asyncio.create_task(broker.publish(queue, parcel, timeout_s=TIMEOUT_S)))
-                del parcel
-                if waiting_bytes >= WINDOW_BYTES:
-                    await _all_done(waiting)
-                    waiting_bytes = 0
-            await _all_done(waiting)
+            for queue, message in copies:
+                pending_bytes += len(message.body)
+                pending.add(asyncio.create_task(broker.publish(queue, message, timeout_s=TIMEOUT_S)))
+                del message
+                if pending_bytes >= WINDOW_BYTES:
+                    await _wait_for_confirms(pending)
+                    pending_bytes = 0
+            await _wait_for_confirms(pending)
     except TimeoutError as error:
         raise BrokerUnavailable(f"no confirm within {TIMEOUT_S:g} s") from error
     finally:
-        for task in waiting:
+        for task in pending:
             task.cancel()
 
 
-async def _all_done(waiting: set[asyncio.Task[None]]) -> None:
-    await asyncio.gather(*waiting)
-    waiting.clear()
+async def _wait_for_confirms(pending: set[asyncio.Task[None]]) -> None:
+    await asyncio.gather(*pending)
+    pending.clear()

@@ -11,78 +11,80 @@ from collections.abc import Sequence
 from typing import Any
 
 from mtaq.model.message import StoredBody
-from mtaq.receive.message import InboxRecipient, ReceivedMessage, SessionFacts
-from mtaq.reports import Report, may_be_report, recognise
-from mtaq.reports.counts import counts_of
-from mtaq.reports.report import REPORT_BYTES
+from mtaq.receive.message import InboxRecipient, ReceivedMessage, SessionContext
+from mtaq.reports import Report, may_be_report, parse_report
+from mtaq.reports.counts import count_by_domain
+from mtaq.reports.report import MAX_REPORT_BYTES
+from mtaq.telemetry.event_types import REPORT_RECOGNIZED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import Detail
+from mtaq.telemetry.history import EventDetail
 from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.vocabulary import REPORT_RECOGNISED
 
 #: Maximum reports parsed concurrently per process.
-AT_ONCE = 2
+MAX_CONCURRENT_PARSES = 2
 
 #: Allowance for the other JSON properties, as in ``receive.policy``.
-BESIDE_BYTES = 16 * 1024
+JSON_OVERHEAD_BYTES = 16 * 1024
 #: The smallest useful ``report`` property.
-LEAST_BYTES = 64
+MIN_REPORT_BYTES = 64
 
-RECOGNISED = counter("mtaq_reports_recognised", "Reports recognized in mail to local addresses.", ("type",))
+RECOGNIZED = counter("mtaq_reports_recognised", "Reports recognized in mail to local addresses.", ("type",))
 
 
-class Reports:
+class ReportReader:
     """Parses incoming reports for one process."""
 
     def __init__(self, *, events: EventLog, broker_max_bytes: int | None) -> None:
         """Create a reader; the parsed report and the content together must fit in *broker_max_bytes*."""
         self._events = events
         self._broker_max_bytes = broker_max_bytes
-        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._parser_slots = asyncio.Semaphore(MAX_CONCURRENT_PARSES)
 
     async def read(
-        self, message: ReceivedMessage, recipients: Sequence[InboxRecipient], facts: SessionFacts
+        self, message: ReceivedMessage, recipients: Sequence[InboxRecipient], context: SessionContext
     ) -> dict[str, Any] | None:
         """Return the ``report`` property, or ``None`` if the message is not a report or the property does not fit."""
         if not recipients or not may_be_report(message.content, message.envelope):
             return None
-        sole = recipients[0].address if len(recipients) == 1 else None
+        only_recipient = recipients[0].address if len(recipients) == 1 else None
         try:
-            async with self._turns:
-                content = message.content + await _beginning(message.stored)
-                report = await asyncio.to_thread(recognise, content, envelope=message.envelope, recipient=sole)
+            async with self._parser_slots:
+                content = message.content + await _read_first_block(message.stored)
+                report = await asyncio.to_thread(
+                    parse_report, content, envelope=message.envelope, recipient=only_recipient
+                )
         except Exception as error:  # on a parser bug, treat the report as ordinary mail
             self._events.bug(error, message_id=message.transaction_id)
             return None
-        room = self._room(len(message.content))
-        if report is None or room < LEAST_BYTES:
+        available_bytes = self._available_bytes(len(message.content))
+        if report is None or available_bytes < MIN_REPORT_BYTES:
             return None
-        self._tell(report, message, recipients, facts)
-        return report.to_json(room)
+        self._log_report(report, message, recipients, context)
+        return report.to_json(available_bytes)
 
-    def _room(self, content_bytes: int) -> int:
+    def _available_bytes(self, content_bytes: int) -> int:
         """Return the space left for the property, assuming base64-encoded content."""
         if self._broker_max_bytes is None:
-            return REPORT_BYTES
-        return min(REPORT_BYTES, self._broker_max_bytes - BESIDE_BYTES - (content_bytes + 2) // 3 * 4)
+            return MAX_REPORT_BYTES
+        return min(MAX_REPORT_BYTES, self._broker_max_bytes - JSON_OVERHEAD_BYTES - (content_bytes + 2) // 3 * 4)
 
-    def _tell(
-        self, report: Report, message: ReceivedMessage, recipients: Sequence[InboxRecipient], facts: SessionFacts
+    def _log_report(
+        self, report: Report, message: ReceivedMessage, recipients: Sequence[InboxRecipient], context: SessionContext
     ) -> None:
-        RECOGNISED.labels(report.type).inc()
+        RECOGNIZED.labels(report.type).inc()
         self._events.write(
-            REPORT_RECOGNISED,
-            Detail(counts=counts_of({"type": report.type, **report.properties})),
-            session_id=facts.session_id,
+            REPORT_RECOGNIZED,
+            EventDetail(counts=count_by_domain({"type": report.type, **report.properties})),
+            session_id=context.session_id,
             message_id=message.transaction_id,
-            peer_ip=facts.connection.remote_ip,
+            peer_ip=context.connection.remote_ip,
             reverse_path=message.envelope,
             forward_path=str(recipients[0].address),
             report=report.type,
         )
 
 
-async def _beginning(stored: StoredBody | None) -> bytes:
+async def _read_first_block(stored: StoredBody | None) -> bytes:
     """Return the first block of a stored body; the report part precedes any returned message."""
     if stored is None:
         return b""

@@ -17,60 +17,60 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from mtaq.broker.health import BrokerWatch
+from mtaq.broker.health import BrokerHealth
 from mtaq.broker.port import Broker
 from mtaq.limits.memory import MemoryBudget
 from mtaq.model.errors import StoreError
 from mtaq.model.reply import Reply
 from mtaq.net.certificates import ServerTls
 from mtaq.net.counters import CountTable
-from mtaq.net.slots import Slots
-from mtaq.receive.clients import Misdeeds, is_abuse
+from mtaq.net.slots import ConnectionSlots
+from mtaq.receive.clients import AbuseTracker, is_abuse
 from mtaq.receive.connection import SmtpConnection
 from mtaq.receive.domains import DomainCheck
-from mtaq.receive.endpoints import plain_ip
-from mtaq.receive.envelope import EnvelopeDesk
-from mtaq.receive.evidence import Evidence
-from mtaq.receive.incoming import IncomingMail, not_kept
+from mtaq.receive.endpoints import normalize_ip
+from mtaq.receive.envelope import EnvelopeHandler
+from mtaq.receive.incoming import StreamedMessage, store_error_reply
 from mtaq.receive.intake import Intake, IntakeOptions
-from mtaq.receive.listener import Acceptor, Handshake
-from mtaq.receive.logins import LoginDesk
-from mtaq.receive.malformed import tell_malformed
+from mtaq.receive.listener import Acceptor, HandshakeOptions
+from mtaq.receive.logins import AuthHandler
+from mtaq.receive.malformed import log_malformed_commands
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
+from mtaq.receive.rejected_mail import RejectedMailSaver
 from mtaq.smtp import codes
-from mtaq.smtp.content_lines import ContentLines
+from mtaq.smtp.content_lines import ContentDecoder
 from mtaq.smtp.data import DataContent, IncomingContent
 from mtaq.smtp.server_events import MailTransaction
 from mtaq.smtp.server_session import ServerSession
 from mtaq.state.state import State
 from mtaq.store.content import MessageStore
+from mtaq.telemetry.event_types import PROXY_REFUSED, SESSION_CLOSED, SESSION_REFUSED, STORE_LOST
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter, gauge
-from mtaq.telemetry.vocabulary import PROXY_REFUSED, SESSION_CLOSED, SESSION_REFUSED, STORE_LOST
 
 T = TypeVar("T")
 
-SWEEP_S: Final = 1.0
+SWEEP_INTERVAL_S: Final = 1.0
 #: When file descriptors run out, connections idle for this long are closed in batches.
-IDLE_S: Final = 5.0
-AT_ONCE: Final = 10
+MIN_IDLE_S: Final = 5.0
+IDLE_CLOSE_BATCH: Final = 10
 #: Replies are batched per event loop iteration when more sessions than this are open.
-FEW_SESSIONS: Final = 4
+REPLY_BATCHING_THRESHOLD: Final = 4
 #: Maximum connections listed by ``mtaq show``.
-MOST_SHOWN: Final = 5000
+MAX_LISTED_CONNECTIONS: Final = 5000
 
 SESSIONS: Final = counter("mtaq_sessions", "SMTP sessions opened by clients.")
-SESSIONS_REFUSED: Final = counter("mtaq_sessions_refused", "Connections rejected before the greeting.", ("code",))
+SESSIONS_REJECTED: Final = counter("mtaq_sessions_refused", "Connections rejected before the greeting.", ("code",))
 
-PROXY_HEADERS_REFUSED: Final = counter(
+PROXY_HEADERS_REJECTED: Final = counter(
     "mtaq_proxy_headers_refused", "Proxy connections closed for a missing or invalid PROXY header."
 )
 SESSIONS_OPEN: Final = gauge("mtaq_sessions_open", "Currently open SMTP sessions.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Port:
+class ListeningPort:
     """An inherited listening socket and its configuration.
 
     Attributes:
@@ -89,16 +89,16 @@ class Port:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Facilities:
+class ServerResources:
     """The resources that the SMTP server depends on.
 
     Attributes:
         broker: The message queues.
-        watch: Monitors the broker's health.
+        broker_watch: Monitors the broker's health.
         slots: The instance's connection slots.
         state: The runtime rules.
         rates: Messages per minute, by client.
-        counts: Failed logins and abusive sessions, by client.
+        abuse_counts: Failed logins and abusive sessions, by client.
         domains: Validates envelope domains.
         memory: This process's memory budget for content.
         store: The message store, if it is used for inbound mail.
@@ -108,11 +108,11 @@ class Facilities:
     """
 
     broker: Broker
-    watch: BrokerWatch
-    slots: Slots
+    broker_watch: BrokerHealth
+    slots: ConnectionSlots
     state: State
     rates: CountTable
-    counts: CountTable
+    abuse_counts: CountTable
     domains: DomainCheck
     memory: MemoryBudget
     store: MessageStore | None = None
@@ -121,7 +121,7 @@ class Facilities:
     now: Callable[[], float]
 
 
-class ReceptionService:
+class SmtpServer:
     """Accepts mail on a set of ports until stopped.
 
     Attributes:
@@ -134,40 +134,40 @@ class ReceptionService:
         tasks: Tasks that may outlive their connection.
     """
 
-    def __init__(self, options: IntakeOptions, facilities: Facilities, *, slot_wait_s: float) -> None:
-        given = facilities
+    def __init__(self, options: IntakeOptions, resources: ServerResources, *, slot_wait_s: float) -> None:
+        shared = resources
         self.loop = asyncio.get_running_loop()
         self.stopping = False
-        self.memory = given.memory
-        self.most_held_bytes = options.store_above
-        self._store = given.store
-        self._broker_watch = given.watch
-        self._slots = given.slots
-        self._state = given.state
+        self.memory = shared.memory
+        self.store_threshold = options.store_threshold
+        self._store = shared.store
+        self._broker_watch = shared.broker_watch
+        self._slots = shared.slots
+        self._state = shared.state
         self._slot_wait_s = slot_wait_s
-        self.events = given.events
-        self._misdeeds = Misdeeds(counts=given.counts, state=given.state, now=given.now)
-        self.logins = LoginDesk(misdeeds=self._misdeeds, events=given.events)
-        evidence = Evidence(
-            options.refused, broker=given.broker, watch=self.watch, server_id=options.server_id,
-            clock=given.clock,
+        self.events = shared.events
+        self._abuse_tracker = AbuseTracker(counts=shared.abuse_counts, state=shared.state, now=shared.now)
+        self.logins = AuthHandler(abuse_tracker=self._abuse_tracker, events=shared.events)
+        rejected_mail = RejectedMailSaver(
+            options.refused, broker=shared.broker, track_task=self.track_task, server_id=options.server_id,
+            clock=shared.clock,
         )  # fmt: skip
-        self.envelopes = EnvelopeDesk(
-            addresses=given.state,
-            rates=given.rates,
-            domains=given.domains,
-            evidence=evidence,
-            events=given.events,
-            now=given.now,
+        self.envelopes = EnvelopeHandler(
+            state=shared.state,
+            rates=shared.rates,
+            domains=shared.domains,
+            rejected_mail=rejected_mail,
+            events=shared.events,
+            now=shared.now,
         )
         self.intake = Intake(
             options,
-            broker=given.broker,
-            addresses=given.state,
-            evidence=evidence,
-            store=given.store,
-            events=given.events,
-            clock=given.clock,
+            broker=shared.broker,
+            state=shared.state,
+            rejected_mail=rejected_mail,
+            store=shared.store,
+            events=shared.events,
+            clock=shared.clock,
         )
         self._acceptors: list[Acceptor] = []
         self._policies: dict[int, PortPolicy] = {}
@@ -175,27 +175,27 @@ class ReceptionService:
         self._connections: set[SmtpConnection] = set()
         self.tasks: set[asyncio.Task[Any]] = set()
         self._session_numbers = itertools.count(1)
-        self._session_prefix = f"{int(given.clock().timestamp()):x}"
-        self._sweeper: asyncio.TimerHandle | None = None
+        self._session_prefix = f"{int(shared.clock().timestamp()):x}"
+        self._sweep_timer: asyncio.TimerHandle | None = None
         self._new_sessions = 0
-        self._replying: list[SmtpConnection] = []
+        self._pending_replies: list[SmtpConnection] = []
 
     # Lifecycle.
 
-    def start(self, ports: list[Port]) -> None:
+    def start(self, ports: list[ListeningPort]) -> None:
         """Accept connections on *ports*."""
         self.configure({port.number: port.policy for port in ports}, {p.number: p.tls for p in ports if p.tls})
         for port in ports:
             acceptor = Acceptor(
                 port.sock,
-                partial(self._connection, port.number),
+                partial(self._create_connection, port.number),
                 slots=self._slots,
                 is_proxy=partial(self._is_proxy, port.number),
-                admits=partial(self._admits, port.number),
-                header_refused=self._header_refused,
-                handshake=partial(self._handshake, port.number) if port.implicit_tls else None,
+                is_allowed=partial(self._is_allowed, port.number),
+                on_bad_header=self._on_bad_proxy_header,
+                handshake=partial(self._handshake_options, port.number) if port.implicit_tls else None,
                 wait_s=self._slot_wait_s,
-                make_room=self._close_idle,
+                close_idle=self._close_idle,
             )
             acceptor.start()
             self._acceptors.append(acceptor)
@@ -222,57 +222,67 @@ class ReceptionService:
         for connection in list(self._connections):
             connection.finish(codes.SHUTTING_DOWN)
         await asyncio.sleep(0)
-        if self._sweeper is not None:
-            self._sweeper.cancel()
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
         for connection in list(self._connections):
             connection.abort()
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-        self._count()
+        self._update_metrics()
 
-    def show(self, what: str) -> list[dict[str, Any]]:
+    def show(self, topic: str) -> list[dict[str, Any]]:
         """Return this process's rows for ``connections``; other topics have none."""
-        if what != "connections":
+        if topic != "connections":
             return []
         now = self.loop.time()
-        return [connection.shown(now) for connection in itertools.islice(self._connections, MOST_SHOWN)]
+        return [
+            connection.status_row(now) for connection in itertools.islice(self._connections, MAX_LISTED_CONNECTIONS)
+        ]
 
     def _is_proxy(self, port: int, peer_ip: str) -> bool:
         proxies = self._policies[port].options.smtp_proxy
         return bool(proxies) and proxies.contains(peer_ip)
 
-    def _admits(self, port: int, remote_ip: str, slot: int) -> bool:
+    def _is_allowed(self, port: int, remote_ip: str, slot: int) -> bool:
         """Return whether the client may start an implicit TLS handshake."""
-        return self.refuse_connection(self._policies[port], plain_ip(remote_ip), slot) is None
+        return self.check_connection(self._policies[port], normalize_ip(remote_ip), slot) is None
 
     def _close_idle(self) -> None:
         """Close the longest-idle connections to free file descriptors."""
-        longest = self.loop.time() - IDLE_S
-        idle = [each for each in self._connections if not each.is_busy and each.progress.heard_at < longest]
-        for connection in heapq.nsmallest(AT_ONCE, idle, key=lambda each: each.progress.heard_at):
+        cutoff = self.loop.time() - MIN_IDLE_S
+        idle = [
+            candidate
+            for candidate in self._connections
+            if not candidate.is_busy and candidate.progress.last_activity_at < cutoff
+        ]
+        for connection in heapq.nsmallest(
+            IDLE_CLOSE_BATCH, idle, key=lambda candidate: candidate.progress.last_activity_at
+        ):
             connection.close_reason = "out of descriptors"
             connection.finish(codes.TIMEOUT)
 
-    def _handshake(self, port: int) -> Handshake:
-        return Handshake(self._tls[port].context, self._policies[port].handshake_timeout_s)
+    def _handshake_options(self, port: int) -> HandshakeOptions:
+        return HandshakeOptions(self._tls[port].context, self._policies[port].handshake_timeout_s)
 
-    def _connection(self, port: int, slot: int | None, header: ProxyHeader | None, spoke_early: bool) -> SmtpConnection:
+    def _create_connection(
+        self, port: int, slot: int | None, header: ProxyHeader | None, early_talker: bool
+    ) -> SmtpConnection:
         session_id = f"{self._session_prefix}-{next(self._session_numbers)}"
-        return SmtpConnection(self, self._policies[port], slot, session_id, header, spoke_early=spoke_early)
+        return SmtpConnection(self, self._policies[port], slot, session_id, header, early_talker=early_talker)
 
-    def _header_refused(self, peer_ip: str, peer_port: int, reason: str) -> None:
-        PROXY_HEADERS_REFUSED.inc()
-        self.events.write(PROXY_REFUSED, peer_ip=plain_ip(peer_ip), peer_port=peer_port, reason=reason)
+    def _on_bad_proxy_header(self, peer_ip: str, peer_port: int, reason: str) -> None:
+        PROXY_HEADERS_REJECTED.inc()
+        self.events.write(PROXY_REFUSED, peer_ip=normalize_ip(peer_ip), peer_port=peer_port, reason=reason)
 
     def _sweep(self) -> None:
         now = self.loop.time()
         for connection in list(self._connections):
             connection.check_deadlines(now)
-        self._count()
-        self._sweeper = self.loop.call_later(SWEEP_S, self._sweep)
+        self._update_metrics()
+        self._sweep_timer = self.loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
-    def _count(self) -> None:
+    def _update_metrics(self) -> None:
         """Update the session metrics in a batch, which is cheaper than once per session."""
         if self._new_sessions:
             SESSIONS.inc(self._new_sessions)
@@ -281,7 +291,7 @@ class ReceptionService:
 
     # Services for connections.
 
-    def refuse_connection(
+    def check_connection(
         self, policy: PortPolicy, remote_ip: str, slot: int | None, *, is_proxy: bool = False
     ) -> Reply | None:
         """Return a rejection if the client may not connect, otherwise ``None``. The order of checks is documented.
@@ -299,101 +309,103 @@ class ReceptionService:
         if not self._slots.claim(slot, remote_ip, policy.options.smtp_connections_per_ip):
             return codes.TOO_MANY_FROM_CLIENT
         blocked = self._state.block_for(remote_ip) is not None
-        return policy.refuse_connection(remote_ip, self._broker_watch.state, blocked=blocked, any_ip=is_proxy)
+        return policy.check_connection(remote_ip, self._broker_watch.state, blocked=blocked, any_ip=is_proxy)
 
     def tls(self, policy: PortPolicy) -> ServerTls:
         """Return the TLS setup of a port that has a certificate."""
         return self._tls[policy.port]
 
-    def store_incoming(
+    def start_streaming(
         self, session: ServerSession, content: IncomingContent, transaction: MailTransaction
-    ) -> IncomingMail:
+    ) -> StreamedMessage:
         """Start streaming incoming content to the message store."""
         assert self._store is not None
-        lines = ContentLines(
+        decoder = ContentDecoder(
             session.options.repairs,
-            dotted=isinstance(content, DataContent),
+            dot_stuffed=isinstance(content, DataContent),
             binary=transaction.body == "binarymime",
         )
-        return IncomingMail(transaction, self._store.begin(), lines, max_size_bytes=session.options.max_size_bytes)
+        return StreamedMessage(
+            transaction, self._store.open_writer(), decoder, max_size_bytes=session.options.max_size_bytes
+        )
 
-    def not_stored(self, error: StoreError, session_id: str) -> Reply:
+    def handle_store_error(self, error: StoreError, session_id: str) -> Reply:
         """Log a message store failure and return the reply for the client."""
         self.events.write(STORE_LOST, session_id=session_id, reason=str(error))
-        return not_kept(error)
+        return store_error_reply(error)
 
     def send_replies(self, connection: SmtpConnection) -> None:
         """Send a connection's replies; under load, defer them to the end of the event loop iteration.
 
         Interleaving writes with command processing would thrash the CPU caches.
         """
-        if len(self._connections) <= FEW_SESSIONS:
+        if len(self._connections) <= REPLY_BATCHING_THRESHOLD:
             connection.send_replies()
             return
-        if not self._replying:
+        if not self._pending_replies:
             self.loop.call_soon(self._send_all_replies)
-        self._replying.append(connection)
+        self._pending_replies.append(connection)
 
     def _send_all_replies(self) -> None:
-        replying, self._replying = self._replying, []
-        for connection in replying:
+        connections, self._pending_replies = self._pending_replies, []
+        for connection in connections:
             connection.send_replies()
 
-    def watch(self, task: asyncio.Task[None]) -> None:
+    def track_task(self, task: asyncio.Task[None]) -> None:
         """Keep *task* running even when its connection is gone."""
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    def release(self, slot: int) -> None:
+    def release_slot(self, slot: int) -> None:
         """Free a connection slot."""
         self._slots.release(slot)
 
     # Connection events.
 
-    def opened(self, connection: SmtpConnection) -> None:
+    def on_opened(self, connection: SmtpConnection) -> None:
         """Register a new connection."""
         self._new_sessions += 1
         self._connections.add(connection)
 
-    def refused(self, connection: SmtpConnection, reply: Reply) -> None:
+    def on_rejected(self, connection: SmtpConnection, reply: Reply) -> None:
         """Log and count a connection that was rejected before the greeting."""
-        SESSIONS_REFUSED.labels(str(reply.code)).inc()
-        facts = connection.facts()
+        SESSIONS_REJECTED.labels(str(reply.code)).inc()
+        info = connection.info()
         self.events.write(
             SESSION_REFUSED,
             session_id=connection.session_id,
-            peer_ip=facts.remote_ip,
-            peer_port=facts.remote_port,
-            proxy_ip=facts.proxy[0] if facts.proxy else None,
-            local_ip=facts.local_ip,
-            local_port=facts.local_port,
+            peer_ip=info.remote_ip,
+            peer_port=info.remote_port,
+            proxy_ip=info.proxy[0] if info.proxy else None,
+            local_ip=info.local_ip,
+            local_port=info.local_port,
             reply_code=reply.code,
             enhanced_code=reply.status,
             reason=reply.text,
         )
 
-    def closed(self, connection: SmtpConnection, error: Exception | None) -> None:
+    def on_closed(self, connection: SmtpConnection, error: Exception | None) -> None:
         """Unregister a closed connection and log its summary."""
         if connection not in self._connections:
             return
         self._connections.discard(connection)
-        facts = connection.facts()
-        farewell = connection.session.farewell
-        if farewell is not None and not farewell.is_positive and is_abuse(farewell, facts):
+        info = connection.info()
+        final_reply = connection.session.final_reply
+        if final_reply is not None and not final_reply.is_positive and is_abuse(final_reply, info):
             block = connection.policy.options.smtp_protection
-            self.watch(self.loop.create_task(self._misdeeds.abused(facts.remote_ip, block=block)))
-        if connection.session.refused:
-            tell_malformed(connection.session.refused, connection.session_id, facts, self.events)
+            self.track_task(self.loop.create_task(self._abuse_tracker.record_abuse(info.remote_ip, block=block)))
+        if connection.session.rejected_commands:
+            log_malformed_commands(connection.session.rejected_commands, connection.session_id, info, self.events)
         self.events.write(
             SESSION_CLOSED,
             session_id=connection.session_id,
-            peer_ip=facts.remote_ip,
-            peer_port=facts.remote_port,
-            proxy_ip=facts.proxy[0] if facts.proxy else None,
-            local_ip=facts.local_ip,
-            local_port=facts.local_port,
-            helo=facts.helo,
-            tls_version=facts.tls.version if facts.tls else None,
+            peer_ip=info.remote_ip,
+            peer_port=info.remote_port,
+            proxy_ip=info.proxy[0] if info.proxy else None,
+            local_ip=info.local_ip,
+            local_port=info.local_port,
+            helo=info.helo,
+            tls_version=info.tls.version if info.tls else None,
             session_messages=connection.messages,
             duration_ms=int((self.loop.time() - connection.progress.opened_at) * 1000),
             reason=connection.close_reason or (str(error) if error else None),

@@ -13,32 +13,32 @@ from pathlib import Path
 
 from mtaq.config.spool import SpoolOptions
 from mtaq.model.reply import Reply
-from mtaq.receive.spool_content import Unfit
-from mtaq.receive.spool_folder import FileUnsettled, SpooledMessage, SpoolFile, SpoolFolder
+from mtaq.receive.spool_content import InvalidSpoolFile
+from mtaq.receive.spool_directory import FileStillChanging, SpoolDirectory, SpooledMessage, SpoolFile
+from mtaq.telemetry.event_types import SPOOL_HELD, SPOOL_REFUSED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
-from mtaq.telemetry.vocabulary import SPOOL_HELD, SPOOL_REFUSED
 
-LOOK_EVERY_S = 1.0
+SCAN_INTERVAL_S = 1.0
 
 #: Files per scan; the rest wait for the next scan, which also picks up new files.
-MOST_FILES = 1000
+MAX_FILES_PER_SCAN = 1000
 
 #: Limits on the files processed concurrently. A single file may exceed the size limit.
-MOST_AT_ONCE = 10
-MOST_BYTES_AT_ONCE = 32 * 1024 * 1024
+MAX_CONCURRENT_FILES = 10
+MAX_CONCURRENT_BYTES = 32 * 1024 * 1024
 
 #: Initial and maximum retry delay; the delay doubles each time.
-RETRY_FIRST_S = 2.0
-RETRY_LAST_S = 300.0
+MIN_RETRY_DELAY_S = 2.0
+MAX_RETRY_DELAY_S = 300.0
 
 FILES = counter("mtaq_spool_files", "Spool files processed, by outcome.", ("outcome",))
 
-Take = Callable[[SpooledMessage], Awaitable[Reply]]
+AcceptCallback = Callable[[SpooledMessage], Awaitable[Reply]]
 """Queues a message and returns an SMTP reply: 2xx accepted, 4xx retry later, 5xx rejected."""
 
 
-class Spool:
+class SpoolWatcher:
     """Watches one directory until stopped."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Spool:
         options: SpoolOptions,
         directory: str,
         *,
-        take: Take,
+        accept: AcceptCallback,
         is_ready: Callable[[], bool],
         max_bytes: int,
         strict: bool,
@@ -63,15 +63,17 @@ class Spool:
             clock: Timezone-aware wall clock.
         """
         self._directory = directory
-        self._take = take
+        self._accept = accept
         self._is_ready = is_ready
         self._events = events
         self._clock = clock
-        self._folder = SpoolFolder(options, directory, max_bytes=max_bytes, strict=strict, report=self._refused)
+        self._spool_directory = SpoolDirectory(
+            options, directory, max_bytes=max_bytes, strict=strict, report=self._log_rejected
+        )
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
-        self._held: str | None = None
-        self._later: dict[Path, tuple[float, float]] = {}  # retry time and current delay
+        self._last_error: str | None = None
+        self._retries: dict[Path, tuple[float, float]] = {}  # retry time and current delay
 
     def start(self) -> None:
         """Start watching."""
@@ -83,114 +85,116 @@ class Spool:
         if self._task is not None:
             await asyncio.wait([self._task], timeout=grace_s)
             self._task.cancel()
-        self._folder.release()
+        self._spool_directory.release()
 
     async def _run(self) -> None:
         while not self._stopping.is_set():
             try:
-                worked = await self._look()
+                had_files = await self._scan()
             except OSError as error:
-                worked = False
-                self._hold(error)
+                had_files = False
+                self._log_os_error(error)
             except Exception as error:  # top-level handler: try again on the next scan
-                worked = False
+                had_files = False
                 self._events.bug(error)
             else:
-                self._held = None
-            if not worked:
+                self._last_error = None
+            if not had_files:
                 await self._pause()
 
     async def _pause(self) -> None:
         try:
-            async with asyncio.timeout(LOOK_EVERY_S):
+            async with asyncio.timeout(SCAN_INTERVAL_S):
                 await self._stopping.wait()
         except TimeoutError:
             pass
 
-    def _hold(self, error: OSError) -> None:
+    def _log_os_error(self, error: OSError) -> None:
         reason = error.strerror or str(error)
-        if reason != self._held:
+        if reason != self._last_error:
             self._events.write(SPOOL_HELD, file=str(error.filename or self._directory), reason=reason)
-        self._held = reason
+        self._last_error = reason
 
-    def _refused(self, path: str, reason: str) -> None:
+    def _log_rejected(self, path: str, reason: str) -> None:
         self._events.write(SPOOL_REFUSED, file=path, reason=reason)
 
-    async def _look(self) -> bool:
+    async def _scan(self) -> bool:
         """Process the files that are due; return whether there were any."""
-        if not self._is_ready() or not await asyncio.to_thread(self._folder.acquire):
+        if not self._is_ready() or not await asyncio.to_thread(self._spool_directory.acquire):
             return False
         now = self._clock().timestamp()
-        found = await asyncio.to_thread(self._folder.waiting, now, MOST_FILES + len(self._later))
-        here = {waiting.path for waiting in found}
-        self._later = {path: later for path, later in self._later.items() if path in here}
-        due = [waiting for waiting in found if self._is_due(waiting, now)]
-        await self._work_on(due)
+        files = await asyncio.to_thread(
+            self._spool_directory.list_pending, now, MAX_FILES_PER_SCAN + len(self._retries)
+        )
+        present = {file.path for file in files}
+        self._retries = {path: retry for path, retry in self._retries.items() if path in present}
+        due = [file for file in files if self._is_due(file, now)]
+        await self._process_files(due)
         return bool(due)
 
-    def _is_due(self, waiting: SpoolFile, now: float) -> bool:
-        at, wait_s = self._later.get(waiting.path, (now, 0.0))
+    def _is_due(self, file: SpoolFile, now: float) -> bool:
+        retry_at, delay_s = self._retries.get(file.path, (now, 0.0))
         # While the retry table is full, new files would probably fail too.
-        return not now < at <= now + wait_s and (waiting.is_taken or len(self._later) < MOST_FILES)
+        return not now < retry_at <= now + delay_s and (file.is_claimed or len(self._retries) < MAX_FILES_PER_SCAN)
 
-    async def _work_on(self, files: list[SpoolFile]) -> None:
+    async def _process_files(self, files: list[SpoolFile]) -> None:
         tasks: dict[asyncio.Task[None], int] = {}
         try:
-            for waiting in files:
+            for file in files:
                 while tasks and (
-                    len(tasks) >= MOST_AT_ONCE or sum(tasks.values()) + waiting.size_bytes > MOST_BYTES_AT_ONCE
+                    len(tasks) >= MAX_CONCURRENT_FILES or sum(tasks.values()) + file.size_bytes > MAX_CONCURRENT_BYTES
                 ):
-                    await self._some_done(tasks)
+                    await self._wait_for_any(tasks)
                 if self._stopping.is_set():
                     break
-                tasks[asyncio.create_task(self._work(waiting))] = waiting.size_bytes
+                tasks[asyncio.create_task(self._process_file(file))] = file.size_bytes
         finally:
             while tasks:
-                await self._some_done(tasks)
+                await self._wait_for_any(tasks)
 
-    async def _some_done(self, tasks: dict[asyncio.Task[None], int]) -> None:
+    async def _wait_for_any(self, tasks: dict[asyncio.Task[None], int]) -> None:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             del tasks[task]
 
-    async def _work(self, waiting: SpoolFile) -> None:
+    async def _process_file(self, file: SpoolFile) -> None:
         try:
-            claimed = await asyncio.to_thread(self._folder.claim, waiting)
+            claimed = await asyncio.to_thread(self._spool_directory.claim, file)
             if claimed is not None:
-                await self._take_in(claimed)
+                await self._submit(claimed)
         except OSError as error:
-            self._hold(error)
-            self._again(waiting.path)
+            self._log_os_error(error)
+            self._schedule_retry(file.path)
         except Exception as error:  # one file's failure must not affect the others
             self._events.bug(error)
-            self._again(waiting.path)
+            self._schedule_retry(file.path)
 
-    async def _take_in(self, claimed: SpoolFile) -> None:
+    async def _submit(self, claimed: SpoolFile) -> None:
         try:
-            message = await asyncio.to_thread(self._folder.read, claimed)
-        except FileUnsettled:
-            self._again(claimed.path)
+            message = await asyncio.to_thread(self._spool_directory.read, claimed)
+        except FileStillChanging:
+            self._schedule_retry(claimed.path)
             return
-        except Unfit as error:
-            await self._refuse(claimed, str(error))
+        except InvalidSpoolFile as error:
+            await self._reject(claimed, str(error))
             return
-        reply = await self._take(message)
+        reply = await self._accept(message)
         del message
         if reply.is_positive:
-            await asyncio.to_thread(self._folder.finish, claimed)
-            self._later.pop(claimed.path, None)
+            await asyncio.to_thread(self._spool_directory.finish, claimed)
+            self._retries.pop(claimed.path, None)
             FILES.labels("taken").inc()
         elif reply.is_permanent:
-            await self._refuse(claimed, str(reply))
+            await self._reject(claimed, str(reply))
         else:
-            self._again(claimed.path)
+            self._schedule_retry(claimed.path)
 
-    async def _refuse(self, claimed: SpoolFile, reason: str) -> None:
-        await asyncio.to_thread(self._folder.refuse, claimed, reason)
-        self._later.pop(claimed.path, None)
+    async def _reject(self, claimed: SpoolFile, reason: str) -> None:
+        await asyncio.to_thread(self._spool_directory.reject, claimed, reason)
+        self._retries.pop(claimed.path, None)
         FILES.labels("refused").inc()
 
-    def _again(self, path: Path) -> None:
-        _, waited_s = self._later.get(path, (0.0, 0.0))
-        wait_s = min(max(RETRY_FIRST_S, waited_s * 2), RETRY_LAST_S)
-        self._later[path] = (self._clock().timestamp() + wait_s, wait_s)
+    def _schedule_retry(self, path: Path) -> None:
+        _, previous_s = self._retries.get(path, (0.0, 0.0))
+        delay_s = min(max(MIN_RETRY_DELAY_S, previous_s * 2), MAX_RETRY_DELAY_S)
+        self._retries[path] = (self._clock().timestamp() + delay_s, delay_s)

@@ -11,14 +11,14 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from mtaq.mime.addresses import ADDRESS_LIMIT, addresses_in
+from mtaq.mime.addresses import MAX_ADDRESSES, extract_addresses
 from mtaq.mime.edit import edit_headers
-from mtaq.mime.headers import FIELD_LIMIT, HEADER_LIMIT_BYTES, Field, fields, header_end
-from mtaq.mime.recipients import recipients_in
-from mtaq.mime.words import text_of
+from mtaq.mime.headers import MAX_FIELDS, MAX_HEADER_BYTES, Field, header_end, iter_fields
+from mtaq.mime.recipients import recipients_from_headers
+from mtaq.mime.words import decode_header_bytes
 from mtaq.model.address import Address
 from mtaq.model.errors import MtaqError
-from mtaq.smtp.data import HEADER_LINE_MAX, has_long_header_line
+from mtaq.smtp.data import MAX_HEADER_LINE_BYTES, has_long_header_line
 from mtaq.smtp.grammar import parse_mailbox, parse_reverse_path
 
 _ENVELOPE_FIELD = b"x-mq-envelope"
@@ -26,7 +26,7 @@ _SENDER_FIELDS = (b"return-path", b"from", b"sender")
 _begins_with_field = re.compile(rb"[!-9;-~]++[ \t]*+:").match
 
 
-class Unfit(MtaqError):
+class InvalidSpoolFile(MtaqError):
     """A spool file is not a valid message."""
 
 
@@ -44,26 +44,26 @@ class SpooledContent(NamedTuple):
     content: bytes
 
 
-class LineEnds:
+class LineEndingConverter:
     """Converts line endings to CRLF incrementally."""
 
     def __init__(self) -> None:
-        self._held = b""
+        self._pending_cr = b""
 
     def feed(self, block: bytes) -> bytes:
         """Return *block* with CRLF line endings, buffering a trailing CR until the next block."""
-        block = self._held + block
-        self._held = b"\r" if block.endswith(b"\r") else b""
-        whole = block[: len(block) - len(self._held)]
-        return whole.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
+        block = self._pending_cr + block
+        self._pending_cr = b"\r" if block.endswith(b"\r") else b""
+        complete = block[: len(block) - len(self._pending_cr)]
+        return complete.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
 
     def finish(self) -> bytes:
         """Flush any buffered line ending."""
-        held, self._held = self._held, b""
-        return b"\r\n" if held else b""
+        pending_cr, self._pending_cr = self._pending_cr, b""
+        return b"\r\n" if pending_cr else b""
 
 
-def read_spooled(content: bytes, *, extract: bool, strict: bool = True) -> SpooledContent:
+def parse_spool_file(content: bytes, *, extract: bool, strict: bool = True) -> SpooledContent:
     """Parse *content*, which must have CRLF line endings.
 
     Args:
@@ -74,50 +74,50 @@ def read_spooled(content: bytes, *, extract: bool, strict: bool = True) -> Spool
         InvalidSpoolFile: The message is invalid or has no recipients.
     """
     if not _begins_with_field(content):
-        raise Unfit("does not begin with a header field")
+        raise InvalidSpoolFile("does not begin with a header field")
     if b"\0" in content:
-        raise Unfit("contains a NUL byte")
+        raise InvalidSpoolFile("contains a NUL byte")
     if has_long_header_line(content):
-        raise Unfit(f"has a header line longer than {HEADER_LINE_MAX} bytes")
-    if header_end(content, HEADER_LIMIT_BYTES + 1) > HEADER_LIMIT_BYTES:
-        raise Unfit(f"the header section is longer than {HEADER_LIMIT_BYTES} bytes")
-    found = list(fields(content))
-    if len(found) >= FIELD_LIMIT:
-        raise Unfit(f"the header section has {FIELD_LIMIT} fields or more")
-    recipients = _recipients(found, strict=strict)
-    envelope = _envelope(found, extract=extract, strict=strict)
+        raise InvalidSpoolFile(f"has a header line longer than {MAX_HEADER_LINE_BYTES} bytes")
+    if header_end(content, MAX_HEADER_BYTES + 1) > MAX_HEADER_BYTES:
+        raise InvalidSpoolFile(f"the header section is longer than {MAX_HEADER_BYTES} bytes")
+    headers = list(iter_fields(content))
+    if len(headers) >= MAX_FIELDS:
+        raise InvalidSpoolFile(f"the header section has {MAX_FIELDS} fields or more")
+    recipients = _parse_recipients(headers, strict=strict)
+    envelope = _find_sender(headers, extract=extract, strict=strict)
     return SpooledContent(envelope, recipients, edit_headers(content, {"remove": "Bcc"}))
 
 
-def _recipients(found: Iterable[Field], *, strict: bool) -> tuple[Address, ...]:
+def _parse_recipients(headers: Iterable[Field], *, strict: bool) -> tuple[Address, ...]:
     try:
-        written = recipients_in(found)
-        if len(written) >= ADDRESS_LIMIT:
-            raise Unfit(f"has {ADDRESS_LIMIT} recipients or more")
-        recipients = [parse_mailbox(text, strict=strict, smtputf8=True) for text in written]
+        mailboxes = recipients_from_headers(headers)
+        if len(mailboxes) >= MAX_ADDRESSES:
+            raise InvalidSpoolFile(f"has {MAX_ADDRESSES} recipients or more")
+        recipients = [parse_mailbox(text, strict=strict, smtputf8=True) for text in mailboxes]
     except ValueError as error:
-        raise Unfit(f"invalid recipient address: {error}") from error
+        raise InvalidSpoolFile(f"invalid recipient address: {error}") from error
     if not recipients:
-        raise Unfit("no address in To, Cc or Bcc")
+        raise InvalidSpoolFile("no address in To, Cc or Bcc")
     return tuple(dict.fromkeys(recipients))
 
 
-def _envelope(found: Iterable[Field], *, extract: bool, strict: bool) -> Address | None:
+def _find_sender(headers: Iterable[Field], *, extract: bool, strict: bool) -> Address | None:
     by_name: dict[bytes, list[bytes]] = {}
-    for field in found:
+    for field in headers:
         by_name.setdefault(field.name.lower(), []).append(field.value)
     for name in (_ENVELOPE_FIELD, *_SENDER_FIELDS) if extract else _SENDER_FIELDS:
         for value in by_name.get(name, ()):
-            for path in _paths(value):
+            for path in _sender_candidates(value):
                 try:
                     return parse_reverse_path(path, strict=strict, smtputf8=True)
                 except ValueError:
                     continue
-    raise Unfit("no sender: expected an address in Return-Path, From or Sender")
+    raise InvalidSpoolFile("no sender: expected an address in Return-Path, From or Sender")
 
 
-def _paths(value: bytes) -> Iterator[bytes]:
+def _sender_candidates(value: bytes) -> Iterator[bytes]:
     """Yield the possible envelope senders in a header: the null sender, or bare addresses."""
     if value == b"<>":
         yield b""
-    yield from (address.encode("utf-8", "replace") for address in addresses_in(text_of(value)))
+    yield from (address.encode("utf-8", "replace") for address in extract_addresses(decode_header_bytes(value)))

@@ -10,24 +10,22 @@ from dataclasses import replace
 
 from mtaq.config import ReceiveOptions
 from mtaq.config.spool import SpoolOptions
-from mtaq.model.message import ConnectionFacts, SpoolFacts
+from mtaq.model.message import ConnectionInfo, SpoolFileInfo
 from mtaq.model.reply import Reply
 from mtaq.receive.intake import Intake
-from mtaq.receive.message import SessionFacts
+from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
-from mtaq.receive.spool_folder import SpooledMessage
+from mtaq.receive.spool_directory import SpooledMessage
 from mtaq.smtp.server_events import MailTransaction
 
 #: Placeholder session and client for logs and the ``Received:`` header.
 SESSION_ID = "spool"
-_CONNECTION = ConnectionFacts(
-    local_ip="127.0.0.1", local_port=0, remote_ip="127.0.0.1", remote_port=0, helo="localhost"
-)
+_CONNECTION = ConnectionInfo(local_ip="127.0.0.1", local_port=0, remote_ip="127.0.0.1", remote_port=0, helo="localhost")
 
 
-def spool_receive_options(reception: ReceiveOptions, spool: SpoolOptions) -> ReceiveOptions:
+def spool_receive_options(options: ReceiveOptions, spool: SpoolOptions) -> ReceiveOptions:
     """Return the inbound options that apply to spooled mail."""
-    return replace(reception, smtp_extract="true" if spool.spool_extract else "false")
+    return replace(options, smtp_extract="true" if spool.spool_extract else "false")
 
 
 class SpoolIntake:
@@ -42,9 +40,9 @@ class SpoolIntake:
         self.policy = policy
         self._intake = intake
 
-    async def take(self, message: SpooledMessage) -> Reply:
+    async def accept(self, message: SpooledMessage) -> Reply:
         """Queue *message* for each recipient and return the SMTP reply."""
-        envelope, recipients, content = message.said
+        envelope, recipients, content = message.parsed_content
         addresses = [address for address in (envelope, *recipients) if address is not None]
         transaction = MailTransaction(
             reverse_path=envelope,
@@ -52,15 +50,15 @@ class SpoolIntake:
             smtputf8=not all(address.is_ascii for address in addresses),
             forward_paths=list(recipients),
         )
-        facts = SessionFacts(
+        context = SessionContext(
             session_id=SESSION_ID,
             connection=_CONNECTION,
             hostname=self.policy.hostname(_CONNECTION.local_ip),
             esmtp=False,
             policy=self.policy,
             hook=self.policy.hook.for_session() if self.policy.hook is not None else None,
-            spool=SpoolFacts(
+            spool=SpoolFileInfo(
                 directory=message.directory, file=message.file, user=message.user, size_bytes=message.size_bytes
             ),
         )
-        return await self._intake.take(transaction, content, facts)
+        return await self._intake.accept(transaction, content, context)

@@ -12,29 +12,29 @@ from collections.abc import Iterable
 from typing import Any, NoReturn
 from xml.parsers import expat
 
-from mtaq.reports.report import VALUE_LIMIT, NotAReport, Report
+from mtaq.reports.report import MAX_VALUE_CHARS, NotAReport, Report
 
-ELEMENTS_LIMIT = 200_000
-DEPTH_LIMIT = 30
-RECORDS_LIMIT = 5_000
+MAX_ELEMENTS = 200_000
+MAX_DEPTH = 30
+MAX_RECORDS = 5_000
 #: Size limit for a tag with its attributes, which expat buffers in full.
-TAG_BYTES = 262_144
+MAX_TAG_BYTES = 262_144
 
-_NAME_LIMIT = 100
+_MAX_NAME_CHARS = 100
 #: Elements that are always arrays.
-_ARRAYS = frozenset(("record", "reason", "error", "extension"))
+_ARRAY_ELEMENTS = frozenset(("record", "reason", "error", "extension"))
 #: Elements that are arrays inside ``auth_results`` and strings elsewhere.
-_RESULTS = frozenset(("dkim", "spf"))
-_NUMBERS = frozenset(("begin", "end", "count", "pct"))
+_AUTH_RESULT_ELEMENTS = frozenset(("dkim", "spf"))
+_NUMERIC_ELEMENTS = frozenset(("begin", "end", "count", "pct"))
 _is_number = re.compile(r"[0-9]{1,15}").fullmatch
-_NEEDED = ("report_metadata", "policy_published")
+_REQUIRED_ELEMENTS = ("report_metadata", "policy_published")
 
 #: Some reports start with whitespace, which expat rejects.
-_BEFORE_XML = b" \t\r\n"
-_UTF8_MARK = b"\xef\xbb\xbf"
+_LEADING_WHITESPACE = b" \t\r\n"
+_UTF8_BOM = b"\xef\xbb\xbf"
 
 
-class _Read(Exception):
+class _StopParsing(Exception):
     """Stops the parser once the report is complete or truncated."""
 
 
@@ -50,13 +50,13 @@ class _Element:
 
     def add(self, name: str, value: Any) -> None:
         """Add a child element."""
-        known = self.children.get(name)
-        if isinstance(known, list):
-            known.append(value)
-        elif known is not None:
-            self.children[name] = [known, value]
+        existing = self.children.get(name)
+        if isinstance(existing, list):
+            existing.append(value)
+        elif existing is not None:
+            self.children[name] = [existing, value]
         else:
-            is_array = name in _ARRAYS or (self.name == "auth_results" and name in _RESULTS)
+            is_array = name in _ARRAY_ELEMENTS or (self.name == "auth_results" and name in _AUTH_RESULT_ELEMENTS)
             self.children[name] = [value] if is_array else value
 
     @property
@@ -65,91 +65,91 @@ class _Element:
         if self.children:
             return self.children
         text = self.text.strip()
-        return int(text) if self.name in _NUMBERS and _is_number(text) else text
+        return int(text) if self.name in _NUMERIC_ELEMENTS and _is_number(text) else text
 
 
-class _Reader:
+class _FeedbackHandler:
     """Expat event handler that collects the ``feedback`` element."""
 
     def __init__(self) -> None:
         self.feedback: dict[str, Any] = {}
         self.truncated = False
-        self._open: list[_Element] = []
+        self._stack: list[_Element] = []
         self._elements = 0
         self._records = 0
 
     def start(self, qualified: str, _: Any) -> None:
         name = qualified.rpartition(" ")[2]
         self._elements += 1
-        if len(self._open) == DEPTH_LIMIT or len(name) > _NAME_LIMIT:
+        if len(self._stack) == MAX_DEPTH or len(name) > _MAX_NAME_CHARS:
             raise NotAReport("elements are nested too deep")
-        if not self._open and name not in ("feedback", "schema"):  # some reporters wrap it in a schema element
+        if not self._stack and name not in ("feedback", "schema"):  # some reporters wrap it in a schema element
             raise NotAReport("unexpected root element")
-        if self._elements > ELEMENTS_LIMIT or self._records == RECORDS_LIMIT:
-            self._cut()
-        self._open.append(_Element(name))
+        if self._elements > MAX_ELEMENTS or self._records == MAX_RECORDS:
+            self._truncate()
+        self._stack.append(_Element(name))
 
     def end(self, _: str) -> None:
-        element = self._open.pop()
+        element = self._stack.pop()
         value = element.value
         self._records += element.name == "record"
         if element.name == "feedback":
             if isinstance(value, dict):
                 self.feedback = value
-            raise _Read
-        if self._open and value != "":
-            self._open[-1].add(element.name, value)
+            raise _StopParsing
+        if self._stack and value != "":
+            self._stack[-1].add(element.name, value)
 
     def text(self, text: str) -> None:
-        if self._open and len(self._open[-1].text) < VALUE_LIMIT:
-            self._open[-1].text = (self._open[-1].text + text)[:VALUE_LIMIT]
+        if self._stack and len(self._stack[-1].text) < MAX_VALUE_CHARS:
+            self._stack[-1].text = (self._stack[-1].text + text)[:MAX_VALUE_CHARS]
 
-    def refuse(self, *_: Any) -> NoReturn:
+    def reject_entity(self, *_: Any) -> NoReturn:
         raise NotAReport("XML entities are not allowed")
 
-    def _cut(self) -> NoReturn:
+    def _truncate(self) -> NoReturn:
         self.truncated = True
-        self.feedback = next((element.children for element in self._open if element.name == "feedback"), {})
-        raise _Read
+        self.feedback = next((element.children for element in self._stack if element.name == "feedback"), {})
+        raise _StopParsing
 
 
-def read_aggregate(pieces: Iterable[bytes]) -> Report:
+def parse_aggregate(chunks: Iterable[bytes]) -> Report:
     """Parse an aggregate report from chunks of XML.
 
     Raises:
         NotAReport: The document is not a report, is malformed, or declares entities.
     """
-    reader = _Reader()
+    handler = _FeedbackHandler()
     try:
-        _parse(pieces, reader)
-    except _Read:
+        _parse(chunks, handler)
+    except _StopParsing:
         pass
     except (expat.ExpatError, ValueError, LookupError) as error:  # the last two mean an unknown encoding
         raise NotAReport(f"not XML: {error}") from error
-    if not all(isinstance(reader.feedback.get(name), dict) for name in _NEEDED):
+    if not all(isinstance(handler.feedback.get(name), dict) for name in _REQUIRED_ELEMENTS):
         raise NotAReport("not an aggregate report")
-    properties: dict[str, Any] = {"feedback": reader.feedback}
-    if reader.truncated:
+    properties: dict[str, Any] = {"feedback": handler.feedback}
+    if handler.truncated:
         properties["truncated"] = True
-    long = ("feedback", "record") if isinstance(reader.feedback.get("record"), list) else ()
-    return Report("dmarc", properties, long)
+    truncatable_path = ("feedback", "record") if isinstance(handler.feedback.get("record"), list) else ()
+    return Report("dmarc", properties, truncatable_path)
 
 
-def _parse(pieces: Iterable[bytes], reader: _Reader) -> None:
+def _parse(chunks: Iterable[bytes], handler: _FeedbackHandler) -> None:
     parser = expat.ParserCreate(namespace_separator=" ")
     parser.buffer_text = True
-    parser.StartElementHandler = reader.start
-    parser.EndElementHandler = reader.end
-    parser.CharacterDataHandler = reader.text
-    parser.EntityDeclHandler = reader.refuse
-    parser.ExternalEntityRefHandler = reader.refuse
-    parser.SkippedEntityHandler = reader.refuse
-    fed = 0
-    for piece in pieces:
-        if not fed:
-            piece = piece.removeprefix(_UTF8_MARK).lstrip(_BEFORE_XML)
-        parser.Parse(piece, False)
-        fed += len(piece)
-        if fed - parser.CurrentByteIndex > TAG_BYTES:
+    parser.StartElementHandler = handler.start
+    parser.EndElementHandler = handler.end
+    parser.CharacterDataHandler = handler.text
+    parser.EntityDeclHandler = handler.reject_entity
+    parser.ExternalEntityRefHandler = handler.reject_entity
+    parser.SkippedEntityHandler = handler.reject_entity
+    fed_bytes = 0
+    for chunk in chunks:
+        if not fed_bytes:
+            chunk = chunk.removeprefix(_UTF8_BOM).lstrip(_LEADING_WHITESPACE)
+        parser.Parse(chunk, False)
+        fed_bytes += len(chunk)
+        if fed_bytes - parser.CurrentByteIndex > MAX_TAG_BYTES:
             raise NotAReport("XML tag too long")
     parser.Parse(b"", True)

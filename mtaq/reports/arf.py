@@ -6,28 +6,28 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
-from mtaq.reports.fields import Group, groups, untyped
-from mtaq.reports.original import original_of
-from mtaq.reports.parts import Part
+from mtaq.reports.fields import FieldGroup, parse_groups, strip_type
+from mtaq.reports.original import summarize_original
+from mtaq.reports.parts import ReportPart
 from mtaq.reports.report import NotAReport, Report
 
-FEEDBACK = "message/feedback-report"
+FEEDBACK_TYPE = "message/feedback-report"
 """Media type of the machine-readable part."""
 
 #: Repeatable fields (RFC 5965 §3.2, RFC 6590 §3), which are always arrays.
-REPEATED = frozenset(
+REPEATABLE_FIELDS = frozenset(
     ("authentication-results", "original-rcpt-to", "redacted-address", "reported-domain", "reported-uri")
 )
 #: Fields whose angle brackets or capitalization vary between reporters.
-_ADDRESSES = frozenset(("original-mail-from", "original-rcpt-to"))
-_WORDS = frozenset(("feedback-type", "auth-failure", "delivery-result", "identity-alignment"))
+_ADDRESS_FIELDS = frozenset(("original-mail-from", "original-rcpt-to"))
+_KEYWORD_FIELDS = frozenset(("feedback-type", "auth-failure", "delivery-result", "identity-alignment"))
 
 #: Non-standard fields are kept too, up to this total.
-_FIELDS_LIMIT = 100
-_VALUES_LIMIT = 100
+_MAX_FIELDS = 100
+_MAX_VALUES = 100
 
 #: Names with a different meaning in the report JSON.
-_TAKEN = frozenset(
+_RESERVED_NAMES = frozenset(
     (
         "type", "original", "truncated", "recipients", "recognised-by", "modifiers", "failure", "error", "warning",
         "feedback", "tls-report",
@@ -35,38 +35,40 @@ _TAKEN = frozenset(
 )  # fmt: skip
 
 
-def read_arf(feedback: Part, parts: Sequence[Part]) -> Report:
+def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
     """Parse the *feedback* part of a message made of *parts*.
 
     Raises:
         NotAReport: It has none of the identifying fields.
     """
-    found = groups(feedback.octets())
-    group: Group = {}
-    for one in found:  # some reporters put blank lines between fields
-        for name, values in one.items():
+    field_groups = parse_groups(feedback.decode_body())
+    group: FieldGroup = {}
+    for field_group in field_groups:  # some reporters put blank lines between fields
+        for name, values in field_group.items():
             group.setdefault(name, values)
     if not {"feedback-type", "auth-failure", "source-ip", "original-mail-from"} & group.keys():
         raise NotAReport("feedback report has no identifying fields")
     properties = {
-        name: _value(name, values) for name, values in islice(group.items(), _FIELDS_LIMIT) if name not in _TAKEN
+        name: _field_value(name, values)
+        for name, values in islice(group.items(), _MAX_FIELDS)
+        if name not in _RESERVED_NAMES
     }
-    original = original_of(parts)
+    original = summarize_original(parts)
     if original is not None:
         properties["original"] = original
     return Report("arf", properties)
 
 
-def _value(name: str, values: list[str]) -> Any:
-    cleaned = [_cleaned(name, value) for value in values[:_VALUES_LIMIT]]
-    return cleaned if name in REPEATED else cleaned[0]
+def _field_value(name: str, values: list[str]) -> Any:
+    cleaned = [_normalize_value(name, value) for value in values[:_MAX_VALUES]]
+    return cleaned if name in REPEATABLE_FIELDS else cleaned[0]
 
 
-def _cleaned(name: str, value: str) -> str:
-    if name in _ADDRESSES:
+def _normalize_value(name: str, value: str) -> str:
+    if name in _ADDRESS_FIELDS:
         return value.removeprefix("<").removesuffix(">").strip()
     if name == "source-ip":
         return value.partition(" ")[0]  # strip a trailing hostname comment
     if name == "reporting-mta":
-        return untyped(value) or value
-    return value.lower() if name in _WORDS else value
+        return strip_type(value) or value
+    return value.lower() if name in _KEYWORD_FIELDS else value

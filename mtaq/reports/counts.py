@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 #: Domains kept per report, those with the most failures first.
-MOST_DOMAINS = 100
+MAX_DOMAINS = 100
 #: Clamps implausible counts.
-_MOST = 10**12
-_MOST_TEXT = 200
+_MAX_COUNT = 10**12
+_MAX_TEXT_CHARS = 200
 
 
 class DomainCount(NamedTuple):
@@ -25,41 +25,43 @@ class DomainCount(NamedTuple):
     domain: str
     passed: int
     failed: int
-    why: str
+    top_cause: str
 
 
-def counts_of(report: Mapping[str, Any]) -> list[DomainCount]:
+def count_by_domain(report: Mapping[str, Any]) -> list[DomainCount]:
     """Summarize a DMARC or TLS ``report`` property; other or malformed reports give an empty list."""
-    read = {"dmarc": _dmarc, "tlsrpt": _tls}.get(str(report.get("type")))
-    numbers: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
+    iter_rows = {"dmarc": _dmarc_rows, "tlsrpt": _tls_rows}.get(str(report.get("type")))
+    totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
     reasons: defaultdict[str, Counter[str]] = defaultdict(Counter)
     try:
-        for domain, passed, failed, why in read(report) if read else ():
-            domain = domain.lower()[:_MOST_TEXT]
-            numbers[domain][0] += min(passed, _MOST)
-            numbers[domain][1] += min(failed, _MOST)
-            if failed and why:
-                reasons[domain][why[:_MOST_TEXT]] += failed
+        for domain, passed, failed, cause in iter_rows(report) if iter_rows else ():
+            domain = domain.lower()[:_MAX_TEXT_CHARS]
+            totals[domain][0] += min(passed, _MAX_COUNT)
+            totals[domain][1] += min(failed, _MAX_COUNT)
+            if failed and cause:
+                reasons[domain][cause[:_MAX_TEXT_CHARS]] += failed
     except (KeyError, TypeError, ValueError, AttributeError):  # reports are untrusted input
         return []
-    found = [
-        DomainCount(domain, passed, failed, next((why for why, _ in reasons[domain].most_common(1)), ""))
-        for domain, (passed, failed) in numbers.items()
+    counts = [
+        DomainCount(domain, passed, failed, next((cause for cause, _ in reasons[domain].most_common(1)), ""))
+        for domain, (passed, failed) in totals.items()
     ]
-    return sorted(found, key=lambda each: (-each.failed, -each.passed, each.domain))[:MOST_DOMAINS]
+    return sorted(counts, key=lambda item: (-item.failed, -item.passed, item.domain))[:MAX_DOMAINS]
 
 
-def _dmarc(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
-    for one in report["feedback"].get("record", ()):
-        row, number = one["row"], max(0, int(one["row"]["count"]))
-        checked = row["policy_evaluated"]
-        passed = "pass" in (checked.get("dkim"), checked.get("spf"))
-        yield one["identifiers"]["header_from"], number * passed, number * (not passed), str(row.get("source_ip", ""))
+def _dmarc_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
+    for record in report["feedback"].get("record", ()):
+        row, count = record["row"], max(0, int(record["row"]["count"]))
+        evaluated = row["policy_evaluated"]
+        passed = "pass" in (evaluated.get("dkim"), evaluated.get("spf"))
+        yield record["identifiers"]["header_from"], count * passed, count * (not passed), str(row.get("source_ip", ""))
 
 
-def _tls(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
-    for one in report["tls-report"]["policies"]:
-        summary, failures = one["summary"], one.get("failure-details") or [{}]
-        worst = max(failures, key=lambda each: int(each.get("failed-session-count", 0)))
-        passed, failed = (int(summary.get(f"total-{word}-session-count", 0)) for word in ("successful", "failure"))
-        yield one["policy"]["policy-domain"], max(0, passed), max(0, failed), str(worst.get("result-type", ""))
+def _tls_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
+    for policy in report["tls-report"]["policies"]:
+        summary, failures = policy["summary"], policy.get("failure-details") or [{}]
+        worst = max(failures, key=lambda item: int(item.get("failed-session-count", 0)))
+        passed, failed = (
+            int(summary.get(f"total-{outcome}-session-count", 0)) for outcome in ("successful", "failure")
+        )
+        yield policy["policy"]["policy-domain"], max(0, passed), max(0, failed), str(worst.get("result-type", ""))

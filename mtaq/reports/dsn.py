@@ -8,57 +8,70 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from mtaq.reports.fields import GROUPS_BYTES, GROUPS_LIMIT, Group, address_of, first, groups, untyped, word_of
-from mtaq.reports.original import original_of
-from mtaq.reports.parts import Part
+from mtaq.reports.fields import (
+    MAX_GROUPS,
+    MAX_GROUPS_BYTES,
+    FieldGroup,
+    first_value,
+    parse_groups,
+    parse_keyword,
+    parse_typed_address,
+    strip_type,
+)
+from mtaq.reports.original import summarize_original
+from mtaq.reports.parts import ReportPart
 from mtaq.reports.report import NotAReport, Report
 
-STATUS = frozenset(("message/delivery-status", "message/global-delivery-status"))
+STATUS_TYPES = frozenset(("message/delivery-status", "message/global-delivery-status"))
 """Media types of the machine-readable part."""
 
-_OF_MESSAGE = {
+_MESSAGE_FIELDS = {
     "original-envelope-id": str.strip,
-    "reporting-mta": untyped,
-    "dsn-gateway": untyped,
-    "received-from-mta": untyped,
+    "reporting-mta": strip_type,
+    "dsn-gateway": strip_type,
+    "received-from-mta": strip_type,
     "arrival-date": str.strip,
 }
-_OF_RECIPIENT = {
-    "original-recipient": address_of,
-    "final-recipient": address_of,
-    "action": word_of,
-    "status": word_of,
-    "remote-mta": untyped,
+_RECIPIENT_FIELDS = {
+    "original-recipient": parse_typed_address,
+    "final-recipient": parse_typed_address,
+    "action": parse_keyword,
+    "status": parse_keyword,
+    "remote-mta": strip_type,
     "diagnostic-code": str.strip,
     "last-attempt-date": str.strip,
     "will-retry-until": str.strip,
     "final-log-id": str.strip,
 }
-_MARKS = ("final-recipient", "original-recipient", "action")
+_RECIPIENT_MARKERS = ("final-recipient", "original-recipient", "action")
 
 
-def read_dsn(status: Part, parts: Sequence[Part], *, without_recipients: bool = False) -> Report:
+def parse_dsn(status: ReportPart, parts: Sequence[ReportPart], *, allow_no_recipients: bool = False) -> Report:
     """Parse the *status* part of a message made of *parts*.
 
     Raises:
         NotAReport: It names no recipient or, with *allow_no_recipients*, has no known fields.
     """
-    octets = status.octets()
-    found = groups(octets)
-    recipients = [_chosen(group, _OF_RECIPIENT) for group in found if any(name in group for name in _MARKS)]
-    properties: dict[str, Any] = _chosen(found[0], _OF_MESSAGE) if found else {}
-    if not recipients and not (without_recipients and properties):
+    data = status.decode_body()
+    field_groups = parse_groups(data)
+    recipients = [
+        _parse_fields(group, _RECIPIENT_FIELDS)
+        for group in field_groups
+        if any(name in group for name in _RECIPIENT_MARKERS)
+    ]
+    properties: dict[str, Any] = _parse_fields(field_groups[0], _MESSAGE_FIELDS) if field_groups else {}
+    if not recipients and not (allow_no_recipients and properties):
         raise NotAReport("delivery status has no recipients")
     properties["recipients"] = recipients
-    if len(octets) > GROUPS_BYTES or len(found) == GROUPS_LIMIT:
+    if len(data) > MAX_GROUPS_BYTES or len(field_groups) == MAX_GROUPS:
         properties["truncated"] = True
-    original = original_of(parts)
+    original = summarize_original(parts)
     if original is not None:
         properties["original"] = original
     return Report("dsn", properties, ("recipients",))
 
 
-def _chosen(group: Group, readers: dict[str, Any]) -> dict[str, str]:
-    values = ((name, first(group, name), read) for name, read in readers.items())
-    read_values = ((name, read(value)) for name, value, read in values if value is not None)
-    return {name: value for name, value in read_values if value}
+def _parse_fields(group: FieldGroup, parsers: dict[str, Any]) -> dict[str, str]:
+    values = ((name, first_value(group, name), parse) for name, parse in parsers.items())
+    parsed = ((name, parse(value)) for name, value, parse in values if value is not None)
+    return {name: value for name, value in parsed if value}

@@ -6,58 +6,58 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from mtaq.reports.fields import address_of, first, groups, untyped
-from mtaq.reports.original import original_of
-from mtaq.reports.parts import Part
+from mtaq.reports.fields import first_value, parse_groups, parse_typed_address, strip_type
+from mtaq.reports.original import summarize_original
+from mtaq.reports.parts import ReportPart
 from mtaq.reports.report import NotAReport, Report
 
-DISPOSITION = frozenset(("message/disposition-notification", "message/global-disposition-notification"))
+DISPOSITION_TYPES = frozenset(("message/disposition-notification", "message/global-disposition-notification"))
 """Media types of the machine-readable part."""
 
-_READERS: dict[str, Any] = {
+_FIELD_PARSERS: dict[str, Any] = {
     "reporting-ua": str.strip,
-    "mdn-gateway": untyped,
-    "original-recipient": address_of,
-    "final-recipient": address_of,
+    "mdn-gateway": strip_type,
+    "original-recipient": parse_typed_address,
+    "final-recipient": parse_typed_address,
     "original-message-id": str.strip,
 }
 _DISPOSITION = re.compile(r"([^;/]{1,60})/([^;]{1,60});([^;/]{1,60})(?:/(.{1,200}))?")
-_ERRORS = ("failure", "error", "warning")
+_ERROR_FIELDS = ("failure", "error", "warning")
 
 
-def read_mdn(disposition: Part, parts: Sequence[Part]) -> Report:
+def parse_mdn(disposition: ReportPart, parts: Sequence[ReportPart]) -> Report:
     """Parse the *disposition* part of a message made of *parts*.
 
     Raises:
         NotAReport: It has neither a disposition nor a recipient.
     """
-    group = next(iter(groups(disposition.octets())), {})
+    group = next(iter(parse_groups(disposition.decode_body())), {})
     properties: dict[str, Any] = {}
-    for name, read in _READERS.items():
-        value = first(group, name)
-        if value is not None and read(value):
-            properties[name] = read(value)
+    for name, parse in _FIELD_PARSERS.items():
+        value = first_value(group, name)
+        if value is not None and parse(value):
+            properties[name] = parse(value)
     if "disposition" not in group and "final-recipient" not in properties:
         raise NotAReport("disposition notification has no disposition or recipient")
-    properties |= _disposition(first(group, "disposition") or "")
-    properties |= {name: group[name] for name in _ERRORS if name in group}
-    original = original_of(parts)
+    properties |= _parse_disposition(first_value(group, "disposition") or "")
+    properties |= {name: group[name] for name in _ERROR_FIELDS if name in group}
+    original = summarize_original(parts)
     if original is not None:
         properties["original"] = original
     return Report("mdn", properties)
 
 
-def _disposition(value: str) -> dict[str, Any]:
+def _parse_disposition(value: str) -> dict[str, Any]:
     """Parse the ``Disposition`` field (RFC 8098 §3.2.6)."""
     match = _DISPOSITION.fullmatch(value)
     if match is None:
         return {"disposition": value} if value else {}
-    action, sending, kind, modifiers = match.groups()
-    found: dict[str, Any] = {
-        "disposition": kind.strip().lower(),
+    action, sending, disposition_type, modifiers = match.groups()
+    properties: dict[str, Any] = {
+        "disposition": disposition_type.strip().lower(),
         "action-mode": action.strip().lower(),
         "sending-mode": sending.strip().lower(),
     }
     if modifiers:
-        found["modifiers"] = [word.strip().lower() for word in modifiers.split(",") if word.strip()]
-    return found
+        properties["modifiers"] = [word.strip().lower() for word in modifiers.split(",") if word.strip()]
+    return properties

@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from mtaq.mime.entity import Entity, entity_at, inner_places, parameters
-from mtaq.mime.transfer import decoded
+from mtaq.mime.entity import Entity, child_spans, parse_entity, parse_parameters
+from mtaq.mime.transfer import decode_body
 from mtaq.reports.report import NotAReport
 
-DEPTH_LIMIT = 30
-PARTS_LIMIT = 1_000
+MAX_DEPTH = 30
+MAX_PARTS = 1_000
 
 #: Encoded bytes read when peeking; enough to get past leading whitespace.
 _PEEK_BYTES = 400
 
 
-class Part(NamedTuple):
+class ReportPart(NamedTuple):
     """A leaf MIME part.
 
     Attributes:
@@ -36,38 +36,38 @@ class Part(NamedTuple):
     @property
     def filename(self) -> str:
         """The lowercase file name, or an empty string."""
-        disposition = parameters(self.entity.text(b"content-disposition"))
-        name = disposition.get("filename") or parameters(self.entity.text(b"content-type")).get("name", "")
+        disposition = parse_parameters(self.entity.text(b"content-disposition"))
+        name = disposition.get("filename") or parse_parameters(self.entity.text(b"content-type")).get("name", "")
         return name.strip().lower()
 
-    def octets(self) -> bytes:
+    def decode_body(self) -> bytes:
         """Return the body with its transfer encoding removed."""
-        return decoded(self.content[self.entity.body : self.entity.end], self.entity.encoding)
+        return decode_body(self.content[self.entity.body_start : self.entity.end], self.entity.encoding)
 
-    def first_octets(self) -> bytes:
+    def peek_body(self) -> bytes:
         """Return the start of the decoded body."""
-        end = min(self.entity.end, self.entity.body + _PEEK_BYTES)
-        return decoded(self.content[self.entity.body : end], self.entity.encoding)
+        end = min(self.entity.end, self.entity.body_start + _PEEK_BYTES)
+        return decode_body(self.content[self.entity.body_start : end], self.entity.encoding)
 
 
-def parts(content: bytes) -> Iterator[Part]:
+def walk_parts(content: bytes) -> Iterator[ReportPart]:
     """Yield the leaf parts of *content* in order.
 
     Raises:
         NotAReport: The parts are too numerous or too deeply nested.
     """
-    waiting = [(0, len(content), 0)]
-    for _ in range(PARTS_LIMIT):
-        if not waiting:
+    stack = [(0, len(content), 0)]
+    for _ in range(MAX_PARTS):
+        if not stack:
             return
-        start, end, depth = waiting.pop()
-        entity = entity_at(content, start, end)
+        start, end, depth = stack.pop()
+        entity = parse_entity(content, start, end)
         media_type = entity.media_type
-        inner = list(inner_places(content, entity)) if media_type.startswith("multipart/") else []
-        if not inner:
-            yield Part(content, entity, media_type)
-        elif depth == DEPTH_LIMIT:
+        children = list(child_spans(content, entity)) if media_type.startswith("multipart/") else []
+        if not children:
+            yield ReportPart(content, entity, media_type)
+        elif depth == MAX_DEPTH:
             raise NotAReport("parts are nested too deep")
-        waiting += [(*place, depth + 1) for place in reversed(inner)]
-    if waiting:
+        stack += [(*span, depth + 1) for span in reversed(children)]
+    if stack:
         raise NotAReport("too many parts")

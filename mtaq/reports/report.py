@@ -15,10 +15,10 @@ import orjson
 ReportType = Literal["dsn", "mdn", "arf", "dmarc", "tlsrpt"]
 
 #: Maximum size of the ``report`` property.
-REPORT_BYTES = 2**20
+MAX_REPORT_BYTES = 2**20
 
 #: Maximum characters per value.
-VALUE_LIMIT = 2_000
+MAX_VALUE_CHARS = 2_000
 
 
 class NotAReport(Exception):
@@ -37,29 +37,33 @@ class Report:
 
     type: ReportType
     properties: Mapping[str, Any]
-    long: tuple[str, ...] = ()
+    truncatable_path: tuple[str, ...] = ()
 
-    def to_json(self, max_bytes: int = REPORT_BYTES) -> dict[str, Any]:
+    def to_json(self, max_bytes: int = MAX_REPORT_BYTES) -> dict[str, Any]:
         """Return the ``report`` property, truncated to *max_bytes* of JSON."""
-        whole = {"type": self.type, **self.properties}
-        room = max_bytes - len(orjson.dumps(whole))
-        if room >= 0:
-            return whole
-        whole["truncated"] = True
-        room -= len(',"truncated":true')
-        return self._cut(whole, self.long, room) if self.long else _least(self.type)
+        document = {"type": self.type, **self.properties}
+        spare_bytes = max_bytes - len(orjson.dumps(document))
+        if spare_bytes >= 0:
+            return document
+        document["truncated"] = True
+        spare_bytes -= len(',"truncated":true')
+        return (
+            self._truncate(document, self.truncatable_path, spare_bytes)
+            if self.truncatable_path
+            else _minimal_report(self.type)
+        )
 
-    def _cut(self, whole: dict[str, Any], path: tuple[str, ...], room: int) -> dict[str, Any]:
+    def _truncate(self, document: dict[str, Any], path: tuple[str, ...], spare_bytes: int) -> dict[str, Any]:
         """Drop items from the end of the list at *path* until the report fits."""
         *outer, last = path
-        holder = whole
+        container = document
         for name in outer:
-            holder[name] = holder = dict(holder[name])
-        items = holder[last] = list(holder[last])
-        while items and room < 0:
-            room += len(orjson.dumps(items.pop())) + 1
-        return whole if room >= 0 else _least(self.type)
+            container[name] = container = dict(container[name])
+        items = container[last] = list(container[last])
+        while items and spare_bytes < 0:
+            spare_bytes += len(orjson.dumps(items.pop())) + 1
+        return document if spare_bytes >= 0 else _minimal_report(self.type)
 
 
-def _least(kind: ReportType) -> dict[str, Any]:
-    return {"type": kind, "truncated": True}
+def _minimal_report(report_type: ReportType) -> dict[str, Any]:
+    return {"type": report_type, "truncated": True}

@@ -13,55 +13,55 @@ import orjson
 
 from mtaq.reports.report import NotAReport, Report
 
-DOCUMENT_BYTES = 2 * 1024 * 1024
-DEPTH_LIMIT = 30
+MAX_DOCUMENT_BYTES = 2 * 1024 * 1024
+MAX_DEPTH = 30
 #: Maximum failure details kept per policy.
-FAILURES_LIMIT = 1_000
+MAX_FAILURES = 1_000
 
-_NEEDED = ("organization-name", "report-id", "date-range", "contact-info")
+_IDENTIFYING_KEYS = ("organization-name", "report-id", "date-range", "contact-info")
 
 
-def read_tlsrpt(pieces: Iterable[bytes]) -> Report:
+def parse_tlsrpt(chunks: Iterable[bytes]) -> Report:
     """Parse a TLS report from chunks of JSON.
 
     Raises:
         NotAReport: The document is too large, too deeply nested, malformed, or not a report.
     """
-    document = _parsed(_gathered(pieces))
+    document = _parse_json(_join_chunks(chunks))
     policies = document.get("policies")
-    if not isinstance(policies, list) or not any(name in document for name in _NEEDED):
+    if not isinstance(policies, list) or not any(name in document for name in _IDENTIFYING_KEYS):
         raise NotAReport("not a TLS report")
     properties: dict[str, Any] = {"tls-report": document}
     for policy in policies:
         failures = policy.get("failure-details") if isinstance(policy, dict) else None
-        if isinstance(failures, list) and len(failures) > FAILURES_LIMIT:
-            del failures[FAILURES_LIMIT:]
+        if isinstance(failures, list) and len(failures) > MAX_FAILURES:
+            del failures[MAX_FAILURES:]
             properties["truncated"] = True
     return Report("tlsrpt", properties, ("tls-report", "policies"))
 
 
-def _gathered(pieces: Iterable[bytes]) -> bytes:
-    octets = bytearray()
-    for piece in pieces:
-        octets += piece
-        if len(octets) > DOCUMENT_BYTES:
+def _join_chunks(chunks: Iterable[bytes]) -> bytes:
+    data = bytearray()
+    for chunk in chunks:
+        data += chunk
+        if len(data) > MAX_DOCUMENT_BYTES:
             raise NotAReport("JSON document too large")
-    return bytes(octets)
+    return bytes(data)
 
 
-def _parsed(octets: bytes) -> dict[str, Any]:
+def _parse_json(data: bytes) -> dict[str, Any]:
     try:
-        document = orjson.loads(octets.decode("utf-8-sig"))
+        document = orjson.loads(data.decode("utf-8-sig"))
     except ValueError as error:  # includes JSONDecodeError and UnicodeDecodeError
         raise NotAReport(f"not JSON: {error}") from error
-    if not isinstance(document, dict) or _is_deep(document):
+    if not isinstance(document, dict) or _is_too_deep(document):
         raise NotAReport("not a JSON object, or nested too deep")
     return document
 
 
-def _is_deep(document: Any) -> bool:
+def _is_too_deep(document: Any) -> bool:
     level = [document]
-    for _ in range(DEPTH_LIMIT):
+    for _ in range(MAX_DEPTH):
         level = [
             inner
             for value in level

@@ -20,7 +20,7 @@ import orjson
 #: Maximum report destinations per domain.
 MAX_DESTINATIONS = 5
 #: Server names and failure reasons are truncated to this length.
-MAX_TEXT = 250
+MAX_TEXT_CHARS = 250
 
 _RECORD = re.compile(rb"v=TLSRPTv1[ \t]*;", re.ASCII)
 _RUA = re.compile(rb"[ \t]*rua[ \t]*=[ \t]*(.*?)[ \t]*", re.ASCII)
@@ -28,7 +28,7 @@ _MAILBOX = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~.-]{1,64}@(?=.{1,253}$)[A-Za
 _HTTPS = re.compile(r"https://[!-~]{1,500}", re.ASCII | re.IGNORECASE)
 
 
-class Failing(NamedTuple):
+class FailureDetail(NamedTuple):
     """A distinct session failure (RFC 8460 §4.3); unknown fields are empty."""
 
     result_type: str
@@ -44,10 +44,10 @@ class Failing(NamedTuple):
             "result-type": self.result_type,
             "sending-mta-ip": self.sending_ip,
             "receiving-mx-hostname": self.mx_host,
-            "receiving-mx-helo": _clean(self.mx_helo),
+            "receiving-mx-helo": _sanitize(self.mx_helo),
             "receiving-ip": self.receiving_ip,
             "failed-session-count": count,
-            "failure-reason-code": _clean(self.reason),
+            "failure-reason-code": _sanitize(self.reason),
         }
         return {name: value for name, value in item.items() if value != ""}
 
@@ -68,7 +68,7 @@ class PolicyCount:
     strings: tuple[str, ...] = ()
     patterns: tuple[str, ...] = ()
     successes: int = 0
-    failures: dict[Failing, int] = field(default_factory=dict)
+    failures: dict[FailureDetail, int] = field(default_factory=dict)
 
     def to_json(self, domain: str) -> dict[str, Any]:
         """Return an item of ``policies``."""
@@ -83,7 +83,7 @@ class PolicyCount:
             "summary": {"total-successful-session-count": self.successes, "total-failure-session-count": failed},
         }
         if self.failures:
-            item["failure-details"] = [each.to_json(count) for each, count in sorted(self.failures.items())]
+            item["failure-details"] = [failure.to_json(count) for failure, count in sorted(self.failures.items())]
         return item
 
 
@@ -100,7 +100,7 @@ class Submitter:
     contact: str
 
 
-def destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
+def parse_destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
     """Return the report destinations in the TXT records of ``_smtp._tls.<domain>`` (RFC 8460 §3).
 
     Each is an email address or an ``https://`` URL; unsupported schemes are ignored.
@@ -110,11 +110,11 @@ def destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
         return ()
     values = [match[1] for part in texts[0].split(b";")[1:] if (match := _RUA.fullmatch(part))]
     uris = values[0].decode("ascii", "replace").split(",") if values else []
-    found = [_destination(uri.strip(" \t")) for uri in uris[:MAX_DESTINATIONS]]
-    return tuple(dict.fromkeys(each for each in found if each))
+    parsed = [_parse_destination(uri.strip(" \t")) for uri in uris[:MAX_DESTINATIONS]]
+    return tuple(dict.fromkeys(destination for destination in parsed if destination))
 
 
-def _destination(uri: str) -> str:
+def _parse_destination(uri: str) -> str:
     if uri[:7].lower() == "mailto:":
         address = unquote(uri[7:].partition("?")[0])
         return address if _MAILBOX.fullmatch(address) else ""
@@ -125,13 +125,15 @@ def compose_report(
     domain: str, day: datetime, policies: Iterable[PolicyCount], *, submitter: Submitter, report_id: str
 ) -> dict[str, Any]:
     """Return the report for *domain* (RFC 8460 §4.4); *day* is midnight UTC."""
-    begin, end = _range(day)
+    start, end = _date_range(day)
     return {
         "organization-name": submitter.name,
-        "date-range": {"start-datetime": f"{begin:%Y-%m-%dT%H:%M:%SZ}", "end-datetime": f"{end:%Y-%m-%dT%H:%M:%SZ}"},
+        "date-range": {"start-datetime": f"{start:%Y-%m-%dT%H:%M:%SZ}", "end-datetime": f"{end:%Y-%m-%dT%H:%M:%SZ}"},
         "contact-info": submitter.contact,
         "report-id": report_id,
-        "policies": [each.to_json(domain) for each in sorted(policies, key=lambda each: (each.type, each.strings))],
+        "policies": [
+            policy.to_json(domain) for policy in sorted(policies, key=lambda policy: (policy.type, policy.strings))
+        ],
     }
 
 
@@ -142,14 +144,14 @@ def compose_mail(
 
     It has ``TLS-Required: No`` so that broken TLS cannot block its own report (RFC 8689 §5).
     """
-    identity, host = report["report-id"], submitter.name
-    boundary = f"=_tlsrpt.{identity}"
-    header = [
+    report_id, host = report["report-id"], submitter.name
+    boundary = f"=_tlsrpt.{report_id}"
+    lines = [
         f"From: <{submitter.contact}>",
         f"To: <{recipient}>",
-        f"Subject: Report Domain: {domain}\r\n Submitter: {host}\r\n Report-ID: <{identity}@{host}>",
+        f"Subject: Report Domain: {domain}\r\n Submitter: {host}\r\n Report-ID: <{report_id}@{host}>",
         f"Date: {format_datetime(now.replace(microsecond=0))}",
-        f"Message-ID: <{identity}@{host}>",
+        f"Message-ID: <{report_id}@{host}>",
         f"TLS-Report-Domain: {domain}",
         f"TLS-Report-Submitter: {host}",
         "TLS-Required: No",
@@ -164,32 +166,32 @@ def compose_mail(
         f"for {domain}, covering {day:%Y-%m-%d} UTC (RFC 8460).",
         "",
         f"--{boundary}",
-        *_attachment(report, f"{host}!{domain}!{_seconds(day, 0)}!{_seconds(day, 86_399)}!{identity}.json.gz"),
+        *_attachment(report, f"{host}!{domain}!{_timestamp(day, 0)}!{_timestamp(day, 86_399)}!{report_id}.json.gz"),
         f"--{boundary}--",
         "",
     ]
-    return "\r\n".join(header).encode("ascii")
+    return "\r\n".join(lines).encode("ascii")
 
 
 def _attachment(report: Mapping[str, Any], name: str) -> list[str]:
-    packed = gzip.compress(orjson.dumps(report), mtime=0)
+    compressed = gzip.compress(orjson.dumps(report), mtime=0)
     return [
         "Content-Type: application/tlsrpt+gzip",
         "Content-Transfer-Encoding: base64",
         f'Content-Disposition: attachment;\r\n filename="{name}"',
         "",
-        base64.encodebytes(packed).decode().rstrip("\n").replace("\n", "\r\n"),
+        base64.encodebytes(compressed).decode().rstrip("\n").replace("\n", "\r\n"),
     ]
 
 
-def _range(day: datetime) -> tuple[datetime, datetime]:
-    begin = day.astimezone(UTC)
-    return begin, begin + timedelta(seconds=86_399)
+def _date_range(day: datetime) -> tuple[datetime, datetime]:
+    start = day.astimezone(UTC)
+    return start, start + timedelta(seconds=86_399)
 
 
-def _seconds(day: datetime, more: int) -> int:
-    return int(day.timestamp()) + more
+def _timestamp(day: datetime, offset_s: int) -> int:
+    return int(day.timestamp()) + offset_s
 
 
-def _clean(text: str) -> str:
-    return "".join(each if each.isprintable() else "?" for each in text[:MAX_TEXT])
+def _sanitize(text: str) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text[:MAX_TEXT_CHARS])

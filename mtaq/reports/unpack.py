@@ -14,21 +14,21 @@ from typing import NamedTuple
 from mtaq.reports.report import NotAReport
 
 #: Maximum decompressed bytes across all attachments of a message.
-UNPACKED_LIMIT = 25 * 1024 * 1024
+MAX_UNPACKED_BYTES = 25 * 1024 * 1024
 #: Maximum files per archive; a real report archive has one.
-ENTRIES_LIMIT = 10
+MAX_ZIP_ENTRIES = 10
 #: Maximum members per gzip stream.
-MEMBERS_LIMIT = 100
+MAX_GZIP_MEMBERS = 100
 
-_PIECE_BYTES = 65_536
-_GZIP, _ZIP = b"\x1f\x8b", b"PK\x03\x04"
+_CHUNK_BYTES = 65_536
+_GZIP_MAGIC, _ZIP_MAGIC = b"\x1f\x8b", b"PK\x03\x04"
 
-_END = struct.Struct("<4s4H2LH")
+_END_RECORD = struct.Struct("<4s4H2LH")
 _END_MAGIC = b"PK\x05\x06"
-_CENTRAL = struct.Struct("<4s6H3L5H2L")
+_CENTRAL_HEADER = struct.Struct("<4s6H3L5H2L")
 _CENTRAL_MAGIC = b"PK\x01\x02"
-_LOCAL = struct.Struct("<4s5H3L2H")
-_COMMENT_MAX = 65_535
+_LOCAL_HEADER = struct.Struct("<4s5H3L2H")
+_MAX_COMMENT_BYTES = 65_535
 _STORED, _DEFLATED = 0, 8
 _ENCRYPTED = 0x0001 | 0x0040
 
@@ -36,69 +36,69 @@ _ENCRYPTED = 0x0001 | 0x0040
 class UnpackBudget:
     """The remaining decompression allowance of a message."""
 
-    def __init__(self, limit_bytes: int = UNPACKED_LIMIT) -> None:
-        self._left_bytes = limit_bytes
+    def __init__(self, limit_bytes: int = MAX_UNPACKED_BYTES) -> None:
+        self._remaining_bytes = limit_bytes
 
-    def take(self, piece: bytes) -> bytes:
+    def consume(self, chunk: bytes) -> bytes:
         """Charge *chunk* to the budget and return it.
 
         Raises:
             NotAReport: The budget is exhausted.
         """
-        self._left_bytes -= len(piece)
-        if self._left_bytes < 0:
+        self._remaining_bytes -= len(chunk)
+        if self._remaining_bytes < 0:
             raise NotAReport("too large once unpacked")
-        return piece
+        return chunk
 
 
-def is_packed(first_octets: bytes) -> bool:
+def is_compressed(head: bytes) -> bool:
     """Return whether *head* has a gzip or zip signature."""
-    return first_octets.startswith((_GZIP, _ZIP))
+    return head.startswith((_GZIP_MAGIC, _ZIP_MAGIC))
 
 
-def unpacked(octets: bytes, budget: UnpackBudget) -> Iterator[bytes]:
+def decompress(data: bytes, budget: UnpackBudget) -> Iterator[bytes]:
     """Yield the decompressed content in chunks.
 
     Raises:
         NotAReport: The data is corrupt, truncated, unsupported or too large.
     """
-    if octets.startswith(_GZIP):
-        pieces = _gunzipped(octets)
-    elif octets.startswith(_ZIP):
-        pieces = _unzipped(octets)
+    if data.startswith(_GZIP_MAGIC):
+        chunks = _gunzip(data)
+    elif data.startswith(_ZIP_MAGIC):
+        chunks = _unzip(data)
     else:
-        pieces = (octets[start : start + _PIECE_BYTES] for start in range(0, len(octets), _PIECE_BYTES))
-    for piece in pieces:
-        yield budget.take(piece)
+        chunks = (data[start : start + _CHUNK_BYTES] for start in range(0, len(data), _CHUNK_BYTES))
+    for chunk in chunks:
+        yield budget.consume(chunk)
 
 
-def _gunzipped(octets: bytes) -> Iterator[bytes]:
+def _gunzip(data: bytes) -> Iterator[bytes]:
     """Decompress each member of a gzip stream (RFC 1952 §2.2), ignoring trailing garbage."""
     start = 0
-    for _ in range(MEMBERS_LIMIT):
-        start = yield from _inflated(zlib.decompressobj(16 + zlib.MAX_WBITS), octets, start)
-        if not octets.startswith(_GZIP, start):
+    for _ in range(MAX_GZIP_MEMBERS):
+        start = yield from _inflate(zlib.decompressobj(16 + zlib.MAX_WBITS), data, start)
+        if not data.startswith(_GZIP_MAGIC, start):
             return
     raise NotAReport("too many gzip members")
 
 
-def _inflated(stream: zlib._Decompress, octets: bytes, start: int) -> Generator[bytes, None, int]:
+def _inflate(stream: zlib._Decompress, data: bytes, start: int) -> Generator[bytes, None, int]:
     """Yield the decompressed stream at *start*, and return its end offset."""
     try:
         while not stream.eof:
-            waiting = octets[start : start + _PIECE_BYTES]
-            if not waiting:
+            pending = data[start : start + _CHUNK_BYTES]
+            if not pending:
                 raise NotAReport("truncated compressed stream")
-            start += len(waiting)
-            while waiting and not stream.eof:
-                yield stream.decompress(waiting, _PIECE_BYTES)
-                waiting = stream.unconsumed_tail
+            start += len(pending)
+            while pending and not stream.eof:
+                yield stream.decompress(pending, _CHUNK_BYTES)
+                pending = stream.unconsumed_tail
     except zlib.error as error:
         raise NotAReport(f"corrupt compressed stream: {error}") from error
     return start - len(stream.unused_data)
 
 
-class _Entry(NamedTuple):
+class _ZipEntry(NamedTuple):
     """A zip central directory entry, with its name in lowercase."""
 
     name: bytes
@@ -108,57 +108,57 @@ class _Entry(NamedTuple):
     offset: int
 
 
-def _unzipped(octets: bytes) -> Iterator[bytes]:
-    entry = _chosen(_entries(octets))
+def _unzip(archive: bytes) -> Iterator[bytes]:
+    entry = _select_entry(_read_central_directory(archive))
     if entry.flags & _ENCRYPTED:
         raise NotAReport("encrypted archive")
     try:
-        header = _LOCAL.unpack_from(octets, entry.offset)
+        header = _LOCAL_HEADER.unpack_from(archive, entry.offset)
     except struct.error as error:
         raise NotAReport("truncated archive") from error
-    start = entry.offset + _LOCAL.size + header[9] + header[10]
-    data = octets[start : start + entry.size]
-    if header[0] != _ZIP or len(data) != entry.size:
+    start = entry.offset + _LOCAL_HEADER.size + header[9] + header[10]
+    data = archive[start : start + entry.size]
+    if header[0] != _ZIP_MAGIC or len(data) != entry.size:
         raise NotAReport("corrupt archive")
     if entry.method == _DEFLATED:
-        yield from _inflated(zlib.decompressobj(-zlib.MAX_WBITS), data, 0)
+        yield from _inflate(zlib.decompressobj(-zlib.MAX_WBITS), data, 0)
     elif entry.method == _STORED:
         yield data
     else:
         raise NotAReport("unsupported compression method")
 
 
-def _chosen(entries: list[_Entry]) -> _Entry:
+def _select_entry(entries: list[_ZipEntry]) -> _ZipEntry:
     """Return the first XML or JSON file, or else the only file."""
     files = [entry for entry in entries if not entry.name.endswith(b"/")]
-    named = [entry for entry in files if entry.name.endswith((b".xml", b".json"))]
-    if not named and len(files) != 1:
+    documents = [entry for entry in files if entry.name.endswith((b".xml", b".json"))]
+    if not documents and len(files) != 1:
         raise NotAReport("no report in the archive")
-    return (named or files)[0]
+    return (documents or files)[0]
 
 
-def _entries(octets: bytes) -> list[_Entry]:
-    end = octets.rfind(_END_MAGIC, max(0, len(octets) - _END.size - _COMMENT_MAX))
+def _read_central_directory(data: bytes) -> list[_ZipEntry]:
+    end = data.rfind(_END_MAGIC, max(0, len(data) - _END_RECORD.size - _MAX_COMMENT_BYTES))
     try:
-        _, disk, first_disk, _, count, _, position, _ = _END.unpack_from(octets, end) if end >= 0 else (0,) * 8
-        if end < 0 or disk or first_disk or not 0 < count <= ENTRIES_LIMIT:
+        _, disk, first_disk, _, count, _, position, _ = _END_RECORD.unpack_from(data, end) if end >= 0 else (0,) * 8
+        if end < 0 or disk or first_disk or not 0 < count <= MAX_ZIP_ENTRIES:
             raise NotAReport("the archive is empty or has too many files")
-        found = []
+        entries = []
         for _ in range(count):
-            entry, position = _entry(octets, position)
-            found.append(entry)
+            entry, position = _parse_entry(data, position)
+            entries.append(entry)
     except struct.error as error:
         raise NotAReport("truncated archive") from error
-    return found
+    return entries
 
 
-def _entry(octets: bytes, position: int) -> tuple[_Entry, int]:
+def _parse_entry(data: bytes, position: int) -> tuple[_ZipEntry, int]:
     """Parse the central directory entry at *position*; return it and the next entry's offset."""
-    (magic, _, _, flags, method, _, _, _, size, _, name_length, extra, comment, _, _, _, offset) = _CENTRAL.unpack_from(
-        octets, position
+    (magic, _, _, flags, method, _, _, _, size, _, name_length, extra, comment, _, _, _, offset) = (
+        _CENTRAL_HEADER.unpack_from(data, position)
     )
     if magic != _CENTRAL_MAGIC:
         raise NotAReport("corrupt archive")
-    start = position + _CENTRAL.size
-    name = octets[start : start + name_length].lower()
-    return _Entry(name, flags, method, size, offset), start + name_length + extra + comment
+    start = position + _CENTRAL_HEADER.size
+    name = data[start : start + name_length].lower()
+    return _ZipEntry(name, flags, method, size, offset), start + name_length + extra + comment

@@ -1,4 +1,4 @@
-# Completion for bash: source this file, or put it into /etc/bash_completion.d/.
+# Completion for bash: source this file, or put it in /etc/bash_completion.d/.
 
 _mtaq_words() {
     case $1 in

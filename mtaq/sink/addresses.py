@@ -10,19 +10,19 @@ from typing import NamedTuple
 
 from mtaq.config.values import integer
 
-FORM = "IP:PORT, or 127.0.0.2-9:PORT for several"
+ADDRESS_FORMAT = "IP:PORT, or 127.0.0.2-9:PORT for several"
 
-_port = integer(0, 65_535)
+_parse_port = integer(0, 65_535)
 
 
-class Place(NamedTuple):
+class SinkAddress(NamedTuple):
     """An IP address and port that the sink listens on."""
 
     ip: str
     port: int
 
 
-def parse_places(text: str) -> list[Place]:
+def parse_listen_addresses(text: str) -> list[SinkAddress]:
     """Parse ``127.0.0.1:2526``, ``[::1]:2526`` or the range ``127.0.0.2-9:2526``.
 
     Raises:
@@ -30,27 +30,27 @@ def parse_places(text: str) -> list[Place]:
     """
     ips, _, port = text.rpartition(":")
     try:
-        first, last = _range(ips)
-        return [Place(str(first + number), _port(port)) for number in range(int(last) - int(first) + 1)]
+        first, last = _parse_ip_range(ips)
+        return [SinkAddress(str(first + offset), _parse_port(port)) for offset in range(int(last) - int(first) + 1)]
     except ValueError as error:
-        raise ValueError(f"{text!r}: expected {FORM}") from error
+        raise ValueError(f"{text!r}: expected {ADDRESS_FORMAT}") from error
 
 
-class Places(NamedTuple):
+class SinkAddressRange(NamedTuple):
     """An inclusive range of IP addresses, with a port or ``None`` for any port."""
 
     first: ipaddress.IPv4Address | ipaddress.IPv6Address
     last: ipaddress.IPv4Address | ipaddress.IPv6Address
     port: int | None
 
-    def __contains__(self, place: object) -> bool:
-        if not isinstance(place, Place) or self.port not in (None, place.port):
+    def __contains__(self, item: object) -> bool:
+        if not isinstance(item, SinkAddress) or self.port not in (None, item.port):
             return False
-        ip = ipaddress.ip_address(place.ip)
+        ip = ipaddress.ip_address(item.ip)
         return ip.version == self.first.version and int(self.first) <= int(ip) <= int(self.last)
 
     @classmethod
-    def parse(cls, text: str) -> Places:
+    def parse(cls, text: str) -> SinkAddressRange:
         """Parse an IP address or range, with an optional port.
 
         Raises:
@@ -64,20 +64,20 @@ class Places(NamedTuple):
             pass  # the address may include a port
         ips, colon, port = text.rpartition(":")
         try:
-            return cls(*_range(ips if colon else text), _port(port) if colon else None)
+            return cls(*_parse_ip_range(ips if colon else text), _parse_port(port) if colon else None)
         except ValueError as error:
             raise ValueError(f"{text!r}: expected IP, IP:PORT or 127.0.0.2-9") from error
 
 
-def _range(
+def _parse_ip_range(
     text: str,
 ) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, ipaddress.IPv4Address | ipaddress.IPv6Address]:
     """Return the first and last address. The last octet of an IPv4 address may be a range, as in ``127.0.0.2-9``."""
-    front, dash, end = text.partition("-")
-    first = ipaddress.ip_address(front.removeprefix("[").removesuffix("]"))
+    start, dash, end = text.partition("-")
+    first = ipaddress.ip_address(start.removeprefix("[").removesuffix("]"))
     if not dash:
         return first, first
-    last = ipaddress.IPv4Address(f"{front.rpartition('.')[0]}.{end}")
-    if last < ipaddress.IPv4Address(front):
+    last = ipaddress.IPv4Address(f"{start.rpartition('.')[0]}.{end}")
+    if last < ipaddress.IPv4Address(start):
         raise ValueError("the range ends before it starts")
     return first, last

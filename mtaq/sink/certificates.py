@@ -21,19 +21,21 @@ from mtaq.net.tls import server_context
 from mtaq.sink.profile import Profile
 
 WRONG_NAME = "wrong-name.invalid"
-_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 
 
-class Authority:
+class SinkAuthority:
     """The temporary CA that signs the sink's certificates."""
 
     def __init__(self, now: datetime | None = None) -> None:
         self._now = now or datetime.now(UTC)
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self._name = _name("mtaq sink authority")
-        begins = self._now - timedelta(days=30)
+        self._name = _x509_name("mtaq sink authority")
+        not_before = self._now - timedelta(days=30)
         self._certificate = (
-            _builder(self._name, self._name, self._key.public_key(), begins, self._now + timedelta(days=365))
+            _certificate_builder(
+                self._name, self._name, self._key.public_key(), not_before, self._now + timedelta(days=365)
+            )
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .sign(self._key, hashes.SHA256())
         )
@@ -50,10 +52,10 @@ class Authority:
         """Return a PEM certificate and its private key. *kind* is a key of ``profile.CERTIFICATES``."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = WRONG_NAME if kind == "wrong-name" else hostname
-        issuer, signer = (_name(name), key) if kind == "self-signed" else (self._name, self._key)
-        ends = self._now + timedelta(days=-1 if kind == "expired" else 365)
+        issuer, signer = (_x509_name(name), key) if kind == "self-signed" else (self._name, self._key)
+        not_after = self._now + timedelta(days=-1 if kind == "expired" else 365)
         certificate = (
-            _builder(_name(name), issuer, key.public_key(), self._now - timedelta(days=10), ends)
+            _certificate_builder(_x509_name(name), issuer, key.public_key(), self._now - timedelta(days=10), not_after)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
             .sign(signer, hashes.SHA256())
         )
@@ -61,7 +63,7 @@ class Authority:
         return certificate.public_bytes(Encoding.PEM) + private
 
 
-def context_of(profile: Profile, authority: Authority) -> ssl.SSLContext | None:
+def build_tls_context(profile: Profile, authority: SinkAuthority) -> ssl.SSLContext | None:
     """Build the TLS context for *profile*, or return ``None`` if TLS is disabled.
 
     Raises:
@@ -70,22 +72,22 @@ def context_of(profile: Profile, authority: Authority) -> ssl.SSLContext | None:
     if profile.certificate is None:
         return None
     if isinstance(profile.certificate, Path):
-        context = server_context(profile.certificate, profile.key, floor=profile.tls_min)
+        context = server_context(profile.certificate, profile.key, min_version=profile.tls_min)
     else:
         with tempfile.NamedTemporaryFile(suffix=".pem") as file:  # the ssl module loads certificates only from files
             file.write(authority.issue(profile.certificate, profile.hostname))
             file.flush()
-            context = server_context(Path(file.name), floor=profile.tls_min)
-    context.maximum_version = _VERSIONS[profile.tls_max]
+            context = server_context(Path(file.name), min_version=profile.tls_min)
+    context.maximum_version = _TLS_VERSIONS[profile.tls_max]
     return context
 
 
-def _name(common_name: str) -> x509.Name:
+def _x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])])
 
 
-def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, begins: datetime, ends: datetime
+def _certificate_builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, not_before: datetime, not_after: datetime
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -93,6 +95,6 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(ends)
+        .not_valid_before(not_before)
+        .not_valid_after(not_after)
     )

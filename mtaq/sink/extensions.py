@@ -25,36 +25,40 @@ EXTENSIONS: dict[str, tuple[bytes, ...]] = {
     "REQUIRETLS": (b"REQUIRETLS",),
     "STARTTLS": (b"STARTTLS",),
 }
-NOT_PIPELINING = reply(503, "5.5.0", "PIPELINING was not announced: wait for each reply")
+PIPELINING_NOT_OFFERED = reply(503, "5.5.0", "PIPELINING was not announced: wait for each reply")
 
 _split_path = re.compile(rb"(?i:MAIL FROM|RCPT TO): ?<[^>]*>(.*)", re.DOTALL).match
 _find_auth = re.compile(rb"(?i: AUTH)=(\S+)").search
 
 
-def announced(ehlo_reply: bytes, without: frozenset[str]) -> bytes:
+def filter_ehlo_reply(ehlo_reply: bytes, disabled: frozenset[str]) -> bytes:
     """Remove the *disabled* extensions from a positive EHLO reply."""
-    if not without:
+    if not disabled:
         return ehlo_reply
-    gone = _gone(without)
+    unavailable = _with_dependents(disabled)
     lines = [line[4:] for line in ehlo_reply.splitlines()]
-    kept = [lines[0], *(line for line in lines[1:] if line.partition(b" ")[0].decode("latin-1") not in gone)]
+    kept = [lines[0], *(line for line in lines[1:] if line.partition(b" ")[0].decode("latin-1") not in unavailable)]
     last = len(kept) - 1
     return b"".join(b"250%b%b\r\n" % (b" " if number == last else b"-", line) for number, line in enumerate(kept))
 
 
-def objection(line: bytes, without: frozenset[str]) -> Reply | None:
+def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | None:
     """Return the error reply if the command *line* uses a *disabled* extension, otherwise ``None``."""
-    if not without:
+    if not disabled:
         return None
     verb = line[:8].split(b" ", 1)[0].strip().upper()
-    gone = _gone(without)
-    if any(verb in EXTENSIONS[name] for name in gone):
+    unavailable = _with_dependents(disabled)
+    if any(verb in EXTENSIONS[name] for name in unavailable):
         return codes.UNKNOWN_COMMAND
-    return codes.UNKNOWN_PARAMETER if any(_names(word) in gone for word in _parameters(line)) else None
+    return (
+        codes.UNKNOWN_PARAMETER
+        if any(_extension_for(parameter) in unavailable for parameter in _parameters(line))
+        else None
+    )
 
 
-def _gone(without: frozenset[str]) -> frozenset[str]:
-    return without | {"BINARYMIME"} if "CHUNKING" in without else without  # RFC 3030 §3: BINARYMIME requires BDAT
+def _with_dependents(disabled: frozenset[str]) -> frozenset[str]:
+    return disabled | {"BINARYMIME"} if "CHUNKING" in disabled else disabled  # RFC 3030 §3: BINARYMIME requires BDAT
 
 
 def _parameters(line: bytes) -> list[bytes]:
@@ -62,15 +66,15 @@ def _parameters(line: bytes) -> list[bytes]:
     return match[1].split() if match is not None else []
 
 
-def _names(parameter: bytes) -> str:
+def _extension_for(parameter: bytes) -> str:
     """Return the extension that *parameter* belongs to."""
     name, _, value = parameter.upper().partition(b"=")
     if (name, value) == (b"BODY", b"BINARYMIME"):
         return "BINARYMIME"
-    return next((extension for extension, words in EXTENSIONS.items() if name in words), "")
+    return next((extension for extension, keywords in EXTENSIONS.items() if name in keywords), "")
 
 
-def submitter(line: bytes) -> str | None:
+def parse_auth_parameter(line: bytes) -> str | None:
     """Return the AUTH= parameter of a MAIL command (RFC 4954 §5), which may be ``<>``, or ``None`` if absent."""
     match = _find_auth(line)
     if match is None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from mtaq.model.reply import Reply
-from mtaq.sink.addresses import Place
+from mtaq.sink.addresses import SinkAddress
 
 #: The stages at which a session can fail, in order. ``ehlo`` includes HELO, ``handshake`` is the TLS handshake,
 #: ``content`` is during the message data, ``message`` is after it, and ``idle`` is the time between transactions.
@@ -64,7 +64,7 @@ class Fault:
     bytes_per_s: int = 0
 
 
-class Span(NamedTuple):
+class CountRange(NamedTuple):
     """An inclusive range of connection or message numbers, counted from 1. *last* is ``None`` if open-ended."""
 
     first: int
@@ -75,7 +75,7 @@ class Span(NamedTuple):
 
 
 @dataclass(slots=True)
-class Scene:
+class FaultContext:
     """The session state that rule conditions are tested against.
 
     Attributes:
@@ -89,7 +89,7 @@ class Scene:
         recipients: The recipients so far, including that of the RCPT command being handled.
     """
 
-    place: Place
+    address: SinkAddress
     client_ip: str
     connection: int = 1
     message: int = 0
@@ -99,11 +99,11 @@ class Scene:
     recipients: list[str] = field(default_factory=list)
 
 
-Condition = Callable[[Scene], bool]
+Condition = Callable[[FaultContext], bool]
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class FaultRule:
     """A fault and the conditions under which it occurs.
 
     Attributes:
@@ -117,7 +117,7 @@ class Rule:
     percent: float | None = None
 
 
-class Faults:
+class FaultInjector:
     """Selects faults. The first rule that matches and is due according to its percentage applies.
 
     Args:
@@ -125,30 +125,30 @@ class Faults:
         seed: The random seed; ``None`` spreads the faults evenly instead.
     """
 
-    def __init__(self, rules: Iterable[Rule] = (), percent: float = 100.0, seed: int | None = None) -> None:
-        self._rules: defaultdict[str, list[_Counted]] = defaultdict(list)
+    def __init__(self, rules: Iterable[FaultRule] = (), percent: float = 100.0, seed: int | None = None) -> None:
+        self._rules: defaultdict[str, list[_RuleCounter]] = defaultdict(list)
         for rule in rules:
-            self._rules[rule.stage].append(_Counted(rule, percent if rule.percent is None else rule.percent))
+            self._rules[rule.stage].append(_RuleCounter(rule, percent if rule.percent is None else rule.percent))
         self._rng = None if seed is None else random.Random(seed)  # noqa: S311 - for repeatable tests, not for secrets
 
     def __bool__(self) -> bool:
         return bool(self._rules)
 
-    def has(self, *stages: str) -> bool:
+    def has_rules_for(self, *stages: str) -> bool:
         """Return whether there is a rule for any of *stages*."""
         return any(stage in self._rules for stage in stages)
 
-    def next(self, stage: str, scene: Scene) -> Fault | None:
+    def next_fault(self, stage: str, context: FaultContext) -> Fault | None:
         """Return the fault for this occurrence of *stage*, or ``None``."""
-        for counted in self._rules.get(stage, ()):
-            if all(condition(scene) for condition in counted.rule.conditions) and counted.is_due(self._rng):
-                return counted.rule.fault
+        for counter in self._rules.get(stage, ()):
+            if all(condition(context) for condition in counter.rule.conditions) and counter.is_due(self._rng):
+                return counter.rule.fault
         return None
 
 
 @dataclass(slots=True)
-class _Counted:
-    rule: Rule
+class _RuleCounter:
+    rule: FaultRule
     percent: float
     credit: float = 0.0
 
@@ -165,7 +165,7 @@ class _Counted:
 # Conditions
 
 
-def matches(pattern: str) -> Callable[[str], bool]:
+def address_matcher(pattern: str) -> Callable[[str], bool]:
     """Return a case-insensitive predicate for a shell-style *pattern*. Without ``@`` it matches the domain."""
     match = re.compile(fnmatch.translate(pattern.lower())).match
     if "@" in pattern or pattern == "<>":

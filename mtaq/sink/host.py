@@ -8,12 +8,12 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import Any
 
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.reply import Reply, reply
-from mtaq.sink.addresses import Place
-from mtaq.sink.faults import Faults
+from mtaq.sink.addresses import SinkAddress
+from mtaq.sink.faults import FaultInjector
 from mtaq.sink.profile import Profile
-from mtaq.sink.record import Ends, SinkRecord
+from mtaq.sink.record import SinkRecorder, SinkSessionInfo
 from mtaq.smtp import codes
 from mtaq.smtp.server_events import MessageComplete
 from mtaq.smtp.server_options import SessionOptions
@@ -22,7 +22,7 @@ MINUTE_S = 60.0
 
 TOO_MANY_CONNECTIONS = reply(421, "4.7.0", "too many connections from your address")
 TOO_MANY_MESSAGES = reply(421, "4.7.0", "too many messages on this connection")
-TOO_FAST = reply(451, "4.7.1", "too many messages in a minute from your address")
+RATE_LIMITED = reply(451, "4.7.1", "too many messages in a minute from your address")
 
 
 class ClientLimits:
@@ -32,22 +32,22 @@ class ClientLimits:
         self.accepted = 0
         self.open: Counter[str] = Counter()
         self._profile = profile
-        self._begun: defaultdict[str, deque[float]] = defaultdict(deque)
+        self._start_times: defaultdict[str, deque[float]] = defaultdict(deque)
 
-    def opened(self, client_ip: str) -> Reply | None:
+    def on_connect(self, client_ip: str) -> Reply | None:
         """Count a new connection and return a rejection if it exceeds the limit. Always call ``on_disconnect`` too."""
         self.accepted += 1
         self.open[client_ip] += 1
-        most = self._profile.connections
-        return TOO_MANY_CONNECTIONS if most is not None and self.open[client_ip] > most else None
+        limit = self._profile.connections
+        return TOO_MANY_CONNECTIONS if limit is not None and self.open[client_ip] > limit else None
 
-    def closed(self, client_ip: str) -> None:
+    def on_disconnect(self, client_ip: str) -> None:
         """Count a connection as closed."""
         self.open[client_ip] -= 1
         if not self.open[client_ip]:
             del self.open[client_ip]
 
-    def begins(self, client_ip: str, message: int, now: float) -> Reply | None:
+    def on_transaction(self, client_ip: str, message_number: int, now: float) -> Reply | None:
         """Count a new transaction, or return a rejection if it exceeds a limit. Rejected ones are not counted.
 
         Args:
@@ -55,16 +55,16 @@ class ClientLimits:
             now: The monotonic time in seconds.
         """
         profile = self._profile
-        if profile.messages is not None and message > profile.messages:
+        if profile.messages is not None and message_number > profile.messages:
             return TOO_MANY_MESSAGES
         if profile.rate is None:
             return None
-        begun = self._begun[client_ip]
-        while begun and begun[0] <= now - MINUTE_S:
-            begun.popleft()
-        if len(begun) >= profile.rate:
-            return TOO_FAST
-        begun.append(now)
+        start_times = self._start_times[client_ip]
+        while start_times and start_times[0] <= now - MINUTE_S:
+            start_times.popleft()
+        if len(start_times) >= profile.rate:
+            return RATE_LIMITED
+        start_times.append(now)
         return None
 
 
@@ -77,9 +77,9 @@ class SinkHost:
 
     def __init__(
         self,
-        record: SinkRecord,
+        record: SinkRecorder,
         profile: Profile,
-        faults: Faults,
+        faults: FaultInjector,
         context: ssl.SSLContext | None,
         *,
         implicit_tls: bool,
@@ -90,26 +90,26 @@ class SinkHost:
         self.faults = faults
         self.context = context
         self.implicit_tls = implicit_tls
-        self.options = _options(profile, offers_tls=context is not None)
+        self.options = _session_options(profile, offers_tls=context is not None)
         self.limits = ClientLimits(profile)
         self.connections: set[Callable[[], None]] = set()
 
     @property
     def is_plain(self) -> bool:
         """Whether the fast path can be used: no TLS, faults, limits or detailed logging."""
-        return not self.faults and self.profile.is_plain and not self.record.everything and self.context is None
+        return not self.faults and self.profile.is_plain and not self.record.log_all and self.context is None
 
-    def take(self, ends: Callable[[], Ends], message: MessageComplete) -> Reply:
-        """Store *message* and return the reply. If it cannot be written, the client is told to retry."""
+    def accept_message(self, get_info: Callable[[], SinkSessionInfo], message_number: MessageComplete) -> Reply:
+        """Store *message_number* and return the reply. If it cannot be written, the client is told to retry."""
         try:
-            self.record.take(ends, message.transaction, message.content)
+            self.record.store_message(get_info, message_number.transaction, message_number.content)
         except OSError as error:
             print(f"not stored: {error}", file=sys.stderr)
             return codes.TRY_LATER
         return codes.ACCEPTED
 
 
-def _options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
+def _session_options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
     return SessionOptions(
         hostname=profile.hostname,
         max_size_bytes=profile.max_size_bytes,
@@ -122,14 +122,14 @@ def _options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
     )
 
 
-def ends_of(connection: str, sockname: Any, peername: Any) -> Ends:
+def build_session_info(connection: str, sockname: Any, peername: Any) -> SinkSessionInfo:
     """Describe a connection by its socket addresses. *peername* is ``None`` if the client has already left."""
-    (local_ip, local_port), (remote_ip, remote_port) = place_of(sockname), place_of(peername)
-    return Ends(
+    (local_ip, local_port), (remote_ip, remote_port) = socket_address(sockname), socket_address(peername)
+    return SinkSessionInfo(
         connection=connection, local_ip=local_ip, local_port=local_port, remote_ip=remote_ip, remote_port=remote_port
     )
 
 
-def place_of(name: Any) -> Place:
+def socket_address(name: Any) -> SinkAddress:
     """Convert a socket name to an address, unwrapping IPv4-mapped IPv6 addresses."""
-    return Place(str(plain_address(name[0])), name[1]) if name else Place("", 0)
+    return SinkAddress(str(parse_unmapped_ip(name[0])), name[1]) if name else SinkAddress("", 0)

@@ -12,19 +12,19 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from mtaq.cli import exits
-from mtaq.cli.loop import run_in_loop
 from mtaq.cli.parser import Subparsers
 from mtaq.config.values import byte_count
 from mtaq.model.errors import ConfigError
 from mtaq.model.table import decode
 from mtaq.net.listeners import Listener, listen
-from mtaq.sink.addresses import Place, parse_places
+from mtaq.runtime import exits
+from mtaq.runtime.loop import run_in_loop
+from mtaq.sink.addresses import SinkAddress, parse_listen_addresses
 from mtaq.sink.faults import STAGES
 from mtaq.sink.host import SinkHost
 from mtaq.sink.profile import Profile
-from mtaq.sink.record import SinkRecord
-from mtaq.sink.script import Script, parse_line, parse_script, short_rules, text_rule
+from mtaq.sink.record import SinkRecorder
+from mtaq.sink.script import Script, expand_shorthand_options, parse_line, parse_script, provider_rule
 from mtaq.sink.server import SinkBuilder, start, stop
 
 _STAGES = ", ".join(STAGES)
@@ -32,19 +32,19 @@ _STAGES = ", ".join(STAGES)
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``sink`` command."""
-    words = "run a test SMTP server that accepts all mail and can simulate failures"
-    parser = subparsers.add_parser("sink", help=words, description=words)
+    summary = "run a test SMTP server that accepts all mail and can simulate failures"
+    parser = subparsers.add_parser("sink", help=summary, description=summary)
     parser.set_defaults(func=_sink)
-    _add_basics(parser)
-    _add_faults(
+    _add_basic_arguments(parser)
+    _add_fault_arguments(
         parser.add_argument_group("fault injection", f"STAGE is one of {_STAGES}; see docs/guide/test-server.md")
     )
 
 
-def _add_basics(parser: argparse.ArgumentParser) -> None:
+def _add_basic_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    here = "address to listen on, or a range such as 127.0.0.2-9:PORT; may be repeated; default: 127.0.0.1:2526"
-    add("--listen", metavar="IP:PORT", action="append", default=[], help=here)
+    listen_help = "address to listen on, or a range such as 127.0.0.2-9:PORT; may be repeated; default: 127.0.0.1:2526"
+    add("--listen", metavar="IP:PORT", action="append", default=[], help=listen_help)
     add("--listen-tls", metavar="IP:PORT", action="append", default=[], help="like --listen, with implicit TLS")
     add(
         "--hostname", metavar="NAME", default="sink.localhost", help="hostname in the greeting; default: sink.localhost"
@@ -59,10 +59,10 @@ def _add_basics(parser: argparse.ArgumentParser) -> None:
     add("--ca", metavar="FILE", type=Path, help="write the CA certificate for the generated certificates to this file")
 
 
-def _add_faults(faults: argparse._ArgumentGroup) -> None:
+def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
     add = faults.add_argument
-    words = "a file of rules and settings, one per line; may be repeated"
-    add("--script", metavar="FILE", type=Path, action="append", default=[], help=words)
+    summary = "a file of rules and settings, one per line; may be repeated"
+    add("--script", metavar="FILE", type=Path, action="append", default=[], help=summary)
     add(
         "--rule",
         metavar="LINE",
@@ -86,24 +86,27 @@ def _add_faults(faults: argparse._ArgumentGroup) -> None:
 
 def _sink(args: argparse.Namespace) -> int:
     try:
-        _check(args)
-        plain, secure = _places("--listen", args.listen), _places("--listen-tls", args.listen_tls)
+        _validate_arguments(args)
+        plain, secure = (
+            _parse_listen_option("--listen", args.listen),
+            _parse_listen_option("--listen-tls", args.listen_tls),
+        )
         profile = Profile(
             hostname=args.hostname, max_size_bytes=byte_count(args.maxsize), certificate=args.certificate, key=args.key
         )
-        script = _script_of_arguments(args)
+        script = _script_from_arguments(args)
     except ValueError as error:
-        return _say(error, exits.USAGE)
+        return _print_error(error, exits.USAGE)
     try:
         for path in reversed(args.script):
             script = parse_script(decode(path.read_bytes()), str(path)) + script
     except (OSError, ValueError) as error:
-        return _say(error, exits.CONFIG)
-    places = [(place, False) for place in plain] + [(place, True) for place in secure]
-    return _listen_and_run(args, places or [(Place("127.0.0.1", 2526), False)], profile, script)
+        return _print_error(error, exits.CONFIG)
+    addresses = [(address, False) for address in plain] + [(address, True) for address in secure]
+    return _listen_and_run(args, addresses or [(SinkAddress("127.0.0.1", 2526), False)], profile, script)
 
 
-def _check(args: argparse.Namespace) -> None:
+def _validate_arguments(args: argparse.Namespace) -> None:
     if not 0.0 <= args.percent <= 100.0:
         raise ValueError("--percent: expected a number from 0 to 100")
     if args.discard and args.maildir is not None:
@@ -112,14 +115,14 @@ def _check(args: argparse.Namespace) -> None:
         raise ValueError("--log-all needs --log")
 
 
-def _places(option: str, texts: Sequence[str]) -> list[Place]:
+def _parse_listen_option(option: str, texts: Sequence[str]) -> list[SinkAddress]:
     try:
-        return [place for text in texts for place in parse_places(text)]
+        return [address for text in texts for address in parse_listen_addresses(text)]
     except ValueError as error:
         raise ValueError(f"{option} {error}") from error
 
 
-def _script_of_arguments(args: argparse.Namespace) -> Script:
+def _script_from_arguments(args: argparse.Namespace) -> Script:
     """Build a script from ``--rule``, ``--texts`` and the shorthand options."""
     script = Script()
     for line in args.rule:
@@ -127,49 +130,49 @@ def _script_of_arguments(args: argparse.Namespace) -> Script:
             script += parse_line(line)
         except ValueError as error:
             raise ValueError(f"--rule {line!r}: {error}") from error
-    script += Script(tuple(map(text_rule, args.texts)))
-    return sum(map(parse_line, short_rules(args.reply, args.drop, args.delay)), script)
+    script += Script(tuple(map(provider_rule, args.texts)))
+    return sum(map(parse_line, expand_shorthand_options(args.reply, args.drop, args.delay)), script)
 
 
-def _say(error: Exception, status: int) -> int:
-    text = exits.explain(error) if isinstance(error, OSError) else str(error)
+def _print_error(error: Exception, status: int) -> int:
+    text = exits.format_os_error(error) if isinstance(error, OSError) else str(error)
     for line in text.splitlines():
         print(f"mtaq sink: {line}", file=sys.stderr)
     return status
 
 
 def _listen_and_run(
-    args: argparse.Namespace, places: Sequence[tuple[Place, bool]], profile: Profile, script: Script
+    args: argparse.Namespace, addresses: Sequence[tuple[SinkAddress, bool]], profile: Profile, script: Script
 ) -> int:
     try:
-        record = SinkRecord(maildir=args.maildir, log=args.log, verbose=not args.discard, everything=args.log_all)
+        record = SinkRecorder(maildir=args.maildir, log=args.log, verbose=not args.discard, log_all=args.log_all)
         builder = SinkBuilder(record, script, profile, percent=args.percent, seed=args.seed)
-        served = [
+        endpoints = [
             (sink, listener)
-            for place, implicit_tls in places
-            for sink in [builder.build(place, implicit_tls=implicit_tls)]
-            for listener in listen([place.ip], [place.port])
+            for address, implicit_tls in addresses
+            for sink in [builder.build(address, implicit_tls=implicit_tls)]
+            for listener in listen([address.ip], [address.port])
         ]
         if args.ca is not None:
             builder.authority.write(args.ca)
     except ConfigError as error:
-        return _say(error, exits.CONFIG)
+        return _print_error(error, exits.CONFIG)
     except OSError as error:
         print(f"mtaq sink: {error}", file=sys.stderr)
         return exits.CANNOT_CREATE if error.filename else exits.OS_ERROR
-    run_in_loop(_serve(served))
+    run_in_loop(_serve(endpoints))
     print(f"{record.count} messages taken", flush=True)
     return exits.OK
 
 
-async def _serve(served: Sequence[tuple[SinkHost, Listener]]) -> None:
+async def _serve(endpoints: Sequence[tuple[SinkHost, Listener]]) -> None:
     loop = asyncio.get_running_loop()
-    told = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, told.set)
+    stop_requested = asyncio.Event()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, stop_requested.set)
     servers = []
-    for sink, listener in served:
+    for sink, listener in endpoints:
         servers.append(await start(sink, listener.sock))
         print(f"listening on {listener}", flush=True)
-    await told.wait()
-    await stop(servers, [sink for sink, _ in served])
+    await stop_requested.wait()
+    await stop(servers, [sink for sink, _ in endpoints])

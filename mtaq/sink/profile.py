@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mtaq.config.values import byte_count, integer
-from mtaq.net.tls import Floor
-from mtaq.sink.addresses import Place, Places
+from mtaq.net.tls import TlsVersion
+from mtaq.sink.addresses import SinkAddress, SinkAddressRange
 from mtaq.sink.extensions import EXTENSIONS
 
 #: The certificates that the sink can generate.
@@ -22,8 +22,8 @@ CERTIFICATES = {
     "expired": "signed by the CA, but expired yesterday",
     "self-signed": "for the hostname, but self-signed",
 }
-_VERSIONS: Mapping[str, Floor] = {"1.2": "1.2", "1.3": "1.3"}
-_count = integer(1, 1_000_000)
+_TLS_VERSIONS: Mapping[str, TlsVersion] = {"1.2": "1.2", "1.3": "1.3"}
+_parse_count = integer(1, 1_000_000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,8 +50,8 @@ class Profile:
     max_recipients: int = 1_000_000
     certificate: str | Path | None = None
     key: Path | None = None
-    tls_min: Floor = "1.2"
-    tls_max: Floor = "1.3"
+    tls_min: TlsVersion = "1.2"
+    tls_max: TlsVersion = "1.3"
     without: frozenset[str] = frozenset()
     logins: Mapping[str, str] | None = field(default=None, repr=False)
     connections: int | None = None
@@ -74,15 +74,15 @@ class Setting(NamedTuple):
         addresses: The addresses that the setting applies to; empty for all.
     """
 
-    change: Callable[[Profile], Profile]
-    at: tuple[Places, ...] = ()
+    apply: Callable[[Profile], Profile]
+    addresses: tuple[SinkAddressRange, ...] = ()
 
 
-def profile_at(place: Place, profile: Profile, settings: Iterable[Setting]) -> Profile:
+def profile_for(address: SinkAddress, profile: Profile, settings: Iterable[Setting]) -> Profile:
     """Apply the *settings* that match *address* to *profile*. Later settings override earlier ones."""
     for setting in settings:
-        if not setting.at or any(place in places for places in setting.at):
-            profile = setting.change(profile)
+        if not setting.addresses or any(address in address_range for address_range in setting.addresses):
+            profile = setting.apply(profile)
     return profile
 
 
@@ -98,21 +98,21 @@ def parse_setting(name: str, text: str) -> Callable[[Profile], Profile]:
         raise ValueError(f"{name}: {error}") from error
 
 
-def _changes(field_name: str, parse: Callable[[str], object]) -> Callable[[str], Callable[[Profile], Profile]]:
-    def parsed(text: str) -> Callable[[Profile], Profile]:
+def _field_setter(field_name: str, parse: Callable[[str], object]) -> Callable[[str], Callable[[Profile], Profile]]:
+    def parse_value(text: str) -> Callable[[Profile], Profile]:
         value = parse(text)
         return lambda profile: replace(profile, **{field_name: value})  # type: ignore[arg-type]  # see SETTINGS
 
-    return parsed
+    return parse_value
 
 
-def _hostname(text: str) -> str:
+def _parse_hostname(text: str) -> str:
     if not text or not text.isascii() or not text.replace(".", "").replace("-", "").isalnum():
         raise ValueError("expected a hostname")
     return text
 
 
-def _certificate(text: str) -> str | Path:
+def _parse_certificate(text: str) -> str | Path:
     if text in CERTIFICATES:
         return text
     if "/" not in text and "." not in text:
@@ -120,20 +120,20 @@ def _certificate(text: str) -> str | Path:
     return Path(text)
 
 
-def _version(text: str) -> Floor:
-    if text not in _VERSIONS:
+def _parse_tls_version(text: str) -> TlsVersion:
+    if text not in _TLS_VERSIONS:
         raise ValueError("expected 1.2 or 1.3")
-    return _VERSIONS[text]
+    return _TLS_VERSIONS[text]
 
 
-def _size(text: str) -> int:
+def _parse_size(text: str) -> int:
     size_bytes = byte_count(text)
     if size_bytes < 1:
         raise ValueError("expected a size, such as 10MB")
     return size_bytes
 
 
-def _without(text: str) -> Callable[[Profile], Profile]:
+def _parse_without(text: str) -> Callable[[Profile], Profile]:
     names = [name.strip().upper() for name in text.split(",")]
     for name in names:
         if name not in EXTENSIONS:
@@ -141,7 +141,7 @@ def _without(text: str) -> Callable[[Profile], Profile]:
     return lambda profile: replace(profile, without=profile.without | frozenset(names))
 
 
-def _login(text: str) -> Callable[[Profile], Profile]:
+def _parse_login(text: str) -> Callable[[Profile], Profile]:
     if text == "nobody":
         return lambda profile: replace(profile, logins=profile.logins or {})
     user, colon, password = text.partition(":")
@@ -152,16 +152,16 @@ def _login(text: str) -> Callable[[Profile], Profile]:
 
 #: The parser of each setting, by script keyword.
 SETTINGS: Mapping[str, Callable[[str], Callable[[Profile], Profile]]] = {
-    "hostname": _changes("hostname", _hostname),
-    "size": _changes("max_size_bytes", _size),
-    "recipients": _changes("max_recipients", _count),
-    "certificate": _changes("certificate", _certificate),
-    "key": _changes("key", Path),
-    "tls-min": _changes("tls_min", _version),
-    "tls-max": _changes("tls_max", _version),
-    "without": _without,
-    "login": _login,
-    "connections": _changes("connections", _count),
-    "messages": _changes("messages", _count),
-    "rate": _changes("rate", _count),
+    "hostname": _field_setter("hostname", _parse_hostname),
+    "size": _field_setter("max_size_bytes", _parse_size),
+    "recipients": _field_setter("max_recipients", _parse_count),
+    "certificate": _field_setter("certificate", _parse_certificate),
+    "key": _field_setter("key", Path),
+    "tls-min": _field_setter("tls_min", _parse_tls_version),
+    "tls-max": _field_setter("tls_max", _parse_tls_version),
+    "without": _parse_without,
+    "login": _parse_login,
+    "connections": _field_setter("connections", _parse_count),
+    "messages": _field_setter("messages", _parse_count),
+    "rate": _field_setter("rate", _parse_count),
 }

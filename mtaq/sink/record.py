@@ -18,13 +18,13 @@ from typing import Any
 
 import orjson
 
-from mtaq.model.address import address_text
-from mtaq.model.message import TlsFacts
+from mtaq.model.address import format_address
+from mtaq.model.message import TlsInfo
 from mtaq.smtp.server_events import MailTransaction
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ends:
+class SinkSessionInfo:
     """The endpoints of a session and what is known about the client so far.
 
     Attributes:
@@ -41,7 +41,7 @@ class Ends:
     remote_ip: str
     remote_port: int
     helo: str = ""
-    tls: TlsFacts | None = None
+    tls: TlsInfo | None = None
     user: str | None = None
     message: int = 0
     submitter: str | None = None
@@ -52,22 +52,22 @@ class Maildir:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        for folder in ("tmp", "new", "cur"):
-            (path / folder).mkdir(parents=True, exist_ok=True)
-        self._start = f"{time.time():.6f}.{os.getpid()}"
+        for directory in ("tmp", "new", "cur"):
+            (path / directory).mkdir(parents=True, exist_ok=True)
+        self._prefix = f"{time.time():.6f}.{os.getpid()}"
         self._host = platform.node().replace("/", "_").replace(":", "_")
         self._count = 0
 
     def store(self, content: bytes) -> str:
         """Store *content*, byte for byte, and return the file's name. Names sort in the order of arrival."""
         self._count += 1
-        name = f"{self._start}_{self._count:09d}.{self._host}"
+        name = f"{self._prefix}_{self._count:09d}.{self._host}"
         (self._path / "tmp" / name).write_bytes(content)
         os.rename(self._path / "tmp" / name, self._path / "new" / name)
         return name
 
 
-class SinkRecord:
+class SinkRecorder:
     """Records accepted messages and session events.
 
     Args:
@@ -81,72 +81,74 @@ class SinkRecord:
         log_all: Like the argument, but false if there is no log file.
     """
 
-    def __init__(self, *, maildir: Path | None, log: Path | None, verbose: bool, everything: bool = False) -> None:
+    def __init__(self, *, maildir: Path | None, log: Path | None, verbose: bool, log_all: bool = False) -> None:
         self._maildir = Maildir(maildir) if maildir is not None else None
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
         self._log = os.open(log, flags, 0o644) if log is not None else None
         self._verbose = verbose
-        self._run = f"{time.time_ns() // 1000:x}"
+        self._run_id = f"{time.time_ns() // 1000:x}"
         self._connections = 0
-        self.everything = everything and log is not None
+        self.log_all = log_all and log is not None
         self.count = 0
 
-    def next_connection(self) -> str:
+    def next_connection_id(self) -> str:
         """Return the id of a new connection."""
         self._connections += 1
-        return f"{self._run}.{self._connections}"
+        return f"{self._run_id}.{self._connections}"
 
-    def take(self, ends: Callable[[], Ends], transaction: MailTransaction, content: bytes) -> None:
+    def store_message(
+        self, get_info: Callable[[], SinkSessionInfo], transaction: MailTransaction, content: bytes
+    ) -> None:
         """Store and log one message. Other processes can read it once this returns."""
         name = self._maildir.store(content) if self._maildir is not None else None
         if self._log is not None:
-            self._write("message", ends(), _facts(transaction, content, name))
+            self._write("message", get_info(), _message_fields(transaction, content, name))
         self.count += 1
         if self._verbose:
             self._print(transaction, len(content))
 
-    def note(self, event: str, ends: Ends, **facts: Any) -> None:
+    def log_event(self, event: str, info: SinkSessionInfo, **fields: Any) -> None:
         """Log a session event, if ``log_all`` is set."""
-        if self.everything:
-            self._write(event, ends, facts)
+        if self.log_all:
+            self._write(event, info, fields)
 
-    def _write(self, event: str, ends: Ends, facts: dict[str, Any]) -> None:
+    def _write(self, event: str, info: SinkSessionInfo, fields: dict[str, Any]) -> None:
         if self._log is not None:
-            os.write(self._log, orjson.dumps({"event": event, **_where(ends), **facts}) + b"\n")
+            os.write(self._log, orjson.dumps({"event": event, **_session_fields(info), **fields}) + b"\n")
 
     def _print(self, transaction: MailTransaction, size_bytes: int) -> None:
         paths = ", ".join(f"<{path}>" for path in transaction.forward_paths[:10])
         more = "" if len(transaction.forward_paths) <= 10 else f" and {len(transaction.forward_paths) - 10} more"
         try:
-            print(f"{size_bytes} bytes from <{address_text(transaction.reverse_path)}> to {paths}{more}", flush=True)
+            print(f"{size_bytes} bytes from <{format_address(transaction.reverse_path)}> to {paths}{more}", flush=True)
         except BrokenPipeError:
             # The reader closed the pipe. The message is already stored, so it must still be accepted.
             self._verbose = False
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _where(ends: Ends) -> dict[str, Any]:
-    where: dict[str, Any] = {
+def _session_fields(info: SinkSessionInfo) -> dict[str, Any]:
+    fields: dict[str, Any] = {
         "time": datetime.now(UTC).isoformat(timespec="microseconds"),
-        "connection": ends.connection,
-        "local-ip": ends.local_ip,
-        "local-port": ends.local_port,
-        "remote-ip": ends.remote_ip,
-        "remote-port": ends.remote_port,
-        "helo": ends.helo,
-        "tls": {"version": ends.tls.version, "cipher": ends.tls.cipher} if ends.tls is not None else None,
-        "user": ends.user,
+        "connection": info.connection,
+        "local-ip": info.local_ip,
+        "local-port": info.local_port,
+        "remote-ip": info.remote_ip,
+        "remote-port": info.remote_port,
+        "helo": info.helo,
+        "tls": {"version": info.tls.version, "cipher": info.tls.cipher} if info.tls is not None else None,
+        "user": info.user,
     }
-    if ends.message:
-        where["message"] = ends.message
-    if ends.submitter is not None:
-        where["auth"] = ends.submitter
-    return where
+    if info.message:
+        fields["message"] = info.message
+    if info.submitter is not None:
+        fields["auth"] = info.submitter
+    return fields
 
 
-def _facts(transaction: MailTransaction, content: bytes, name: str | None) -> dict[str, Any]:
-    facts: dict[str, Any] = {
-        "reverse-path": address_text(transaction.reverse_path),
+def _message_fields(transaction: MailTransaction, content: bytes, name: str | None) -> dict[str, Any]:
+    fields: dict[str, Any] = {
+        "reverse-path": format_address(transaction.reverse_path),
         "forward-paths": [str(path) for path in transaction.forward_paths],
         "declared-size": transaction.size_bytes,
         "body": transaction.body,
@@ -156,15 +158,15 @@ def _facts(transaction: MailTransaction, content: bytes, name: str | None) -> di
         "sha256": hashlib.sha256(content).hexdigest(),
         "file": name,
     }
-    dsn = _dsn(transaction)
-    return {**facts, "dsn": dsn} if dsn else facts
+    dsn = _dsn_fields(transaction)
+    return {**fields, "dsn": dsn} if dsn else fields
 
 
-def _dsn(transaction: MailTransaction) -> dict[str, Any]:
+def _dsn_fields(transaction: MailTransaction) -> dict[str, Any]:
     """Return RET and ENVID, and NOTIFY and ORCPT for each recipient, omitting absent parameters."""
     dsn: dict[str, Any] = {"ret": transaction.ret, "envid": transaction.envid}
-    for index, asked in transaction.dsn.items():
-        given = {"notify": asked.notify, "orcpt": asked.orcpt}
+    for index, request in transaction.dsn.items():
+        parameters = {"notify": request.notify, "orcpt": request.orcpt}
         recipients = dsn.setdefault("recipients", {})
-        recipients[str(transaction.forward_paths[index])] = {key: value for key, value in given.items() if value}
+        recipients[str(transaction.forward_paths[index])] = {key: value for key, value in parameters.items() if value}
     return {key: value for key, value in dsn.items() if value}

@@ -16,32 +16,32 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.config.values import integer
-from mtaq.sink.addresses import Places
+from mtaq.sink.addresses import SinkAddressRange
 from mtaq.sink.faults import (
     GARBAGE,
     STAGES,
     Condition,
+    CountRange,
     Fault,
-    Rule,
-    Span,
-    matches,
+    FaultRule,
+    address_matcher,
     parse_reply,
     parse_seconds,
 )
 from mtaq.sink.profile import SETTINGS, Setting, parse_setting
 
 #: Replies of large mailbox providers by name, each as a rule for the stage at which it usually occurs.
-TEXTS: dict[str, Rule] = {}
+PROVIDER_REPLIES: dict[str, FaultRule] = {}
 for _line in (Path(__file__).parent / "texts.txt").read_text(encoding="utf-8").splitlines():
     if _line and not _line.startswith("#"):
         _name, _stage, _text = _line.split(" ", 2)
-        TEXTS[_name] = Rule(_stage.removesuffix(":"), Fault(reply=parse_reply(_text)))
+        PROVIDER_REPLIES[_name] = FaultRule(_stage.removesuffix(":"), Fault(reply=parse_reply(_text)))
 
-_TRANSACTION = STAGES[STAGES.index("mail") :]
-_WITH_RECIPIENTS = ("rcpt", "data", "content", "message", "idle")
-_ACTS = ("drop", "reset", "stall", *GARBAGE)
+_TRANSACTION_STAGES = STAGES[STAGES.index("mail") :]
+_RECIPIENT_STAGES = ("rcpt", "data", "content", "message", "idle")
+_ACTIONS = ("drop", "reset", "stall", *GARBAGE)
 _split_modifier = re.compile(r"(\w+)(?: +([^,]+?))? *(?:,|$) *").match
-_count = integer(1, 1_000_000_000)
+_parse_count = integer(1, 1_000_000_000)
 
 
 class ScriptError(ValueError):
@@ -52,7 +52,7 @@ class ScriptError(ValueError):
 class Script:
     """A parsed script: its rules and settings, each in the order written."""
 
-    rules: tuple[Rule, ...] = ()
+    rules: tuple[FaultRule, ...] = ()
     settings: tuple[Setting, ...] = ()
 
     def __add__(self, other: Script) -> Script:
@@ -65,7 +65,7 @@ def parse_script(text: str, name: str) -> Script:
     Raises:
         ScriptError: One or more lines are invalid.
     """
-    script, mistakes = Script(), []
+    script, errors = Script(), []
     for number, line in enumerate(text.splitlines(), 1):
         stripped = line.strip()
         if not stripped or stripped.startswith("#"):
@@ -73,9 +73,9 @@ def parse_script(text: str, name: str) -> Script:
         try:
             script += parse_line(stripped)
         except ValueError as error:
-            mistakes.append(f"{name}:{number}: {error}")
-    if mistakes:
-        raise ScriptError("\n".join(mistakes))
+            errors.append(f"{name}:{number}: {error}")
+    if errors:
+        raise ScriptError("\n".join(errors))
     return script
 
 
@@ -85,47 +85,50 @@ def parse_line(line: str) -> Script:
     Raises:
         ValueError: The line is invalid.
     """
-    head, value = _split(line)
+    head, value = _split_line(line)
     name, *conditions = head.split()
     if name in SETTINGS:
-        return Script(settings=(Setting(parse_setting(name, value), tuple(_settings_places(conditions))),))
+        return Script(settings=(Setting(parse_setting(name, value), tuple(_parse_setting_addresses(conditions))),))
     if name not in STAGES:
         raise ValueError(f"{name!r} is neither a stage ({', '.join(STAGES)}) nor a setting ({', '.join(SETTINGS)})")
-    percent, tests = _conditions(name, conditions)
-    return Script(rules=(Rule(name, _fault(name, value), tuple(tests), percent),))
+    percent, predicates = _parse_conditions(name, conditions)
+    return Script(rules=(FaultRule(name, _parse_fault(name, value), tuple(predicates), percent),))
 
 
-def text_rule(name: str) -> Rule:
+def provider_rule(name: str) -> FaultRule:
     """Return the rule for a provider reply such as ``gmail:rate``.
 
     Raises:
         ValueError: *name* is unknown.
     """
-    if name not in TEXTS:
-        raise ValueError(f"{name!r} is not one of {', '.join(TEXTS)}")
-    return TEXTS[name]
+    if name not in PROVIDER_REPLIES:
+        raise ValueError(f"{name!r} is not one of {', '.join(PROVIDER_REPLIES)}")
+    return PROVIDER_REPLIES[name]
 
 
-def short_rules(replies: Sequence[str], drops: Sequence[str], delays: Sequence[str]) -> Iterator[str]:
+def expand_shorthand_options(replies: Sequence[str], drops: Sequence[str], delays: Sequence[str]) -> Iterator[str]:
     """Convert ``--reply``, ``--drop`` and ``--delay`` to script lines, one per stage.
 
     Raises:
         ValueError: A ``--reply`` or ``--delay`` value has no ``=``.
     """
-    waits, answers = dict(map(_halves, delays)), dict(map(_halves, replies)) | dict.fromkeys(drops, "drop")
+    waits, answers = (
+        dict(map(_split_stage_option, delays)),
+        dict(map(_split_stage_option, replies)) | dict.fromkeys(drops, "drop"),
+    )
     for stage in waits | answers:
         wait = f"wait {waits[stage]}, " if stage in waits else ""
         yield f"{stage}: {wait}{answers.get(stage, 'ok')}"
 
 
-def _halves(text: str) -> tuple[str, str]:
+def _split_stage_option(text: str) -> tuple[str, str]:
     stage, equals, value = text.partition("=")
     if not equals:
         raise ValueError(f"{text!r}: expected STAGE=VALUE")
     return stage, value
 
 
-def _split(line: str) -> tuple[str, str]:
+def _split_line(line: str) -> tuple[str, str]:
     """Split *line* at the first colon that ends a word. Colons inside a word belong to addresses."""
     match = re.match(r"(\S.*?):(?:\s+|$)", line)
     if match is None:
@@ -133,120 +136,120 @@ def _split(line: str) -> tuple[str, str]:
     return match[1], line[match.end() :].strip()
 
 
-def _settings_places(words: Iterable[str]) -> Iterable[Places]:
-    for word in words:
-        key, equals, value = word.partition("=")
+def _parse_setting_addresses(tokens: Iterable[str]) -> Iterable[SinkAddressRange]:
+    for token in tokens:
+        key, equals, value = token.partition("=")
         if not equals or key != "at":
-            raise ValueError(f"{word!r}: the only condition for a setting is at=IP[:PORT]")
-        yield Places.parse(value)
+            raise ValueError(f"{token!r}: the only condition for a setting is at=IP[:PORT]")
+        yield SinkAddressRange.parse(value)
 
 
 # Conditions
 
 
-def _conditions(stage: str, words: Iterable[str]) -> tuple[float | None, list[Condition]]:
-    percent, tests = None, []
-    for word in words:
-        if word.endswith("%"):
-            percent = _percent(word)
+def _parse_conditions(stage: str, tokens: Iterable[str]) -> tuple[float | None, list[Condition]]:
+    percent, predicates = None, []
+    for token in tokens:
+        if token.endswith("%"):
+            percent = _parse_percent(token)
             continue
-        key, equals, value = word.partition("=")
+        key, equals, value = token.partition("=")
         if not equals or key not in CONDITIONS:
-            raise ValueError(f"{word!r}: expected N% or one of {', '.join(f'{name}=' for name in CONDITIONS)}")
+            raise ValueError(f"{token!r}: expected N% or one of {', '.join(f'{name}=' for name in CONDITIONS)}")
         stages, parse = CONDITIONS[key]
         if stage not in stages:
-            raise ValueError(f"{word!r}: this condition is not available at {stage}, only at {', '.join(stages)}")
-        tests.append(_rcpt_to(value) if (stage, key) == ("rcpt", "to") else parse(value))
-    return percent, tests
+            raise ValueError(f"{token!r}: this condition is not available at {stage}, only at {', '.join(stages)}")
+        predicates.append(_current_recipient_condition(value) if (stage, key) == ("rcpt", "to") else parse(value))
+    return percent, predicates
 
 
-def _percent(word: str) -> float:
+def _parse_percent(token: str) -> float:
     try:
-        percent = float(word[:-1])
+        percent = float(token[:-1])
     except ValueError:
         percent = -1.0
     if not 0.0 <= percent <= 100.0:
-        raise ValueError(f"{word!r}: expected 0% to 100%")
+        raise ValueError(f"{token!r}: expected 0% to 100%")
     return percent
 
 
-def _at(text: str) -> Condition:
-    places = Places.parse(text)
-    return lambda scene: scene.place in places
+def _at_condition(text: str) -> Condition:
+    addresses = SinkAddressRange.parse(text)
+    return lambda context: context.address in addresses
 
 
-def _client(text: str) -> Condition:
+def _client_condition(text: str) -> Condition:
     try:
         network = ipaddress.ip_network(text)
     except ValueError as error:
         raise ValueError(f"{text!r}: expected an IP address or CIDR range") from error
-    return lambda scene: ipaddress.ip_address(scene.client_ip) in network
+    return lambda context: ipaddress.ip_address(context.client_ip) in network
 
 
-def _helo(text: str) -> Condition:
-    match = matches(f"@{text}")
-    return lambda scene: match(f"@{scene.helo}")
+def _helo_condition(text: str) -> Condition:
+    match = address_matcher(f"@{text}")
+    return lambda context: match(f"@{context.helo}")
 
 
-def _from(text: str) -> Condition:
-    match = matches(text)
-    return lambda scene: match(scene.sender)
+def _from_condition(text: str) -> Condition:
+    match = address_matcher(text)
+    return lambda context: match(context.sender)
 
 
-def _to(text: str) -> Condition:
+def _to_condition(text: str) -> Condition:
     """Match any recipient of the transaction."""
-    match = matches(text)
-    return lambda scene: any(match(recipient) for recipient in scene.recipients)
+    match = address_matcher(text)
+    return lambda context: any(match(recipient) for recipient in context.recipients)
 
 
-def _rcpt_to(text: str) -> Condition:
+def _current_recipient_condition(text: str) -> Condition:
     """Match only the recipient of the current RCPT command."""
-    match = matches(text)
-    return lambda scene: match(scene.recipients[-1])
+    match = address_matcher(text)
+    return lambda context: match(context.recipients[-1])
 
 
-def _tls(text: str) -> Condition:
+def _tls_condition(text: str) -> Condition:
     if text not in ("yes", "no"):
         raise ValueError(f"{text!r}: expected yes or no")
-    wanted = text == "yes"
-    return lambda scene: scene.secure is wanted
+    expect_tls = text == "yes"
+    return lambda context: context.secure is expect_tls
 
 
-def _span(text: str) -> Span:
+def _parse_range(text: str) -> CountRange:
     first, dash, last = text.partition("-")
     try:
-        return Span(_count(first), (_count(last) if last else None) if dash else _count(first))
+        return CountRange(_parse_count(first), (_parse_count(last) if last else None) if dash else _parse_count(first))
     except ValueError as error:
         raise ValueError(f"{text!r}: expected a number or range such as 2, 2-5 or 2-") from error
 
 
-def _message(text: str) -> Condition:
-    span = _span(text)
-    return lambda scene: scene.message in span
+def _message_condition(text: str) -> Condition:
+    span = _parse_range(text)
+    return lambda context: context.message in span
 
 
-def _connection(text: str) -> Condition:
-    span = _span(text)
-    return lambda scene: scene.connection in span
+def _connection_condition(text: str) -> Condition:
+    span = _parse_range(text)
+    return lambda context: context.connection in span
 
 
 #: For each condition keyword, the stages at which it is available and its parser.
 CONDITIONS: Mapping[str, tuple[tuple[str, ...], Callable[[str], Condition]]] = {
-    "at": (STAGES, _at),
-    "client": (STAGES, _client),
-    "connection": (STAGES, _connection),
-    "tls": (STAGES, _tls),
-    "helo": (STAGES[STAGES.index("starttls") :], _helo),
-    "message": (_TRANSACTION, _message),
-    "from": (_TRANSACTION[: _TRANSACTION.index("rset")], _from),
-    "to": (_WITH_RECIPIENTS, _to),
+    "at": (STAGES, _at_condition),
+    "client": (STAGES, _client_condition),
+    "connection": (STAGES, _connection_condition),
+    "tls": (STAGES, _tls_condition),
+    "helo": (STAGES[STAGES.index("starttls") :], _helo_condition),
+    "message": (_TRANSACTION_STAGES, _message_condition),
+    "from": (_TRANSACTION_STAGES[: _TRANSACTION_STAGES.index("rset")], _from_condition),
+    "to": (_RECIPIENT_STAGES, _to_condition),
 }
 
 
 # Answers
 
 
-def _fault(stage: str, text: str) -> Fault:
+def _parse_fault(stage: str, text: str) -> Fault:
     fields: dict[str, Any] = {}
     while (match := _split_modifier(text)) is not None and match[1] in MODIFIERS:
         stages, value = MODIFIERS[match[1]]
@@ -254,29 +257,29 @@ def _fault(stage: str, text: str) -> Fault:
             raise ValueError(f"{match[1]!r} is only valid at {', '.join(stages)}")
         fields |= value(match[2] or "")
         text = text[match.end() :]
-    fields |= _answer(stage, text, bool(fields))
+    fields |= _parse_answer(stage, text, bool(fields))
     if stage == "content" and fields.get("reply") and fields["reply"].is_positive:
         raise ValueError("expected a 4xx or 5xx reply at the content stage")
     return Fault(**fields)
 
 
-def _answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
-    if text in _ACTS:
+def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
+    if text in _ACTIONS:
         return {"act": text}
-    if text in TEXTS:
-        return {"reply": TEXTS[text].fault.reply}
+    if text in PROVIDER_REPLIES:
+        return {"reply": PROVIDER_REPLIES[text].fault.reply}
     if text == "ok" or (not text and has_modifier):
         if stage == "idle":
             raise ValueError("expected a reply, drop or reset at the idle stage")
         return {}
     if not text[:1].isdigit():
-        names = ", ".join(_ACTS)
+        names = ", ".join(_ACTIONS)
         expected = f"a reply such as 450 4.2.0 later, ok, {names}, or a provider reply such as gmail:rate"
         raise ValueError(f"{text!r}: expected {expected}; optional modifiers: {', '.join(MODIFIERS)}")
     return {"reply": parse_reply(text)}
 
 
-def _flag(name: str) -> Callable[[str], dict[str, Any]]:
+def _flag_modifier(name: str) -> Callable[[str], dict[str, Any]]:
     def parse(text: str) -> dict[str, Any]:
         if text:
             raise ValueError(f"{text!r}: expected no value")
@@ -285,10 +288,10 @@ def _flag(name: str) -> Callable[[str], dict[str, Any]]:
     return parse
 
 
-def _number(name: str) -> Callable[[str], dict[str, Any]]:
+def _byte_count_modifier(name: str) -> Callable[[str], dict[str, Any]]:
     def parse(text: str) -> dict[str, Any]:
         try:
-            return {name: _count(text)}
+            return {name: _parse_count(text)}
         except ValueError as error:
             raise ValueError(f"{text!r}: expected a number of bytes") from error
 
@@ -299,9 +302,9 @@ def _number(name: str) -> Callable[[str], dict[str, Any]]:
 MODIFIERS: Mapping[str, tuple[tuple[str, ...], Callable[[str], dict[str, Any]]]] = {
     "wait": ((), lambda text: {"delay_s": parse_seconds(text)}),
     "pace": ((), lambda text: {"pace_s": parse_seconds(text)}),
-    "close": ((), _flag("close")),
-    "unasked": ((), _flag("unasked")),
-    "keep": (("message",), _flag("keep")),
-    "after": (("content",), _number("after_bytes")),
-    "read": (("content",), _number("bytes_per_s")),
+    "close": ((), _flag_modifier("close")),
+    "unasked": ((), _flag_modifier("unasked")),
+    "keep": (("message",), _flag_modifier("keep")),
+    "after": (("content",), _byte_count_modifier("after_bytes")),
+    "read": (("content",), _byte_count_modifier("bytes_per_s")),
 }

@@ -9,13 +9,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
-from mtaq.sink.addresses import Place
-from mtaq.sink.certificates import Authority, context_of
+from mtaq.sink.addresses import SinkAddress
+from mtaq.sink.certificates import SinkAuthority, build_tls_context
 from mtaq.sink.connection import SinkConnection
-from mtaq.sink.faults import Faults
+from mtaq.sink.faults import FaultInjector
 from mtaq.sink.host import SinkHost
-from mtaq.sink.profile import Profile, profile_at
-from mtaq.sink.record import SinkRecord
+from mtaq.sink.profile import Profile, profile_for
+from mtaq.sink.record import SinkRecorder
 from mtaq.sink.script import Script
 from mtaq.sink.scripted import ScriptedConnection
 
@@ -28,25 +28,25 @@ class SinkBuilder:
     """
 
     def __init__(
-        self, record: SinkRecord, script: Script, profile: Profile, *, percent: float = 100.0, seed: int | None = None
+        self, record: SinkRecorder, script: Script, profile: Profile, *, percent: float = 100.0, seed: int | None = None
     ) -> None:
-        self.authority = Authority()
+        self.authority = SinkAuthority()
         self._record = record
         self._script = script
         self._profile = profile
         # All addresses share the fault counters.
-        self._faults = Faults(script.rules, percent, seed)
+        self._faults = FaultInjector(script.rules, percent, seed)
 
-    def build(self, place: Place, *, implicit_tls: bool = False) -> SinkHost:
+    def build(self, address: SinkAddress, *, implicit_tls: bool = False) -> SinkHost:
         """Build the host for *address*.
 
         Raises:
             ConfigError: Its certificate cannot be loaded.
         """
-        profile = profile_at(place, self._profile, self._script.settings)
-        if profile.certificate is None and (implicit_tls or self._faults.has("starttls", "handshake")):
+        profile = profile_for(address, self._profile, self._script.settings)
+        if profile.certificate is None and (implicit_tls or self._faults.has_rules_for("starttls", "handshake")):
             profile = replace(profile, certificate="self-signed")
-        context = context_of(profile, self.authority)
+        context = build_tls_context(profile, self.authority)
         return SinkHost(self._record, profile, self._faults, context, implicit_tls=implicit_tls)
 
 
@@ -55,10 +55,10 @@ async def start(sink: SinkHost, sock: socket.socket) -> asyncio.Server:
     loop = asyncio.get_running_loop()
     if sink.is_plain:
         return await loop.create_server(lambda: SinkConnection(sink), sock=sock, backlog=1024)
-    return await asyncio.start_server(partial(_hold_session, sink), sock=sock, backlog=1024)
+    return await asyncio.start_server(partial(_run_session, sink), sock=sock, backlog=1024)
 
 
-async def _hold_session(sink: SinkHost, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _run_session(sink: SinkHost, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(asyncio.CancelledError):  # cancelled by stop()
         await ScriptedConnection(sink, reader, writer).run()
 

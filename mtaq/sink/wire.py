@@ -12,31 +12,31 @@ import socket
 import ssl
 import struct
 
-from mtaq.model.message import TlsFacts
-from mtaq.net.tls import tls_facts
+from mtaq.model.message import TlsInfo
+from mtaq.net.tls import tls_info
 
 READ_BYTES = 65_536
 #: Timeout for the TLS handshake.
 HANDSHAKE_TIMEOUT_S = 60.0
 #: The maximum duration of a stall or an endless reply; longer than any client should wait.
-PATIENCE_S = 3600.0
+MAX_STALL_S = 3600.0
 #: Timeout for sending the remaining output when closing.
-CLOSING_S = 5.0
-LINES = 10_000
+CLOSE_TIMEOUT_S = 5.0
+LONG_REPLY_LINES = 10_000
 
-_CODES = {"connect": b"220", "starttls": b"220", "auth": b"235", "data": b"354", "quit": b"221"}
-_CHUNK = 1000
+_SUCCESS_CODES = {"connect": b"220", "starttls": b"220", "auth": b"235", "data": b"354", "quit": b"221"}
+_CHUNK_BYTES = 1000
 _ESTABLISHED = 1  # TCP_ESTABLISHED of Linux's netinet/tcp.h
 #: How often to check whether the client has closed a connection that is not being read.
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
-class Over(Exception):
-    """The session has ended. ``reason`` is logged in the ``how`` field."""
+class SessionEnded(Exception):
+    """The session has ended. ``reason`` is logged in the ``reason`` field."""
 
-    def __init__(self, how: str, *, abort: bool = False) -> None:
-        super().__init__(how)
-        self.how = how
+    def __init__(self, reason: str, *, abort: bool = False) -> None:
+        super().__init__(reason)
+        self.reason = reason
         self.abort = abort
 
 
@@ -48,16 +48,16 @@ class SinkWire:
     """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.held = bytearray()
+        self.buffer = bytearray()
         self.reader = reader
         self.writer = writer
-        self._said: list[bytes] = []
+        self._outgoing: list[bytes] = []
 
-    def take(self, size: int) -> bytes:
+    def consume(self, size: int) -> bytes:
         """Remove and return the first *size* bytes of the input buffer."""
-        taken = bytes(self.held[:size])
-        del self.held[:size]
-        return taken
+        data = bytes(self.buffer[:size])
+        del self.buffer[:size]
+        return data
 
     async def read(self) -> bytes:
         """Read the next data; empty at end of file."""
@@ -69,26 +69,26 @@ class SinkWire:
         await asyncio.sleep(len(data) / bytes_per_s)
         return data
 
-    def say(self, octets: bytes) -> None:
+    def write(self, data: bytes) -> None:
         """Buffer *data* until the next ``flush``."""
-        self._said.append(octets)
+        self._outgoing.append(data)
 
     async def flush(self, *, pause_s: float = 0.0) -> None:
         """Send the buffered output in one write (RFC 2920 §3.2), or with a pause of *pause_s* after each byte."""
-        octets = b"".join(self._said)
-        self._said.clear()
+        data = b"".join(self._outgoing)
+        self._outgoing.clear()
         if pause_s:
-            for octet in octets:
-                self.writer.write(bytes((octet,)))
+            for byte in data:
+                self.writer.write(bytes((byte,)))
                 await asyncio.sleep(pause_s)
-        elif octets:
-            self.writer.write(octets)
+        elif data:
+            self.writer.write(data)
             await self.writer.drain()
 
     def pause_reading(self) -> None:
         """Discard buffered input and stop reading, so that new data stays in the kernel until TLS starts."""
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]  # typed as a write transport
-        self.held.clear()
+        self.buffer.clear()
 
     async def start_tls(self, context: ssl.SSLContext) -> None:
         """Perform the server side of the TLS handshake.
@@ -99,28 +99,28 @@ class SinkWire:
         await self.writer.start_tls(context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S)
 
     @property
-    def tls(self) -> TlsFacts | None:
+    def tls(self) -> TlsInfo | None:
         """The negotiated TLS parameters, or ``None`` for a plaintext connection."""
         ssl_object = self.writer.get_extra_info("ssl_object")
-        return tls_facts(ssl_object) if ssl_object is not None else None
+        return tls_info(ssl_object) if ssl_object is not None else None
 
-    async def act(self, act: str, stage: str) -> None:
+    async def perform(self, action: str, stage: str) -> None:
         """Perform *action* (see ``Fault.act``) at *stage*.
 
         Raises:
             SessionEnded: Always, unless the connection fails first.
             OSError: The client disconnected.
         """
-        if act == "drop":
-            raise Over(act, abort=True)
-        if act == "reset":
-            self._linger_no_more()
-            raise Over(act, abort=True)
-        if act == "stall" and stage == "content":
-            await self._read_no_more()
-        if act in ("endless", "line"):
-            await self._talk(act, _CODES.get(stage, b"250"))
-        self.writer.write(_garbage(act, _CODES.get(stage, b"250")))
+        if action == "drop":
+            raise SessionEnded(action, abort=True)
+        if action == "reset":
+            self._reset_on_close()
+            raise SessionEnded(action, abort=True)
+        if action == "stall" and stage == "content":
+            await self._stall_without_reading()
+        if action in ("endless", "line"):
+            await self._send_endless_reply(action, _SUCCESS_CODES.get(stage, b"250"))
+        self.writer.write(_build_garbage(action, _SUCCESS_CODES.get(stage, b"250")))
         await self.stall()
 
     async def stall(self) -> None:
@@ -128,59 +128,59 @@ class SinkWire:
         with contextlib.suppress(RuntimeError):  # it was not paused
             self.writer.transport.resume_reading()  # type: ignore[attr-defined]  # typed as a write transport
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(MAX_STALL_S):
                 while await self.read():
                     pass
-        raise Over("stall", abort=True)
+        raise SessionEnded("stall", abort=True)
 
     async def close(self, *, abort: bool) -> None:
         """Close the connection: immediately with *abort*, otherwise after sending pending output or a timeout."""
         if not abort:
             self.writer.close()
             with contextlib.suppress(OSError):
-                async with asyncio.timeout(CLOSING_S):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
                     await self.writer.wait_closed()
         self.writer.transport.abort()
 
-    async def _talk(self, act: str, code: bytes) -> None:
-        piece = b"and so on " * (_CHUNK // 10)
-        if act == "endless":
-            piece = code + b"-" + piece + b"\r\n"
+    async def _send_endless_reply(self, action: str, code: bytes) -> None:
+        chunk = b"and so on " * (_CHUNK_BYTES // 10)
+        if action == "endless":
+            chunk = code + b"-" + chunk + b"\r\n"
         else:
             self.writer.write(code + b" ")
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_STALL_S):
             while not self.reader.at_eof():
-                self.writer.write(piece)
+                self.writer.write(chunk)
                 await self.writer.drain()
                 await asyncio.sleep(0.001)  # yield to other sessions, even if the client reads quickly
-        raise Over("client")
+        raise SessionEnded("client")
 
-    async def _read_no_more(self) -> None:
+    async def _stall_without_reading(self) -> None:
         """Stop reading until the client disconnects. Unread data hides the EOF, so the TCP state is polled instead."""
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]  # typed as a write transport
-        end = asyncio.get_running_loop().time() + PATIENCE_S
-        with self._socket() as sock:
+        deadline = asyncio.get_running_loop().time() + MAX_STALL_S
+        with self._dup_socket() as sock:
             while sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == _ESTABLISHED:
-                await asyncio.sleep(LOOK_S)
-                if asyncio.get_running_loop().time() > end:
+                await asyncio.sleep(POLL_INTERVAL_S)
+                if asyncio.get_running_loop().time() > deadline:
                     break
-        raise Over("stall", abort=True)
+        raise SessionEnded("stall", abort=True)
 
-    def _linger_no_more(self) -> None:
+    def _reset_on_close(self) -> None:
         """Make closing the connection send a TCP RST."""
-        with self._socket() as sock:
+        with self._dup_socket() as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
-    def _socket(self) -> socket.socket:
+    def _dup_socket(self) -> socket.socket:
         """Return a duplicate of the socket, because event loops expose only a restricted wrapper."""
         return socket.socket(fileno=os.dup(self.writer.get_extra_info("socket").fileno()))
 
 
-def _garbage(act: str, code: bytes) -> bytes:
-    if act == "noise":
+def _build_garbage(action: str, code: bytes) -> bytes:
+    if action == "noise":
         return bytes(range(256)) * 4 + b"\r\n"
-    if act == "nul":
-        return b"\0" * _CHUNK + b"\r\n"
-    if act == "lines":
-        return (code + b"-one of many\r\n") * LINES + code + b" the last\r\n"
-    return code + b" 2.0.0 this is in clear\r\n" if act == "plaintext" else b""
+    if action == "nul":
+        return b"\0" * _CHUNK_BYTES + b"\r\n"
+    if action == "lines":
+        return (code + b"-one of many\r\n") * LONG_REPLY_LINES + code + b" the last\r\n"
+    return code + b" 2.0.0 this is in clear\r\n" if action == "plaintext" else b""

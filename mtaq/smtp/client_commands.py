@@ -23,7 +23,7 @@ from mtaq.smtp.grammar import a_label_domain
 if TYPE_CHECKING:
     from mtaq.model.message import Body, StoredBody
 
-_NOTHING_ASKED: Final = RecipientDsn()
+_NO_DSN_PARAMETERS: Final = RecipientDsn()
 
 #: The result for a REQUIRETLS message when the server lacks the extension.
 NO_REQUIRETLS: Final = reply(550, "5.7.30", "the remote server does not support REQUIRETLS")
@@ -61,7 +61,7 @@ class Transaction:
     body: Body | None = None
     smtputf8: bool = False
     requiretls: bool = False
-    variant_for: Callable[[Transaction, PeerExtensions], Awaitable[Transaction]] | None = field(
+    prepare_for_peer: Callable[[Transaction, PeerExtensions], Awaitable[Transaction]] | None = field(
         default=None, repr=False, compare=False
     )
     extra_bytes: int = 0
@@ -99,8 +99,8 @@ class PeerExtensions:
     dsn: bool = False
     requiretls: bool = False
     auth: frozenset[str] = frozenset()
-    most_recipients: int | None = None
-    most_transactions: int | None = None
+    max_recipients: int | None = None
+    max_transactions: int | None = None
 
 
 def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
@@ -112,11 +112,11 @@ def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
     limits = {}
     for limit in keywords.get("LIMITS", "").upper().split():
         name, _, value = limit.partition("=")
-        limits[name] = _limit(value)
+        limits[name] = _parse_limit(value)
     return PeerExtensions(
         pipelining="PIPELINING" in keywords,
         size="SIZE" in keywords,
-        size_bytes=_limit(keywords.get("SIZE", "").strip()),  # RFC 1870 §4: 0 means that no limit is in force
+        size_bytes=_parse_limit(keywords.get("SIZE", "").strip()),  # RFC 1870 §4: 0 means that no limit is in force
         eightbitmime="8BITMIME" in keywords,
         smtputf8="SMTPUTF8" in keywords,
         chunking="CHUNKING" in keywords,
@@ -125,37 +125,37 @@ def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
         dsn="DSN" in keywords,
         requiretls="REQUIRETLS" in keywords,
         auth=frozenset(keywords.get("AUTH", "").upper().split()),
-        most_recipients=limits.get("RCPTMAX"),
-        most_transactions=limits.get("MAILMAX"),
+        max_recipients=limits.get("RCPTMAX"),
+        max_transactions=limits.get("MAILMAX"),
     )
 
 
-def _limit(text: str) -> int | None:
+def _parse_limit(text: str) -> int | None:
     """Parse an advertised limit; return ``None`` if it is missing, zero or not a number."""
     return (int(text) or None) if text.isascii() and text.isdigit() and len(text) <= 20 else None
 
 
-class LoginScript(NamedTuple):
+class AuthCommands(NamedTuple):
     """A SASL mechanism and the lines to send for it, one per server reply."""
 
     mechanism: str
     lines: tuple[bytes, ...]
 
 
-def login_script(user: str, password: str, peer: PeerExtensions) -> LoginScript | None:
+def build_auth_commands(user: str, password: str, peer: PeerExtensions) -> AuthCommands | None:
     """Build the commands for PLAIN (RFC 4616), falling back to LOGIN; ``None`` if the server offers neither."""
     if "PLAIN" in peer.auth:
         response = b64encode(f"\0{user}\0{password}".encode())
         if len(response) <= MAX_INITIAL_RESPONSE:
-            return LoginScript("PLAIN", (b"AUTH PLAIN %b\r\n" % response,))
-        return LoginScript("PLAIN", (b"AUTH PLAIN\r\n", response + b"\r\n"))
+            return AuthCommands("PLAIN", (b"AUTH PLAIN %b\r\n" % response,))
+        return AuthCommands("PLAIN", (b"AUTH PLAIN\r\n", response + b"\r\n"))
     if "LOGIN" in peer.auth:
-        answers = (b64encode(text.encode()) + b"\r\n" for text in (user, password))
-        return LoginScript("LOGIN", (b"AUTH LOGIN\r\n", *answers))
+        responses = (b64encode(text.encode()) + b"\r\n" for text in (user, password))
+        return AuthCommands("LOGIN", (b"AUTH LOGIN\r\n", *responses))
     return None
 
 
-def objection(transaction: Transaction, peer: PeerExtensions) -> Reply | None:
+def find_incompatibility(transaction: Transaction, peer: PeerExtensions) -> Reply | None:
     """Return a synthetic rejection if *peer* cannot accept *transaction*, otherwise ``None``."""
     if transaction.requiretls and not peer.requiretls:
         return NO_REQUIRETLS
@@ -168,7 +168,7 @@ def objection(transaction: Transaction, peer: PeerExtensions) -> Reply | None:
     return None
 
 
-def goes_in_chunks(transaction: Transaction, peer: PeerExtensions) -> bool:
+def should_use_bdat(transaction: Transaction, peer: PeerExtensions) -> bool:
     """Return whether to use BDAT: for binary content, or content lacking the final CRLF that DATA would add."""
     if transaction.body == "binarymime":
         return True
@@ -176,26 +176,26 @@ def goes_in_chunks(transaction: Transaction, peer: PeerExtensions) -> bool:
     return peer.chunking and bool(content) and transaction.stored is None and not content.endswith(b"\r\n")
 
 
-def envelope_commands(transaction: Transaction, peer: PeerExtensions) -> tuple[bytes, list[bytes]]:
+def build_envelope_commands(transaction: Transaction, peer: PeerExtensions) -> tuple[bytes, list[bytes]]:
     """Build the MAIL and RCPT commands for a transaction that passed ``find_incompatibility``."""
     utf8 = peer.smtputf8 and _needs_smtputf8(transaction)
-    asked = iter(transaction.dsn if peer.dsn else ())
+    dsn_parameters = iter(transaction.dsn if peer.dsn else ())
     recipients = [
-        b"RCPT TO:<%b>%b\r\n" % (_wire(path, utf8), _rcpt_dsn(next(asked, _NOTHING_ASKED)))
+        b"RCPT TO:<%b>%b\r\n" % (_encode_path(path, utf8), _format_rcpt_dsn(next(dsn_parameters, _NO_DSN_PARAMETERS)))
         for path in transaction.forward_paths
     ]
-    return _mail_command(transaction, peer, utf8), recipients
+    return _build_mail_command(transaction, peer, utf8), recipients
 
 
-def _rcpt_dsn(dsn: RecipientDsn) -> bytes:
+def _format_rcpt_dsn(dsn: RecipientDsn) -> bytes:
     """Format the sender's NOTIFY and ORCPT for relaying (RFC 3461 §5.2.1)."""
     notify = b"" if dsn.notify is None else b" NOTIFY=%b" % ",".join(dsn.notify).encode("ascii")
     return notify + (b"" if dsn.orcpt is None else b" ORCPT=%b" % encode_orcpt(dsn.orcpt))
 
 
-def _mail_command(transaction: Transaction, peer: PeerExtensions, utf8: bool) -> bytes:
+def _build_mail_command(transaction: Transaction, peer: PeerExtensions, utf8: bool) -> bytes:
     reverse_path = transaction.reverse_path
-    parts = [b"MAIL FROM:<%b>" % (b"" if reverse_path is None else _wire(reverse_path, utf8))]
+    parts = [b"MAIL FROM:<%b>" % (b"" if reverse_path is None else _encode_path(reverse_path, utf8))]
     if peer.size:
         parts.append(b" SIZE=%d" % (len(transaction.content) + transaction.stored_bytes))
     if transaction.body == "binarymime":
@@ -242,7 +242,7 @@ def _has_ascii_form(path: Address) -> bool:
     return path.local_part.isascii()
 
 
-def _wire(path: Address, utf8: bool) -> bytes:
+def _encode_path(path: Address, utf8: bool) -> bytes:
     domain = path.domain if utf8 else a_label_domain(path.domain)
     text = f"{path.local_part}@{domain}" if domain else path.local_part
     if "\r" in text or "\n" in text:

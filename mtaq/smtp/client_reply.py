@@ -31,17 +31,17 @@ _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]+")
 class ReplyParser:
     """Parses a byte stream into SMTP replies."""
 
-    __slots__ = ("_lines", "_rest", "_status")
+    __slots__ = ("_buffer", "_lines", "_status")
 
     def __init__(self) -> None:
-        self._rest = b""
+        self._buffer = b""
         self._lines: list[str] = []
         self._status: str | None = None
 
     @property
-    def has_surplus(self) -> bool:
+    def has_partial_reply(self) -> bool:
         """Whether an incomplete reply is buffered."""
-        return bool(self._lines or self._rest)
+        return bool(self._lines or self._buffer)
 
     def feed(self, data: bytes) -> Iterator[Reply]:
         """Yield the replies completed by *data*. The caller must exhaust the iterator.
@@ -49,11 +49,11 @@ class ReplyParser:
         Raises:
             RemoteProtocolError: A reply is malformed or too long.
         """
-        *lines, self._rest = (self._rest + data).split(b"\n")
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
         for raw in lines:
             if len(raw) > MAX_LINE_BYTES + 1:
                 raise RemoteProtocolError(_TOO_LONG)
-            line = _read_line(raw.rstrip(b"\r"))
+            line = _parse_line(raw.rstrip(b"\r"))
             if not self._lines:
                 self._status = line.status
             # A status code that differs from the first line's is kept as text.
@@ -64,11 +64,11 @@ class ReplyParser:
                 yield reply
             elif len(self._lines) >= MAX_LINES:
                 raise RemoteProtocolError(f"a reply has more than {MAX_LINES} lines")
-        if len(self._rest) > MAX_LINE_BYTES + 1:  # + 1 for a pending CR
+        if len(self._buffer) > MAX_LINE_BYTES + 1:  # + 1 for a pending CR
             raise RemoteProtocolError(_TOO_LONG)
 
 
-class _Line(NamedTuple):
+class _ReplyLine(NamedTuple):
     """One line of a reply.
 
     Attributes:
@@ -85,18 +85,18 @@ class _Line(NamedTuple):
 
 
 @lru_cache(maxsize=256)  # most reply lines repeat
-def _read_line(raw: bytes) -> _Line:
+def _parse_line(raw: bytes) -> _ReplyLine:
     match = _match_line(raw)
     if match is None:
-        raise RemoteProtocolError(f"not an SMTP reply: {clean(raw[:80])!r}")
+        raise RemoteProtocolError(f"not an SMTP reply: {sanitize_text(raw[:80])!r}")
     digits, separator, rest = match.groups()
-    code, text = int(digits), clean(rest or b"")
+    code, text = int(digits), sanitize_text(rest or b"")
     status = _match_status(text)
     if status is None or int(status[1]) != code // 100:
-        return _Line(code, separator == b"-", text, None, text)
-    return _Line(code, separator == b"-", text, status[0], text[status.end() :].lstrip())
+        return _ReplyLine(code, separator == b"-", text, None, text)
+    return _ReplyLine(code, separator == b"-", text, status[0], text[status.end() :].lstrip())
 
 
-def clean(text: bytes) -> str:
+def sanitize_text(text: bytes) -> str:
     """Decode *text* for logs and JSON, replacing invalid UTF-8 and control characters."""
     return _CONTROL.sub(" ", text.decode("utf-8", "replace")).strip()

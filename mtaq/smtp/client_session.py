@@ -23,10 +23,10 @@ from mtaq.model.reply import Reply
 from mtaq.smtp.client_commands import (
     PeerExtensions,
     Transaction,
-    envelope_commands,
-    goes_in_chunks,
-    login_script,
+    build_auth_commands,
+    build_envelope_commands,
     parse_extensions,
+    should_use_bdat,
 )
 from mtaq.smtp.client_reply import ReplyParser
 from mtaq.smtp.data import DotStuffer, stuff_dots
@@ -41,7 +41,7 @@ Phase = Literal["banner", "ehlo", "tls", "auth", "mail", "rcpt", "data", "block"
 BLOCK_BYTES: Final = 262_144
 #: Maximum commands per pipelined batch. Some servers disconnect clients that keep sending RCPT past their recipient
 #: limit.
-MOST_PIPELINED: Final = 100
+MAX_PIPELINED: Final = 100
 
 
 class HostReply(NamedTuple):
@@ -60,23 +60,23 @@ class HostReply(NamedTuple):
         return self.state == "message" and self.reply.code < 300
 
 
-def wants_fewer(reply: Reply) -> bool:
+def is_too_many_recipients(reply: Reply) -> bool:
     """Return whether *reply*, at any stage of a transaction, reports too many recipients."""
     if reply.status is not None and reply.status.endswith(".5.3"):  # RFC 3463 §3.6
         return True
     return reply.code in (452, 552) and "too many recipients" in reply.text.lower()
 
 
-def wants_no_more(reply: Reply) -> bool:
+def is_recipient_limit(reply: Reply) -> bool:
     """Return whether a RCPT reply that follows an accepted recipient signals the recipient limit.
 
     RFC 5321 §4.5.3.1.10 specifies 452, or 552 from old servers. A full mailbox uses the same codes; ambiguous cases are
     resolved by retrying the recipient first in the next transaction.
     """
-    return wants_fewer(reply) or (reply.code in (452, 552) and reply.status is None)
+    return is_too_many_recipients(reply) or (reply.code in (452, 552) and reply.status is None)
 
 
-class Awaited(NamedTuple):
+class PendingCommand(NamedTuple):
     """A command that is waiting for its reply.
 
     Attributes:
@@ -90,18 +90,18 @@ class Awaited(NamedTuple):
     state: State
 
 
-_BANNER: Final = Awaited("the connection", "banner", "intro")
-_EHLO: Final = Awaited("EHLO", "ehlo", "ehlo")
-_HELO: Final = Awaited("HELO", "ehlo", "ehlo")
-_STARTTLS: Final = Awaited("STARTTLS", "tls", "starttls")
-_AUTH: Final = Awaited("AUTH", "auth", "auth")
-_RSET: Final = Awaited("RSET", "mail", "mailfrom")
-_MAIL: Final = Awaited("MAIL", "mail", "mailfrom")
-_RCPT: Final = Awaited("RCPT", "rcpt", "rcptto")
-_DATA: Final = Awaited("DATA", "data", "data")
-_BLOCK: Final = Awaited("a part of the content", "block", "data")
-_CONTENT: Final = Awaited("the content", "dot", "message")
-_QUIT: Final = Awaited("QUIT", "mail", "message")
+_BANNER: Final = PendingCommand("the connection", "banner", "intro")
+_EHLO: Final = PendingCommand("EHLO", "ehlo", "ehlo")
+_HELO: Final = PendingCommand("HELO", "ehlo", "ehlo")
+_STARTTLS: Final = PendingCommand("STARTTLS", "tls", "starttls")
+_AUTH: Final = PendingCommand("AUTH", "auth", "auth")
+_RSET: Final = PendingCommand("RSET", "mail", "mailfrom")
+_MAIL: Final = PendingCommand("MAIL", "mail", "mailfrom")
+_RCPT: Final = PendingCommand("RCPT", "rcpt", "rcptto")
+_DATA: Final = PendingCommand("DATA", "data", "data")
+_BLOCK: Final = PendingCommand("a part of the content", "block", "data")
+_CONTENT: Final = PendingCommand("the content", "dot", "message")
+_QUIT: Final = PendingCommand("QUIT", "mail", "message")
 
 
 class ClientSession:
@@ -128,37 +128,37 @@ class ClientSession:
     def __init__(self, ehlo_name: str) -> None:
         self.extensions = PeerExtensions()
         self.banner_name = ""
-        self.refusal: HostReply | None = None
+        self.rejection: HostReply | None = None
         self.tls_reply: Reply | None = None
         self.login_reply: Reply | None = None
         self.mechanism = ""
         self.replies: list[HostReply | None] = []
-        self.awaited = deque((_BANNER,))
+        self.pending = deque((_BANNER,))
         self.step = _BANNER
         self.sending_content = False
-        self.lacks_content = False
+        self.needs_content = False
         self.content_bytes = self.content_bytes_sent = 0
         self.closing = False
-        self._name = ehlo_name
+        self._ehlo_name = ehlo_name
         self._parser = ReplyParser()
-        self._script: deque[tuple[Awaited, bytes]] = deque()
+        self._unsent: deque[tuple[PendingCommand, bytes]] = deque()
         self._greeted = False
         self._login_lines: deque[bytes] = deque()
         self._transaction: Transaction | None = None
         self._recipients_answered = 0
-        self._recipients_taken = 0
-        self._recipients_named = 0
-        self._in_chunks = False
+        self._recipients_accepted = 0
+        self._recipients_queued = 0
+        self._use_bdat = False
         self._needs_reset = False
         self._content = b""
         self._position = 0  # offset of the next block in _content
-        self._more_follows = False
+        self._has_more_content = False
         self._stuffer: DotStuffer | None = None
 
     @property
     def ready(self) -> bool:
         """Whether a transaction can begin."""
-        return self._greeted and not (self.closing or self.awaited or self._script)
+        return self._greeted and not (self.closing or self.pending or self._unsent)
 
     # Sending commands
 
@@ -170,48 +170,48 @@ class ClientSession:
         """
         if not self.ready:
             raise LocalProtocolError("a transaction cannot begin now")
-        if transaction.variant_for is not None:
+        if transaction.prepare_for_peer is not None:
             raise LocalProtocolError("a transaction must be signed before it begins")
         self._transaction = transaction
         self.replies = [None] * len(transaction.forward_paths)
-        self._recipients_answered = self._recipients_taken = 0
-        self._recipients_named = len(self.replies)
+        self._recipients_answered = self._recipients_accepted = 0
+        self._recipients_queued = len(self.replies)
         self.content_bytes_sent = 0
-        self._more_follows, self._stuffer = False, None
+        self._has_more_content, self._stuffer = False, None
         if self._needs_reset:
-            self._script.append((_RSET, b"RSET\r\n"))
+            self._unsent.append((_RSET, b"RSET\r\n"))
         self._needs_reset = True
-        mail, recipients = envelope_commands(transaction, self.extensions)
-        self._script.append((_MAIL, mail))
-        self._script.extend(zip(repeat(_RCPT), recipients))
-        self._in_chunks = goes_in_chunks(transaction, self.extensions)
-        if not self._in_chunks:
-            self._script.append((_DATA, b"DATA\r\n"))
+        mail, recipients = build_envelope_commands(transaction, self.extensions)
+        self._unsent.append((_MAIL, mail))
+        self._unsent.extend(zip(repeat(_RCPT), recipients))
+        self._use_bdat = should_use_bdat(transaction, self.extensions)
+        if not self._use_bdat:
+            self._unsent.append((_DATA, b"DATA\r\n"))
 
     def start_tls(self) -> None:
         """Queue STARTTLS. Check ``tls_reply``, and call ``tls_started`` after the handshake."""
-        self._script.append((_STARTTLS, b"STARTTLS\r\n"))
+        self._unsent.append((_STARTTLS, b"STARTTLS\r\n"))
 
     def tls_started(self) -> None:
         """Restart the session over TLS, discarding the extensions advertised in plaintext (RFC 3207 §4.2)."""
         self._parser = ReplyParser()
         self._greeted = False
-        self._say_hello()
+        self._queue_ehlo()
 
     def log_in(self, user: str, password: str) -> bool:
         """Queue AUTH, or return ``False`` if no mechanism is supported. The result is ``login_reply``."""
-        script = login_script(user, password, self.extensions)
-        if script is None:
+        commands = build_auth_commands(user, password, self.extensions)
+        if commands is None:
             return False
-        self.mechanism = script.mechanism
-        self._login_lines = deque(script.lines)
-        self._script.append((_AUTH, self._login_lines.popleft()))
+        self.mechanism = commands.mechanism
+        self._login_lines = deque(commands.lines)
+        self._unsent.append((_AUTH, self._login_lines.popleft()))
         return True
 
     def quit(self) -> None:
         """Queue QUIT."""
         self.closing = True
-        self._script.append((_QUIT, b"QUIT\r\n"))
+        self._unsent.append((_QUIT, b"QUIT\r\n"))
 
     def data_to_send(self) -> bytes:
         """Return the bytes to write next; empty while waiting for the server.
@@ -225,27 +225,27 @@ class ClientSession:
             self.content_bytes_sent += len(block)
             if self._position == len(self._content):
                 self._content = b""
-                if self._more_follows:
-                    self.lacks_content = True
+                if self._has_more_content:
+                    self.needs_content = True
                 else:
                     self.sending_content = False
-                    self.awaited[0] = self.step = _CONTENT
+                    self.pending[0] = self.step = _CONTENT
             return block
-        if self.awaited or not self._script:
+        if self.pending or not self._unsent:
             return b""
         commands = []
-        for _ in range(min(len(self._script), MOST_PIPELINED) if self.extensions.pipelining else 1):
-            step, command = self._script.popleft()
-            self.awaited.append(step)
+        for _ in range(min(len(self._unsent), MAX_PIPELINED) if self.extensions.pipelining else 1):
+            step, command = self._unsent.popleft()
+            self.pending.append(step)
             commands.append(command)
-        self.step = self.awaited[0]
+        self.step = self.pending[0]
         return b"".join(commands)
 
     def add_content(self, block: bytes | None) -> None:
         """Supply the next block of ``Transaction.stored``, or ``None`` at the end."""
-        self.lacks_content, self._position = False, 0
+        self.needs_content, self._position = False, 0
         if block is None:
-            self._more_follows = False
+            self._has_more_content = False
             self._content = b"" if self._stuffer is None else self._stuffer.finish()
         else:
             self._content = block if self._stuffer is None else self._stuffer.feed(block)
@@ -261,45 +261,45 @@ class ClientSession:
         has_replied = False
         try:
             for reply in self._parser.feed(data):
-                if not self.awaited:
-                    raise RemoteProtocolError(_NOT_ASKED)
+                if not self.pending:
+                    raise RemoteProtocolError(_UNSOLICITED_REPLY)
                 has_replied = True
                 if reply.code == 421:
-                    self._service_closes(reply)
+                    self._on_service_closing(reply)
                     continue
-                step = self.awaited.popleft()
+                step = self.pending.popleft()
                 if 300 <= reply.code < 400 and step is not _DATA and step is not _AUTH:
                     raise RemoteProtocolError(f"unexpected {reply.code} reply to {step.command}")
-                _TAKE[step](self, reply)
-                if self.awaited:
-                    self.step = self.awaited[0]
-            if not self.awaited and self._parser.has_surplus:
-                raise RemoteProtocolError(_NOT_ASKED)
+                _REPLY_HANDLERS[step](self, reply)
+                if self.pending:
+                    self.step = self.pending[0]
+            if not self.pending and self._parser.has_partial_reply:
+                raise RemoteProtocolError(_UNSOLICITED_REPLY)
         except RemoteProtocolError:
             self.closing = True
             raise
         return has_replied
 
-    def _service_closes(self, reply: Reply) -> None:
+    def _on_service_closing(self, reply: Reply) -> None:
         """Apply a 421 reply to all outstanding commands (RFC 5321 §3.8)."""
         if self.step is _STARTTLS:
             self.tls_reply = reply
         elif self.step is _AUTH:
             self.login_reply = reply
         elif not self._greeted:
-            self.refusal = HostReply(self.step.state, reply)
-        self._reply_to_open(self.step.state, reply)
-        self.awaited.clear()
-        self._script.clear()
+            self.rejection = HostReply(self.step.state, reply)
+        self._fill_missing_replies(self.step.state, reply)
+        self.pending.clear()
+        self._unsent.clear()
         self.sending_content = False
         self.closing = True
 
     def _on_banner(self, reply: Reply) -> None:
         self.banner_name = reply.lines[0].partition(" ")[0]
         if reply.code != 220:
-            self._refuse("intro", reply)
+            self._set_rejection("intro", reply)
         else:
-            self._say_hello()
+            self._queue_ehlo()
 
     def _on_ehlo(self, reply: Reply) -> None:
         if reply.code < 300:
@@ -307,22 +307,22 @@ class ClientSession:
             self.extensions = parse_extensions(reply.lines[1:])
         elif reply.is_permanent:
             # RFC 5321 §3.2: fall back to HELO.
-            self._script.append((_HELO, b"HELO %b\r\n" % self._name.encode("ascii")))
+            self._unsent.append((_HELO, b"HELO %b\r\n" % self._ehlo_name.encode("ascii")))
         else:
-            self._refuse("ehlo", reply)
+            self._set_rejection("ehlo", reply)
 
     def _on_helo(self, reply: Reply) -> None:
         if reply.code < 300:
             self._greeted = True
         else:
-            self._refuse("ehlo", reply)
+            self._set_rejection("ehlo", reply)
 
-    def _say_hello(self) -> None:
+    def _queue_ehlo(self) -> None:
         self.extensions = PeerExtensions()
-        self._script.append((_EHLO, b"EHLO %b\r\n" % self._name.encode("ascii")))
+        self._unsent.append((_EHLO, b"EHLO %b\r\n" % self._ehlo_name.encode("ascii")))
 
-    def _refuse(self, state: State, reply: Reply) -> None:
-        self.refusal = HostReply(state, reply)
+    def _set_rejection(self, state: State, reply: Reply) -> None:
+        self.rejection = HostReply(state, reply)
         self.closing = True
 
     def _on_starttls(self, reply: Reply) -> None:
@@ -330,7 +330,7 @@ class ClientSession:
 
     def _on_auth(self, reply: Reply) -> None:
         if reply.code == 334 and self._login_lines:
-            self._script.append((_AUTH, self._login_lines.popleft()))
+            self._unsent.append((_AUTH, self._login_lines.popleft()))
         elif 300 <= reply.code < 400:
             raise RemoteProtocolError(f"unexpected {reply.code} reply to AUTH")
         else:
@@ -345,47 +345,47 @@ class ClientSession:
 
     def _on_mail(self, reply: Reply) -> None:
         if reply.code >= 400:
-            self._reply_to_open("mailfrom", reply)
-            self._script.clear()
+            self._fill_missing_replies("mailfrom", reply)
+            self._unsent.clear()
 
     def _on_rcpt(self, reply: Reply) -> None:
-        number = self._recipients_answered
+        index = self._recipients_answered
         self._recipients_answered += 1
         if reply.code < 400:
-            self._recipients_taken += 1
-        elif self.replies[number] is None:
-            self.replies[number] = HostReply("rcptto", reply)
-            if self._recipients_taken and wants_no_more(reply):
-                self._name_no_more(reply)
-        if self._recipients_answered < self._recipients_named:
+            self._recipients_accepted += 1
+        elif self.replies[index] is None:
+            self.replies[index] = HostReply("rcptto", reply)
+            if self._recipients_accepted and is_recipient_limit(reply):
+                self._skip_remaining_recipients(reply)
+        if self._recipients_answered < self._recipients_queued:
             return
         if None not in self.replies:
-            self._script.clear()
-        elif self._in_chunks and self._transaction is not None:
+            self._unsent.clear()
+        elif self._use_bdat and self._transaction is not None:
             content = self._transaction.content
             size_bytes = len(content) + self._transaction.stored_bytes
-            self._more_follows = self._transaction.stored is not None
+            self._has_more_content = self._transaction.stored is not None
             self._send_content(b"BDAT %d LAST\r\n" % size_bytes + content)
 
-    def _name_no_more(self, reply: Reply) -> None:
+    def _skip_remaining_recipients(self, reply: Reply) -> None:
         """Drop the unsent RCPT commands and continue with the accepted recipients."""
-        kept = [entry for entry in self._script if entry[0] is not _RCPT]
-        unnamed = len(self._script) - len(kept)
-        if unnamed:
-            self._script = deque(kept)
-            self._recipients_named -= unnamed
-            self.replies[-unnamed:] = [HostReply("rcptto", reply)] * unnamed
+        kept = [entry for entry in self._unsent if entry[0] is not _RCPT]
+        skipped = len(self._unsent) - len(kept)
+        if skipped:
+            self._unsent = deque(kept)
+            self._recipients_queued -= skipped
+            self.replies[-skipped:] = [HostReply("rcptto", reply)] * skipped
 
     def _on_data(self, reply: Reply) -> None:
         if reply.code >= 400:
-            self._reply_to_open("data", reply)
+            self._fill_missing_replies("data", reply)
         elif reply.code < 300:
             raise RemoteProtocolError(f"unexpected {reply.code} reply to DATA")
         elif None in self.replies and (transaction := self._transaction) is not None:
             if transaction.stored is None:
                 self._send_content(stuff_dots(transaction.content))
             else:
-                self._more_follows, self._stuffer = True, DotStuffer()
+                self._has_more_content, self._stuffer = True, DotStuffer()
                 self._send_content(self._stuffer.feed(transaction.content))
         else:
             # RFC 2920 §3.1: DATA was pipelined, but every recipient was rejected.
@@ -394,7 +394,7 @@ class ClientSession:
     def _send_content(self, wire: bytes) -> None:
         self._content, self._position, self.sending_content = wire, 0, True
         self.content_bytes = len(wire) + (0 if self._transaction is None else self._transaction.stored_bytes)
-        self.awaited.append(_BLOCK)
+        self.pending.append(_BLOCK)
 
     def _on_block(self, reply: Reply) -> None:
         """Handle a reply during content transfer. A rejection counts, but the connection cannot be reused."""
@@ -402,20 +402,20 @@ class ClientSession:
             raise RemoteProtocolError("the remote server accepted content before it was complete")
         self.sending_content = False
         self.closing = True
-        self._reply_to_open("data", reply)
+        self._fill_missing_replies("data", reply)
 
     def _on_content(self, reply: Reply) -> None:
         self._needs_reset = reply.code >= 400
-        self._reply_to_open("message", reply)
+        self._fill_missing_replies("message", reply)
 
-    def _reply_to_open(self, state: State, reply: Reply) -> None:
+    def _fill_missing_replies(self, state: State, reply: Reply) -> None:
         """Record *reply* for every recipient that has no reply yet."""
-        heard = HostReply(state, reply)
-        self.replies = [heard if known is None else known for known in self.replies]
+        host_reply = HostReply(state, reply)
+        self.replies = [host_reply if existing is None else existing for existing in self.replies]
 
 
-_NOT_ASKED: Final = "the remote server sent an unsolicited reply"
-_TAKE: Final[dict[Awaited, Callable[[ClientSession, Reply], None]]] = {
+_UNSOLICITED_REPLY: Final = "the remote server sent an unsolicited reply"
+_REPLY_HANDLERS: Final[dict[PendingCommand, Callable[[ClientSession, Reply], None]]] = {
     _BANNER: ClientSession._on_banner,
     _EHLO: ClientSession._on_ehlo,
     _HELO: ClientSession._on_helo,

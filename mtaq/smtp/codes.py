@@ -15,7 +15,7 @@ from mtaq.model.reply import Reply, reply
 # 2yz, 3yz
 OK: Final = reply(250, "2.0.0", "ok")
 RESET: Final = reply(250, "2.0.0", "reset")
-LOGGED_IN: Final = reply(235, "2.7.0", "authentication successful")
+AUTH_SUCCEEDED: Final = reply(235, "2.7.0", "authentication successful")
 SENDER_OK: Final = reply(250, "2.1.0", "sender ok")
 RECIPIENT_OK: Final = reply(250, "2.1.5", "recipient ok")
 ACCEPTED: Final = reply(250, "2.6.0", "accepted")
@@ -33,18 +33,18 @@ TOO_MANY_CONNECTIONS: Final = reply(421, "4.7.0", "too many connections, try aga
 TOO_MANY_FROM_CLIENT: Final = reply(421, "4.7.0", "too many connections from your address, try again later")
 TOO_MANY_LOGINS: Final = reply(421, "4.7.0", "too many failed logins, try again later")
 TOO_MANY_ERRORS: Final = reply(421, "4.7.0", "too many errors")
-DNS_SILENT: Final = reply(451, "4.4.3", "temporary DNS lookup failure, try again later")
+DNS_TEMPORARY_FAILURE: Final = reply(451, "4.4.3", "temporary DNS lookup failure, try again later")
 RATE_EXCEEDED: Final = reply(450, "4.7.1", "too many messages from your address, try again later")
 TRY_LATER: Final = reply(451, "4.3.0", "temporary local error, try again later")
 NO_MEMORY: Final = reply(452, "4.3.1", "too many concurrent messages, try again later")
 NO_STORAGE: Final = reply(452, "4.3.1", "insufficient system storage, try again later")
 TOO_MANY_RECIPIENTS: Final = reply(452, "4.5.3", "too many recipients, send the others in another transaction")
-NO_LOGIN_NOW: Final = reply(454, "4.7.0", "temporary authentication failure, try again later")
+AUTH_TEMPORARY_FAILURE: Final = reply(454, "4.7.0", "temporary authentication failure, try again later")
 
 # 5yz: syntax and command sequence
 LINE_TOO_LONG: Final = reply(500, "5.5.2", "line too long")
-LF_ALONE: Final = reply(500, "5.5.2", "bare LF received; lines must end with CRLF (try nc -C)")
-BAD_OCTETS: Final = reply(500, "5.5.2", "control characters in a command")
+BARE_LF_IN_COMMAND: Final = reply(500, "5.5.2", "bare LF received; lines must end with CRLF (try nc -C)")
+CONTROL_CHARACTERS: Final = reply(500, "5.5.2", "control characters in a command")
 AUTH_LINE_TOO_LONG: Final = reply(500, "5.5.6", "authentication exchange line too long")
 UNKNOWN_COMMAND: Final = reply(500, "5.5.1", "command not recognised")
 BAD_ARGUMENT: Final = reply(501, "5.5.4", "invalid argument")
@@ -63,10 +63,10 @@ NEED_HELO: Final = reply(503, "5.5.1", "send EHLO first")
 NEED_MAIL: Final = reply(503, "5.5.1", "send MAIL first")
 NEED_RECIPIENT: Final = reply(503, "5.5.1", "send RCPT first")
 IN_TRANSACTION: Final = reply(503, "5.5.1", "mail transaction already in progress")
-IN_CHUNKS: Final = reply(503, "5.5.1", "BDAT transfer in progress")
+BDAT_IN_PROGRESS: Final = reply(503, "5.5.1", "BDAT transfer in progress")
 NEED_BDAT: Final = reply(503, "5.5.1", "BODY=BINARYMIME requires BDAT")
-TLS_ALREADY: Final = reply(503, "5.5.1", "TLS already active")
-LOGGED_IN_ALREADY: Final = reply(503, "5.5.1", "already authenticated")
+TLS_ALREADY_ACTIVE: Final = reply(503, "5.5.1", "TLS already active")
+ALREADY_AUTHENTICATED: Final = reply(503, "5.5.1", "already authenticated")
 UNKNOWN_MECHANISM: Final = reply(504, "5.5.4", "authentication mechanism not supported")
 NO_CHANNEL_BINDING: Final = reply(504, "5.5.4", "channel binding not supported")
 UNKNOWN_PARAMETER: Final = reply(555, "5.5.4", "parameter not recognised")
@@ -76,8 +76,8 @@ NEED_TLS: Final = reply(530, "5.7.0", "send STARTTLS first")  # RFC 3207 §4
 AUTH_REQUIRED: Final = reply(530, "5.7.0", "authentication required")
 LOGIN_FAILED: Final = reply(535, "5.7.8", "authentication credentials invalid")
 AUTH_NEEDS_TLS: Final = reply(538, "5.7.11", "encryption required: send STARTTLS first")
-SENDER_DOMAIN_BAD: Final = reply(550, "5.1.8", "sender domain does not exist or does not accept mail")
-RECIPIENT_DOMAIN_BAD: Final = reply(550, "5.1.2", "recipient domain does not exist or does not accept mail")
+BAD_SENDER_DOMAIN: Final = reply(550, "5.1.8", "sender domain does not exist or does not accept mail")
+BAD_RECIPIENT_DOMAIN: Final = reply(550, "5.1.2", "recipient domain does not exist or does not accept mail")
 RELAY_DENIED: Final = reply(550, "5.7.1", "relaying denied")
 BARE_LINE_END: Final = reply(550, "5.6.11", "message contains a bare CR or LF; lines must end with CRLF")
 LONG_CONTENT_LINE: Final = reply(550, "5.6.0", "message contains a line longer than 998 octets")
@@ -100,7 +100,7 @@ def greeting(hostname: str) -> Reply:
 
 
 @cache
-def introduction(hostname: str) -> Reply:
+def helo_reply(hostname: str) -> Reply:
     """Return the reply to HELO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
     return reply(250, None, hostname)
 

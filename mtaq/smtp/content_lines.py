@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from mtaq.model.reply import Reply
-from mtaq.smtp.data import examined
+from mtaq.smtp.data import validate_content
 
 #: An unterminated line longer than this is processed in pieces.
-_LONGEST = 65_536
+_MAX_PENDING_BYTES = 65_536
 #: Prepended to later blocks so that they are not mistaken for headers.
-_NO_HEADER = b"\r\n\r\n"
+_BODY_PREFIX = b"\r\n\r\n"
 
 
-class ContentLines:
+class ContentDecoder:
     """A streaming decoder for one message.
 
     Attributes:
@@ -25,7 +25,7 @@ class ContentLines:
         repaired: The ``smtp-repair`` repairs applied.
     """
 
-    def __init__(self, repairs: Collection[str], *, dotted: bool, binary: bool) -> None:
+    def __init__(self, repairs: Collection[str], *, dot_stuffed: bool, binary: bool) -> None:
         """Create a decoder.
 
         Args:
@@ -33,42 +33,42 @@ class ContentLines:
             dot_stuffed: Whether the content arrives through DATA.
             binary: Whether the content is BINARYMIME, which has no line structure (RFC 3030 §3).
         """
-        self.fault: Reply | None = None
+        self.rejection: Reply | None = None
         self.repaired: tuple[str, ...] = ()
         self._repairs = repairs
-        self._dotted = dotted
+        self._dot_stuffed = dot_stuffed
         self._binary = binary
-        self._rest = b""
-        self._is_first = self._begins_line = True
+        self._pending = b""
+        self._is_first = self._at_line_start = True
 
     def feed(self, octets: bytes) -> bytes:
         """Consume *octets* and return the content decoded so far."""
-        if self._binary or self.fault is not None:
-            return octets if self.fault is None else b""
-        joined = self._rest + octets
+        if self._binary or self.rejection is not None:
+            return octets if self.rejection is None else b""
+        joined = self._pending + octets
         end = joined.rfind(b"\n") + 1
-        if not end and len(joined) > _LONGEST:
+        if not end and len(joined) > _MAX_PENDING_BYTES:
             end = len(joined) - joined.endswith(b"\r")
-        self._rest = joined[end:]
-        return self._examined(joined[:end])
+        self._pending = joined[end:]
+        return self._decode_block(joined[:end])
 
     def finish(self, octets: bytes) -> bytes:
         """Consume the last octets, excluding the final dot, and return the remaining content."""
         if self._binary:
             return octets
-        last, self._rest = self._rest + octets, b""
-        return self._examined(last)
+        last, self._pending = self._pending + octets, b""
+        return self._decode_block(last)
 
-    def _examined(self, block: bytes) -> bytes:
-        if not block or self.fault is not None:
+    def _decode_block(self, block: bytes) -> bytes:
+        if not block or self.rejection is not None:
             return b""
-        if self._dotted:
-            if self._begins_line and block.startswith(b"."):
+        if self._dot_stuffed:
+            if self._at_line_start and block.startswith(b"."):
                 block = block[1:]
             block = block.replace(b"\r\n.", b"\r\n")
-        self._begins_line = block.endswith(b"\n")
-        before = b"" if self._is_first else _NO_HEADER
+        self._at_line_start = block.endswith(b"\n")
+        prefix = b"" if self._is_first else _BODY_PREFIX
         self._is_first = False
-        block, repaired, self.fault = examined(before + block, self._repairs, dotted=self._dotted)
+        block, repaired, self.rejection = validate_content(prefix + block, self._repairs, dot_stuffed=self._dot_stuffed)
         self.repaired = tuple(dict.fromkeys((*self.repaired, *repaired)))
-        return block[len(before) :] if self.fault is None else b""
+        return block[len(prefix) :] if self.rejection is None else b""

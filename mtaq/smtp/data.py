@@ -16,15 +16,15 @@ from mtaq.model.reply import Reply
 from mtaq.smtp import codes
 
 #: RFC 5321 §4.5.3.1.6: 1000 octets including CRLF, but excluding a stuffed dot.
-LINE_MAX: Final = 998
+MAX_LINE_BYTES: Final = 998
 #: The header line limit when long lines are allowed; the same as Postfix's header size limit.
-HEADER_LINE_MAX: Final = 102_400
+MAX_HEADER_LINE_BYTES: Final = 102_400
 
 #: Integers, because ``bytes in bytes`` raises and catches an exception internally.
 _CR: Final = 13
 _LF: Final = 10
 _NUL: Final = 0
-_END: Final = b"\r\n.\r\n"
+_END_OF_DATA: Final = b"\r\n.\r\n"
 _FINAL_DOT_BYTES: Final = 3
 #: Block size for scans that need a copy; each block is extended to the end of its line.
 _BLOCK_BYTES: Final = 64 * 1024
@@ -49,23 +49,23 @@ def has_bare_cr_or_lf(content: bytes) -> bool:
 def has_long_line(content: bytes) -> bool:
     """Return whether any line exceeds 998 octets, excluding CRLF (RFC 5321 §4.5.3.1.6)."""
     start = 0
-    while len(content) - start > LINE_MAX:
+    while len(content) - start > MAX_LINE_BYTES:
         # Every line that ends in this window is short enough, so skip to the last one.
-        line_end = content.rfind(b"\r\n", start, start + LINE_MAX + 2)
+        line_end = content.rfind(b"\r\n", start, start + MAX_LINE_BYTES + 2)
         if line_end < 0:
             return True
         start = line_end + 2
     return False
 
 
-def normalise_line_ends(content: bytes) -> bytes:
+def normalize_line_endings(content: bytes) -> bytes:
     """Convert bare CR and LF to CRLF. Returns the same object if there are none."""
     if not has_bare_cr_or_lf(content):
         return content
     return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
 
 
-def mend_line_ends(content: bytes, *, dotted: bool) -> bytes:
+def repair_line_endings(content: bytes, *, dot_stuffed: bool) -> bytes:
     """Convert a client's nonstandard line endings to CRLF.
 
     An LF preceded by any number of CRs ends a line. A bare CR ends a line in the body (as in progress output), but
@@ -74,23 +74,23 @@ def mend_line_ends(content: bytes, *, dotted: bool) -> bytes:
     Args:
         dot_stuffed: Whether the content arrived through DATA (RFC 5321 §4.5.2).
     """
-    if dotted:
+    if dot_stuffed:
         content = _BARE_LF_AND_DOT.sub(b"\n", content)
-    header, gap, body = _CRS_AND_LF.sub(b"\n", content).partition(b"\n\n")
-    return b"".join((header.replace(b"\r", b" "), gap, body.replace(b"\r", b"\n"))).replace(b"\n", b"\r\n")
+    header, separator, body = _CRS_AND_LF.sub(b"\n", content).partition(b"\n\n")
+    return b"".join((header.replace(b"\r", b" "), separator, body.replace(b"\r", b"\n"))).replace(b"\n", b"\r\n")
 
 
 def has_long_header_line(content: bytes) -> bool:
     """Return whether any header line exceeds ``MAX_HEADER_LINE_BYTES``."""
     header = content.partition(b"\r\n\r\n")[0]
-    return len(header) > HEADER_LINE_MAX and max(map(len, header.split(b"\r\n"))) > HEADER_LINE_MAX
+    return len(header) > MAX_HEADER_LINE_BYTES and max(map(len, header.split(b"\r\n"))) > MAX_HEADER_LINE_BYTES
 
 
 def stuff_dots(content: bytes) -> bytes:
     """Dot-stuff *content* for DATA and terminate it with CRLF.CRLF.
 
     Args:
-        content: Must have CRLF line endings; see ``normalise_line_ends``.
+        content: Must have CRLF line endings; see ``normalize_line_endings``.
     """
     stuffed = content.replace(b"\r\n.", b"\r\n..")
     first_dot = b"." if content.startswith(b".") else b""
@@ -107,10 +107,10 @@ class DotStuffer:
 
     def feed(self, block: bytes) -> bytes:
         """Return *block*, dot-stuffed."""
-        known = len(self._tail)
+        tail_bytes = len(self._tail)
         joined = self._tail + block
         self._tail = joined[-2:]
-        return joined.replace(b"\r\n.", b"\r\n..")[known:]
+        return joined.replace(b"\r\n.", b"\r\n..")[tail_bytes:]
 
     def finish(self) -> bytes:
         """Return the end-of-data marker."""
@@ -128,7 +128,7 @@ class IncomingContent:
     """
 
     #: Trailing octets that ``drain`` keeps because they may belong to the terminator.
-    _KEPT_BYTES: ClassVar[int] = 0
+    _RETAINED_BYTES: ClassVar[int] = 0
 
     def __init__(self, limit_bytes: int) -> None:
         self.size_bytes = 0
@@ -154,7 +154,7 @@ class IncomingContent:
         After a drain, ``take`` also returns raw octets.
         """
         octets = self._buffer.getvalue()
-        end = max(len(octets) - self._KEPT_BYTES, 0)
+        end = max(len(octets) - self._RETAINED_BYTES, 0)
         self._buffer = BytesIO()
         self.size_bytes = self._buffer.write(octets[end:])
         self.drained_bytes += end
@@ -175,27 +175,27 @@ class IncomingContent:
 class DataContent(IncomingContent):
     """Content received through DATA, with dot-stuffing removed."""
 
-    _KEPT_BYTES: ClassVar[int] = len(_END) - 1
+    _RETAINED_BYTES: ClassVar[int] = len(_END_OF_DATA) - 1
 
     def __init__(self, max_size_bytes: int) -> None:
         # Unstuffed content is at least 3/4 of the wire size (the worst case is a ``..`` line), so anything beyond this
         # is certainly too big.
-        super().__init__(max_size_bytes * 4 // 3 + len(_END))
+        super().__init__(max_size_bytes * 4 // 3 + len(_END_OF_DATA))
         self._max_size_bytes = max_size_bytes
         # The last octets seen. Starts with the DATA command's CRLF, so that an immediate dot ends an empty message.
         self._tail = b"\r\n"
-        self._whole = b""  # fast path: most messages arrive in one block
-        self._dotted = False  # whether any line may start with a stuffed dot
+        self._single_block = b""  # fast path: most messages arrive in one block
+        self._dot_stuffed = False  # whether any line may start with a stuffed dot
 
     def feed(self, data: bytes, start: int = 0) -> int:
         """See ``IncomingContent``."""
-        overlap = self._tail + data[start : start + len(_END) - 1]
-        end = overlap.find(_END)
+        overlap = self._tail + data[start : start + len(_END_OF_DATA) - 1]
+        end = overlap.find(_END_OF_DATA)
         if end >= 0:
-            stop = start + end + len(_END) - len(self._tail)
+            stop = start + end + len(_END_OF_DATA) - len(self._tail)
         else:
-            self._dotted = self._dotted or overlap.find(b"\r\n.") >= 0
-            stop = self._find_stop(data, start)
+            self._dot_stuffed = self._dot_stuffed or overlap.find(b"\r\n.") >= 0
+            stop = self._find_end(data, start)
         if stop < 0:
             self._append(memoryview(data)[start:])
             self._tail = overlap[-4:] if len(data) - start < 4 else data[-4:]
@@ -204,28 +204,28 @@ class DataContent(IncomingContent):
         if self.size_bytes or self.dropped:
             self._append(memoryview(data)[start:stop])
         else:
-            self._whole = data[start : max(stop - _FINAL_DOT_BYTES, start)]
+            self._single_block = data[start : max(stop - _FINAL_DOT_BYTES, start)]
         return stop
 
-    def _find_stop(self, data: bytes, start: int) -> int:
+    def _find_end(self, data: bytes, start: int) -> int:
         """Return the offset after the first CRLF.CRLF, or -1. Usually that is the first line starting with a dot."""
         dot = data.find(b"\r\n.", start)
         if dot < 0:
             return -1
-        end = data.find(_END, dot)
-        self._dotted = self._dotted or end != dot
-        return end if end < 0 else end + len(_END)
+        end = data.find(_END_OF_DATA, dot)
+        self._dot_stuffed = self._dot_stuffed or end != dot
+        return end if end < 0 else end + len(_END_OF_DATA)
 
     def take(self) -> bytes | None:
         """See ``IncomingContent``; to be called once it is finished."""
         if self.dropped:
             return None
-        content = self._whole
+        content = self._single_block
         if self.size_bytes:
             self._buffer.truncate(max(self.size_bytes - _FINAL_DOT_BYTES, 0))
             content = self._buffer.getvalue()
             self._buffer = BytesIO()
-        if self._dotted and not self.drained_bytes:
+        if self._dot_stuffed and not self.drained_bytes:
             if content.startswith(b"."):
                 content = content[1:]  # a separate statement, to avoid holding a third copy
             content = content.replace(b"\r\n.", b"\r\n")
@@ -235,23 +235,25 @@ class DataContent(IncomingContent):
 class ChunkedContent(IncomingContent):
     """Content received as BDAT chunks."""
 
-    _left_bytes = 0
+    _remaining_bytes = 0
 
     def begin_chunk(self, size_bytes: int) -> None:
         """Expect a chunk of *size_bytes* octets."""
-        self._left_bytes = size_bytes
+        self._remaining_bytes = size_bytes
         self.finished = not size_bytes
 
     def feed(self, data: bytes, start: int = 0) -> int:
         """See ``IncomingContent``."""
-        stop = min(start + self._left_bytes, len(data))
+        stop = min(start + self._remaining_bytes, len(data))
         self._append(memoryview(data)[start:stop])
-        self._left_bytes -= stop - start
-        self.finished = not self._left_bytes
+        self._remaining_bytes -= stop - start
+        self.finished = not self._remaining_bytes
         return stop
 
 
-def examined(content: bytes, repairs: Collection[str], *, dotted: bool) -> tuple[bytes, tuple[str, ...], Reply | None]:
+def validate_content(
+    content: bytes, repairs: Collection[str], *, dot_stuffed: bool
+) -> tuple[bytes, tuple[str, ...], Reply | None]:
     """Validate and repair the lines of *content* (RFC 5321 §2.3.8, §4.5.3.1.6).
 
     Args:
@@ -265,7 +267,7 @@ def examined(content: bytes, repairs: Collection[str], *, dotted: bool) -> tuple
     if has_bare_cr_or_lf(content):
         if "line-ends" not in repairs:
             return content, repaired, codes.BARE_LINE_END
-        content = mend_line_ends(content, dotted=dotted)
+        content = repair_line_endings(content, dot_stuffed=dot_stuffed)
         repaired = ("line-ends",)
     if _NUL in content:
         return content, repaired, codes.NUL_IN_CONTENT  # RFC 2045 §2.7, §2.8: not allowed in 7bit or 8bit data

@@ -10,15 +10,15 @@ import re
 from typing import NamedTuple
 
 #: RFC 3461 §4.4.
-ENVID_MAX = 100
+MAX_ENVID_LENGTH = 100
 #: RFC 3461 §4.2.
-ORCPT_MAX = 500
+MAX_ORCPT_LENGTH = 500
 
 #: Characters that need escaping in xtext (RFC 3461 §4) and in utf-8 addresses (RFC 6533 §3: QCHAR).
 _NOT_XCHAR = re.compile(r"[^!-*,-<>-~]")
 _NOT_QCHAR = re.compile(r"[^!-*,-<>-\[\]-~]")
 
-_NOTIFY_ON = frozenset((b"SUCCESS", b"FAILURE", b"DELAY"))
+_NOTIFY_KEYWORDS = frozenset((b"SUCCESS", b"FAILURE", b"DELAY"))
 
 # Lowercase hex digits are invalid but harmless, so accept them.
 _is_xtext = re.compile(rb"(?:[!-*,-<>-~\x80-\xff]|\+[0-9A-Fa-f]{2})*").fullmatch
@@ -56,11 +56,11 @@ def encode_xtext(text: str) -> bytes:
 
 def encode_orcpt(text: str) -> bytes:
     """Encode an ORCPT value as ASCII for the wire (RFC 6533 §3)."""
-    kind, _, address = text.partition(";")
-    if kind.lower() == "utf-8":
-        plain = _NOT_QCHAR.sub(lambda match: f"\\x{{{ord(match[0]):X}}}", address)
-        return f"{kind};{plain}".encode("ascii")
-    return kind.encode("ascii") + b";" + encode_xtext(address)
+    address_type, _, address = text.partition(";")
+    if address_type.lower() == "utf-8":
+        escaped = _NOT_QCHAR.sub(lambda match: f"\\x{{{ord(match[0]):X}}}", address)
+        return f"{address_type};{escaped}".encode("ascii")
+    return address_type.encode("ascii") + b";" + encode_xtext(address)
 
 
 def parse_ret(value: bytes | None) -> str:
@@ -75,15 +75,15 @@ def parse_envid(value: bytes | None) -> str:
     """Parse ENVID, the sender's envelope ID (RFC 3461 §4.4). Raises ``ValueError`` if malformed or too long."""
     if not value:
         raise ValueError("ENVID requires a value")
-    return _printable_ascii(decode_xtext(value), ENVID_MAX)
+    return _decode_printable_ascii(decode_xtext(value), MAX_ENVID_LENGTH)
 
 
 def parse_notify(value: bytes | None) -> tuple[str, ...]:
     """Parse NOTIFY (RFC 3461 §4.1). Raises ``ValueError`` for unknown, repeated or conflicting keywords."""
-    words = (value or b"").upper().split(b",")
-    if words != [b"NEVER"] and (len(set(words)) < len(words) or not _NOTIFY_ON.issuperset(words)):
+    keywords = (value or b"").upper().split(b",")
+    if keywords != [b"NEVER"] and (len(set(keywords)) < len(keywords) or not _NOTIFY_KEYWORDS.issuperset(keywords)):
         raise ValueError("NOTIFY must be NEVER, or any of SUCCESS, FAILURE, DELAY")
-    return tuple(word.decode("ascii") for word in words)
+    return tuple(keyword.decode("ascii") for keyword in keywords)
 
 
 def parse_orcpt(value: bytes | None) -> str:
@@ -95,12 +95,14 @@ def parse_orcpt(value: bytes | None) -> str:
     match = _match_orcpt(value or b"")
     if match is None:
         raise ValueError("ORCPT must have the form type;address")
-    kind, address = match[1].decode("ascii").lower(), decode_xtext(match[2])
-    limit = ORCPT_MAX - len(kind) - 1
-    return f"{kind};{_utf8_address(address, limit) if kind == 'utf-8' else _printable_ascii(address, limit)}"
+    address_type, address = match[1].decode("ascii").lower(), decode_xtext(match[2])
+    limit = MAX_ORCPT_LENGTH - len(address_type) - 1
+    if address_type == "utf-8":
+        return f"{address_type};{_decode_utf8_address(address, limit)}"
+    return f"{address_type};{_decode_printable_ascii(address, limit)}"
 
 
-def _printable_ascii(octets: bytes, limit: int) -> str:
+def _decode_printable_ascii(octets: bytes, limit: int) -> str:
     text = octets.decode("latin-1")
     if not text.isascii() or not text.isprintable():
         raise ValueError("not printable ASCII")
@@ -109,7 +111,7 @@ def _printable_ascii(octets: bytes, limit: int) -> str:
     return text
 
 
-def _utf8_address(octets: bytes, limit: int) -> str:
+def _decode_utf8_address(octets: bytes, limit: int) -> str:
     text = octets.decode("utf-8")  # UnicodeDecodeError is a ValueError
     if not _is_utf8_address(text):
         raise ValueError("invalid backslash escape")

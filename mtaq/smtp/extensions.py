@@ -54,7 +54,7 @@ class MailParameters(NamedTuple):
 
 
 _NO_PARAMETERS: Final = MailParameters()
-_NOTHING_ASKED: Final = RecipientDsn()
+_NO_DSN_PARAMETERS: Final = RecipientDsn()
 
 
 @cache
@@ -89,7 +89,7 @@ def parse_mail_parameters(text: bytes, options: SessionOptions, *, secure: bool)
     Raises:
         BadParameter: With 501 5.5.4 or 555 5.5.4 (RFC 5321 §4.1.1.11), or 530 5.7.0 for REQUIRETLS without TLS.
     """
-    return MailParameters(**_parse(text, _MAIL, options, secure)) if text else _NO_PARAMETERS
+    return MailParameters(**_parse(text, _MAIL_PARAMETERS, options, secure)) if text else _NO_PARAMETERS
 
 
 def parse_rcpt_parameters(text: bytes, options: SessionOptions) -> RecipientDsn:
@@ -98,14 +98,14 @@ def parse_rcpt_parameters(text: bytes, options: SessionOptions) -> RecipientDsn:
     Raises:
         BadParameter: With 501 5.5.4 or 555 5.5.4 (RFC 5321 §4.1.1.11).
     """
-    return RecipientDsn(**_parse(text, _RCPT, options, secure=False)) if text else _NOTHING_ASKED
+    return RecipientDsn(**_parse(text, _RCPT_PARAMETERS, options, secure=False)) if text else _NO_DSN_PARAMETERS
 
 
-def _parse(text: bytes, known: dict[bytes, _Parameter], options: SessionOptions, secure: bool) -> dict[str, Any]:
+def _parse(text: bytes, definitions: dict[bytes, _Parameter], options: SessionOptions, secure: bool) -> dict[str, Any]:
     values = {}
     for keyword, value in _split_parameters(text).items():
-        parameter = known.get(keyword)
-        if parameter is None or not (parameter.offered is None or parameter.offered(options, secure)):
+        parameter = definitions.get(keyword)
+        if parameter is None or not (parameter.is_offered is None or parameter.is_offered(options, secure)):
             raise BadParameter("unknown parameter", codes.UNKNOWN_PARAMETER)
         try:
             values[parameter.name] = parameter.parse(value)
@@ -118,39 +118,39 @@ def _parse(text: bytes, known: dict[bytes, _Parameter], options: SessionOptions,
 
 
 def _split_parameters(text: bytes) -> dict[bytes, bytes | None]:
-    found: dict[bytes, bytes | None] = {}
-    for word in text.split():
-        match = _match_parameter(word)
-        if match is None or (keyword := match[1].upper()) in found:
+    parameters: dict[bytes, bytes | None] = {}
+    for token in text.split():
+        match = _match_parameter(token)
+        if match is None or (keyword := match[1].upper()) in parameters:
             raise _malformed()
-        found[keyword] = match[2]
-    return found
+        parameters[keyword] = match[2]
+    return parameters
 
 
 def _malformed() -> BadParameter:
     return BadParameter("malformed or repeated parameter", codes.BAD_PARAMETER)
 
 
-def _size(value: bytes | None) -> int:
+def _parse_size(value: bytes | None) -> int:
     if value is None or not _is_size(value):
         raise ValueError("SIZE must be 1 to 20 digits")
     return int(value)
 
 
-def _body(value: bytes | None) -> Body:
+def _parse_body(value: bytes | None) -> Body:
     body = _BODIES.get((value or b"").upper())
     if body is None:
         raise ValueError("unknown BODY type")
     return body
 
 
-def _flag(value: bytes | None) -> bool:
+def _parse_flag(value: bytes | None) -> bool:
     if value is not None:
         raise ValueError("this parameter takes no value")
     return True
 
 
-def _auth(value: bytes | None) -> str:
+def _parse_auth(value: bytes | None) -> str:
     """RFC 4954 §5: ``<>``, or a mailbox in xtext."""
     if not value:
         raise ValueError("AUTH requires a value")
@@ -168,27 +168,27 @@ class _Parameter(NamedTuple):
 
     name: str
     parse: Callable[[bytes | None], object]
-    offered: Callable[[SessionOptions, bool], bool] | None = None
+    is_offered: Callable[[SessionOptions, bool], bool] | None = None
 
 
 def _offers_dsn(options: SessionOptions, _secure: bool) -> bool:
     return options.dsn
 
 
-def _knows_requiretls(options: SessionOptions, _secure: bool) -> bool:
+def _supports_requiretls(options: SessionOptions, _secure: bool) -> bool:
     return options.requiretls
 
 
-_MAIL: Final = {
-    b"SIZE": _Parameter("size_bytes", _size),
-    b"BODY": _Parameter("body", _body),
-    b"SMTPUTF8": _Parameter("smtputf8", _flag),
+_MAIL_PARAMETERS: Final = {
+    b"SIZE": _Parameter("size_bytes", _parse_size),
+    b"BODY": _Parameter("body", _parse_body),
+    b"SMTPUTF8": _Parameter("smtputf8", _parse_flag),
     b"RET": _Parameter("ret", parse_ret, _offers_dsn),
     b"ENVID": _Parameter("envid", parse_envid, _offers_dsn),
-    b"REQUIRETLS": _Parameter("requiretls", _flag, _knows_requiretls),
-    b"AUTH": _Parameter("auth", _auth, SessionOptions.offers_auth),
+    b"REQUIRETLS": _Parameter("requiretls", _parse_flag, _supports_requiretls),
+    b"AUTH": _Parameter("auth", _parse_auth, SessionOptions.offers_auth),
 }
-_RCPT: Final = {
+_RCPT_PARAMETERS: Final = {
     b"NOTIFY": _Parameter("notify", parse_notify, _offers_dsn),
     b"ORCPT": _Parameter("orcpt", parse_orcpt, _offers_dsn),
 }

@@ -19,13 +19,13 @@ import idna
 from mtaq.model.address import Address
 
 #: RFC 5321 §4.5.3.1.1: octets of a local-part.
-LOCAL_PART_MAX: Final = 64
+MAX_LOCAL_PART_BYTES: Final = 64
 #: The limit in loose mode: enough for every known VERP scheme, while Return-Path still fits a 998-octet line.
-LOOSE_LOCAL_PART_MAX: Final = 512
+MAX_LOOSE_LOCAL_PART_BYTES: Final = 512
 #: RFC 5321 §4.5.3.1.2 allows 255 octets, which in DNS wire format is a 253-character name (RFC 1035 §2.3.4).
-DOMAIN_MAX: Final = 253
+MAX_DOMAIN_LENGTH: Final = 253
 #: RFC 5321 §4.5.3.1.3: 256 octets for the path, of which two are the angle brackets.
-MAILBOX_MAX: Final = 254
+MAX_MAILBOX_BYTES: Final = 254
 
 _ATEXT: Final = string.ascii_letters + string.digits + "!#$%&'*+/=?^_`{|}~-"
 _ATEXT_AND_DOT: Final = _ATEXT + "."
@@ -63,7 +63,7 @@ def split_reverse_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
     Raises:
         ValueError: The argument is not ``FROM:<path> [parameters]``.
     """
-    return _parts(_match_from(argument), strict)
+    return _path_and_parameters(_match_from(argument), strict)
 
 
 def split_forward_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
@@ -72,31 +72,31 @@ def split_forward_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
     Raises:
         ValueError: The argument is not ``TO:<path> [parameters]``.
     """
-    return _parts(_match_to(argument), strict)
+    return _path_and_parameters(_match_to(argument), strict)
 
 
-def _parts(match: re.Match[bytes] | None, strict: bool) -> tuple[bytes, bytes]:
+def _path_and_parameters(match: re.Match[bytes] | None, strict: bool) -> tuple[bytes, bytes]:
     if match is None:
         raise ValueError("expected a path in angle brackets after the colon")
-    path, bare, parameters = match.groups()
+    path, unbracketed, parameters = match.groups()
     if path is None:
         if strict:
             raise ValueError("the path must be enclosed in angle brackets")
-        path = bare
+        path = unbracketed
     return path, parameters or b""
 
 
-def parse_reverse_path(path: bytes, *, strict: bool, smtputf8: bool, bare: bool = False) -> Address | None:
+def parse_reverse_path(path: bytes, *, strict: bool, smtputf8: bool, allow_unqualified: bool = False) -> Address | None:
     """Parse the address in MAIL; return ``None`` for the null reverse-path.
 
     Raises:
         NeedsSmtputf8: The address is not ASCII and *smtputf8* is false.
         ValueError: The address is invalid, or has no domain and *allow_unqualified* is false.
     """
-    return _parse_path(path, strict, smtputf8, bare) if path else None
+    return _parse_path(path, strict, smtputf8, allow_unqualified) if path else None
 
 
-def parse_forward_path(path: bytes, *, strict: bool, smtputf8: bool, bare: bool = False) -> Address:
+def parse_forward_path(path: bytes, *, strict: bool, smtputf8: bool, allow_unqualified: bool = False) -> Address:
     """Parse the address in RCPT. A bare ``postmaster`` is always accepted (RFC 5321 §4.1.1.3).
 
     Raises:
@@ -105,12 +105,12 @@ def parse_forward_path(path: bytes, *, strict: bool, smtputf8: bool, bare: bool 
     """
     if path.lower() == b"postmaster":
         return Address(path.decode("ascii"), "")
-    return _parse_path(path, strict, smtputf8, bare)
+    return _parse_path(path, strict, smtputf8, allow_unqualified)
 
 
-def _parse_path(path: bytes, strict: bool, smtputf8: bool, bare: bool) -> Address:
-    if bare and path and b"@" not in path:
-        return _parse_path(path + b"@bare", strict, smtputf8, bare)._replace(domain="")
+def _parse_path(path: bytes, strict: bool, smtputf8: bool, allow_unqualified: bool) -> Address:
+    if allow_unqualified and path and b"@" not in path:
+        return _parse_path(path + b"@bare", strict, smtputf8, allow_unqualified)._replace(domain="")
     try:
         text = path.decode("utf-8")
     except UnicodeDecodeError:
@@ -133,9 +133,9 @@ def parse_mailbox(text: str, *, strict: bool, smtputf8: bool) -> Address:
         ValueError: The mailbox is invalid.
     """
     local_part, _, domain = text.rpartition("@")
-    is_short = len(text) <= MAILBOX_MAX and len(local_part) <= LOCAL_PART_MAX
-    if is_short and _is_dot_string(local_part) and (plain := _plain_domain(domain)):
-        return Address(local_part, plain)
+    is_short = len(text) <= MAX_MAILBOX_BYTES and len(local_part) <= MAX_LOCAL_PART_BYTES
+    if is_short and _is_dot_string(local_part) and (ascii_domain := _normalize_ascii_domain(domain)):
+        return Address(local_part, ascii_domain)
     return _parse_unusual_mailbox(text, strict, smtputf8)
 
 
@@ -144,7 +144,7 @@ def _is_dot_string(text: str) -> bool:
 
 
 @lru_cache(maxsize=1024)  # most mail is from and to a few domains
-def _plain_domain(text: str) -> str:
+def _normalize_ascii_domain(text: str) -> str:
     """Lowercase a valid ASCII domain that has no A-labels; return an empty string for anything else."""
     domain = text.lower()
     return domain if _is_ldh_domain(text) and "xn--" not in domain else ""
@@ -162,23 +162,23 @@ def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
         if domain.endswith("."):
             raise ValueError("the domain ends in a dot")
         _check_strict_local_part(local_part)
-        if len(text.encode()) > MAILBOX_MAX:
-            raise ValueError(f"the address is longer than {MAILBOX_MAX} octets")
+        if len(text.encode()) > MAX_MAILBOX_BYTES:
+            raise ValueError(f"the address is longer than {MAX_MAILBOX_BYTES} octets")
     else:
         _check_loose_local_part(local_part)
     return Address(local_part, parse_address_literal(domain) if domain.startswith("[") else parse_domain(domain))
 
 
 def _check_strict_local_part(local_part: str) -> None:
-    if len(local_part.encode()) > LOCAL_PART_MAX:
-        raise ValueError(f"the local-part is longer than {LOCAL_PART_MAX} octets")
+    if len(local_part.encode()) > MAX_LOCAL_PART_BYTES:
+        raise ValueError(f"the local-part is longer than {MAX_LOCAL_PART_BYTES} octets")
     if not _is_utf8_dot_string(local_part) and not _is_quoted_string(local_part):
         raise ValueError("the local-part is neither a Dot-string nor a Quoted-string")
 
 
 def _check_loose_local_part(local_part: str) -> None:
-    if len(local_part.encode()) > LOOSE_LOCAL_PART_MAX:
-        raise ValueError(f"the local-part is longer than {LOOSE_LOCAL_PART_MAX} octets")
+    if len(local_part.encode()) > MAX_LOOSE_LOCAL_PART_BYTES:
+        raise ValueError(f"the local-part is longer than {MAX_LOOSE_LOCAL_PART_BYTES} octets")
     if "@" in local_part and not _is_quoted_string(local_part):
         raise ValueError("the address has more than one @")
 
@@ -193,15 +193,15 @@ def parse_domain(text: str) -> str:
     """
     text = text.removesuffix(".")
     if text.isascii():
-        if len(text) > DOMAIN_MAX or not _is_ldh_domain(text):
+        if len(text) > MAX_DOMAIN_LENGTH or not _is_ldh_domain(text):
             raise ValueError("the domain is not valid")
         domain = text.lower()
-        return _with_u_labels(domain) if "xn--" in domain else domain
+        return _to_u_labels(domain) if "xn--" in domain else domain
     return parse_domain(_to_a_labels(text))
 
 
 def _to_a_labels(text: str) -> str:
-    if len(text) > DOMAIN_MAX:
+    if len(text) > MAX_DOMAIN_LENGTH:
         raise ValueError("the domain is not valid")
     # Like browsers, apply UTS 46 case and width folding before IDNA 2008 validation.
     try:
@@ -210,7 +210,7 @@ def _to_a_labels(text: str) -> str:
         raise ValueError("the domain is not valid") from error
 
 
-def _with_u_labels(domain: str) -> str:
+def _to_u_labels(domain: str) -> str:
     try:
         u_labels = idna.decode(domain)
         return u_labels if a_label_domain(u_labels) == domain else domain

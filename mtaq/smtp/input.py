@@ -18,7 +18,7 @@ class InputBuffer:
 
     def __init__(self, max_line_bytes: int) -> None:
         self.max_line_bytes = max_line_bytes
-        self._head: bytes | None = None  # start of an overlong line; the rest is discarded
+        self._long_line_start: bytes | None = None  # start of an overlong line; the rest is discarded
         self.data = b""
         self.position = 0
 
@@ -32,7 +32,7 @@ class InputBuffer:
         """Discard all buffered input."""
         self.data = b""
         self.position = 0
-        self._head = None
+        self._long_line_start = None
 
     def skip_to(self, position: int) -> None:
         """Consume the input up to *position*, releasing an exhausted buffer so that idle sessions stay small."""
@@ -48,23 +48,23 @@ class InputBuffer:
         """
         end = self.data.find(b"\r\n", self.position)
         if end < 0:
-            self._bound_line()
+            self._truncate_long_line()
             return None
         line = self.data[self.position : end]
         self.position = end + 2
         if self.position == len(self.data):
             self.data, self.position = b"", 0
-        if self._head is not None:
-            line, self._head = self._head, None
+        if self._long_line_start is not None:
+            line, self._long_line_start = self._long_line_start, None
         return line
 
-    def _bound_line(self) -> None:
+    def _truncate_long_line(self) -> None:
         """Discard the excess of an overlong line, keeping a final CR that may start its CRLF."""
-        if self._head is None:
+        if self._long_line_start is None:
             if len(self.data) - self.position < self.max_line_bytes:
                 self.data = self.data[self.position :]
                 self.position = 0
                 return
-            self._head = self.data[self.position : self.position + self.max_line_bytes]
+            self._long_line_start = self.data[self.position : self.position + self.max_line_bytes]
         self.data = b"\r" if self.data.endswith(b"\r") else b""
         self.position = 0

@@ -14,19 +14,19 @@ from typing import Protocol
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes, scram
-from mtaq.smtp.server_events import LoginProved, PasswordLogin, ScramKeysWanted
+from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 
 #: RFC 4616 §2 requires support for 255 octets; longer names are kept out of the logs.
-USER_MAX = 255
+MAX_USER_BYTES = 255
 
 # C0, DEL, C1, the line and paragraph separators.
 _find_control = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]").search
 
 #: The result of a client response: a challenge to send, or an event for the caller.
-Next = bytes | PasswordLogin | ScramKeysWanted | LoginProved
+SaslStep = bytes | PasswordLogin | ScramKeysRequest | ScramFinished
 
 
-class FailedExchange(RemoteProtocolError):
+class SaslError(RemoteProtocolError):
     """A malformed or disallowed SASL response. ``reply`` is always set."""
 
     reply: Reply
@@ -35,7 +35,7 @@ class FailedExchange(RemoteProtocolError):
 class Mechanism(Protocol):
     """The state of one SASL exchange."""
 
-    def respond(self, response: bytes | None) -> Next:
+    def respond(self, response: bytes | None) -> SaslStep:
         """Process a client response; ``None`` starts an exchange with no initial response.
 
         Raises:
@@ -43,10 +43,10 @@ class Mechanism(Protocol):
         """
 
 
-class Plain:
+class PlainMechanism:
     """PLAIN: authorization identity, username and password in one response (RFC 4616)."""
 
-    def respond(self, response: bytes | None) -> Next:
+    def respond(self, response: bytes | None) -> SaslStep:
         """See ``Mechanism``."""
         if response is None:
             return b""
@@ -55,24 +55,24 @@ class Plain:
             raise _malformed()
         authorization, user, password = parts
         if authorization not in (b"", user):
-            raise FailedExchange("authorization identity differs from the username", codes.LOGIN_FAILED)
-        return _login("PLAIN", user, password)
+            raise SaslError("authorization identity differs from the username", codes.LOGIN_FAILED)
+        return _build_login("PLAIN", user, password)
 
 
-class UserThenPassword:
+class LoginMechanism:
     """LOGIN: nonstandard but widely used. The username may be sent as the initial response."""
 
     def __init__(self) -> None:
         self._user: bytes | None = None
 
-    def respond(self, response: bytes | None) -> Next:
+    def respond(self, response: bytes | None) -> SaslStep:
         """See ``Mechanism``."""
         if response is None:
             return b"Username:"
         if self._user is None:
             self._user = response
             return b"Password:"
-        return _login("LOGIN", self._user, response)
+        return _build_login("LOGIN", self._user, response)
 
 
 class ScramSha256:
@@ -80,51 +80,55 @@ class ScramSha256:
 
     def __init__(self) -> None:
         self._exchange: scram.ServerExchange | None = None
-        self._proved = False
+        self._verified = False
 
-    def respond(self, response: bytes | None) -> Next:
+    def respond(self, response: bytes | None) -> SaslStep:
         """See ``Mechanism``."""
         if response is None:
             return b""
         try:
-            return self._begin(response) if self._exchange is None else self._end(self._exchange, response)
-        except scram.ChannelBindingWanted as error:
-            raise FailedExchange(str(error), codes.NO_CHANNEL_BINDING) from error
+            return (
+                self._handle_client_first(response)
+                if self._exchange is None
+                else self._handle_client_final(self._exchange, response)
+            )
+        except scram.ChannelBindingRequired as error:
+            raise SaslError(str(error), codes.NO_CHANNEL_BINDING) from error
         except ValueError as error:
             raise _malformed() from error
 
-    def give_keys(self, keys: scram.ScramKeys, *, nonce: str) -> bytes:
+    def provide_keys(self, keys: scram.ScramKeys, *, nonce: str) -> bytes:
         """Supply the keys for a ``ScramKeysRequest`` and return the next challenge."""
         assert self._exchange is not None
         return self._exchange.server_first(keys, nonce=nonce)
 
-    def _begin(self, response: bytes) -> ScramKeysWanted:
+    def _handle_client_first(self, response: bytes) -> ScramKeysRequest:
         exchange = scram.ServerExchange(response)
         _check_user(exchange.user)
         self._exchange = exchange
-        return ScramKeysWanted(scram.MECHANISM, exchange.user)
+        return ScramKeysRequest(scram.MECHANISM, exchange.user)
 
-    def _end(self, exchange: scram.ServerExchange, response: bytes) -> bytes | LoginProved:
-        if self._proved:
+    def _handle_client_final(self, exchange: scram.ServerExchange, response: bytes) -> bytes | ScramFinished:
+        if self._verified:
             if response:
                 raise _malformed()
-            return LoginProved(scram.MECHANISM, exchange.user, ok=True)
+            return ScramFinished(scram.MECHANISM, exchange.user, ok=True)
         signature = exchange.server_final(response)
         if signature is None:
-            return LoginProved(scram.MECHANISM, exchange.user, ok=False)
-        self._proved = True
+            return ScramFinished(scram.MECHANISM, exchange.user, ok=False)
+        self._verified = True
         return signature
 
 
 #: Keyed by the name advertised in EHLO.
 MECHANISMS: dict[str, Callable[[], Mechanism]] = {
-    "PLAIN": Plain,
-    "LOGIN": UserThenPassword,
+    "PLAIN": PlainMechanism,
+    "LOGIN": LoginMechanism,
     scram.MECHANISM: ScramSha256,
 }
 
 
-def _login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
+def _build_login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
     try:
         login = PasswordLogin(mechanism, user.decode("utf-8"), password.decode("utf-8"))
     except UnicodeDecodeError:
@@ -134,16 +138,16 @@ def _login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
     _check_user(login.user)
     if not password:
         # Some LDAP servers treat an empty password as a successful anonymous bind (RFC 4513 §5.1.2).
-        raise FailedExchange("empty password", codes.LOGIN_FAILED)
+        raise SaslError("empty password", codes.LOGIN_FAILED)
     return login
 
 
 def _check_user(user: str) -> None:
     if _find_control(user):
         raise _malformed()
-    if not user or len(user.encode()) > USER_MAX:
-        raise FailedExchange("username is empty or too long", codes.LOGIN_FAILED)
+    if not user or len(user.encode()) > MAX_USER_BYTES:
+        raise SaslError("username is empty or too long", codes.LOGIN_FAILED)
 
 
-def _malformed() -> FailedExchange:
-    return FailedExchange("malformed SASL response", codes.BAD_RESPONSE)
+def _malformed() -> SaslError:
+    return SaslError("malformed SASL response", codes.BAD_RESPONSE)

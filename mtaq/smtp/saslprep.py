@@ -42,6 +42,6 @@ def _check_direction(text: str) -> None:
     """Check that right-to-left text starts and ends with RTL characters and has no LTR ones (RFC 3454 §6)."""
     if not any(map(stringprep.in_table_d1, text)):
         return
-    ends = stringprep.in_table_d1(text[0]) and stringprep.in_table_d1(text[-1])
-    if not ends or any(map(stringprep.in_table_d2, text)):
+    has_rtl_ends = stringprep.in_table_d1(text[0]) and stringprep.in_table_d1(text[-1])
+    if not has_rtl_ends or any(map(stringprep.in_table_d2, text)):
         raise ValueError("mixed left-to-right and right-to-left characters")

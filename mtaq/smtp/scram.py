@@ -34,7 +34,7 @@ _match_final = re.compile(rb"(c=([A-Za-z0-9+/=]+),r=([!-+\--~]+)(?:,.*)?),p=([A-
 _find_bad_escape = re.compile(r"=(?!2C|3D)").search
 
 
-class ChannelBindingWanted(ValueError):
+class ChannelBindingRequired(ValueError):
     """The client requires channel binding (RFC 5802 §6)."""
 
 
@@ -103,10 +103,10 @@ class ServerExchange:
             raise ValueError("not a client-first-message")
         self._gs2_header, flag, authzid, self._bare_first, name, self._nonce = match.groups()
         if flag.startswith(b"p"):
-            raise ChannelBindingWanted("channel binding is not offered")
+            raise ChannelBindingRequired("channel binding is not offered")
         if authzid is not None and authzid != name:
             raise ValueError("authorization identity differs from the username")
-        self.user = _user(name)
+        self.user = _decode_saslname(name)
         self._auth_message = b""
         self._keys: ScramKeys | None = None
 
@@ -114,7 +114,7 @@ class ServerExchange:
         """Return the server's first message (RFC 5802 §5)."""
         self._keys = keys
         self._nonce += nonce.encode("ascii")
-        message = b"r=%b,s=%b,i=%d" % (self._nonce, _base64(keys.salt), keys.iterations)
+        message = b"r=%b,s=%b,i=%d" % (self._nonce, _b64encode(keys.salt), keys.iterations)
         self._auth_message = b"%b,%b," % (self._bare_first, message)
         return message
 
@@ -131,10 +131,10 @@ class ServerExchange:
         if match is None:
             raise ValueError("not a client-final-message")
         without_proof, binding, nonce, proof = match.groups()
-        bound = _unbase64(binding) == self._gs2_header and nonce == self._nonce
-        return self._signature(self._auth_message + without_proof, _unbase64(proof)) if bound else None
+        bound = _b64decode(binding) == self._gs2_header and nonce == self._nonce
+        return self._verify_proof(self._auth_message + without_proof, _b64decode(proof)) if bound else None
 
-    def _signature(self, auth_message: bytes, proof: bytes) -> bytes | None:
+    def _verify_proof(self, auth_message: bytes, proof: bytes) -> bytes | None:
         keys = self._keys
         assert keys is not None
         if len(proof) != _KEY_BYTES:
@@ -143,10 +143,10 @@ class ServerExchange:
         client_key = bytes(a ^ b for a, b in zip(proof, mask, strict=True))
         if not hmac.compare_digest(hashlib.sha256(client_key).digest(), keys.stored_key):
             return None
-        return b"v=" + _base64(_hmac(keys.server_key, auth_message))
+        return b"v=" + _b64encode(_hmac(keys.server_key, auth_message))
 
 
-def _user(name: bytes) -> str:
+def _decode_saslname(name: bytes) -> str:
     """Decode a saslname (RFC 5802 §5.1)."""
     text = name.decode("utf-8")  # UnicodeDecodeError is a ValueError
     if _find_bad_escape(text):
@@ -161,11 +161,11 @@ def _hmac(key: bytes, message: bytes) -> bytes:
     return hmac.digest(key, message, "sha256")
 
 
-def _base64(data: bytes) -> bytes:
+def _b64encode(data: bytes) -> bytes:
     return b2a_base64(data, newline=False)
 
 
-def _unbase64(text: bytes) -> bytes:
+def _b64decode(text: bytes) -> bytes:
     try:
         return a2b_base64(text, strict_mode=True)
     except Base64Error:  # already a ValueError, but its message contains peer input

@@ -12,14 +12,14 @@ from binascii import a2b_base64
 from mtaq.model.errors import LocalProtocolError
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes, scram
-from mtaq.smtp.sasl import MECHANISMS, FailedExchange, ScramSha256
-from mtaq.smtp.server_events import LoginProved, PasswordLogin, ScramKeysWanted
+from mtaq.smtp.sasl import MECHANISMS, SaslError, ScramSha256
+from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 
 #: RFC 4954 §4: maximum response line including CRLF. The AUTH command itself has the normal command limit.
 MAX_RESPONSE_BYTES = 12288
 
 #: A 334 reply continues the exchange; any other reply ends it.
-Following = Reply | PasswordLogin | ScramKeysWanted | LoginProved
+AuthStep = Reply | PasswordLogin | ScramKeysRequest | ScramFinished
 
 
 class AuthExchange:
@@ -28,19 +28,19 @@ class AuthExchange:
     def __init__(self, mechanism: str) -> None:
         self._mechanism = MECHANISMS[mechanism]()
 
-    def begin(self, initial: bytes) -> Following:
+    def begin(self, initial: bytes) -> AuthStep:
         """Start the exchange with the AUTH command's optional initial response."""
         if not initial:
             return self._proceed(None)
         return self._decode(b"" if initial == b"=" else initial)  # RFC 4954 §4: "=" is an empty response
 
-    def respond(self, line: bytes) -> Following:
+    def respond(self, line: bytes) -> AuthStep:
         """Process the client's next line."""
         if len(line) + 2 > MAX_RESPONSE_BYTES:
             return codes.AUTH_LINE_TOO_LONG
         return codes.AUTH_CANCELLED if line == b"*" else self._decode(line)
 
-    def give_keys(self, keys: scram.ScramKeys, *, nonce: str | None) -> Reply:
+    def provide_keys(self, keys: scram.ScramKeys, *, nonce: str | None) -> Reply:
         """Supply the keys for a ``ScramKeysRequest`` and return the next challenge.
 
         Raises:
@@ -48,18 +48,18 @@ class AuthExchange:
         """
         if not isinstance(self._mechanism, ScramSha256):
             raise LocalProtocolError("SCRAM keys were not requested")
-        return codes.challenge(self._mechanism.give_keys(keys, nonce=nonce or scram.new_nonce()))
+        return codes.challenge(self._mechanism.provide_keys(keys, nonce=nonce or scram.new_nonce()))
 
-    def _decode(self, text: bytes) -> Following:
+    def _decode(self, text: bytes) -> AuthStep:
         try:
             response = a2b_base64(text.rstrip(b" \t"), strict_mode=True)  # some devices add trailing whitespace
         except Base64Error:
             return codes.BAD_BASE64
         return self._proceed(response)
 
-    def _proceed(self, response: bytes | None) -> Following:
+    def _proceed(self, response: bytes | None) -> AuthStep:
         try:
-            following = self._mechanism.respond(response)
-        except FailedExchange as error:
+            step = self._mechanism.respond(response)
+        except SaslError as error:
             return error.reply
-        return codes.challenge(following) if isinstance(following, bytes) else following
+        return codes.challenge(step) if isinstance(step, bytes) else step

@@ -27,7 +27,7 @@ class MailTransaction:
         dsn: DSN parameters by recipient index, for recipients that have any.
         rejection: A reply set in advance by the caller to reject the content.
         rcpt_seen: Whether any RCPT was received, accepted or not.
-        started: Whether a BDAT chunk has been accepted.
+        bdat_started: Whether a BDAT chunk has been accepted.
         repaired: The ``smtp-repair`` repairs applied.
     """
 
@@ -40,9 +40,9 @@ class MailTransaction:
     requiretls: bool = False
     forward_paths: list[Address] = field(default_factory=list)
     dsn: dict[int, RecipientDsn] = field(default_factory=dict)
-    refusal: Reply | None = None
+    rejection: Reply | None = None
     rcpt_seen: bool = False
-    started: bool = False
+    bdat_started: bool = False
     repaired: tuple[str, ...] = ()
 
 
@@ -109,7 +109,7 @@ class PasswordLogin:
 
 
 @dataclass(frozen=True, slots=True)
-class ScramKeysWanted:
+class ScramKeysRequest:
     """A request for the SCRAM keys of *user*, which is non-empty and normalized with SASLprep.
 
     Respond with ``provide_scram_keys``, or pass a rejection (454, 421) to ``answer``.
@@ -120,7 +120,7 @@ class ScramKeysWanted:
 
 
 @dataclass(frozen=True, slots=True)
-class LoginProved:
+class ScramFinished:
     """The end of a SCRAM exchange. A positive reply authenticates the client as *user*.
 
     Attributes:
@@ -150,4 +150,4 @@ class MessageComplete:
         return content
 
 
-Event = Command | Mail | Rcpt | StartTls | PasswordLogin | ScramKeysWanted | LoginProved | MessageComplete
+Event = Command | Mail | Rcpt | StartTls | PasswordLogin | ScramKeysRequest | ScramFinished | MessageComplete

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 #: A random per-process fallback.
-_OWN_SECRET: Final = secrets.token_bytes(32)
+_DEFAULT_SECRET: Final = secrets.token_bytes(32)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class SessionOptions:
         repairs: Content repairs: ``line-ends`` (bare CR or LF) and ``long-lines`` (accepted unchanged).
         lenient: Accept MAIL without EHLO, ESMTP parameters after HELO, any EHLO name, and trailing dots on
             domains. Also reply immediately to a command ending in a bare LF, so that the client does not hang.
-        need_brackets: Require angle brackets around paths even if *strict_addresses* is false.
+        require_brackets: Require angle brackets around paths even if *strict_addresses* is false.
         intercepted_commands: Commands that emit a ``Command`` event first: any of EHLO, HELO, NOOP, QUIT, RSET, VRFY.
         scram_secret: The seed for unknown users' salts. All processes serving a port should share it, or differing
             salts reveal that a user does not exist.
@@ -56,9 +56,9 @@ class SessionOptions:
     limits: bool = False
     repairs: tuple[str, ...] = ()
     lenient: bool = False
-    need_brackets: bool = False
-    asked: frozenset[bytes] = frozenset()
-    scram_secret: bytes = field(default=_OWN_SECRET, repr=False)
+    require_brackets: bool = False
+    intercepted_commands: frozenset[bytes] = frozenset()
+    scram_secret: bytes = field(default=_DEFAULT_SECRET, repr=False)
 
     def offers_starttls(self, secure: bool) -> bool:
         """Return whether STARTTLS is available."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 
 TIMEOUT_S = 10.0
 """The timeout for a backend, including waiting for a slot."""
@@ -18,10 +18,10 @@ class Backend(Protocol):
         """The backend URL without secrets."""
 
     @property
-    def at_once(self) -> int:
+    def max_concurrency(self) -> int:
         """The maximum number of concurrent checks."""
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Verify credentials.
 
         Args:

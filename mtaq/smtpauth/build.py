@@ -6,35 +6,35 @@ import ssl
 from collections.abc import Callable, Sequence
 
 from mtaq.config.logins import (
-    FileLogin,
-    HardcodedLogin,
-    HttpLogin,
-    LdapLogin,
-    Login,
-    ProgramLogin,
-    RadiusLogin,
-    SystemLogin,
+    AuthBackendConfig,
+    ExecAuthConfig,
+    FileAuthConfig,
+    HardcodedAuthConfig,
+    HttpAuthConfig,
+    LdapAuthConfig,
+    RadiusAuthConfig,
+    SystemAuthConfig,
 )
-from mtaq.smtpauth.authenticator import REMEMBER_S, Authenticator
+from mtaq.smtpauth.authenticator import CACHE_TTL_S, Authenticator
 from mtaq.smtpauth.backend import TIMEOUT_S, Backend
-from mtaq.smtpauth.hardcoded import Hardcoded
-from mtaq.smtpauth.http_basic import HttpBasic
-from mtaq.smtpauth.ldap import LdapBind
-from mtaq.smtpauth.pam import SystemUsers
-from mtaq.smtpauth.program import LoginProgram
-from mtaq.smtpauth.radius import Radius
-from mtaq.smtpauth.users_file import UsersFile
+from mtaq.smtpauth.hardcoded import HardcodedBackend
+from mtaq.smtpauth.http_basic import HttpBasicBackend
+from mtaq.smtpauth.ldap import LdapBackend
+from mtaq.smtpauth.pam import PamBackend
+from mtaq.smtpauth.program import ProgramBackend
+from mtaq.smtpauth.radius import RadiusBackend
+from mtaq.smtpauth.users_file import PasswordFileBackend
 
 
-def authenticator_for(
-    logins: Sequence[Login],
+def build_authenticator(
+    configs: Sequence[AuthBackendConfig],
     *,
     clock: Callable[[], float],
     on_unavailable: Callable[[str, str], None],
     scram_secret: bytes,
     timeout_s: float = TIMEOUT_S,
-    remember_s: float = REMEMBER_S,
-    trust: bool | ssl.SSLContext = True,
+    cache_ttl_s: float = CACHE_TTL_S,
+    verify: bool | ssl.SSLContext = True,
 ) -> Authenticator:
     """Create a port's authenticator. Files and servers are not accessed until the first login.
 
@@ -47,25 +47,25 @@ def authenticator_for(
         cache_ttl_s: How long a successful login is cached.
         verify: The TLS context for HTTPS and LDAPS; ``True`` uses the system CAs.
     """
-    backends = [_backend(login, scram_secret, trust) for login in logins]
+    backends = [_build_backend(config, scram_secret, verify) for config in configs]
     return Authenticator(
-        backends, clock=clock, on_unavailable=on_unavailable, timeout_s=timeout_s, remember_s=remember_s
+        backends, clock=clock, on_unavailable=on_unavailable, timeout_s=timeout_s, cache_ttl_s=cache_ttl_s
     )
 
 
-def _backend(login: Login, scram_secret: bytes, trust: bool | ssl.SSLContext) -> Backend:
-    match login:
-        case HardcodedLogin(passwords):
-            return Hardcoded(dict(passwords), scram_secret=scram_secret)
-        case FileLogin(path):
-            return UsersFile(path)
-        case ProgramLogin(path):
-            return LoginProgram(path)
-        case HttpLogin(url):
-            return HttpBasic(url, trust=trust)
-        case LdapLogin(host, port, tls, base_dn):
-            return LdapBind(host, port, base_dn, tls=tls and trust)
-        case RadiusLogin(identifier, secret, host, port):
-            return Radius(host, port, identifier, secret)
-        case SystemLogin(patterns):
-            return SystemUsers(patterns)
+def _build_backend(config: AuthBackendConfig, scram_secret: bytes, verify: bool | ssl.SSLContext) -> Backend:
+    match config:
+        case HardcodedAuthConfig(passwords):
+            return HardcodedBackend(dict(passwords), scram_secret=scram_secret)
+        case FileAuthConfig(path):
+            return PasswordFileBackend(path)
+        case ExecAuthConfig(path):
+            return ProgramBackend(path)
+        case HttpAuthConfig(url):
+            return HttpBasicBackend(url, verify=verify)
+        case LdapAuthConfig(host, port, tls, base_dn):
+            return LdapBackend(host, port, base_dn, tls=tls and verify)
+        case RadiusAuthConfig(identifier, secret, host, port):
+            return RadiusBackend(host, port, identifier, secret)
+        case SystemAuthConfig(patterns):
+            return PamBackend(patterns)

@@ -17,10 +17,10 @@ from functools import cache
 _match_usable = re.compile(
     r"\$(?:(?:5|y)\$[!-~]*\$[./\w]{43}|6\$[!-~]*\$[./\w]{86}|2[aby]\$\d\d\$[./\w]{53})", re.ASCII
 ).fullmatch
-_MD5 = "MD5, which is insecure; create a new one with htpasswd -B or openssl passwd -6"
+_MD5_REASON = "MD5, which is insecure; create a new one with htpasswd -B or openssl passwd -6"
 #: Explanations by hash prefix. The value itself is never shown, since it may be a plaintext password.
-_UNUSABLE = (
-    (r"\$apr1\$|\$1\$|\{MD5", _MD5),
+_UNUSABLE_REASONS = (
+    (r"\$apr1\$|\$1\$|\{MD5", _MD5_REASON),
     (r"\$argon2|\{ARGON2", "Argon2, which is not supported"),
     (r"\$7\$|\$scrypt\$", "scrypt, which is not supported"),
     (r"\{S?SHA\d*[.}]", "a plain digest, which is insecure; create a new one with openssl passwd -6"),
@@ -40,16 +40,17 @@ def is_usable(hash_text: str) -> bool:
     return _match_usable(hash_text) is not None
 
 
-def unusable_because(hash_text: str) -> str:
+def unusable_reason(hash_text: str) -> str:
     """Explain why a hash is unusable without revealing it; return an empty string if it is usable."""
     if is_usable(hash_text):
         return ""
     return next(
-        (words for start, words in _UNUSABLE if re.match(start, hash_text, re.IGNORECASE)), "in an unknown format"
+        (reason for pattern, reason in _UNUSABLE_REASONS if re.match(pattern, hash_text, re.IGNORECASE)),
+        "in an unknown format",
     )
 
 
-def fits(password: str, hash_text: str) -> bool:
+def verify_password(password: str, hash_text: str) -> bool:
     """Check *password*, which must not contain NUL, against the hash in constant time.
 
     Raises:

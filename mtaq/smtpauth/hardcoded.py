@@ -12,40 +12,42 @@ import hmac
 import secrets
 from collections.abc import Mapping
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.smtp.saslprep import saslprep
 from mtaq.smtp.scram import ScramKeys, derive_keys, salt_for
 
 
-class Hardcoded:
+class HardcodedBackend:
     """Authenticates against a fixed set of passwords."""
 
-    at_once = 1000
+    max_concurrency = 1000
 
     def __init__(self, passwords: Mapping[str, str], *, scram_secret: bytes) -> None:
         """Store *passwords* by user. *scram_secret* must be the one passed to ``mtaq.smtp.scram.fake_keys``."""
         self._secret = secrets.token_bytes(32)
         self._scram_secret = scram_secret
         self._digests = {user: self._digest(password) for user, password in passwords.items()}
-        self._prepared = {name: password for user, password in passwords.items() if (name := _prepared(user))}
-        self._deriving: asyncio.Task[dict[str, ScramKeys]] | None = None
+        self._scram_passwords = {
+            name: password for user, password in passwords.items() if (name := _normalize_user(user))
+        }
+        self._derive_task: asyncio.Task[dict[str, ScramKeys]] | None = None
 
     @property
     def name(self) -> str:
         """The backend URL without credentials."""
         return "hardcoded://"
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Verify the password, taking the same time for unknown users."""
-        wanted = self._digests.get(user, self._secret)
-        same = hmac.compare_digest(self._digest(password), wanted)
-        return LoginVerdict.ACCEPTED if same else LoginVerdict.REFUSED
+        expected = self._digests.get(user, self._secret)
+        matches = hmac.compare_digest(self._digest(password), expected)
+        return AuthVerdict.ACCEPTED if matches else AuthVerdict.REFUSED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Return the keys of *user* (prepared by SASLprep), or ``None``."""
-        if self._deriving is None:
-            self._deriving = asyncio.create_task(asyncio.to_thread(self._derive))
-        keys = await asyncio.shield(self._deriving)  # keep deriving if this client disconnects
+        if self._derive_task is None:
+            self._derive_task = asyncio.create_task(asyncio.to_thread(self._derive))
+        keys = await asyncio.shield(self._derive_task)  # keep deriving if this client disconnects
         return keys.get(user)
 
     async def close(self) -> None:
@@ -53,17 +55,17 @@ class Hardcoded:
 
     def _derive(self) -> dict[str, ScramKeys]:
         """Derive keys for every user whose password passes SASLprep. Each takes a few milliseconds."""
-        found = {}
-        for user, password in self._prepared.items():
+        keys = {}
+        for user, password in self._scram_passwords.items():
             with contextlib.suppress(ValueError):
-                found[user] = derive_keys(password, salt=salt_for(user, secret=self._scram_secret))
-        return found
+                keys[user] = derive_keys(password, salt=salt_for(user, secret=self._scram_secret))
+        return keys
 
     def _digest(self, password: str) -> bytes:
         return hmac.digest(self._secret, password.encode(), "sha256")
 
 
-def _prepared(user: str) -> str:
+def _normalize_user(user: str) -> str:
     """Apply SASLprep to *user*; return an empty string if it is invalid."""
     try:
         return saslprep(user)

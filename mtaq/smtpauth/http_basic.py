@@ -9,31 +9,31 @@ from __future__ import annotations
 import base64
 import ssl
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.net.http import request
 from mtaq.smtpauth.backend import TIMEOUT_S
 
 _MAX_RESPONSE_BYTES = 1024 * 1024
 
 
-class HttpBasic:
+class HttpBasicBackend:
     """Authenticates against a URL."""
 
-    at_once = 32
+    max_concurrency = 32
 
-    def __init__(self, url: str, *, trust: bool | ssl.SSLContext = True) -> None:
+    def __init__(self, url: str, *, verify: bool | ssl.SSLContext = True) -> None:
         self._url = url
-        self._trust = trust
+        self._verify = verify
 
     @property
     def name(self) -> str:
         """The URL without its query string, which may contain a secret."""
         return self._url.partition("?")[0]
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Send a GET request with the credentials."""
         if ":" in user:  # RFC 7617 §2: a colon would end the username
-            return LoginVerdict.REFUSED
+            return AuthVerdict.REFUSED
         credentials = base64.b64encode(f"{user}:{password}".encode()).decode()
         response = await request(
             "GET",
@@ -41,12 +41,12 @@ class HttpBasic:
             headers={"Authorization": f"Basic {credentials}"},
             timeout_s=TIMEOUT_S,
             max_response_bytes=_MAX_RESPONSE_BYTES,
-            verify=self._trust,
+            verify=self._verify,
         )
         if 200 <= response.status <= 299:
-            return LoginVerdict.ACCEPTED
+            return AuthVerdict.ACCEPTED
         if response.status in (401, 403):
-            return LoginVerdict.REFUSED
+            return AuthVerdict.REFUSED
         raise OSError(f"the server answered {response.status}")
 
     async def close(self) -> None:

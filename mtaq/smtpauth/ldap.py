@@ -13,8 +13,8 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from mtaq.model.login import LoginVerdict
-from mtaq.net.streams import connected
+from mtaq.model.login import AuthVerdict
+from mtaq.net.streams import open_stream
 from mtaq.smtpauth.backend import TIMEOUT_S
 
 _SEQUENCE, _INTEGER, _ENUMERATED, _OCTET_STRING = 0x30, 0x02, 0x0A, 0x04
@@ -26,15 +26,15 @@ _MAX_MESSAGE_BYTES = 65_536
 _SUCCESS = 0
 #: constraintViolation (too many tries), noSuchObject, invalidDNSyntax, inappropriateAuthentication (no password),
 #: invalidCredentials, insufficientAccessRights, unwillingToPerform (locked): RFC 4511 appendix A.
-_REFUSALS = {19, 32, 34, 48, 49, 50, 53}
+_REJECTION_CODES = {19, 32, 34, 48, 49, 50, 53}
 
 _escape_bytes = re.compile(rb"[^A-Za-z0-9@._-]").sub
 
 
-class LdapBind:
+class LdapBackend:
     """Authenticates against an LDAP server."""
 
-    at_once = 32
+    max_concurrency = 32
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class LdapBind:
         base_dn: str,
         *,
         tls: bool | ssl.SSLContext,
-        connect: Callable[..., Any] = connected,
+        connect: Callable[..., Any] = open_stream,
     ) -> None:
         self._host = host
         self._port = port
@@ -57,52 +57,52 @@ class LdapBind:
         host = f"[{self._host}]" if ":" in self._host else self._host
         return f"{'ldaps' if self._tls else 'ldap'}://{host}:{self._port}/{self._base_dn}"
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Attempt a bind with the credentials."""
         if not password:
-            return LoginVerdict.REFUSED
-        request = bind_request(f"uid={escaped(user)},{self._base_dn}", password)
+            return AuthVerdict.REFUSED
+        request = build_bind_request(f"uid={escape_dn_value(user)},{self._base_dn}", password)
         async with self._connect(self._host, self._port, tls=self._tls, timeout_s=TIMEOUT_S) as (reader, writer):
             writer.write(request)
-            code = bind_result(await _read_message(reader))
+            code = parse_bind_result(await _read_message(reader))
             writer.write(_UNBIND)
             await writer.drain()
         if code == _SUCCESS:
-            return LoginVerdict.ACCEPTED
-        if code in _REFUSALS:
-            return LoginVerdict.REFUSED
+            return AuthVerdict.ACCEPTED
+        if code in _REJECTION_CODES:
+            return AuthVerdict.REFUSED
         raise OSError(f"the LDAP bind failed with result code {code}")
 
     async def close(self) -> None:
         """Do nothing; there are no resources to release."""
 
 
-def escaped(value: str) -> str:
+def escape_dn_value(value: str) -> str:
     """Hex-escape the special characters in a DN attribute value (RFC 4514 §2.4)."""
     return _escape_bytes(lambda match: b"\\%02x" % match[0][0], value.encode()).decode()
 
 
-def bind_request(dn: str, password: str) -> bytes:
+def build_bind_request(dn: str, password: str) -> bytes:
     """Return a simple bind request (RFC 4511 §4.2)."""
     bind = _tlv(_INTEGER, b"\x03") + _tlv(_OCTET_STRING, dn.encode()) + _tlv(_SIMPLE, password.encode())
     return _message(_tlv(_BIND_REQUEST, bind))
 
 
-def bind_result(message: bytes) -> int:
+def parse_bind_result(message: bytes) -> int:
     """Return the result code from the contents of a bind response LDAPMessage (RFC 4511 §4.2.2).
 
     Raises:
         OSError: The response is malformed or does not match the request.
     """
-    number, rest = _take(message, _INTEGER)
-    response, rest = _take(rest, _BIND_RESPONSE)
+    message_id, rest = _split_element(message, _INTEGER)
+    response, rest = _split_element(rest, _BIND_RESPONSE)
     _expect_only(rest, _CONTROLS)
-    code, rest = _take(response, _ENUMERATED)
-    _matched_dn, rest = _take(rest, _OCTET_STRING)
-    _diagnostic, rest = _take(rest, _OCTET_STRING)
+    code, rest = _split_element(response, _ENUMERATED)
+    _matched_dn, rest = _split_element(rest, _OCTET_STRING)
+    _diagnostic, rest = _split_element(rest, _OCTET_STRING)
     _expect_only(rest, _REFERRAL, _SASL_CREDENTIALS)
-    if int.from_bytes(number) != _MESSAGE_ID or len(code) != 1 or code[0] > 127:
-        raise _not_ldap()
+    if int.from_bytes(message_id) != _MESSAGE_ID or len(code) != 1 or code[0] > 127:
+        raise _protocol_error()
     return code[0]
 
 
@@ -111,29 +111,29 @@ async def _read_message(reader: asyncio.StreamReader) -> bytes:
         tag, length = await reader.readexactly(2)
         if length > 0x80:
             if length > 0x84:
-                raise _not_ldap()
+                raise _protocol_error()
             length = int.from_bytes(await reader.readexactly(length - 0x80))
         elif length == 0x80:  # the indefinite form is not used in LDAP
-            raise _not_ldap()
+            raise _protocol_error()
         if tag != _SEQUENCE or length > _MAX_MESSAGE_BYTES:
-            raise _not_ldap()
+            raise _protocol_error()
         return await reader.readexactly(length)
     except asyncio.IncompleteReadError:
         raise OSError(errno.ECONNRESET, "the LDAP server closed the connection") from None
 
 
-def _take(data: bytes, tag: int) -> tuple[bytes, bytes]:
+def _split_element(data: bytes, tag: int) -> tuple[bytes, bytes]:
     """Split off the first element, which must have *tag*; return its content and what follows."""
     if len(data) < 2 or data[0] != tag:
-        raise _not_ldap()
+        raise _protocol_error()
     length, start = data[1], 2
     if length >= 0x80:
         start += length - 0x80
         if not 2 < start <= min(6, len(data)):
-            raise _not_ldap()
+            raise _protocol_error()
         length = int.from_bytes(data[2:start])
     if start + length > len(data):
-        raise _not_ldap()
+        raise _protocol_error()
     return data[start : start + length], data[start + length :]
 
 
@@ -141,23 +141,23 @@ def _expect_only(data: bytes, *tags: int) -> None:
     """Check that all remaining elements have one of *tags*."""
     while data:
         if data[0] not in tags:
-            raise _not_ldap()
-        _, data = _take(data, data[0])
+            raise _protocol_error()
+        _, data = _split_element(data, data[0])
 
 
 def _tlv(tag: int, content: bytes) -> bytes:
     length = len(content)
     if length < 0x80:
         return bytes((tag, length)) + content
-    octets = length.to_bytes((length.bit_length() + 7) // 8)
-    return bytes((tag, 0x80 + len(octets))) + octets + content
+    length_bytes = length.to_bytes((length.bit_length() + 7) // 8)
+    return bytes((tag, 0x80 + len(length_bytes))) + length_bytes + content
 
 
 def _message(operation: bytes) -> bytes:
     return _tlv(_SEQUENCE, _tlv(_INTEGER, bytes((_MESSAGE_ID,))) + operation)
 
 
-def _not_ldap() -> OSError:
+def _protocol_error() -> OSError:
     return OSError(errno.EPROTO, "invalid LDAP bind response")
 
 

@@ -15,7 +15,7 @@ from fnmatch import fnmatchcase
 from functools import cache
 from typing import Any
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 
 _SERVICE = b"mtaq"
 
@@ -25,7 +25,7 @@ _PROMPT_ECHO_OFF = 1
 _RHOST, _FAIL_DELAY = 4, 10
 _SILENT, _DISALLOW_NULL_AUTHTOK = 0x8000, 0x1
 #: PERM_DENIED, AUTH_ERR, USER_UNKNOWN, MAXTRIES, NEW_AUTHTOK_REQD, ACCT_EXPIRED, CRED_EXPIRED, AUTHTOK_EXPIRED.
-_REFUSALS = {6, 7, 10, 11, 12, 13, 16, 27}
+_REJECTION_CODES = {6, 7, 10, 11, 12, 13, 16, 27}
 _MAX_MESSAGES = 32
 
 
@@ -52,10 +52,10 @@ class _Conversation(ctypes.Structure):
     _fields_ = (("converse", _Converse), ("data", ctypes.c_void_p))
 
 
-class SystemUsers:
+class PamBackend:
     """Authenticates the system accounts that match the configured patterns."""
 
-    at_once = 1000  # the thread pool is the real limit
+    max_concurrency = 1000  # the thread pool is the real limit
 
     def __init__(self, patterns: Sequence[str]) -> None:
         self._patterns = tuple(patterns)
@@ -66,16 +66,16 @@ class SystemUsers:
         """The backend URL."""
         return "users://" + ",".join(self._patterns)
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Call PAM in a thread. A hanging call keeps its thread; if all hang, the backend is unavailable."""
         if not any(fnmatchcase(user, pattern) for pattern in self._patterns):
-            return LoginVerdict.REFUSED
+            return AuthVerdict.REFUSED
         loop = asyncio.get_running_loop()
         status = await loop.run_in_executor(self._threads, authenticate, user, password, client_ip)
         if status == _SUCCESS:
-            return LoginVerdict.ACCEPTED
-        if status in _REFUSALS:
-            return LoginVerdict.REFUSED
+            return AuthVerdict.ACCEPTED
+        if status in _REJECTION_CODES:
+            return AuthVerdict.REFUSED
         raise OSError(f"PAM: {_pam().pam_strerror(None, status).decode()} ({status})")
 
     async def close(self) -> None:
@@ -90,7 +90,7 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
         OSError: This system has no PAM.
     """
     pam = _pam()
-    converse = _Converse(_answering(password.encode()))
+    converse = _Converse(_make_conversation(password.encode()))
     conversation = _Conversation(converse, None)
     handle = ctypes.c_void_p()
     status: int = pam.pam_start(_SERVICE, user.encode(), ctypes.byref(conversation), ctypes.byref(handle))
@@ -107,7 +107,7 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
     return status
 
 
-def _answering(password: bytes) -> Any:
+def _make_conversation(password: bytes) -> Any:
     """Return a PAM conversation function that answers only hidden prompts, with *password*."""
 
     def converse(count: int, messages: Any, responses: Any, _data: Any) -> int:

@@ -15,17 +15,17 @@ import os
 import signal
 import subprocess
 
-from mtaq.model.login import LoginVerdict
-from mtaq.net.descriptors import memory_file, process_descriptor
+from mtaq.model.login import AuthVerdict
+from mtaq.net.descriptors import create_memfd, open_pidfd
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_LAST_REFUSAL = 125  # shells use 126 and 127 for "cannot execute"
+_MAX_REJECT_STATUS = 125  # shells use 126 and 127 for "cannot execute"
 
 
-class LoginProgram:
+class ProgramBackend:
     """Authenticates by running a program."""
 
-    at_once = 16
+    max_concurrency = 16
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -35,16 +35,16 @@ class LoginProgram:
         """The backend URL."""
         return f"exec://{self._path}"
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Run the program. The caller sets the timeout."""
-        starting = asyncio.ensure_future(asyncio.to_thread(self._start, user, password, client_ip))
+        start_future = asyncio.ensure_future(asyncio.to_thread(self._start, user, password, client_ip))
         try:
-            process = await asyncio.shield(starting)
+            process = await asyncio.shield(start_future)
         except asyncio.CancelledError:
-            starting.add_done_callback(_kill_what_started)
+            start_future.add_done_callback(_kill_when_started)
             raise
         try:
-            await _end_of(process)
+            await _wait_for_exit(process)
         except asyncio.CancelledError:
             await asyncio.to_thread(_kill, process)
             raise
@@ -54,12 +54,12 @@ class LoginProgram:
         """Do nothing; there are no resources to release."""
 
     def _start(self, user: str, password: str, client_ip: str) -> subprocess.Popen[bytes]:
-        with memory_file("mtaq-login") as given:
-            given.write(f"{user}\n{password}\n".encode())
-            given.seek(0)
+        with create_memfd("mtaq-login") as stdin:
+            stdin.write(f"{user}\n{password}\n".encode())
+            stdin.seek(0)
             return subprocess.Popen(
                 [self._path],
-                stdin=given,
+                stdin=stdin,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
@@ -68,13 +68,13 @@ class LoginProgram:
             )
 
 
-async def _end_of(process: subprocess.Popen[bytes]) -> None:
+async def _wait_for_exit(process: subprocess.Popen[bytes]) -> None:
     """Wait for the process to exit, without reaping it."""
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
-    descriptor = process_descriptor(process.pid)
-    loop.add_reader(descriptor, ended.set)
+    loop, exited = asyncio.get_running_loop(), asyncio.Event()
+    descriptor = open_pidfd(process.pid)
+    loop.add_reader(descriptor, exited.set)
     try:
-        await ended.wait()
+        await exited.wait()
     finally:
         loop.remove_reader(descriptor)
         os.close(descriptor)
@@ -87,15 +87,15 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def _kill_what_started(starting: asyncio.Future[subprocess.Popen[bytes]]) -> None:
+def _kill_when_started(start_future: asyncio.Future[subprocess.Popen[bytes]]) -> None:
     """Kill a program whose check was cancelled while it was starting."""
-    if not starting.cancelled() and starting.exception() is None:
-        _kill(starting.result())
+    if not start_future.cancelled() and start_future.exception() is None:
+        _kill(start_future.result())
 
 
-def _verdict(status: int) -> LoginVerdict:
+def _verdict(status: int) -> AuthVerdict:
     if status == 0:
-        return LoginVerdict.ACCEPTED
-    if 1 <= status <= _LAST_REFUSAL:
-        return LoginVerdict.REFUSED
+        return AuthVerdict.ACCEPTED
+    if 1 <= status <= _MAX_REJECT_STATUS:
+        return AuthVerdict.REFUSED
     raise OSError(f"the program exited with status {status}")

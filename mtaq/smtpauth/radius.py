@@ -13,7 +13,7 @@ import secrets
 import struct
 from collections.abc import Awaitable, Callable, Iterator
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.net import streams
 from mtaq.smtpauth.backend import TIMEOUT_S
 
@@ -22,18 +22,18 @@ _USER_NAME, _USER_PASSWORD, _SERVICE_TYPE, _CALLING_STATION, _NAS_IDENTIFIER, _M
     1, 2, 6, 31, 32, 80,
 )  # fmt: skip
 _AUTHENTICATE_ONLY = struct.pack("!I", 8)
-_HEAD = struct.Struct("!BBH16s")
+_HEADER = struct.Struct("!BBH16s")
 _MAX_PACKET_BYTES = 4096
 _MAX_VALUE_BYTES = 253
 _MAX_PASSWORD_BYTES = 128  # RFC 2865 §5.2
-_AGAIN_AFTER_S = 2.5
-_ANSWER_S = TIMEOUT_S - 1  # leaves time to report the cause of a timeout
+_RETRANSMIT_S = 2.5
+_REPLY_TIMEOUT_S = TIMEOUT_S - 1  # leaves time to report the cause of a timeout
 
 
-class Radius:
+class RadiusBackend:
     """Authenticates against a RADIUS server."""
 
-    at_once = 32
+    max_concurrency = 32
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Radius:
         identifier: str,
         secret: str,
         *,
-        exchange: Callable[..., Awaitable[bytes]] = streams.exchange,
+        exchange: Callable[..., Awaitable[bytes]] = streams.udp_exchange,
     ) -> None:
         self._host = host
         self._port = port
@@ -56,19 +56,19 @@ class Radius:
         host = f"[{self._host}]" if ":" in self._host else self._host
         return f"radius://{self._identifier}@{host}:{self._port}"
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Send an Access-Request, retransmitting until a reply arrives."""
         if len(user.encode()) > _MAX_VALUE_BYTES or len(password.encode()) > _MAX_PASSWORD_BYTES:
-            return LoginVerdict.REFUSED  # too long for RADIUS
+            return AuthVerdict.REFUSED  # too long for RADIUS
         request = AccessRequest(user, password, self._secret, identifier=self._identifier, client_ip=client_ip)
         try:
             reply = await self._exchange(
                 self._host, self._port, request.packet,
-                is_answer=request.is_answered_by, again_after_s=_AGAIN_AFTER_S, timeout_s=_ANSWER_S,
+                is_answer=request.is_valid_reply, again_after_s=_RETRANSMIT_S, timeout_s=_REPLY_TIMEOUT_S,
             )  # fmt: skip
         except TimeoutError as error:
-            raise request.explained(error) from error
-        return LoginVerdict.ACCEPTED if reply[0] == _ACCESS_ACCEPT else LoginVerdict.REFUSED
+            raise request.explain_timeout(error) from error
+        return AuthVerdict.ACCEPTED if reply[0] == _ACCESS_ACCEPT else AuthVerdict.REFUSED
 
     async def close(self) -> None:
         """Do nothing; there are no resources to release."""
@@ -83,56 +83,58 @@ class AccessRequest:
 
     def __init__(self, user: str, password: str, secret: bytes, *, identifier: str, client_ip: str) -> None:
         self._secret = secret
-        self._number = secrets.randbelow(256)
+        self._packet_id = secrets.randbelow(256)
         self._authenticator = secrets.token_bytes(16)
-        self._forged = 0
+        self._invalid_replies = 0
         attributes = [
             (_MESSAGE_AUTHENTICATOR, bytes(16)),
             (_USER_NAME, user.encode()),
-            (_USER_PASSWORD, hidden(password.encode(), secret, self._authenticator)),
+            (_USER_PASSWORD, hide_password(password.encode(), secret, self._authenticator)),
             (_SERVICE_TYPE, _AUTHENTICATE_ONLY),
             (_NAS_IDENTIFIER, identifier.encode()),
             (_CALLING_STATION, client_ip.encode()),
         ]
-        body = b"".join(bytes((kind, 2 + len(value))) + value for kind, value in attributes)
-        unsigned = _HEAD.pack(_ACCESS_REQUEST, self._number, _HEAD.size + len(body), self._authenticator) + body
-        start = _HEAD.size + 2
+        body = b"".join(bytes((attribute_type, 2 + len(value))) + value for attribute_type, value in attributes)
+        unsigned = _HEADER.pack(_ACCESS_REQUEST, self._packet_id, _HEADER.size + len(body), self._authenticator) + body
+        start = _HEADER.size + 2
         self.packet = unsigned[:start] + hmac.digest(secret, unsigned, "md5") + unsigned[start + 16 :]
 
-    def is_answered_by(self, datagram: bytes) -> bool:
+    def is_valid_reply(self, datagram: bytes) -> bool:
         """Return whether *datagram* is a complete, authentic reply. An Access-Challenge counts, as a rejection."""
-        if len(datagram) < _HEAD.size:
+        if len(datagram) < _HEADER.size:
             return False
-        code, number, length, authenticator = _HEAD.unpack_from(datagram)
-        if number != self._number or not _HEAD.size <= length <= min(len(datagram), _MAX_PACKET_BYTES):
+        code, packet_id, length, authenticator = _HEADER.unpack_from(datagram)
+        if packet_id != self._packet_id or not _HEADER.size <= length <= min(len(datagram), _MAX_PACKET_BYTES):
             return False
         if code not in (_ACCESS_ACCEPT, _ACCESS_REJECT, _ACCESS_CHALLENGE):
             return False
         if not self._is_authentic(datagram[:length], authenticator):
-            self._forged += 1
+            self._invalid_replies += 1
             return False
         return True
 
-    def explained(self, error: TimeoutError) -> OSError:
+    def explain_timeout(self, error: TimeoutError) -> OSError:
         """Return a more specific error than the timeout if invalid replies were received."""
-        if not self._forged:
+        if not self._invalid_replies:
             return error
         return OSError("the server's replies lack a valid Message-Authenticator; check the shared secret")
 
     def _is_authentic(self, reply: bytes, authenticator: bytes) -> bool:
-        head, body = reply[:4], reply[_HEAD.size :]
-        wanted = hashlib.md5(head + self._authenticator + body + self._secret, usedforsecurity=False).digest()
-        found = [
-            start for kind, start, end in _attributes(body) if kind == _MESSAGE_AUTHENTICATOR and end - start == 16
+        head, body = reply[:4], reply[_HEADER.size :]
+        expected = hashlib.md5(head + self._authenticator + body + self._secret, usedforsecurity=False).digest()
+        offsets = [
+            start
+            for attribute_type, start, end in _attributes(body)
+            if attribute_type == _MESSAGE_AUTHENTICATOR and end - start == 16
         ]
-        if not hmac.compare_digest(authenticator, wanted) or len(found) != 1:
+        if not hmac.compare_digest(authenticator, expected) or len(offsets) != 1:
             return False
-        start, end = found[0], found[0] + 16
+        start, end = offsets[0], offsets[0] + 16
         unsigned = head + self._authenticator + body[:start] + bytes(16) + body[end:]
         return hmac.compare_digest(body[start:end], hmac.digest(self._secret, unsigned, "md5"))
 
 
-def hidden(password: bytes, secret: bytes, authenticator: bytes) -> bytes:
+def hide_password(password: bytes, secret: bytes, authenticator: bytes) -> bytes:
     """Obfuscate a password of 1 to 128 bytes (RFC 2865 §5.2)."""
     padded = password + bytes(-len(password) % 16)
     result, previous = b"", authenticator
@@ -145,11 +147,11 @@ def hidden(password: bytes, secret: bytes, authenticator: bytes) -> bytes:
 
 def _attributes(body: bytes) -> Iterator[tuple[int, int, int]]:
     """Yield the type, start and end of each attribute value; nothing if *body* is malformed."""
-    found, position = [], 0
+    attributes, position = [], 0
     while position < len(body):
         length = body[position + 1] if position + 1 < len(body) else 0
         if length < 2 or position + length > len(body):
             return
-        found.append((body[position], position + 2, position + length))
+        attributes.append((body[position], position + 2, position + length))
         position += length
-    yield from found
+    yield from attributes

@@ -10,35 +10,35 @@ import secrets
 from collections import OrderedDict
 
 
-class RecentlyAccepted:
+class LoginCache:
     """A size-limited cache of successful logins."""
 
-    def __init__(self, *, keep_s: float, most: int) -> None:
+    def __init__(self, *, ttl_s: float, max_entries: int) -> None:
         """Keep up to *max_entries* logins for *ttl_s* seconds each."""
         self._secret = secrets.token_bytes(32)
-        self._keep_s = keep_s
-        self._most = most
-        self._until: OrderedDict[bytes, float] = OrderedDict()
+        self._ttl_s = ttl_s
+        self._max_entries = max_entries
+        self._expiry: OrderedDict[bytes, float] = OrderedDict()
 
-    def key_of(self, user: str, password: str, client_ip: str) -> bytes:
+    def make_key(self, user: str, password: str, client_ip: str) -> bytes:
         """Return the cache key for a login. It includes the client IP, on which a backend's decision may depend."""
         parts = (part.encode() for part in (user, password, client_ip))
         message = b"".join(len(part).to_bytes(4) + part for part in parts)
         return hmac.digest(self._secret, message, "sha256")
 
-    def holds(self, key: bytes, *, now_s: float) -> bool:
+    def contains(self, key: bytes, *, now_s: float) -> bool:
         """Return whether *key* is cached and unexpired at *now_s*."""
-        until_s = self._until.get(key)
-        if until_s is None:
+        expires_at_s = self._expiry.get(key)
+        if expires_at_s is None:
             return False
-        if now_s < until_s:
+        if now_s < expires_at_s:
             return True
-        del self._until[key]
+        del self._expiry[key]
         return False
 
     def add(self, key: bytes, *, now_s: float) -> None:
         """Cache a successful login, evicting the oldest if the cache is full."""
-        self._until[key] = now_s + self._keep_s
-        self._until.move_to_end(key)
-        while len(self._until) > self._most:
-            self._until.popitem(last=False)
+        self._expiry[key] = now_s + self._ttl_s
+        self._expiry.move_to_end(key)
+        while len(self._expiry) > self._max_entries:
+            self._expiry.popitem(last=False)

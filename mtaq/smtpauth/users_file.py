@@ -14,32 +14,32 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import BinaryIO, NamedTuple
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.model.table import decode
-from mtaq.smtpauth.crypt import fits, is_usable, unusable_because
+from mtaq.smtpauth.crypt import is_usable, unusable_reason, verify_password
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024
 #: Used to equalize timing when the file has no usable hash. No password matches it.
-_NOBODY = "$6$mtaq$" + "." * 86
+_DUMMY_HASH = "$6$mtaq$" + "." * 86
 #: Dovecot's scheme prefixes for crypt(3) hashes.
 _match_scheme = re.compile(r"\{(?:SHA512-CRYPT|SHA256-CRYPT|BLF-CRYPT|CRYPT)\}", re.IGNORECASE).match
 
 
-class _Stamp(NamedTuple):
+class _FileVersion(NamedTuple):
     mtime_ns: int
     ctime_ns: int
     inode: int
     size_bytes: int
 
 
-class UsersFile:
+class PasswordFileBackend:
     """Authenticates against a password file."""
 
-    at_once = 1000  # the thread pool is the real limit
+    max_concurrency = 1000  # the thread pool is the real limit
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._stamp: _Stamp | None = None
+        self._version: _FileVersion | None = None
         self._hashes: dict[str, str] = {}
         self._threads = ThreadPoolExecutor(max_workers=4, thread_name_prefix="users-file")
 
@@ -48,24 +48,24 @@ class UsersFile:
         """The backend URL."""
         return f"file://{self._path}"
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Verify the password in a thread, since hashing is deliberately slow."""
-        accepted = await asyncio.get_running_loop().run_in_executor(self._threads, self._accepts, user, password)
-        return LoginVerdict.ACCEPTED if accepted else LoginVerdict.REFUSED
+        accepted = await asyncio.get_running_loop().run_in_executor(self._threads, self._verify, user, password)
+        return AuthVerdict.ACCEPTED if accepted else AuthVerdict.REFUSED
 
     async def close(self) -> None:
         """Shut down the thread pool."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _accepts(self, user: str, password: str) -> bool:
+    def _verify(self, user: str, password: str) -> bool:
         hashes = self.read_hashes()
         if is_usable(hashes.get(user, "")):
-            return fits(password, hashes[user])
+            return verify_password(password, hashes[user])
         # Hash anyway, so that timing does not reveal which users exist.
-        fits(password, next(filter(is_usable, hashes.values()), _NOBODY))
+        verify_password(password, next(filter(is_usable, hashes.values()), _DUMMY_HASH))
         return False
 
-    def why_refused(self, user: str) -> str:
+    def rejection_reason(self, user: str) -> str:
         """Explain why ``check`` rejected *user*. For the operator only; never send this to a client.
 
         Raises:
@@ -74,16 +74,16 @@ class UsersFile:
         hashes = self.read_hashes()
         if user not in hashes:
             return "no such user"
-        reason = unusable_because(hashes[user])
+        reason = unusable_reason(hashes[user])
         return f"this user's hash is {reason}" if reason else "wrong password"
 
     def read_hashes(self) -> dict[str, str]:
         """Return the password hashes by user, parsing the file again only if it has changed."""
         with open(self._path, "rb") as file:
             status = os.fstat(file.fileno())
-            stamp = _Stamp(status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size)
-            if stamp != self._stamp:
-                self._hashes, self._stamp = parse(_read(file, self._path)), stamp
+            version = _FileVersion(status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size)
+            if version != self._version:
+                self._hashes, self._version = parse_password_file(_read(file, self._path)), version
         return self._hashes
 
 
@@ -94,16 +94,16 @@ def _read(file: BinaryIO, path: str) -> bytes:
     return content
 
 
-def parse(content: bytes) -> dict[str, str]:
+def parse_password_file(content: bytes) -> dict[str, str]:
     """Return the hash for each user, skipping malformed lines."""
-    found: dict[str, str] = {}
-    for _, user, hash_text in _lines(content):
+    hashes: dict[str, str] = {}
+    for _, user, hash_text in _iter_entries(content):
         if user:
-            found.setdefault(user, hash_text)
-    return found
+            hashes.setdefault(user, hash_text)
+    return hashes
 
 
-def _lines(content: bytes) -> Iterator[tuple[int, str, str]]:
+def _iter_entries(content: bytes) -> Iterator[tuple[int, str, str]]:
     """Yield the line number, user and hash of each entry. The user is empty for malformed lines."""
     for number, line in enumerate(re.split("\r\n|\r|\n", decode(content)), 1):
         user, colon, rest = line.strip().partition(":")
@@ -113,7 +113,7 @@ def _lines(content: bytes) -> Iterator[tuple[int, str, str]]:
             yield number, user.strip() if colon else "", hash_text[scheme.end() :] if scheme else hash_text
 
 
-class Examined(NamedTuple):
+class PasswordFileReport(NamedTuple):
     """The result of checking a password file.
 
     Attributes:
@@ -125,21 +125,21 @@ class Examined(NamedTuple):
     unusable: list[tuple[int, str]]
 
 
-def examine(path: str) -> Examined:
+def check_password_file(path: str) -> PasswordFileReport:
     """Find the invalid entries in a password file. Raises ``OSError`` if it cannot be read."""
     with open(path, "rb") as file:
         content = _read(file, path)
     usable: set[str] = set()
     seen: set[str] = set()
     unusable = []
-    for number, user, hash_text in _lines(content):
+    for number, user, hash_text in _iter_entries(content):
         if not user:
             unusable.append((number, "expected user:hash"))
         elif user in seen:
             unusable.append((number, "duplicate user; only the first line is used"))
-        elif reason := unusable_because(hash_text):
+        elif reason := unusable_reason(hash_text):
             unusable.append((number, f"the hash is {reason}"))
         else:
             usable.add(user)
         seen.add(user)
-    return Examined(len(usable), unusable)
+    return PasswordFileReport(len(usable), unusable)

@@ -20,12 +20,12 @@ from mtaq.spam.spamassassin import SpamAssassin
 
 #: Shorter than the timeout for all checks, so that a timeout is attributed to the filter.
 TIMEOUT_S = 18.0
-AT_ONCE = 32
+MAX_CONCURRENT_SCANS = 32
 LARGE_BYTES = 512 * 1024
-LARGE_AT_ONCE = 2
+MAX_CONCURRENT_LARGE_SCANS = 2
 
 
-class Engine(Protocol):
+class SpamEngine(Protocol):
     """A spam filter client."""
 
     @property
@@ -36,7 +36,7 @@ class Engine(Protocol):
     def max_bytes(self) -> int:
         """The size of the largest message to scan."""
 
-    async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
         """Scan *content*. Raises ``OSError`` if the filter is unavailable or its response is invalid."""
 
 
@@ -44,7 +44,7 @@ class SpamFilter:
     """A spam filter, shared by all sessions of a process."""
 
     def __init__(
-        self, engine: Engine, *, on_unavailable: Callable[[str, str], None], timeout_s: float = TIMEOUT_S
+        self, engine: SpamEngine, *, on_unavailable: Callable[[str, str], None], timeout_s: float = TIMEOUT_S
     ) -> None:
         """Wrap *engine*.
 
@@ -55,39 +55,39 @@ class SpamFilter:
         self._engine = engine
         self._on_unavailable = on_unavailable
         self._timeout_s = timeout_s
-        self._room = asyncio.Semaphore(AT_ONCE)
-        self._large_room = asyncio.Semaphore(LARGE_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_SCANS)
+        self._large_slots = asyncio.Semaphore(MAX_CONCURRENT_LARGE_SCANS)
 
-    async def judge_stored(self, header: bytes, body: StoredBody, origin: Origin) -> SpamResult:
+    async def scan_stored(self, header: bytes, body: StoredBody, origin: Origin) -> SpamResult:
         """Like ``scan``, for a *body* in the message store. It is loaded only if it is small enough to scan."""
-        name, most_bytes = self._engine.name, self._engine.max_bytes
-        if len(header) + body.size_bytes > most_bytes:
-            return SpamResult("none", name, reason=f"larger than {most_bytes} bytes")
+        name, max_bytes = self._engine.name, self._engine.max_bytes
+        if len(header) + body.size_bytes > max_bytes:
+            return SpamResult("none", name, reason=f"larger than {max_bytes} bytes")
         try:
             content = b"".join([header, *[block async for block in body.stream()]])
         except StoreError as error:
             return SpamResult("temperror", name, reason=str(error))
-        return await self.judge(content, origin)
+        return await self.scan(content, origin)
 
-    async def judge(self, content: bytes, origin: Origin) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin) -> SpamResult:
         """Scan *content*. Never raises."""
         name = self._engine.name
         if len(content) > self._engine.max_bytes:
             return SpamResult("none", name, reason=f"larger than {self._engine.max_bytes} bytes")
-        room = self._large_room if len(content) > LARGE_BYTES else self._room
+        slots = self._large_slots if len(content) > LARGE_BYTES else self._slots
         try:
-            async with asyncio.timeout(self._timeout_s) as limit, room:
-                return await self._engine.judge(content, origin, timeout_s=self._timeout_s)
+            async with asyncio.timeout(self._timeout_s) as timeout, slots:
+                return await self._engine.scan(content, origin, timeout_s=self._timeout_s)
         except OSError as error:
-            silent = isinstance(error, TimeoutError) and (limit.expired() or not str(error))
-            reason = "no answer in time" if silent else str(error)
+            timed_out = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
+            reason = "no answer in time" if timed_out else str(error)
         except Exception as error:  # a bug must not lose mail; the exception text may contain content
             reason = f"internal error: {type(error).__name__}"
         self._on_unavailable(name, reason)
         return SpamResult("temperror", name, reason="the filter did not answer")
 
 
-def spam_filter_for(options: ReceiveOptions, on_unavailable: Callable[[str, str], None]) -> SpamFilter:
+def build_spam_filter(options: ReceiveOptions, on_unavailable: Callable[[str, str], None]) -> SpamFilter:
     """Create the configured spam filter. *on_unavailable* receives the engine name and reason on failure."""
     engine = (
         Rspamd(options.rspamd_address)

@@ -13,12 +13,12 @@ from typing import Any
 
 from mtaq.mailauth.origin import Origin
 from mtaq.mailauth.spam import SpamResult
-from mtaq.model.address import address_text
+from mtaq.model.address import format_address
 from mtaq.net.http import request
 
 MAX_BYTES = 16 * 1024 * 1024
 #: Allows for symbols, their options and module output.
-_MAX_ANSWER_BYTES = 1024 * 1024
+_MAX_RESPONSE_BYTES = 1024 * 1024
 #: The Rcpt header is truncated to this size.
 _MAX_RECIPIENTS_BYTES = 16 * 1024
 
@@ -36,69 +36,69 @@ class Rspamd:
         """Use the server at *url*, ``http(s)://host:port``."""
         self._url = url.rstrip("/") + "/checkv2"
 
-    async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
         """Scan *content*. Raises ``OSError`` if the request fails or the response is invalid."""
         response = await request(
             "POST",
             self._url,
-            headers=headers_of(origin),
+            headers=build_request_headers(origin),
             body=content,
             timeout_s=timeout_s,
-            max_response_bytes=_MAX_ANSWER_BYTES,
+            max_response_bytes=_MAX_RESPONSE_BYTES,
         )
         if response.status != 200:
             raise OSError(f"Rspamd answered {response.status}")
-        return read_answer(response.body)
+        return parse_response(response.body)
 
 
-def headers_of(origin: Origin) -> dict[str, str]:
+def build_request_headers(origin: Origin) -> dict[str, str]:
     """Return the envelope as Rspamd request headers, omitting values that are invalid in HTTP."""
-    said = {
+    headers = {
         "IP": origin.client_ip,
         "Helo": origin.helo if origin.client_ip else None,
-        "From": f"<{address_text(origin.envelope)}>",
-        "Rcpt": _listed(origin.recipients),
+        "From": f"<{format_address(origin.envelope)}>",
+        "Rcpt": _format_recipients(origin.recipients),
         "User": origin.user,
         "Queue-Id": origin.queue_id,
         "MTA-Name": origin.receiver,
     }
-    octets = {name: text.encode("utf-8", "replace").decode("latin-1") for name, text in said.items() if text}
-    return {name: text for name, text in octets.items() if _is_plain(text)}
+    encoded = {name: text.encode("utf-8", "replace").decode("latin-1") for name, text in headers.items() if text}
+    return {name: text for name, text in encoded.items() if _is_valid_header_value(text)}
 
 
-def _listed(recipients: tuple[str, ...]) -> str:
-    listed, size = [], 0
+def _format_recipients(recipients: tuple[str, ...]) -> str:
+    formatted, size = [], 0
     for recipient in recipients:
         size += len(recipient.encode("utf-8", "replace")) + 4
         if size > _MAX_RECIPIENTS_BYTES:
             break
-        listed.append(f"<{recipient}>")
-    return ", ".join(listed)
+        formatted.append(f"<{recipient}>")
+    return ", ".join(formatted)
 
 
-def _is_plain(text: str) -> bool:
+def _is_valid_header_value(text: str) -> bool:
     return all(" " <= character != "\x7f" for character in text)
 
 
-def read_answer(body: bytes) -> SpamResult:
+def parse_response(body: bytes) -> SpamResult:
     """Parse Rspamd's JSON response. Raises ``OSError`` if it is invalid."""
     try:
-        return _judgement(json.loads(body))
+        return _result_from_json(json.loads(body))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError) as error:
         raise OSError("invalid response from Rspamd") from error
 
 
-def _judgement(said: Mapping[str, Any]) -> SpamResult:
-    action, symbols = said["action"], said.get("symbols") or {}
+def _result_from_json(response: Mapping[str, Any]) -> SpamResult:
+    action, symbols = response["action"], response.get("symbols") or {}
     if len(action) > 40 or not _ACTION.fullmatch(action) or not isinstance(symbols, Mapping):
         raise ValueError("invalid action or symbols")
-    if said.get("is_skipped") is True and action != "reject":
+    if response.get("is_skipped") is True and action != "reject":
         return SpamResult("none", "rspamd", action=action, reason="skipped by Rspamd's settings")
-    return SpamResult.scored(
+    return SpamResult.from_score(
         "spam" if action == "reject" else "ham",
         "rspamd",
-        score=float(said["score"]),
-        threshold=float(said["required_score"]),
+        score=float(response["score"]),
+        threshold=float(response["required_score"]),
         rules=symbols,
         action=action,
     )

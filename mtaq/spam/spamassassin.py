@@ -11,13 +11,13 @@ import re
 
 from mtaq.mailauth.origin import Origin
 from mtaq.mailauth.spam import SpamResult
-from mtaq.mime.received import received_field, return_path_field
-from mtaq.model.address import address_text
-from mtaq.net.streams import connected
+from mtaq.mime.received import build_received_header, build_return_path_header
+from mtaq.model.address import format_address
+from mtaq.net.streams import open_stream
 
 #: About spamc's default limit of 500 KB; larger messages take spamd many seconds.
 MAX_BYTES = 512 * 1024
-_MAX_ANSWER_BYTES = 64 * 1024
+_MAX_RESPONSE_BYTES = 64 * 1024
 
 _STATUS = re.compile(r"SPAMD/[0-9.]{1,8} ([0-9]{1,3})(?: .*)?")
 _NUMBER = r"(-?[0-9]{1,9}(?:\.[0-9]{1,9})?)"
@@ -35,32 +35,32 @@ class SpamAssassin:
         self._host = host
         self._port = port
 
-    async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
         """Scan *content*. Raises ``OSError`` if the request fails or the response is invalid."""
-        message = trace_fields(origin) + content
+        message = build_trace_headers(origin) + content
         head = f"SYMBOLS SPAMC/1.5\r\nContent-length: {len(message)}\r\n\r\n".encode("ascii")
-        async with connected(self._host, self._port, tls=False, timeout_s=timeout_s) as (reader, writer):
+        async with open_stream(self._host, self._port, tls=False, timeout_s=timeout_s) as (reader, writer):
             writer.write(head)
             writer.write(message)
             writer.write_eof()  # otherwise spamd waits for the last line to end
             with contextlib.suppress(ConnectionError):  # spamd may send an error and close early
                 await writer.drain()
-            return read_answer(await _read_to_end(reader))
+            return parse_response(await _read_to_end(reader))
 
 
-def trace_fields(origin: Origin) -> bytes:
+def build_trace_headers(origin: Origin) -> bytes:
     """Return the trace headers that final delivery would prepend (RFC 5321 §4.4)."""
-    fields = return_path_field(address_text(origin.envelope))
+    fields = build_return_path_header(format_address(origin.envelope))
     if origin.client_ip is None:
         return fields
-    utf8 = not all(text.isascii() for text in (address_text(origin.envelope), *origin.recipients))
-    return fields + received_field(
+    utf8 = not all(text.isascii() for text in (format_address(origin.envelope), *origin.recipients))
+    return fields + build_received_header(
         helo=origin.helo,
         remote_ip=origin.client_ip,
         hostname=origin.receiver,
         esmtp=True,
         tls=None,
-        is_logged_in=origin.user is not None,
+        is_authenticated=origin.user is not None,
         smtputf8=utf8,
         transaction_id=origin.queue_id,
         recipient="",
@@ -69,28 +69,32 @@ def trace_fields(origin: Origin) -> bytes:
 
 
 async def _read_to_end(reader: asyncio.StreamReader) -> bytes:
-    answer = bytearray()
-    while piece := await reader.read(_MAX_ANSWER_BYTES):
-        answer += piece
-        if len(answer) > _MAX_ANSWER_BYTES:
+    response = bytearray()
+    while chunk := await reader.read(_MAX_RESPONSE_BYTES):
+        response += chunk
+        if len(response) > _MAX_RESPONSE_BYTES:
             raise OSError("the response from spamd is too long")
-    return bytes(answer)
+    return bytes(response)
 
 
-def read_answer(answer: bytes) -> SpamResult:
+def parse_response(response: bytes) -> SpamResult:
     """Parse spamd's complete response to SYMBOLS. Raises ``OSError`` if it is invalid."""
-    head, _, body = answer.decode("latin-1").partition("\r\n\r\n")
+    head, _, body = response.decode("latin-1").partition("\r\n\r\n")
     status_line, *fields = head.split("\r\n")
     status = _STATUS.fullmatch(status_line)
     if status is None:
         raise OSError("invalid response from spamd")
     if int(status[1]) != 0:
         raise OSError(f"spamd answered {status[1]}")  # EX_… of sysexits.h
-    found = next((match for field in fields if (match := _SPAM.fullmatch(field.strip()))), None)
-    if found is None:
+    score_match = next((match for field in fields if (match := _SPAM.fullmatch(field.strip()))), None)
+    if score_match is None:
         raise OSError("the response from spamd has no score")
-    is_spam = found[1].lower() in ("true", "yes")
+    is_spam = score_match[1].lower() in ("true", "yes")
     rules = (rule.strip() for rule in body.split(","))
-    return SpamResult.scored(
-        "spam" if is_spam else "ham", "spamassassin", score=float(found[2]), threshold=float(found[3]), rules=rules
+    return SpamResult.from_score(
+        "spam" if is_spam else "ham",
+        "spamassassin",
+        score=float(score_match[2]),
+        threshold=float(score_match[3]),
+        rules=rules,
     )

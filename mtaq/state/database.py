@@ -23,11 +23,11 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from mtaq.model.errors import ConfigError, MtaqError
 from mtaq.model.times import utc_now
-from mtaq.state import change_log, store, tables
-from mtaq.state.change_log import Author, Changed, NotedChange
-from mtaq.state.engine import explain, is_passing, make_file, open_engine, sqlite_path
-from mtaq.state.entry import Entry, kind_of
-from mtaq.state.kinds import KINDS
+from mtaq.state import audit_log, store, tables
+from mtaq.state.audit_log import AuditRecord, Author, RuleChange
+from mtaq.state.engine import create_sqlite_file, format_database_error, is_transient, open_engine, sqlite_path
+from mtaq.state.rule import Rule, rule_type_of
+from mtaq.state.rules import RULE_TYPES
 from mtaq.state.tables import MIGRATIONS, Migration
 
 _MIGRATION_TIMEOUT_S = 60
@@ -78,23 +78,25 @@ class Database:
         self.close()
         try:
             if self._path is not None:
-                make_file(self._path)
-                self._inode = _inode_of(self._path)
+                create_sqlite_file(self._path)
+                self._inode = _writable_inode(self._path)
             engine = self._engine = open_engine(self._address)
             with engine.connect() as connection, connection.begin():
-                found = _format_of(connection)
-            if found != len(self._migrations):
+                version = _schema_version(connection)
+            if version != len(self._migrations):
                 self._migrate(engine)
         except (SQLAlchemyError, OSError) as error:
             self.close()
-            if is_passing(error):
-                raise StateUnavailable(f"{self}: {explain(error)}") from error
-            raise ConfigError(f"{self} cannot be used: {explain(error)}", key="database-address") from error
+            if is_transient(error):
+                raise StateUnavailable(f"{self}: {format_database_error(error)}") from error
+            raise ConfigError(
+                f"{self} cannot be used: {format_database_error(error)}", key="database-address"
+            ) from error
         except BaseException:
             self.close()
             raise
 
-    def renewed(self) -> Database:
+    def clone(self) -> Database:
         """Return a new, unopened connection to the same database."""
         return Database(self._address, author=self.author, migrations=self._migrations)
 
@@ -109,23 +111,23 @@ class Database:
         with engine.connect().execution_options(**options) as connection, connection.begin():
             if engine.dialect.name == "postgresql":
                 connection.execute(select(func.pg_advisory_xact_lock(_MIGRATION_LOCK)))
-            found = _format_of(connection)
-            if found > len(self._migrations):
+            version = _schema_version(connection)
+            if version > len(self._migrations):
                 raise ConfigError(
-                    f"{self} has format {found}, written by a newer mtaq; this version supports formats up to "
+                    f"{self} has format {version}, written by a newer mtaq; this version supports formats up to "
                     f"{len(self._migrations)}: upgrade mtaq or use another database",
                     key="database-address",
                 )
-            if found == 0:
+            if version == 0:
                 connection.execute(text(tables.CREATE_FORMAT))
                 connection.execute(insert(tables.format_table).values(format=0))
-            for statements in self._migrations[found:]:
+            for statements in self._migrations[version:]:
                 for statement in statements:
                     connection.execute(text(statement))
             connection.execute(update(tables.format_table).values(format=len(self._migrations)))
 
     def read(
-        self, kinds: Iterable[str] = KINDS, *, known: Versions | None = None
+        self, rule_types: Iterable[str] = RULE_TYPES, *, known_versions: Versions | None = None
     ) -> tuple[Versions, dict[str, list[Any]]]:
         """Return the version counters and all rules of *rule_types*, including expired ones.
 
@@ -134,17 +136,21 @@ class Database:
         Raises:
             StateUnavailable: The database is unreachable.
         """
-        with self.connected() as connection:
+        with self.transaction() as connection:
             # Read the counters first, so that a concurrent change is loaded twice rather than missed.
             versions = {row.name: row.version for row in connection.execute(select(tables.changes))}
-            changed = [kind for kind in kinds if known is None or known.get(kind) != versions.get(kind)]
-            return versions, {kind: store.read(connection, KINDS[kind]) for kind in changed}
+            changed = [
+                rule_type
+                for rule_type in rule_types
+                if known_versions is None or known_versions.get(rule_type) != versions.get(rule_type)
+            ]
+            return versions, {rule_type: store.read(connection, RULE_TYPES[rule_type]) for rule_type in changed}
 
-    def entries(self, kind: str) -> list[Any]:
+    def list_rules(self, rule_type: str) -> list[Any]:
         """Return all rules of one type, including expired ones."""
-        return self.read([kind])[1][kind]
+        return self.read([rule_type])[1][rule_type]
 
-    def put(self, entries: Iterable[Entry], *, now: datetime) -> list[Entry]:
+    def put(self, rules: Iterable[Rule], *, now: datetime) -> list[Rule]:
         """Add or replace rules by ID and return those that are new.
 
         An automatic rule replaces an existing one only if it expires later. Expired rules of the same types are
@@ -154,97 +160,103 @@ class Database:
             TooManyRules: Nothing was written.
             StateUnavailable: Some rule types may have been written.
         """
-        kinds: dict[str, list[Entry]] = {}
-        for entry in entries:
-            kinds.setdefault(kind_of(entry).name, []).append(entry)
-        new: list[Entry] = []
-        for kind, found in kinds.items():
-            with self.counting(kind) as connection:
-                before = self._those(connection, kind, [entry.id for entry in found], now)
-                new += store.put(connection, KINDS[kind], found, now=now)
-                self.note(connection, kind, [Changed(each.id, before.get(each.id), each) for each in found], now)
-        return new
+        by_type: dict[str, list[Rule]] = {}
+        for rule in rules:
+            by_type.setdefault(rule_type_of(rule).name, []).append(rule)
+        new_rules: list[Rule] = []
+        for rule_type, group in by_type.items():
+            with self.versioned_transaction(rule_type) as connection:
+                before = self._rules_before_change(connection, rule_type, [rule.id for rule in group], now)
+                new_rules += store.put(connection, RULE_TYPES[rule_type], group, now=now)
+                self.audit_changes(
+                    connection, rule_type, [RuleChange(each.id, before.get(each.id), each) for each in group], now
+                )
+        return new_rules
 
-    def remove(self, kind: str, ids: Iterable[str], *, now: datetime) -> list[str]:
+    def remove(self, rule_type: str, ids: Iterable[str], *, now: datetime) -> list[str]:
         """Remove rules and return the IDs of those that existed and had not expired.
 
         Raises:
             StateUnavailable: Nothing was written.
         """
         ids = list(ids)
-        with self.counting(kind) as connection:
-            before = self._those(connection, kind, ids, now)
-            removed = store.remove(connection, KINDS[kind], ids, now=now)
-            self.note(connection, kind, [Changed(id, before.get(id)) for id in removed], now)
+        with self.versioned_transaction(rule_type) as connection:
+            before = self._rules_before_change(connection, rule_type, ids, now)
+            removed = store.remove(connection, RULE_TYPES[rule_type], ids, now=now)
+            self.audit_changes(connection, rule_type, [RuleChange(id, before.get(id)) for id in removed], now)
             return removed
 
-    def _those(self, connection: Connection, kind: str, ids: Iterable[str], now: datetime) -> dict[str, Entry]:
+    def _rules_before_change(
+        self, connection: Connection, rule_type: str, ids: Iterable[str], now: datetime
+    ) -> dict[str, Rule]:
         """Return the active rules with these *ids*, or nothing if changes are not audited."""
         if self.author is None:
             return {}
-        wanted = set(ids)
-        found: list[Entry] = store.read(connection, KINDS[kind])
-        return {entry.id: entry for entry in found if entry.id in wanted and not entry.is_over(now)}
+        wanted_ids = set(ids)
+        stored: list[Rule] = store.read(connection, RULE_TYPES[rule_type])
+        return {rule.id: rule for rule in stored if rule.id in wanted_ids and not rule.is_expired(now)}
 
-    def note(self, connection: Connection, kind: str, changed: Sequence[Changed], now: datetime) -> None:
+    def audit_changes(
+        self, connection: Connection, rule_type: str, changes: Sequence[RuleChange], now: datetime
+    ) -> None:
         """Write changes to the audit log within this transaction, if there is an author."""
         if self.author is not None:
-            change_log.note(connection, self.author, kind, changed, now)
+            audit_log.record_changes(connection, self.author, rule_type, changes, now)
 
-    def note_deed(self, what: str) -> None:
+    def audit_operation(self, command: str) -> None:
         """Write a queue operation to the audit log, described as the equivalent command.
 
         Raises:
             StateUnavailable: The database is unreachable.
         """
-        with self.connected(writes=True) as connection:
-            self.note(connection, "queues", [Changed(what)], utc_now())
+        with self.transaction(writes=True) as connection:
+            self.audit_changes(connection, "queues", [RuleChange(command)], utc_now())
 
-    def noted(self, *, below: str = "", most: int = 100) -> list[NotedChange]:
+    def read_audit_log(self, *, before_id: str = "", limit: int = 100) -> list[AuditRecord]:
         """Return a page of the audit log, newest first. *before_id* is the last ID of the previous page.
 
         Raises:
             StateUnavailable: The database is unreachable.
         """
-        with self.connected() as connection:
-            return change_log.read(connection, below=below, most=most)
+        with self.transaction() as connection:
+            return audit_log.read(connection, before_id=before_id, limit=limit)
 
     @contextlib.contextmanager
-    def counting(self, name: str) -> Iterator[Connection]:
+    def versioned_transaction(self, name: str) -> Iterator[Connection]:
         """Open a write transaction that first increments the version counter *name*, which serializes writers.
 
         Raises:
             StateUnavailable: Nothing was written.
         """
-        with self.connected(writes=True) as connection:
-            connection.execute(text(tables.COUNT), {"name": name})
+        with self.transaction(writes=True) as connection:
+            connection.execute(text(tables.INCREMENT_VERSION), {"name": name})
             yield connection
 
     @contextlib.contextmanager
-    def connected(self, *, writes: bool = False) -> Iterator[Connection]:
+    def transaction(self, *, writes: bool = False) -> Iterator[Connection]:
         """Open a transaction.
 
         Raises:
             StateUnavailable: The database is unreachable.
         """
         try:
-            engine = self._current()
+            engine = self._current_engine()
             with engine.connect().execution_options(writes=writes) as connection, connection.begin():
                 yield connection
         except (SQLAlchemyError, OSError) as error:
-            raise StateUnavailable(f"{self}: {explain(error)}") from error
+            raise StateUnavailable(f"{self}: {format_database_error(error)}") from error
         except ConfigError as error:  # the file was replaced at runtime and may yet be restored
             raise StateUnavailable(str(error)) from error
 
-    def _current(self) -> Engine:
+    def _current_engine(self) -> Engine:
         """Return the engine, reconnecting if it is closed or the SQLite file has been replaced."""
-        if self._engine is None or (self._path is not None and _inode_of(self._path) != self._inode):
+        if self._engine is None or (self._path is not None and _writable_inode(self._path) != self._inode):
             self.open()
         assert self._engine is not None
         return self._engine
 
 
-def _inode_of(path: Path) -> int:
+def _writable_inode(path: Path) -> int:
     """Return the inode of *path*, or raise ``OSError`` if the file is missing or not writable.
 
     The file is not opened, because closing it would release SQLite's locks.
@@ -254,8 +266,8 @@ def _inode_of(path: Path) -> int:
     return path.stat().st_ino
 
 
-def _format_of(connection: Connection) -> int:
+def _schema_version(connection: Connection) -> int:
     if not inspect(connection).has_table(tables.format_table.name):
         return 0
-    found: int = connection.execute(select(tables.format_table.c.format)).scalar_one()
-    return found
+    version: int = connection.execute(select(tables.format_table.c.format)).scalar_one()
+    return version

@@ -23,7 +23,7 @@ from mtaq.net.counters import boot_id
 CONNECT_TIMEOUT_S = 5
 STATEMENT_TIMEOUT_S = 10
 
-_KEY = "database-address"
+_CONFIG_KEY = "database-address"
 
 
 def sqlite_path(address: str) -> Path | None:
@@ -33,7 +33,7 @@ def sqlite_path(address: str) -> Path | None:
     return Path("/" + unquote(urlsplit(address).path).lstrip("/"))
 
 
-def make_file(path: Path) -> None:
+def create_sqlite_file(path: Path) -> None:
     """Create the SQLite file with mode 0600 if it does not exist.
 
     When run as root, the file is given to the directory's owner so that the daemon can still use it.
@@ -48,8 +48,8 @@ def make_file(path: Path) -> None:
     try:
         os.fchmod(fd, 0o600)
         if os.geteuid() == 0:
-            folder = path.parent.stat()
-            os.fchown(fd, folder.st_uid, folder.st_gid)
+            directory = path.parent.stat()
+            os.fchown(fd, directory.st_uid, directory.st_gid)
     finally:
         os.close(fd)
 
@@ -61,7 +61,7 @@ def open_engine(address: str) -> Engine:
         ConfigError: The driver is not installed or the address is invalid.
     """
     path = sqlite_path(address)
-    return _postgresql(address) if path is None else _sqlite(path)
+    return _postgresql_engine(address) if path is None else _sqlite_engine(path)
 
 
 def read_database_id(address: str) -> str:
@@ -88,7 +88,7 @@ def read_database_id(address: str) -> str:
     return hashlib.sha256(location.encode()).hexdigest()[:16]
 
 
-def _sqlite(path: Path) -> Engine:
+def _sqlite_engine(path: Path) -> Engine:
     # With mode=rw, a missing file is an error instead of being created silently.
     url = URL.create("sqlite", database=f"file:{quote(str(path))}", query={"mode": "rw", "uri": "true"})
     engine = create_engine(
@@ -112,12 +112,12 @@ def _sqlite(path: Path) -> Engine:
     return engine
 
 
-def _postgresql(address: str) -> Engine:
+def _postgresql_engine(address: str) -> Engine:
     try:
         import psycopg
         from psycopg.conninfo import conninfo_to_dict
     except ImportError as error:
-        raise ConfigError(describe_missing_extra("postgresql"), key=_KEY) from error
+        raise ConfigError(describe_missing_extra("postgresql"), key=_CONFIG_KEY) from error
     defaults = {
         "connect_timeout": CONNECT_TIMEOUT_S,
         "tcp_user_timeout": STATEMENT_TIMEOUT_S * 1000,
@@ -127,7 +127,9 @@ def _postgresql(address: str) -> Engine:
         parameters: dict[str, Any] = defaults | conninfo_to_dict(address)
     except psycopg.ProgrammingError:
         # The driver's message contains the address, including the password.
-        raise ConfigError("invalid address; expected postgresql://user:password@host:port/database", key=_KEY) from None
+        raise ConfigError(
+            "invalid address; expected postgresql://user:password@host:port/database", key=_CONFIG_KEY
+        ) from None
     engine = create_engine(
         "postgresql+psycopg://",
         # Disable prepared statements: a connection pooler may run each transaction on a different backend.
@@ -146,13 +148,13 @@ def _postgresql(address: str) -> Engine:
     return engine
 
 
-def explain(error: SQLAlchemyError | OSError) -> str:
+def format_database_error(error: SQLAlchemyError | OSError) -> str:
     """Return a one-line description of *error*, without the SQL statement or its parameters."""
     original = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
     return " ".join(str(original).split()) or type(original).__name__
 
 
-def is_passing(error: SQLAlchemyError | OSError) -> bool:
+def is_transient(error: SQLAlchemyError | OSError) -> bool:
     """Return whether a retry may succeed, as after a lock timeout or a connection failure."""
     original = error.orig if isinstance(error, DBAPIError) else None
     name = getattr(original, "sqlite_errorname", None)

@@ -17,24 +17,24 @@ class Hostnames:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._system = socket.getfqdn()
-        self._found: dict[str, str] = {}
+        self._system_hostname = socket.getfqdn()
+        self._reverse_names: dict[str, str] = {}
 
-    async def find(self, ips: Sequence[str], resolver: Resolver) -> None:
+    async def resolve(self, ips: Sequence[str], resolver: Resolver) -> None:
         """Look up the reverse DNS names of *ips*. IPs without one use the system hostname."""
 
-        async def find_one(ip: str) -> None:
+        async def resolve_one(ip: str) -> None:
             with contextlib.suppress(ResolverError):
                 name = await resolver.reverse(ip)
                 if name:
-                    self._found[ip] = name
+                    self._reverse_names[ip] = name
 
-        await asyncio.gather(*(find_one(ip) for ip in ips))
+        await asyncio.gather(*(resolve_one(ip) for ip in ips))
 
-    def configured_for(self, local_ip: str) -> str | None:
+    def configured_name(self, local_ip: str) -> str | None:
         """Return the EHLO name configured for *local_ip*, or ``None``."""
         return self._state.ehlo_name(local_ip)
 
-    def found_for(self, local_ip: str) -> str:
+    def resolved_name(self, local_ip: str) -> str:
         """Return the reverse DNS name of *local_ip*, falling back to the system hostname."""
-        return self._found.get(local_ip, self._system)
+        return self._reverse_names.get(local_ip, self._system_hostname)

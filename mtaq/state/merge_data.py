@@ -20,7 +20,7 @@ from sqlalchemy import insert, inspect, select, text
 from mtaq.model.times import utc_now
 from mtaq.state import tables
 from mtaq.state.database import Database
-from mtaq.state.kinds import KINDS
+from mtaq.state.rules import RULE_TYPES
 from mtaq.state.suppression_store import SuppressionStore
 
 _DATABASE = "mtaq.db"
@@ -58,28 +58,32 @@ def _open_database(directory: Path) -> Database:
 
 def _merge_rules(old: Database, new: Database) -> Iterator[str]:
     now = utc_now()
-    for kind in KINDS:
-        rules = {rule.id: rule for rule in old.entries(kind) if not rule.is_over(now)}
-        for rule in new.entries(kind):
-            if kind not in _INBOUND_RULES and rule.id in rules and not rule.is_over(now):
+    for rule_type in RULE_TYPES:
+        rules = {rule.id: rule for rule in old.list_rules(rule_type) if not rule.is_expired(now)}
+        for rule in new.list_rules(rule_type):
+            if rule_type not in _INBOUND_RULES and rule.id in rules and not rule.is_expired(now):
                 del rules[rule.id]
-                yield f"{kind}: {rule.id} is in both databases; kept the version of deliver"
+                yield f"{rule_type}: {rule.id} is in both databases; kept the version of deliver"
         if rules:
             new.put(rules.values(), now=now)
-            yield f"imported {kind}: {len(rules)}"
+            yield f"imported {rule_type}: {len(rules)}"
 
 
 def _merge_suppressions(old: Database, new: Database) -> int:
     now, store, count = utc_now(), SuppressionStore(new), 0
     suppressions = SuppressionStore(old).all(now)
     while batch := list(itertools.islice(suppressions, _BATCH_SIZE)):
-        existing = {(one.pattern, one.sender_domain, one.tag) for one in store.there(batch, now, store.version())}
-        count += store.put((one for one in batch if (one.pattern, one.sender_domain, one.tag) not in existing), now=now)
+        existing = {
+            (item.pattern, item.sender_domain, item.tag) for item in store.find_unchanged(batch, now, store.version())
+        }
+        count += store.put(
+            (item for item in batch if (item.pattern, item.sender_domain, item.tag) not in existing), now=now
+        )
     return count
 
 
 def _merge_change_log(old: Database, new: Database) -> None:
-    with old.connected() as reader, new.connected(writes=True) as writer:
+    with old.transaction() as reader, new.transaction(writes=True) as writer:
         if inspect(reader).has_table(tables.change_log.name):
             writer.execute(text(tables.CREATE_CHANGE_LOG))
             for row in reader.execute(select(tables.change_log)).mappings():

@@ -20,11 +20,11 @@ PatternKind = Literal["exact", "wildcard", "regex"]
 
 #: RE2 memory limit per pattern. Rejecting larger patterns also bounds matching time: the slowest known accepted pattern
 #: takes 6 ms on the longest address, and typical ones take microseconds.
-_MOST_BYTES = 2**18
+_MAX_PATTERN_MEMORY = 2**18
 #: RE2 memory limit per pattern set. A set that does not fit is split in half.
-_MOST_SET_BYTES = 2**23
+_MAX_SET_MEMORY = 2**23
 
-_WILDCARD_SIGNS = frozenset("*?")
+_WILDCARD_CHARS = frozenset("*?")
 
 
 Matcher: TypeAlias = Any
@@ -32,7 +32,7 @@ Matcher: TypeAlias = Any
 
 
 @functools.lru_cache(maxsize=8192)
-def compiled(pattern: str, kind: PatternKind, *, captures: bool = False) -> Matcher:
+def compile_pattern(pattern: str, kind: PatternKind, *, captures: bool = False) -> Matcher:
     """Compile a wildcard or regular expression. Results are cached.
 
     Args:
@@ -42,42 +42,42 @@ def compiled(pattern: str, kind: PatternKind, *, captures: bool = False) -> Matc
         ValueError: The pattern is invalid or too large.
     """
     try:
-        matcher = re2.compile(_expression(pattern, kind), _options(_MOST_BYTES, captures=captures))
+        matcher = re2.compile(_to_regex(pattern, kind), _options(_MAX_PATTERN_MEMORY, captures=captures))
     except re2.error as error:
-        words = error.args[0].decode("utf-8", "replace") if isinstance(error.args[0], bytes) else str(error)
-        raise ValueError(f"{pattern!r} is not a regular expression: {words}; expected RE2 syntax") from None
+        reason = error.args[0].decode("utf-8", "replace") if isinstance(error.args[0], bytes) else str(error)
+        raise ValueError(f"{pattern!r} is not a regular expression: {reason}; expected RE2 syntax") from None
     return matcher
 
 
-def _options(most_bytes: int, *, captures: bool) -> re2.Options:
+def _options(max_bytes: int, *, captures: bool) -> re2.Options:
     options = re2.Options()
-    options.max_mem = most_bytes
+    options.max_mem = max_bytes
     options.log_errors = False
     options.case_sensitive = False
     options.never_capture = not captures
     return options
 
 
-def _expression(pattern: str, kind: PatternKind) -> str:
+def _to_regex(pattern: str, kind: PatternKind) -> str:
     if kind == "regex":
         return pattern
     if kind == "exact":
         return str(re2.escape(pattern))
-    signs = {"*": "(.*)", "?": "(.)"}
-    return "".join(signs.get(sign) or re2.escape(sign) for sign in pattern)
+    translations = {"*": "(.*)", "?": "(.)"}
+    return "".join(translations.get(char) or re2.escape(char) for char in pattern)
 
 
-def covering(domain: str) -> tuple[str, ...]:
+def covering_domains(domain: str) -> tuple[str, ...]:
     """Return *domain* followed by the ``*.`` wildcards of its parent domains, most specific first."""
-    found = [domain]
+    domains = [domain]
     dot = domain.find(".")
     while dot >= 0:
-        found.append("*" + domain[dot:])
+        domains.append("*" + domain[dot:])
         dot = domain.find(".", dot + 1)
-    return tuple(found)
+    return tuple(domains)
 
 
-def kind_of_recipients(pattern: str) -> PatternKind:
+def recipient_pattern_kind(pattern: str) -> PatternKind:
     """Return whether a recipient pattern is a wildcard or exact."""
     return "wildcard" if "*" in pattern or "?" in pattern else "exact"
 
@@ -85,7 +85,7 @@ def kind_of_recipients(pattern: str) -> PatternKind:
 class PatternSet:
     """An immutable set of patterns that are all matched in a single pass."""
 
-    def __init__(self, patterns: Sequence[tuple[str, PatternKind]], *, whole: bool) -> None:
+    def __init__(self, patterns: Sequence[tuple[str, PatternKind]], *, full_match: bool) -> None:
         """Compile *patterns*. They are validated when added, so any that fail to compile here are skipped.
 
         Args:
@@ -93,48 +93,48 @@ class PatternSet:
             full_match: Whether a pattern must match the entire text.
         """
         self._patterns = patterns
-        self._whole = whole
-        good = [index for index, pattern in enumerate(patterns) if self._matcher(*pattern) is not None]
-        self._sets = list(self._built(good)) if good else []
+        self._full_match = full_match
+        valid = [index for index, pattern in enumerate(patterns) if self._matcher(*pattern) is not None]
+        self._sets = list(self._build_sets(valid)) if valid else []
 
-    def matching(self, octets: bytes) -> list[int]:
+    def matching(self, encoded: bytes) -> list[int]:
         """Return the indexes of the matching patterns in ascending order."""
-        found: list[int] = []
+        matches: list[int] = []
         for automaton, indexes in self._sets:
-            hits = automaton.Match(octets) or ()
+            hits = automaton.Match(encoded) or ()
             # The last pattern matches everything. If it is missing, the automaton ran out of memory and the patterns
             # must be tried one by one.
             if len(indexes) in hits:
-                found += [indexes[hit] for hit in hits if hit < len(indexes)]
+                matches += [indexes[hit] for hit in hits if hit < len(indexes)]
             else:
-                found += [index for index in indexes if self._matches(index, octets)]
-        return sorted(found)
+                matches += [index for index in indexes if self._matches(index, encoded)]
+        return sorted(matches)
 
-    def _built(self, indexes: list[int]) -> Iterator[tuple[Any, list[int]]]:
-        options = _options(_MOST_SET_BYTES, captures=False)
-        automaton = re2.Set.FullMatchSet(options) if self._whole else re2.Set.SearchSet(options)
+    def _build_sets(self, indexes: list[int]) -> Iterator[tuple[Any, list[int]]]:
+        options = _options(_MAX_SET_MEMORY, captures=False)
+        automaton = re2.Set.FullMatchSet(options) if self._full_match else re2.Set.SearchSet(options)
         try:
             for index in indexes:
-                automaton.Add(_expression(*self._patterns[index]))
+                automaton.Add(_to_regex(*self._patterns[index]))
             automaton.Add("(?s:.*)")
             automaton.Compile()
         except re2.error:
             if len(indexes) > 1:
-                yield from self._built(indexes[: len(indexes) // 2])
-                yield from self._built(indexes[len(indexes) // 2 :])
+                yield from self._build_sets(indexes[: len(indexes) // 2])
+                yield from self._build_sets(indexes[len(indexes) // 2 :])
         else:
             yield automaton, indexes
 
     def _matcher(self, pattern: str, kind: PatternKind) -> Matcher | None:
         try:
-            return compiled(pattern, kind)
+            return compile_pattern(pattern, kind)
         except ValueError:
             return None
 
-    def _matches(self, index: int, octets: bytes) -> bool:
+    def _matches(self, index: int, encoded: bytes) -> bool:
         matcher = self._matcher(*self._patterns[index])
         assert matcher is not None
-        return (matcher.fullmatch(octets) if self._whole else matcher.search(octets)) is not None
+        return (matcher.fullmatch(encoded) if self._full_match else matcher.search(encoded)) is not None
 
 
 class AddressPatterns:
@@ -144,38 +144,38 @@ class AddressPatterns:
     """
 
     def __init__(self, patterns: Sequence[tuple[str, PatternKind]]) -> None:
-        self._known: dict[str, list[int]] = {}
+        self._exact: dict[str, list[int]] = {}
         self._by_domain: dict[str, list[tuple[int, Matcher]]] = {}
-        rest: list[int] = []
+        unindexed: list[int] = []
         for index, (pattern, kind) in enumerate(patterns):
             local_part, at, domain = pattern.rpartition("@")
-            is_plain = not _WILDCARD_SIGNS & set(domain.removeprefix("*."))
-            if kind == "exact" or (kind == "wildcard" and is_plain and (local_part == "*" or not at)):
-                self._known.setdefault(pattern if kind == "exact" and at else domain, []).append(index)
-            elif kind == "wildcard" and is_plain:
-                self._by_domain.setdefault(domain, []).append((index, compiled(pattern, kind)))
+            has_fixed_domain = not _WILDCARD_CHARS & set(domain.removeprefix("*."))
+            if kind == "exact" or (kind == "wildcard" and has_fixed_domain and (local_part == "*" or not at)):
+                self._exact.setdefault(pattern if kind == "exact" and at else domain, []).append(index)
+            elif kind == "wildcard" and has_fixed_domain:
+                self._by_domain.setdefault(domain, []).append((index, compile_pattern(pattern, kind)))
             else:
-                rest.append(index)
-        self._rest_indexes = rest
-        self._rest = PatternSet([_of_address(*patterns[index]) for index in rest], whole=True)
+                unindexed.append(index)
+        self._unindexed_positions = unindexed
+        self._unindexed = PatternSet([_to_address_pattern(*patterns[index]) for index in unindexed], full_match=True)
 
     def matching(self, address: str) -> list[int]:
         """Return the sorted indexes of the patterns that match *address*, whose domain must be lowercase."""
-        octets = b""
-        found = list(self._known.get(address, ()))
+        encoded = b""
+        matches = list(self._exact.get(address, ()))
         domain = address.rpartition("@")[2]
-        if self._known or self._by_domain:
-            for key in covering(domain):
-                found += self._known.get(key, ())
+        if self._exact or self._by_domain:
+            for key in covering_domains(domain):
+                matches += self._exact.get(key, ())
                 for index, matcher in self._by_domain.get(key, ()):
-                    octets = octets or address.encode("utf-8", "replace")
-                    if matcher.fullmatch(octets) is not None:
-                        found.append(index)
-        if self._rest_indexes:
-            octets = octets or address.encode("utf-8", "replace")
-            found += [self._rest_indexes[index] for index in self._rest.matching(octets)]
-        return sorted(found)
+                    encoded = encoded or address.encode("utf-8", "replace")
+                    if matcher.fullmatch(encoded) is not None:
+                        matches.append(index)
+        if self._unindexed_positions:
+            encoded = encoded or address.encode("utf-8", "replace")
+            matches += [self._unindexed_positions[index] for index in self._unindexed.matching(encoded)]
+        return sorted(matches)
 
 
-def _of_address(pattern: str, kind: PatternKind) -> tuple[str, PatternKind]:
+def _to_address_pattern(pattern: str, kind: PatternKind) -> tuple[str, PatternKind]:
     return (pattern, kind) if kind == "regex" or "@" in pattern else (f"*@{pattern}", kind)

@@ -21,11 +21,11 @@ from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, MtaqError
-from mtaq.state.aside import aside
+from mtaq.state.blocking import run_in_thread
 from mtaq.state.engine import read_database_id
-from mtaq.store.content import store_for
+from mtaq.store.content import open_message_store
+from mtaq.telemetry.event_types import CLUSTER_MISMATCH
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import CLUSTER_MISMATCH
 
 ANNOUNCE_INTERVAL_S = 30.0
 #: How long ``find_peers`` collects replies.
@@ -73,7 +73,7 @@ async def describe_self(settings: Settings, role: str) -> Peer:
     """Look up the IDs of the database and the store in *settings*."""
     database_id = store_id = ""
     with contextlib.suppress(MtaqError, TimeoutError):
-        database_id = await aside(lambda: read_database_id(settings.database_address), timeout_s=_TIMEOUT_S)
+        database_id = await run_in_thread(lambda: read_database_id(settings.database_address), timeout_s=_TIMEOUT_S)
     with contextlib.suppress(MtaqError):
         store_id = await _read_store_id(settings)
     inbox, outbox = settings.queues.rabbitmq_inbox or "", settings.queues.rabbitmq_outbox
@@ -81,7 +81,7 @@ async def describe_self(settings: Settings, role: str) -> Peer:
 
 
 async def _read_store_id(settings: Settings) -> str:
-    store = store_for(settings.storage)
+    store = open_message_store(settings.storage)
     if store is None:
         return _NO_STORE
     try:

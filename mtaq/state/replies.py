@@ -10,43 +10,43 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from mtaq.state.control import LiveControl
-from mtaq.state.entry import Argument, Entry, Test, argument, in_order, part, typed
 from mtaq.state.patterns import PatternSet
-from mtaq.state.scopes import Scope, ScopeTable, Way, way_arguments, way_of
-from mtaq.state.values import parse_code, parse_count, parse_status, parse_text
+from mtaq.state.rule import Argument, Rule, RuleTestCommand, argument, cli_field, nested_field, position_field
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable, path_arguments, path_from_arguments
+from mtaq.state.values import parse_code, parse_count, parse_regex, parse_status
 
 #: Patterns see only this many bytes of a reply; servers put the relevant part first.
-MOST_TEXT = 1000
+MAX_TEXT_BYTES = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyPattern:
     """Conditions on an SMTP reply. All fields that are not ``None`` must match."""
 
-    code: str | None = typed("--code", "CODE", parse_code, "reply code or prefix, such as 4 or 42", default=None)
-    status: str | None = typed(
+    code: str | None = cli_field("--code", "CODE", parse_code, "reply code or prefix, such as 4 or 42", default=None)
+    status: str | None = cli_field(
         "--status", "STATUS", parse_status, "enhanced status code or prefix, such as 4.7", default=None
     )
-    text: str | None = typed(
-        "--text", "PATTERN", parse_text,
+    text: str | None = cli_field(
+        "--text", "PATTERN", parse_regex,
         "case-insensitive RE2 regular expression to search for in the reply text", default=None,
     )  # fmt: skip
 
     def __str__(self) -> str:
-        said = (("code", self.code), ("status", self.status), ("text", self.text))
-        return ", ".join(f"{name} {value}" for name, value in said if value is not None) or "*"
+        conditions = (("code", self.code), ("status", self.status), ("text", self.text))
+        return ", ".join(f"{name} {value}" for name, value in conditions if value is not None) or "*"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReplyRule(Entry):
+class ReplyRule(Rule):
     """Base class of flood and response patterns."""
 
-    position: int = in_order()
-    reply: ReplyPattern = part(ReplyPattern)
-    scope: Scope = part(Scope, default=Scope())
+    position: int = position_field()
+    reply: ReplyPattern = nested_field(ReplyPattern)
+    scope: Scope = nested_field(Scope, default=Scope())
 
-    def _check(self) -> None:
+    def _validate(self) -> None:
         if self.reply == ReplyPattern():
             raise ValueError("every reply would match; expected a code, a status or a text")
 
@@ -72,47 +72,51 @@ class ReplyRules(Generic[R]):
             by_scope.setdefault(rule.scope, []).append(rule)
         self._groups: ScopeTable[_Group[R]] = ScopeTable(
             _Group(
-                str(scope), scope, found, PatternSet([(rule.reply.text or "", "regex") for rule in found], whole=False)
+                str(scope),
+                scope,
+                group,
+                PatternSet([(rule.reply.text or "", "regex") for rule in group], full_match=False),
             )
-            for scope, found in by_scope.items()
+            for scope, group in by_scope.items()
         )
 
-    def find(self, code: int | None, status: str | None, text: str, way: Way) -> list[R]:
+    def find(self, code: int | None, status: str | None, text: str, path: DeliveryPath) -> list[R]:
         """Return the rules that match a reply or connection failure, ordered by position."""
-        octets = text[:MOST_TEXT].encode("utf-8", "replace")[:MOST_TEXT]
-        found = [
+        encoded = text[:MAX_TEXT_BYTES].encode("utf-8", "replace")[:MAX_TEXT_BYTES]
+        matches = [
             rule
-            for group in self._groups.find(way)
-            for rule in (group.rules[index] for index in group.texts.matching(octets))
-            if _begins(rule.reply.code, "" if code is None else str(code)) and _begins_status(rule.reply.status, status)
+            for group in self._groups.find(path)
+            for rule in (group.rules[index] for index in group.texts.matching(encoded))
+            if _code_matches(rule.reply.code, "" if code is None else str(code))
+            and _status_matches(rule.reply.status, status)
         ]
-        return sorted(found, key=lambda rule: (rule.position, rule.id))
+        return sorted(matches, key=lambda rule: (rule.position, rule.id))
 
 
-def _begins(wanted: str | None, there: str) -> bool:
-    return wanted is None or there.startswith(wanted)
+def _code_matches(prefix: str | None, actual: str) -> bool:
+    return prefix is None or actual.startswith(prefix)
 
 
-def _begins_status(wanted: str | None, there: str | None) -> bool:
+def _status_matches(prefix: str | None, actual: str | None) -> bool:
     # Compare whole components: 4.7 must not match 4.71.1.
-    return wanted is None or (there is not None and f"{there}.".startswith(f"{wanted}."))
+    return prefix is None or (actual is not None and f"{actual}.".startswith(f"{prefix}."))
 
 
-def rules_for(
-    control: LiveControl, kind: str, *, code: int | None, status: str | None, text: str, way: Way
+def find_reply_rules(
+    rules: LiveRules, rule_type: str, *, code: int | None, status: str | None, text: str, path: DeliveryPath
 ) -> Iterator[Any]:
     """Return the active rules that match a reply or connection failure, in order. *rule_type* must have a table."""
-    return control.in_force(control.tables[kind].find(code, status, text, control.placed(way)))
+    return rules.filter_active(rules.tables[rule_type].find(code, status, text, rules.with_pools(path)))
 
 
-def reply_test(kind: str) -> Test:
+def build_reply_test(rule_type: str) -> RuleTestCommand:
     """Build the ``test`` subcommand that lists the rules of *rule_type* matching a reply."""
 
-    def answer(control: LiveControl, values: Mapping[str, Any]) -> Sequence[Any]:
-        if kind not in control.tables:
+    def run(rules: LiveRules, values: Mapping[str, Any]) -> Sequence[Any]:
+        if rule_type not in rules.tables:
             return ()
         reply = {name: values.get(name) for name in ("code", "status")}
-        return list(rules_for(control, kind, **reply, text=values["text"], way=way_of(values)))
+        return list(find_reply_rules(rules, rule_type, **reply, text=values["text"], path=path_from_arguments(values)))
 
     arguments: dict[str, Argument] = {
         "text": argument("", "TEXT", None, "the reply text"),
@@ -120,4 +124,4 @@ def reply_test(kind: str) -> Test:
         "status": argument("--status", "STATUS", None, "the enhanced status code"),
     }
     words = "list the patterns that match a reply (the first one applies); exit status 1 if none matches"
-    return Test(words, "", arguments | way_arguments(needs_domain=False), answer)
+    return RuleTestCommand(words, "", arguments | path_arguments(needs_domain=False), run)

@@ -21,11 +21,11 @@ T = TypeVar("T")
 def to_json(value: Any, *, complete: bool = False) -> Any:
     """Convert a rule or one of its values to JSON, including any secrets."""
     if dataclasses.is_dataclass(value):
-        found = {each.name: (getattr(value, each.name), each.default) for each in dataclasses.fields(value)}
+        values = {field.name: (getattr(value, field.name), field.default) for field in dataclasses.fields(value)}
         # An empty string differs from a default of None: it means the null sender.
         return {
             name: to_json(item, complete=complete)
-            for name, (item, default) in found.items()
+            for name, (item, default) in values.items()
             if complete or (item != default and item != {})
         }
     if isinstance(value, datetime):
@@ -44,30 +44,34 @@ def from_json(cls: type[T], value: Mapping[str, Any]) -> T:
         ValueError: *value* is not a valid *cls*.
     """
     try:
-        types = _types(cls)  # type: ignore[arg-type]  # a class is hashable
-        return cls(**{name: _read(types[name], item) for name, item in value.items() if name in types})
+        types = _field_types(cls)  # type: ignore[arg-type]  # a class is hashable
+        return cls(**{name: _decode_value(types[name], item) for name, item in value.items() if name in types})
     except (TypeError, AttributeError, KeyError) as error:
         raise ValueError(f"not a {cls.__name__}: {error}") from error
 
 
 @functools.cache
-def _types(cls: Any) -> Mapping[str, Any]:
+def _field_types(cls: Any) -> Mapping[str, Any]:
     """Return the types of the constructor fields. The ``id`` is not among them, because it is recomputed."""
     types = get_type_hints(cls)
-    return {each.name: types[each.name] for each in dataclasses.fields(cls) if each.init}
+    return {field.name: types[field.name] for field in dataclasses.fields(cls) if field.init}
 
 
-def _read(wanted: Any, value: Any) -> Any:
-    origin = get_origin(wanted)
+def _decode_value(expected_type: Any, value: Any) -> Any:
+    origin = get_origin(expected_type)
     if origin in (Union, UnionType):
-        (wanted,) = (each for each in get_args(wanted) if each is not NoneType)
-        return None if value is None else _read(wanted, value)
+        (expected_type,) = (member for member in get_args(expected_type) if member is not NoneType)
+        return None if value is None else _decode_value(expected_type, value)
     if origin is tuple:
-        return tuple(_read(get_args(wanted)[0], item) for item in value)
-    if origin is Literal and value not in get_args(wanted):
-        raise ValueError(f"{value!r} is not one of {get_args(wanted)}")
-    if wanted is datetime:
+        return tuple(_decode_value(get_args(expected_type)[0], item) for item in value)
+    if origin is Literal and value not in get_args(expected_type):
+        raise ValueError(f"{value!r} is not one of {get_args(expected_type)}")
+    if expected_type is datetime:
         return parse_time(value)
-    if wanted is date:
+    if expected_type is date:
         return date.fromisoformat(value)
-    return from_json(wanted, value) if dataclasses.is_dataclass(wanted) and isinstance(wanted, type) else value
+    return (
+        from_json(expected_type, value)
+        if dataclasses.is_dataclass(expected_type) and isinstance(expected_type, type)
+        else value
+    )

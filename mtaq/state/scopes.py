@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from mtaq.state.entry import Argument, Row, argument, typed
-from mtaq.state.patterns import covering
-from mtaq.state.values import parse_domain_only, parse_ip, parse_scope_domain, parse_site, parse_word
+from mtaq.state.patterns import covering_domains
+from mtaq.state.rule import Argument, Row, argument, cli_field
+from mtaq.state.values import parse_domain_only, parse_identifier, parse_ip, parse_scope_domain, parse_site
 
-_REMEMBERED = 4096
+_CACHE_SIZE = 4096
 
 
 class Scoped(Protocol):
@@ -35,7 +35,7 @@ _Key = tuple[str, str | None, str | None]
 """The source, tag and sender domain of a rule. A tag or sender domain of ``None`` matches all."""
 
 
-class Way(NamedTuple):
+class DeliveryPath(NamedTuple):
     """The source and destination of a delivery. Rules restricted to a field do not match while it is ``None``.
 
     Attributes:
@@ -51,22 +51,22 @@ class Way(NamedTuple):
     pools: tuple[str, ...] = ()
 
 
-def way_arguments(*, needs_domain: bool) -> dict[str, Argument]:
+def path_arguments(*, needs_domain: bool) -> dict[str, Argument]:
     """Return the command-line arguments that ``path_from_arguments`` reads."""
     return {
         "source": argument("--source", "IP", parse_ip, "the source IP"),
         "pools": argument(
-            "--pool", "NAME", parse_word, "a pool containing the source IP; may be repeated", action="append"
+            "--pool", "NAME", parse_identifier, "a pool containing the source IP; may be repeated", action="append"
         ),
         "domain": argument("--domain", "DOMAIN", parse_domain_only, "the recipient domain", required=needs_domain),
         "site": argument("--site", "SITE", parse_site, "the domain's MX hosts, separated by commas"),
     }
 
 
-def way_of(values: Mapping[str, Any]) -> Way:
+def path_from_arguments(values: Mapping[str, Any]) -> DeliveryPath:
     """Build a delivery path from parsed arguments."""
     pools = tuple(values.get("pools", ()))
-    return Way(values.get("domain", ""), values.get("site"), values.get("source"), pools)
+    return DeliveryPath(values.get("domain", ""), values.get("site"), values.get("source"), pools)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +76,13 @@ class Scope:
     *source* and *pool* are mutually exclusive, as are *domain* and *site*.
     """
 
-    source: str | None = typed("--source", "IP", parse_ip, "only mail sent from this source IP", default=None)
-    pool: str | None = typed("--pool", "NAME", parse_word, "only mail sent from this IP pool", default=None)
-    domain: str | None = typed(
+    source: str | None = cli_field("--source", "IP", parse_ip, "only mail sent from this source IP", default=None)
+    pool: str | None = cli_field("--pool", "NAME", parse_identifier, "only mail sent from this IP pool", default=None)
+    domain: str | None = cli_field(
         "--domain", "DOMAIN", parse_scope_domain,
         "only mail to this recipient domain; *.example.com matches all subdomains", default=None,
     )  # fmt: skip
-    site: str | None = typed(
+    site: str | None = cli_field(
         "--site", "SITE", parse_site,
         "only mail to the site with this MX host; *.example.com matches all MX hosts under example.com", default=None,
     )  # fmt: skip
@@ -93,7 +93,7 @@ class Scope:
         if self.domain is not None and self.site is not None:
             raise ValueError("specify a domain or a site, not both")
 
-    def place(self) -> tuple[str, ...]:
+    def sort_key(self) -> tuple[str, ...]:
         """Return the sort key for listings."""
         return self.domain or "", self.site or "", self.source or "", self.pool or ""
 
@@ -106,63 +106,63 @@ class Scope:
 class ScopeTable(Generic[E]):
     """An index of rules by scope, tag and sender domain. Not thread-safe."""
 
-    def __init__(self, entries: Iterable[E] = ()) -> None:
+    def __init__(self, rules: Iterable[E] = ()) -> None:
         self._by_destination: dict[str, dict[_Key, list[E]]] = {}
-        self._used: list[set[str | None]] = [set(), set(), set()]
-        self._remembered: dict[tuple[str, str | None], list[dict[_Key, list[E]]]] = {}
-        for entry in entries:
-            self.add(entry)
+        self._used_values: list[set[str | None]] = [set(), set(), set()]
+        self._cache: dict[tuple[str, str | None], list[dict[_Key, list[E]]]] = {}
+        for rule in rules:
+            self.add(rule)
 
-    def add(self, entry: E) -> None:
+    def add(self, rule: E) -> None:
         """Add a rule, replacing any with the same ID."""
-        scope = entry.scope
+        scope = rule.scope
         source = f"@{scope.pool}" if scope.pool is not None else scope.source or ""
-        key = (source, getattr(entry, "tag", None), getattr(entry, "sender_domain", None))
-        table = self._by_destination.setdefault(_destination(scope), {})
-        table[key] = [*(other for other in table.get(key, ()) if other.id != entry.id), entry]
-        for used, part in zip(self._used, key, strict=True):
+        key = (source, getattr(rule, "tag", None), getattr(rule, "sender_domain", None))
+        table = self._by_destination.setdefault(_destination_key(scope), {})
+        table[key] = [*(other for other in table.get(key, ()) if other.id != rule.id), rule]
+        for used, part in zip(self._used_values, key, strict=True):
             used.add(part)
-        self._remembered.clear()
+        self._cache.clear()
 
-    def find(self, way: Way, tags: Sequence[str] = (), sender_domain: str | None = None) -> list[E]:
+    def find(self, path: DeliveryPath, tags: Sequence[str] = (), sender_domain: str | None = None) -> list[E]:
         """Return all matching rules, including expired ones, most specific first."""
-        tables = self._tables(way.domain, way.site)
+        tables = self._tables(path.domain, path.site)
         if not tables:
             return []
-        used_sources, used_tags, used_senders = self._used
-        sources = [key for key in (way.source, *(f"@{pool}" for pool in way.pools), "") if key in used_sources]
+        used_sources, used_tags, used_senders = self._used_values
+        sources = [key for key in (path.source, *(f"@{pool}" for pool in path.pools), "") if key in used_sources]
         tag_keys = [*(tag for tag in tags if tag in used_tags), None] if tags else [None]
         senders = [sender_domain, None] if sender_domain is not None and sender_domain in used_senders else [None]
         return [
-            entry
+            rule
             for table in tables
             for key in sources
             for tag in tag_keys
             for sender in senders
-            for entry in table.get((key or "", tag, sender), ())
+            for rule in table.get((key or "", tag, sender), ())
         ]
 
     def _tables(self, domain: str, site: str | None) -> list[dict[_Key, list[E]]]:
-        asked = (domain, site)
-        found = self._remembered.get(asked)
-        if found is None:
-            if len(self._remembered) >= _REMEMBERED:
-                self._remembered.clear()
-            known = self._by_destination
-            found = [known[key] for key in _destinations(domain, site) if key in known]
-            self._remembered[asked] = found
-        return found
+        cache_key = (domain, site)
+        tables = self._cache.get(cache_key)
+        if tables is None:
+            if len(self._cache) >= _CACHE_SIZE:
+                self._cache.clear()
+            by_destination = self._by_destination
+            tables = [by_destination[key] for key in _candidate_keys(domain, site) if key in by_destination]
+            self._cache[cache_key] = tables
+        return tables
 
 
-def _destination(scope: Scope) -> str:
+def _destination_key(scope: Scope) -> str:
     return f"@{scope.domain}" if scope.domain is not None else scope.site or ""
 
 
-def _destinations(domain: str, site: str | None) -> Iterable[str]:
-    keys = [f"@{name}" for name in covering(domain)]
+def _candidate_keys(domain: str, site: str | None) -> Iterable[str]:
+    keys = [f"@{name}" for name in covering_domains(domain)]
     if site is not None:
         site = site.lower()
-        hosts = [covering(host) for host in site.split(",")]
-        above = {wildcard for names in hosts for wildcard in names[1:]}
-        keys += [site, *(names[0] for names in hosts), *sorted(above, key=lambda name: (-len(name), name))]
+        hosts = [covering_domains(host) for host in site.split(",")]
+        wildcards = {wildcard for names in hosts for wildcard in names[1:]}
+        keys += [site, *(names[0] for names in hosts), *sorted(wildcards, key=lambda name: (-len(name), name))]
     return dict.fromkeys((*keys, ""))

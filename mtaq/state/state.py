@@ -21,19 +21,19 @@ from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.model.address import Address
 from mtaq.model.errors import BrokerError
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.times import utc_now
-from mtaq.state.aside import begin_aside
-from mtaq.state.control import LiveControl, Prepared, prepare
+from mtaq.state.blocking import start_in_thread
 from mtaq.state.database import Database, StateUnavailable, Versions
 from mtaq.state.engine import sqlite_path
-from mtaq.state.kinds import KINDS
-from mtaq.state.kinds.block import Block
+from mtaq.state.rule_set import LiveRules, RuleIndex, build_index
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.block import Block
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import SuppressionReader
-from mtaq.state.values import client_network, end_after
+from mtaq.state.values import client_network, expiry_after
+from mtaq.telemetry.event_types import BLOCK_ADDED, STATE_LOST, STATE_RESTORED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import BLOCK_ADDED, STATE_LOST, STATE_RESTORED
 
 T = TypeVar("T")
 
@@ -43,19 +43,19 @@ POSTGRESQL_POLL_S = 1.5
 
 #: The pause between syncs is a multiple of the last sync's duration, within these bounds, however many notifications
 #: arrive.
-_PAUSE_S, _LONGEST_PAUSE_S, _PAUSES = 0.2, 1.0, 5
+_MIN_PAUSE_S, _MAX_PAUSE_S, _PAUSE_FACTOR = 0.2, 1.0, 5
 _RETRY_S = 1.0
 _CLOSE_TIMEOUT_S = 2.0
 
 #: Overall timeout for a database call; longer than the driver's own timeouts.
-ANSWER_TIMEOUT_S = 20.0
+CALL_TIMEOUT_S = 20.0
 
 
 class State:
     """One process's view of the runtime rules.
 
     Attributes:
-        control: The loaded rules, for lookups.
+        rules: The loaded rules, for lookups.
     """
 
     def __init__(
@@ -88,34 +88,34 @@ class State:
         self._poll_s = poll_s
         self._announce = announce
         self._for_delivery = for_delivery
-        self._kinds = [name for name, kind in KINDS.items() if for_delivery or kind.for_reception]
-        self._known: Versions = {}
-        self._read_all_at = 0.0
-        self._lost = False
+        self._rule_types = [name for name, rule_type in RULE_TYPES.items() if for_delivery or rule_type.used_inbound]
+        self._versions: Versions = {}
+        self._last_full_load = 0.0
+        self._unavailable = False
         self._wake = asyncio.Event()
-        self.control = LiveControl(clock, self._wake.set)
-        self._suppressions = SuppressionReader(self.control)
+        self.rules = LiveRules(clock, self._wake.set)
+        self._suppressions = SuppressionReader(self.rules)
         self._task: asyncio.Task[None] | None = None
-        self._working: asyncio.Future[Any] | None = None
+        self._pending_call: asyncio.Future[Any] | None = None
 
     def is_local(self, address: Address) -> bool:
         """Return whether *address* is a local recipient."""
-        table = self.control.tables.get("local_addresses")
+        table = self.rules.tables.get("local_addresses")
         return table is not None and table.find(address) is not None
 
     def block_for(self, ip: str) -> Block | None:
         """Return the block that applies to the client *ip*, or ``None``."""
-        table = self.control.tables.get("blocks")
-        found: Block | None = None if table is None else table.find(ip, self._clock())
-        return found
+        table = self.rules.tables.get("blocks")
+        block: Block | None = None if table is None else table.find(ip, self._clock())
+        return block
 
     def ehlo_name(self, ip: str) -> str | None:
         """Return the EHLO name configured for the local *ip*, or ``None``."""
-        names: dict[str, str] = self.control.tables.get("sources", {})
+        names: dict[str, str] = self.rules.tables.get("sources", {})
         name = names.get(ip)
         if name is None and ":" in ip and names:
             with contextlib.suppress(ValueError):
-                name = names.get(str(plain_address(ip)))
+                name = names.get(str(parse_unmapped_ip(ip)))
         return name
 
     async def add_block(self, network: str, *, reason: str, duration_s: float, automatic: bool = True) -> None:
@@ -130,14 +130,14 @@ class State:
         block = Block(
             network=str(client_network(network)),
             reason=reason,
-            expires_at=end_after(now, duration_s),
+            expires_at=expiry_after(now, duration_s),
             automatic=automatic,
             created_at=now,
         )
-        if self.control.add(block):
+        if self.rules.add(block):
             self._events.write(BLOCK_ADDED, network=block.network, reason=reason)
 
-    def notice(self, _body: bytes = b"") -> None:
+    def on_change_notification(self, _body: bytes = b"") -> None:
         """Wake the background task to check for changes."""
         self._wake.set()
 
@@ -148,7 +148,7 @@ class State:
             ConfigError: The database is unusable.
         """
         while True:
-            if await self._round(is_first=True):
+            if await self._sync(is_first=True):
                 break
             await asyncio.sleep(_RETRY_S)
         self._task = asyncio.create_task(self._run())
@@ -162,93 +162,95 @@ class State:
         await asyncio.wait([task])
         with contextlib.suppress(TimeoutError, StateUnavailable):
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-                if self._working is not None:
-                    await asyncio.wait([self._working])
-                await self._write()
-                await self._do(self._database.close)
+                if self._pending_call is not None:
+                    await asyncio.wait([self._pending_call])
+                await self._save_pending()
+                await self._call(self._database.close)
 
     async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
         while True:
-            began_s = clock()
+            started_at = clock()
             self._wake.clear()
             try:
-                await self._round()
+                await self._sync()
             except Exception as error:  # keep the task alive; the next sync may succeed
                 self._events.bug(error)
-            pause_s = min(max(_PAUSE_S, _PAUSES * (clock() - began_s)), _LONGEST_PAUSE_S)
+            pause_s = min(max(_MIN_PAUSE_S, _PAUSE_FACTOR * (clock() - started_at)), _MAX_PAUSE_S)
             await asyncio.sleep(pause_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._poll_s - pause_s):
                     await self._wake.wait()
 
-    async def _round(self, *, is_first: bool = False) -> bool:
+    async def _sync(self, *, is_first: bool = False) -> bool:
         """Save pending rules and load changes. Return whether the database was available."""
         try:
             if is_first:
-                await self._do(self._database.open)
-            await self._write()
-            await self._read()
+                await self._call(self._database.open)
+            await self._save_pending()
+            await self._load_changes()
         except StateUnavailable as error:
-            if not self._lost:
-                self._lost = True
+            if not self._unavailable:
+                self._unavailable = True
                 self._events.write(STATE_LOST, reason=str(error))
             return False
-        if self._lost:
-            self._lost = False
+        if self._unavailable:
+            self._unavailable = False
             self._events.write(STATE_RESTORED)
         return True
 
-    async def _write(self) -> None:
+    async def _save_pending(self) -> None:
         now = self._clock()
-        entries = [entry for entry in self.control.unwritten.values() if not entry.is_over(now)]
-        if entries:
-            await self._do(lambda: self._database.put(entries, now=now))
-        self.control.forget_written(entries)
-        if entries and self._announce is not None:
+        rules = [rule for rule in self.rules.unsaved.values() if not rule.is_expired(now)]
+        if rules:
+            await self._call(lambda: self._database.put(rules, now=now))
+        self.rules.mark_saved(rules)
+        if rules and self._announce is not None:
             with contextlib.suppress(BrokerError):  # other processes also poll
                 await self._announce(b"changed")
 
-    async def _read(self) -> None:
+    async def _load_changes(self) -> None:
         now_s = asyncio.get_running_loop().time()
-        is_stale = self._lost or now_s - self._read_all_at >= self._ttl_s
-        known = None if is_stale or not self._known else self._known
-        versions, prepared = await self._do(lambda: self._prepared(known))
+        is_stale = self._unavailable or now_s - self._last_full_load >= self._ttl_s
+        known_versions = None if is_stale or not self._versions else self._versions
+        versions, indexes = await self._call(lambda: self._load_indexes(known_versions))
         if is_stale:
-            self._read_all_at = now_s
-        changed = {name for name, version in versions.items() if self._known.get(name) != version}
-        self._known = versions
-        for kind, entries in prepared.items():
-            self.control.replace(kind, entries)
+            self._last_full_load = now_s
+        changed = {name for name, version in versions.items() if self._versions.get(name) != version}
+        self._versions = versions
+        for rule_type, index in indexes.items():
+            self.rules.replace(rule_type, index)
         if self._for_delivery:
-            self.control.tell(changed - {"suppressions"})
+            self.rules.notify_changed(changed - {"suppressions"})
             await self._read_suppressions(is_stale=is_stale)
-            self.control.tell(changed & {"suppressions"})
+            self.rules.notify_changed(changed & {"suppressions"})
 
-    def _prepared(self, known: Versions | None) -> tuple[Versions, dict[str, Prepared]]:
+    def _load_indexes(self, known_versions: Versions | None) -> tuple[Versions, dict[str, RuleIndex]]:
         """Load and index the changed rule types. This call blocks."""
-        versions, contents = self._database.read(self._kinds, known=known)
-        return versions, {kind: prepare(kind, entries) for kind, entries in contents.items()}
+        versions, rules_by_type = self._database.read(self._rule_types, known_versions=known_versions)
+        return versions, {rule_type: build_index(rule_type, rules) for rule_type, rules in rules_by_type.items()}
 
     async def _read_suppressions(self, *, is_stale: bool) -> None:
         reader = self._suppressions
-        is_last = reader.known == self._known.get("suppressions", 0)
+        is_last = reader.version == self._versions.get("suppressions", 0)
         while not is_last:
-            page = await self._do(lambda: SuppressionStore(self._database).read(reader.known, is_begun=reader.is_begun))
-            is_last = await self._do(partial(reader.take, page))
+            page = await self._call(
+                lambda: SuppressionStore(self._database).read(reader.version, is_continuation=reader.is_reloading)
+            )
+            is_last = await self._call(partial(reader.apply_page, page))
         if is_stale:
             now = self._clock()
-            number = await self._do(lambda: SuppressionStore(self._database).count(now))
-            await self._do(lambda: reader.check(number, now))
+            count = await self._call(lambda: SuppressionStore(self._database).count(now))
+            await self._call(lambda: reader.verify_count(count, now))
 
-    async def _do(self, work: Callable[[], T]) -> T:
+    async def _call(self, work: Callable[[], T]) -> T:
         """Run one database call in a thread, with a timeout."""
-        self._working = working = begin_aside(work)
-        await asyncio.wait([working], timeout=ANSWER_TIMEOUT_S)
-        if not working.done():  # abandon the hung thread and its connection
-            self._database = self._database.renewed()
-            raise StateUnavailable(f"{self._database}: no response within {ANSWER_TIMEOUT_S:g} s")
-        return working.result()
+        self._pending_call = call = start_in_thread(work)
+        await asyncio.wait([call], timeout=CALL_TIMEOUT_S)
+        if not call.done():  # abandon the hung thread and its connection
+            self._database = self._database.clone()
+            raise StateUnavailable(f"{self._database}: no response within {CALL_TIMEOUT_S:g} s")
+        return call.result()
 
 
 def open_state(
@@ -274,7 +276,7 @@ def open_state(
 
 
 #: Timeout for broadcasting a change. Other processes also poll, so a failure is harmless.
-ANNOUNCE_S = 5.0
+ANNOUNCE_TIMEOUT_S = 5.0
 
 
 def state_for(settings: Settings, broker: Broker, events: EventLog, *, for_delivery: bool) -> State:
@@ -285,12 +287,12 @@ def state_for(settings: Settings, broker: Broker, events: EventLog, *, for_deliv
         events=events,
         clock=utc_now,
         ttl_s=settings.state.database_ttl,
-        announce=partial(broker.broadcast, exchange, timeout_s=ANNOUNCE_S) if exchange else None,
+        announce=partial(broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None,
         for_delivery=for_delivery,
     )
 
 
-def hear_of_changes(settings: Settings, broker: Broker, state: State) -> None:
+def subscribe_to_changes(settings: Settings, broker: Broker, state: State) -> None:
     """Make *state* sync immediately when another process announces a change."""
     if settings.state.cluster_exchange:
-        broker.subscribe(settings.state.cluster_exchange, state.notice)
+        broker.subscribe(settings.state.cluster_exchange, state.on_change_notification)

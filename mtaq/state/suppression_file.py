@@ -15,10 +15,10 @@ from urllib.parse import unquote
 
 from mtaq.model.table import Column, Table
 from mtaq.model.times import format_time, utc_now
-from mtaq.model.typed_times import parse_typed_time
-from mtaq.state.entry import spelled
+from mtaq.model.typed_times import parse_human_date
+from mtaq.state.rule import format_sender
 from mtaq.state.suppressions import Suppression
-from mtaq.state.values import parse_end, parse_reason, parse_recipients, parse_sender_domain, parse_tag
+from mtaq.state.values import parse_future_time, parse_reason, parse_recipients, parse_sender_domain, parse_tag
 
 _COLUMNS = (
     Column(
@@ -34,23 +34,23 @@ _COLUMNS = (
         "expires",
         ("until", "expiry", "expiration", "expires at", "expires on", "expiry date", "expiration date", "valid until",
          "end", "ends", "end date", "bis", "gültig bis", "ablaufdatum"),
-        resembling="expir|until|^end|gültig|ablauf",
+        ambiguous_pattern="expir|until|^end|gültig|ablauf",
     ),
-    Column("sender-domain", resembling="sender|^from"),
-    Column("tag", resembling="^tags$"),
+    Column("sender-domain", ambiguous_pattern="sender|^from"),
+    Column("tag", ambiguous_pattern="^tags$"),
 )  # fmt: skip
-NAMES = tuple(column.name for column in _COLUMNS)
+COLUMN_NAMES = tuple(column.name for column in _COLUMNS)
 """The column names used in exports."""
-_OTHERS = ("reason", "expires_at", "sender_domain", "tag")
+_OPTIONAL_FIELDS = ("reason", "expires_at", "sender_domain", "tag")
 
 _is_number = re.compile(r"\d+(?:[.,]\d+)?").fullmatch
 _is_plain = re.compile(r"[\w.+=*-]+(?:@[\w.*-]+)?", re.ASCII).fullmatch
 _INVISIBLE = re.compile("[\u00a0\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
-_NAMED = re.compile(r"[^<>@]*<([^<>]*)>")
+_NAME_ADDR = re.compile(r"[^<>@]*<([^<>]*)>")
 _SCHEME = re.compile(r"(?:mailto|smtp):\s*", re.IGNORECASE)
 _NEEDS_QUOTES = re.compile(r'[\s()<>\[\]:;,\\"]')
 #: Matches the apostrophe that stops spreadsheets from treating a cell as a formula.
-_find_guard = re.compile(r"^'(?=[=+@\t\r-])").sub
+_strip_formula_guard = re.compile(r"^'(?=[=+@\t\r-])").sub
 
 
 class SuppressionFile:
@@ -64,9 +64,9 @@ class SuppressionFile:
     def __init__(
         self,
         file: IO[bytes],
-        about: Mapping[str, Any],
+        defaults: Mapping[str, Any],
         *,
-        on_mistake: Callable[[int, str], None],
+        on_error: Callable[[int, str], None],
         encoding: str | None = None,
     ) -> None:
         """Open a list. *defaults* fills in empty cells; *on_error* receives a line number and an error message.
@@ -74,11 +74,11 @@ class SuppressionFile:
         Raises:
             TableError: The columns cannot be identified.
         """
-        self.wrong = 0
-        self._about = about
-        self._on_mistake = on_mistake
-        self._table = Table(file, _COLUMNS, _is_recipients, encoding=encoding)
-        self.notes = self._table.notes
+        self.invalid_count = 0
+        self._defaults = defaults
+        self._on_error = on_error
+        self._table = Table(file, _COLUMNS, _looks_like_pattern, encoding=encoding)
+        self.notes = self._table.warnings
 
     def entries(self) -> Iterator[Suppression]:
         """Yield the suppressions. The file can be iterated only once.
@@ -88,45 +88,47 @@ class SuppressionFile:
         """
         for row in self._table.rows():
             try:
-                if row.mistake:
-                    raise ValueError(row.mistake)
-                yield self._entry(row.cells)
+                if row.error:
+                    raise ValueError(row.error)
+                yield self._parse_row(row.cells)
             except ValueError as error:
-                self.wrong += 1
-                self._on_mistake(row.line, str(error))
+                self.invalid_count += 1
+                self._on_error(row.line, str(error))
 
-    def _entry(self, cells: tuple[str, ...]) -> Suppression:
-        pattern, *others = cells
-        said = dict(self._about)
-        for name, text, read in zip(_OTHERS, others, (parse_reason, _end, parse_sender_domain, parse_tag), strict=True):
+    def _parse_row(self, cells: tuple[str, ...]) -> Suppression:
+        pattern, *optional_cells = cells
+        values = dict(self._defaults)
+        for name, text, parse in zip(
+            _OPTIONAL_FIELDS, optional_cells, (parse_reason, _parse_expiry, parse_sender_domain, parse_tag), strict=True
+        ):
             if text := text.strip():
-                said[name] = read(_find_guard("", text))
-        return Suppression(pattern=_read_recipients(pattern), **said)
+                values[name] = parse(_strip_formula_guard("", text))
+        return Suppression(pattern=_parse_pasted_pattern(pattern), **values)
 
 
-def _end(text: str) -> datetime:
+def _parse_expiry(text: str) -> datetime:
     """Parse an expiry in the ``--expires`` format or a common date format."""
     if not _is_number(text):  # a bare number is an Excel date here, not seconds
         with suppress(ValueError):
-            return parse_end(text)
-    moment = parse_typed_time(text)
+            return parse_future_time(text)
+    moment = parse_human_date(text)
     if moment <= utc_now():
         raise ValueError(f"{text} is in the past")
     return moment
 
 
-def _is_recipients(text: str) -> bool:
+def _looks_like_pattern(text: str) -> bool:
     """Return whether *text* is clearly an address or domain rather than a date or column name."""
     if "@" not in text and ("." not in text or text.rpartition(".")[2].isdecimal()):
         return False
     try:
-        _read_recipients(text)
+        _parse_pasted_pattern(text)
     except ValueError:
         return False
     return True
 
 
-def _read_recipients(text: str) -> str:
+def _parse_pasted_pattern(text: str) -> str:
     """Parse a pasted pattern, removing any display name, ``mailto:`` prefix and invisible characters.
 
     Raises:
@@ -134,7 +136,7 @@ def _read_recipients(text: str) -> str:
     """
     if not _is_plain(text):
         text = _INVISIBLE.sub(" ", text).strip()
-        if match := _NAMED.fullmatch(text):
+        if match := _NAME_ADDR.fullmatch(text):
             text = match[1].strip()
         if match := _SCHEME.match(text):
             text = unquote(text[match.end() :].partition("?")[0])
@@ -147,17 +149,23 @@ def _read_recipients(text: str) -> str:
     return parse_recipients(text)
 
 
-def file_row(entry: Suppression) -> dict[str, str]:
+def export_row(suppression: Suppression) -> dict[str, str]:
     """Return a suppression as a row that can be imported again."""
-    expires = "" if entry.expires_at is None else format_time(entry.expires_at)
-    cells = (_spelled(entry.pattern), entry.reason, expires, spelled(entry.sender_domain) or "", entry.tag or "")
-    return dict(zip(NAMES, cells, strict=True))
+    expires = "" if suppression.expires_at is None else format_time(suppression.expires_at)
+    cells = (
+        _quote_pattern(suppression.pattern),
+        suppression.reason,
+        expires,
+        format_sender(suppression.sender_domain) or "",
+        suppression.tag or "",
+    )
+    return dict(zip(COLUMN_NAMES, cells, strict=True))
 
 
-def _spelled(pattern: str) -> str:
+def _quote_pattern(pattern: str) -> str:
     """Quote the local part of *pattern* if re-importing requires it; patterns are stored unquoted."""
     try:
-        if _read_recipients(pattern) == pattern:
+        if _parse_pasted_pattern(pattern) == pattern:
             return pattern
     except ValueError:
         pass

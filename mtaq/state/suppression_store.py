@@ -17,21 +17,21 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Insert, and_, bindparam, delete, func, or_, select, update
 
 from mtaq.model.times import format_time, parse_time
-from mtaq.state.change_log import MOST_SINGLE, Changed
+from mtaq.state.audit_log import MAX_INDIVIDUAL_CHANGES, RuleChange
 from mtaq.state.database import Database
 from mtaq.state.patterns import AddressPatterns
 from mtaq.state.suppressions import Page, Suppression
 from mtaq.state.tables import changes, suppressions
 
 #: Rows written per transaction (and so per version), and rows read per page. The page must be the larger.
-MOST_CHANGED = 5_000
-MOST_READ = 10_000
+WRITE_BATCH_SIZE = 5_000
+PAGE_SIZE = 10_000
 
-_REMEMBERED = timedelta(days=1)
-_NAME, _FORGOTTEN = "suppressions", "suppressions_forgotten"
+_TOMBSTONE_TTL = timedelta(days=1)
+_COUNTER, _PURGED_COUNTER = "suppressions", "suppressions_forgotten"
 
 #: Patterns per query.
-_AT_ONCE = 900
+_QUERY_BATCH_SIZE = 900
 
 _ANY = "*"
 """Stored for a sender domain of ``None``, because primary key columns cannot be NULL."""
@@ -54,82 +54,87 @@ class SuppressionStore:
     def __init__(self, database: Database) -> None:
         self._database = database
 
-    def read(self, known: int, *, is_begun: bool = False) -> Page:
+    def read(self, known_version: int, *, is_continuation: bool = False) -> Page:
         """Return one page of the changes made after *known_version*.
 
         Args:
             known_version: The version of the previous page, or 0 to read everything.
             is_continuation: Whether a full reload is in progress.
         """
-        with self._database.connected() as connection:
-            numbers = {row.name: row.version for row in connection.execute(select(changes))}
-            is_past = known < numbers[_FORGOTTEN] and not is_begun
-            is_whole = known == 0 or is_past or known > numbers[_NAME]
-            known = 0 if is_whole else known
+        with self._database.transaction() as connection:
+            versions = {row.name: row.version for row in connection.execute(select(changes))}
+            missed_tombstones = known_version < versions[_PURGED_COUNTER] and not is_continuation
+            is_full_reload = known_version == 0 or missed_tombstones or known_version > versions[_COUNTER]
+            known_version = 0 if is_full_reload else known_version
             columns = suppressions.c
-            pages = select(suppressions).where(columns.version > known).order_by(columns.version)
-            rows = connection.execute(pages.limit(MOST_READ + 1)).all()
-        is_last = len(rows) <= MOST_READ
+            query = select(suppressions).where(columns.version > known_version).order_by(columns.version)
+            rows = connection.execute(query.limit(PAGE_SIZE + 1)).all()
+        is_last = len(rows) <= PAGE_SIZE
         # The rows of the last version may extend beyond this page, so leave them for the next one.
-        version = numbers[_NAME] if is_last else rows[-1].version - 1
+        version = versions[_COUNTER] if is_last else rows[-1].version - 1
         rows = [row for row in rows if row.version <= version]
-        added = [_entry(row) for row in rows if not row.removed]
-        removed = [_entry(row) for row in rows if row.removed]
-        return Page(added, removed, version, is_last, is_whole)
+        added = [_from_row(row) for row in rows if not row.removed]
+        removed = [_from_row(row) for row in rows if row.removed]
+        return Page(added, removed, version, is_last, is_full_reload)
 
     def count(self, now: datetime) -> int:
         """Return the number of unexpired suppressions."""
-        with self._database.connected() as connection:
-            counted = select(func.count()).select_from(suppressions).where(*_there(now))
-            number: int = connection.execute(counted).scalar_one()
-        return number
+        with self._database.transaction() as connection:
+            query = select(func.count()).select_from(suppressions).where(*_active_conditions(now))
+            count: int = connection.execute(query).scalar_one()
+        return count
 
-    def holding(self, address: str, now: datetime) -> list[Suppression]:
+    def find_matching(self, address: str, now: datetime) -> list[Suppression]:
         """Return the suppressions that match the normalized *address*, regardless of sender and tag."""
         pattern = suppressions.c.pattern
         is_wildcard = or_(pattern.contains("*", autoescape=True), pattern.contains("?", autoescape=True))
-        with self._database.connected() as connection:
+        with self._database.transaction() as connection:
 
-            def found(condition: Any) -> list[Suppression]:
-                return [_dated(row) for row in connection.execute(select(suppressions).where(*_there(now), condition))]
+            def fetch(condition: Any) -> list[Suppression]:
+                return [
+                    _from_row_with_date(row)
+                    for row in connection.execute(select(suppressions).where(*_active_conditions(now), condition))
+                ]
 
-            exact, wildcards = found(pattern.in_([address, address.rpartition("@")[2]])), found(is_wildcard)
-        patterns = AddressPatterns([(entry.pattern, "wildcard") for entry in wildcards])
+            exact, wildcards = fetch(pattern.in_([address, address.rpartition("@")[2]])), fetch(is_wildcard)
+        patterns = AddressPatterns([(suppression.pattern, "wildcard") for suppression in wildcards])
         return [*exact, *(wildcards[index] for index in patterns.matching(address))]
 
     def find(self, key: Suppression, now: datetime) -> Suppression | None:
         """Return the entry with the pattern, sender and tag of *key*, or ``None``."""
-        with self._database.connected() as connection:
-            return next(iter(_find(connection, [key], *_there(now))), None)
+        with self._database.transaction() as connection:
+            return next(iter(_find(connection, [key], *_active_conditions(now))), None)
 
     def version(self) -> int:
         """Return the current version of the table."""
-        with self._database.connected() as connection:
-            return int(connection.execute(select(changes.c.version).where(changes.c.name == _NAME)).scalar_one())
+        with self._database.transaction() as connection:
+            return int(connection.execute(select(changes.c.version).where(changes.c.name == _COUNTER)).scalar_one())
 
-    def there(self, keys: Iterable[Suppression], now: datetime, version: int) -> list[Suppression]:
+    def find_unchanged(self, keys: Iterable[Suppression], now: datetime, version: int) -> list[Suppression]:
         """Return the suppressions identified by *keys* that have not changed since *version*.
 
         Pass at most a few thousand keys.
         """
-        with self._database.connected() as connection:
-            return _find(connection, keys, *_there(now), suppressions.c.version <= version)
+        with self._database.transaction() as connection:
+            return _find(connection, keys, *_active_conditions(now), suppressions.c.version <= version)
 
     def all(self, now: datetime, after: Suppression | None = None) -> Iterator[Suppression]:
         """Yield all suppressions in pattern order, optionally starting after *after*. Rows are fetched in pages."""
         columns, last = suppressions.c, None if after is None else _Key(**_key(after))
-        query = select(suppressions).where(*_there(now)).order_by(*suppressions.primary_key).limit(MOST_READ)
+        query = (
+            select(suppressions).where(*_active_conditions(now)).order_by(*suppressions.primary_key).limit(PAGE_SIZE)
+        )
         while True:
-            piece = query
+            page_query = query
             if last is not None:
                 # Expanded by hand, because some SQLite versions don't use the index for row-value comparisons.
                 later_tag = and_(columns.sender_domain == last.sender_domain, columns.tag > last.tag)
                 later = or_(columns.sender_domain > last.sender_domain, later_tag)
-                piece = query.where(columns.pattern >= last.pattern, or_(columns.pattern > last.pattern, later))
-            with self._database.connected() as connection:
-                rows = connection.execute(piece).all()
-            yield from map(_dated, rows)
-            if len(rows) < MOST_READ:
+                page_query = query.where(columns.pattern >= last.pattern, or_(columns.pattern > last.pattern, later))
+            with self._database.transaction() as connection:
+                rows = connection.execute(page_query).all()
+            yield from map(_from_row_with_date, rows)
+            if len(rows) < PAGE_SIZE:
                 return
             last = _Key(rows[-1].pattern, rows[-1].sender_domain, rows[-1].tag)
 
@@ -140,49 +145,61 @@ class SuppressionStore:
 
         *on_stored* is called after each transaction with the number stored so far.
         """
-        number, rest = 0, iter(entries)
-        while some := list(itertools.islice(rest, MOST_CHANGED)):
-            with self._changing(now) as (connection, version):
-                before = self._before(connection, some, now)
-                rows = {tuple(_key(entry).values()): _row(entry, version) for entry in some}
+        count, remaining = 0, iter(entries)
+        while batch := list(itertools.islice(remaining, WRITE_BATCH_SIZE)):
+            with self._write_transaction(now) as (connection, version):
+                before = self._find_replaced(connection, batch, now)
+                rows = {tuple(_key(suppression).values()): _row(suppression, version) for suppression in batch}
                 connection.execute(_upsert(connection), list(rows.values()))
-                changed = [Changed(entry.pattern, before.get(entry.pattern), entry) for entry in some]
-                self._database.note(connection, _NAME, changed, now)
-            number += len(some)
-            on_stored(number)
-        return number
+                changed = [
+                    RuleChange(suppression.pattern, before.get(suppression.pattern), suppression)
+                    for suppression in batch
+                ]
+                self._database.audit_changes(connection, _COUNTER, changed, now)
+            count += len(batch)
+            on_stored(count)
+        return count
 
     def remove(self, keys: Iterable[Suppression], *, now: datetime) -> list[Suppression]:
         """Remove the suppressions identified by *keys* and return those that existed."""
-        found: list[Suppression] = []
-        rest = iter(keys)
-        while some := list(itertools.islice(rest, MOST_CHANGED)):
-            with self._changing(now) as (connection, version):
-                wanted = {tuple(_key(key).values()): key for key in some}
-                there = {tuple(_key(each).values()): each for each in _find(connection, some, ~suppressions.c.removed)}
-                gone = {"removed": True, "version": version, "reason": "", "expires_at": format_time(now + _REMEMBERED)}
-                is_key = [column == bindparam(f"the_{column.name}") for column in suppressions.primary_key]
-                if there:
+        removed: list[Suppression] = []
+        remaining = iter(keys)
+        while batch := list(itertools.islice(remaining, WRITE_BATCH_SIZE)):
+            with self._write_transaction(now) as (connection, version):
+                wanted = {tuple(_key(key).values()): key for key in batch}
+                existing = {
+                    tuple(_key(each).values()): each for each in _find(connection, batch, ~suppressions.c.removed)
+                }
+                tombstone = {
+                    "removed": True,
+                    "version": version,
+                    "reason": "",
+                    "expires_at": format_time(now + _TOMBSTONE_TTL),
+                }
+                key_conditions = [column == bindparam(f"the_{column.name}") for column in suppressions.primary_key]
+                if existing:
                     names = [f"the_{column.name}" for column in suppressions.primary_key]
-                    rows = [dict(zip(names, key, strict=True)) for key in there]
-                    connection.execute(update(suppressions).where(*is_key).values(gone), rows)
-                found += [wanted[key] for key in there]
-                changed = [Changed(entry.pattern, entry) for entry in there.values()]
-                self._database.note(connection, _NAME, changed, now)
-        return found
+                    rows = [dict(zip(names, key, strict=True)) for key in existing]
+                    connection.execute(update(suppressions).where(*key_conditions).values(tombstone), rows)
+                removed += [wanted[key] for key in existing]
+                changed = [RuleChange(suppression.pattern, suppression) for suppression in existing.values()]
+                self._database.audit_changes(connection, _COUNTER, changed, now)
+        return removed
 
-    def _before(self, connection: Connection, some: Sequence[Suppression], now: datetime) -> dict[str, Suppression]:
+    def _find_replaced(
+        self, connection: Connection, batch: Sequence[Suppression], now: datetime
+    ) -> dict[str, Suppression]:
         """Return the suppressions that *batch* will replace, by pattern, if they are audited individually."""
-        if self._database.author is None or len(some) > MOST_SINGLE:
+        if self._database.author is None or len(batch) > MAX_INDIVIDUAL_CHANGES:
             return {}
-        return {entry.pattern: entry for entry in _find(connection, some, *_there(now))}
+        return {suppression.pattern: suppression for suppression in _find(connection, batch, *_active_conditions(now))}
 
     @contextlib.contextmanager
-    def _changing(self, now: datetime) -> Iterator[tuple[Connection, int]]:
+    def _write_transaction(self, now: datetime) -> Iterator[tuple[Connection, int]]:
         """Open a write transaction and yield it with the version to assign to changed rows."""
-        with self._database.counting(_NAME) as connection:
-            _clear(connection, now)
-            version: int = connection.execute(select(changes.c.version).where(changes.c.name == _NAME)).scalar_one()
+        with self._database.versioned_transaction(_COUNTER) as connection:
+            _delete_expired(connection, now)
+            version: int = connection.execute(select(changes.c.version).where(changes.c.name == _COUNTER)).scalar_one()
             yield connection, version
 
 
@@ -190,11 +207,11 @@ def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any)
     """Return the suppressions identified by *keys* that satisfy *conditions*."""
     wanted = {tuple(_key(key).values()) for key in keys}
     patterns = sorted({pattern for pattern, _, _ in wanted})
-    found: list[Suppression] = []
-    for place in range(0, len(patterns), _AT_ONCE):
-        some = suppressions.c.pattern.in_(patterns[place : place + _AT_ONCE])
-        found += map(_dated, connection.execute(select(suppressions).where(*conditions, some)))
-    return [entry for entry in found if tuple(_key(entry).values()) in wanted]
+    matches: list[Suppression] = []
+    for offset in range(0, len(patterns), _QUERY_BATCH_SIZE):
+        in_batch = suppressions.c.pattern.in_(patterns[offset : offset + _QUERY_BATCH_SIZE])
+        matches += map(_from_row_with_date, connection.execute(select(suppressions).where(*conditions, in_batch)))
+    return [suppression for suppression in matches if tuple(_key(suppression).values()) in wanted]
 
 
 def _upsert(connection: Connection) -> Insert:
@@ -206,39 +223,39 @@ def _upsert(connection: Connection) -> Insert:
     return upsert
 
 
-def _clear(connection: Connection, now: datetime) -> None:
+def _delete_expired(connection: Connection, now: datetime) -> None:
     """Delete old tombstones and expired rows. Readers detect expiry themselves, so it needs no tombstone."""
-    is_over = suppressions.c.expires_at <= format_time(now)
-    forgotten = select(func.max(suppressions.c.version)).where(is_over, suppressions.c.removed)
-    last = connection.execute(forgotten).scalar_one()
+    is_expired = suppressions.c.expires_at <= format_time(now)
+    max_purged_query = select(func.max(suppressions.c.version)).where(is_expired, suppressions.c.removed)
+    last = connection.execute(max_purged_query).scalar_one()
     if last is not None:
-        connection.execute(update(changes).where(changes.c.name == _FORGOTTEN).values(version=last))
-    connection.execute(delete(suppressions).where(is_over))
+        connection.execute(update(changes).where(changes.c.name == _PURGED_COUNTER).values(version=last))
+    connection.execute(delete(suppressions).where(is_expired))
 
 
-def _there(now: datetime) -> tuple[Any, ...]:
+def _active_conditions(now: datetime) -> tuple[Any, ...]:
     """Return the WHERE conditions for rows that are neither removed nor expired."""
-    ends = suppressions.c.expires_at
-    return ~suppressions.c.removed, or_(ends.is_(None), ends > format_time(now))
+    expires_at = suppressions.c.expires_at
+    return ~suppressions.c.removed, or_(expires_at.is_(None), expires_at > format_time(now))
 
 
-def _key(entry: Suppression) -> dict[str, str]:
-    sender_domain = _ANY if entry.sender_domain is None else entry.sender_domain
-    return {"pattern": entry.pattern, "sender_domain": sender_domain, "tag": entry.tag or ""}
+def _key(suppression: Suppression) -> dict[str, str]:
+    sender_domain = _ANY if suppression.sender_domain is None else suppression.sender_domain
+    return {"pattern": suppression.pattern, "sender_domain": sender_domain, "tag": suppression.tag or ""}
 
 
-def _row(entry: Suppression, version: int) -> dict[str, object]:
-    assert entry.created_at is not None
-    return _key(entry) | {
-        "reason": entry.reason,
-        "expires_at": None if entry.expires_at is None else format_time(entry.expires_at),
-        "created_at": format_time(entry.created_at),
+def _row(suppression: Suppression, version: int) -> dict[str, object]:
+    assert suppression.created_at is not None
+    return _key(suppression) | {
+        "reason": suppression.reason,
+        "expires_at": None if suppression.expires_at is None else format_time(suppression.expires_at),
+        "created_at": format_time(suppression.created_at),
         "removed": False,
         "version": version,
     }
 
 
-def _entry(row: Any) -> Suppression:
+def _from_row(row: Any) -> Suppression:
     return Suppression(
         pattern=row.pattern,
         sender_domain=None if row.sender_domain == _ANY else row.sender_domain,
@@ -248,5 +265,5 @@ def _entry(row: Any) -> Suppression:
     )
 
 
-def _dated(row: Any) -> Suppression:
-    return replace(_entry(row), created_at=parse_time(row.created_at))
+def _from_row_with_date(row: Any) -> Suppression:
+    return replace(_from_row(row), created_at=parse_time(row.created_at))

@@ -39,7 +39,9 @@ MIGRATIONS: tuple[Migration, ...] = (
 )
 """The migrations to formats 1, 2 and so on."""
 
-COUNT = "INSERT INTO mtaq_changes VALUES (:name, 1) ON CONFLICT (name) DO UPDATE SET version = mtaq_changes.version + 1"
+INCREMENT_VERSION = (
+    "INSERT INTO mtaq_changes VALUES (:name, 1) ON CONFLICT (name) DO UPDATE SET version = mtaq_changes.version + 1"
+)
 """Increments a rule type's version counter, creating it if necessary."""
 
 CREATE_FORMAT = "CREATE TABLE mtaq_format (format INTEGER NOT NULL)"
@@ -55,7 +57,7 @@ _metadata = MetaData()
 
 format_table = Table("mtaq_format", _metadata, Column("format", Integer))
 changes = Table("mtaq_changes", _metadata, Column("name", Text, primary_key=True), Column("version", BigInteger))
-control = Table(
+shared_rules = Table(
     "mtaq_control",
     _metadata,
     Column("kind", Text, primary_key=True),
@@ -69,7 +71,7 @@ control = Table(
 *entry* holds the rule as JSON (see ``serialization``); the other columns duplicate some of its fields.
 """
 
-OWN = {
+DEDICATED_TABLES = {
     "local_addresses": Table(
         "mtaq_local_addresses",
         _metadata,

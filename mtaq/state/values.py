@@ -13,27 +13,27 @@ from ipaddress import ip_network
 from typing import Any
 
 from mtaq.config.addresses import host, smtp_name
-from mtaq.config.ranges import Network, plain_network
-from mtaq.config.values import byte_count, exact_seconds, integer
+from mtaq.config.ranges import Network, normalize_network
+from mtaq.config.values import byte_count, fractional_seconds, integer
 from mtaq.model.address import Address
-from mtaq.model.ip import plain_address
+from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.times import parse_time
 from mtaq.smtp.grammar import parse_address_literal, parse_domain, parse_forward_path, parse_mailbox
-from mtaq.state.patterns import PatternKind, compiled
+from mtaq.state.patterns import PatternKind, compile_pattern
 
 #: Maximum length of a pattern, reason or comment, in characters.
-LONGEST = 500
+MAX_TEXT_LENGTH = 500
 #: Maximum length of a property value, as JSON.
-LONGEST_VALUE = 2000
+MAX_VALUE_LENGTH = 2000
 #: Maximum length of a list in a rule: tags, properties, members, steps or hosts.
-MOST_ITEMS = 1000
+MAX_ITEMS = 1000
 #: Automatic blocks cover an IPv6 client's whole network, as the per-client limits do.
 IPV6_CLIENT_PREFIX = 64
 
 _UNPRINTABLE = r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]"
 _find_unprintable = re.compile(_UNPRINTABLE).search
 #: ANSI escapes (``ESC [32m``), line breaks and tabs, as pasted from terminals and spreadsheets.
-_unshown = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|" + _UNPRINTABLE)
+_CONTROL_SEQUENCES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|" + _UNPRINTABLE)
 _is_wildcard = re.compile("[*?]").search
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
 _PROPERTY = re.compile(r"[a-z][a-z0-9_-]{0,63}", re.ASCII)
@@ -42,12 +42,12 @@ _STATUS = re.compile(r"[245](?:\.[0-9]{1,3}){0,2}", re.ASCII)
 _RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(?:/([smhd]))?", re.ASCII)
 _RATE_UNITS = {"s": 60.0, "m": 1.0, "h": 1 / 60, "d": 1 / 1440}
 
-_port = integer(1, 65535)
+_parse_port = integer(1, 65535)
 parse_count = integer(0, 10**12)
 """Parses a non-negative integer. As a limit, 0 means unlimited."""
 
 #: Properties that rules may not change: the message's identity, content and delivery history.
-RESERVED = frozenset(
+RESERVED_PROPERTIES = frozenset(
     [
         "attempt",
         "data",
@@ -67,30 +67,30 @@ RESERVED = frozenset(
 )
 
 
-def parse_note(text: str, what: str) -> str:
+def parse_plain_text(text: str, label: str) -> str:
     """Parse one line of plain text. *label* names the value in error messages.
 
     Raises:
         ValueError: The text is too long or contains control characters.
     """
-    return _checked(text.strip(), what)
+    return _validate_text(text.strip(), label)
 
 
-def _checked(text: str, what: str) -> str:
-    if len(text) > LONGEST:
-        raise ValueError(f"{what} has {len(text)} characters; expected at most {LONGEST}")
+def _validate_text(text: str, label: str) -> str:
+    if len(text) > MAX_TEXT_LENGTH:
+        raise ValueError(f"{label} has {len(text)} characters; expected at most {MAX_TEXT_LENGTH}")
     if _find_unprintable(text):
-        raise ValueError(f"{what} contains a control character; expected plain text")
+        raise ValueError(f"{label} contains a control character; expected plain text")
     return text
 
 
 def parse_reason(text: str) -> str:
     """Clean up a reason or comment: remove unprintable characters and truncate long text."""
-    text = _unshown.sub(" ", text).strip()
-    return text if len(text) <= LONGEST else text[: LONGEST - 1] + "…"
+    text = _CONTROL_SEQUENCES.sub(" ", text).strip()
+    return text if len(text) <= MAX_TEXT_LENGTH else text[: MAX_TEXT_LENGTH - 1] + "…"
 
 
-def parse_end(text: str) -> datetime:
+def parse_future_time(text: str) -> datetime:
     """Parse a start or expiry time, given as a duration from now or as a timestamp.
 
     Raises:
@@ -98,7 +98,7 @@ def parse_end(text: str) -> datetime:
     """
     now = datetime.now(UTC)
     try:
-        return end_after(now, exact_seconds(text))
+        return expiry_after(now, fractional_seconds(text))
     except (ValueError, OverflowError):
         pass
     try:
@@ -110,7 +110,7 @@ def parse_end(text: str) -> datetime:
     return moment.replace(microsecond=0)
 
 
-def end_after(now: datetime, duration_s: float) -> datetime:
+def expiry_after(now: datetime, duration_s: float) -> datetime:
     """Return *now* plus *duration_s*, rounded up to a whole second."""
     return (now + timedelta(seconds=duration_s, microseconds=999_999)).replace(microsecond=0)
 
@@ -128,16 +128,16 @@ def parse_address(text: str) -> Address:
     return parse_forward_path(text.encode(errors="surrogateescape"), strict=False, smtputf8=True)
 
 
-def plain_local_part(local_part: str) -> str:
+def normalize_local_part(local_part: str) -> str:
     """Lowercase and unquote a local part for comparison. Quoting is not significant (RFC 5321 §4.1.2)."""
     if local_part.startswith('"') and local_part.endswith('"') and len(local_part) > 1:
         local_part = re.sub(r"\\(.)", r"\1", local_part[1:-1])
     return local_part.lower()
 
 
-def plain_text(address: Address) -> str:
+def normalize_address(address: Address) -> str:
     """Return *address* unquoted and in lowercase, for comparison."""
-    local_part = plain_local_part(address.local_part)
+    local_part = normalize_local_part(address.local_part)
     return f"{local_part}@{address.domain}" if address.domain else local_part
 
 
@@ -148,26 +148,26 @@ def parse_pattern(text: str, kind: PatternKind | None = None) -> tuple[str, Patt
         ValueError: The pattern is invalid.
     """
     kind = kind or ("wildcard" if _is_wildcard(text) else "exact")
-    _checked(text, "the pattern")
+    _validate_text(text, "the pattern")
     if kind == "exact":
-        return _exact(text), kind
+        return _parse_exact(text), kind
     if kind == "wildcard":
-        return _wildcard(text), kind
+        return _parse_wildcard(text), kind
     if not text:
         raise ValueError("an empty pattern matches nothing; expected a regular expression")
     return text, kind
 
 
-def _exact(text: str) -> str:
+def _parse_exact(text: str) -> str:
     if text.lower() == "postmaster":
         return "postmaster"
     try:
-        return plain_text(parse_mailbox(text, strict=False, smtputf8=True))
+        return normalize_address(parse_mailbox(text, strict=False, smtputf8=True))
     except ValueError as error:
         raise ValueError(f"{text!r} is not an address: {error}; expected local-part@domain, or postmaster") from None
 
 
-def _wildcard(text: str) -> str:
+def _parse_wildcard(text: str) -> str:
     local_part, at, domain = text.rpartition("@")
     if not at or not local_part or not domain:
         raise ValueError(f"{text!r} needs a local part and a domain; expected a wildcard like *@example.com")
@@ -199,14 +199,14 @@ def parse_network(text: str) -> Network:
         ValueError: The network is invalid or has host bits set.
     """
     try:
-        return plain_network(text)
+        return normalize_network(text)
     except ValueError:
         pass
     try:
-        meant = ip_network(text, strict=False)
+        network = ip_network(text, strict=False)
     except ValueError:
         raise ValueError(f"{text!r} is not a network; expected an address, or CIDR like 192.0.2.0/24") from None
-    raise ValueError(f"{text!r} has host bits set; expected {meant}")
+    raise ValueError(f"{text!r} has host bits set; expected {network}")
 
 
 def client_network(text: str) -> Network:
@@ -220,12 +220,12 @@ def client_network(text: str) -> Network:
 def parse_ip(text: str) -> str:
     """Parse an IP address and return its canonical form (RFC 5952)."""
     try:
-        return str(plain_address(text))
+        return str(parse_unmapped_ip(text))
     except ValueError:
         raise ValueError(f"{text!r} is not an IP address; expected one like 192.0.2.10 or 2001:db8::10") from None
 
 
-def parse_name(text: str) -> str:
+def parse_ehlo_name(text: str) -> str:
     """Parse an EHLO name: a domain or an address literal."""
     return smtp_name(text)
 
@@ -260,7 +260,7 @@ def parse_site(text: str) -> str:
     return name
 
 
-def parse_word(text: str) -> str:
+def parse_identifier(text: str) -> str:
     """Parse a pool name, token name or DKIM selector."""
     if not _NAME.fullmatch(text):
         raise ValueError(
@@ -271,7 +271,7 @@ def parse_word(text: str) -> str:
 
 def parse_tag(text: str) -> str:
     """Parse a tag."""
-    if not parse_note(text, "the tag"):
+    if not parse_plain_text(text, "the tag"):
         raise ValueError("the tag must not be empty")
     return text
 
@@ -294,7 +294,7 @@ def parse_host(text: str) -> tuple[str, int | None]:
     """Parse a hostname or IP address with an optional port: ``host:25``, ``[2001:db8::1]:25``."""
     match = re.fullmatch(r"(?:\[([^\]]+)\]|([^:]+))(?::([0-9]+))?", text)
     name, port = (match[1] or match[2], match[3]) if match else (text, None)
-    return host(name), _port(port) if port else None
+    return host(name), _parse_port(port) if port else None
 
 
 def parse_code(text: str) -> str:
@@ -312,9 +312,9 @@ def parse_status(text: str) -> str:
     return text
 
 
-def parse_text(text: str) -> str:
+def parse_regex(text: str) -> str:
     """Validate the syntax, length and compiled size of an RE2 regular expression."""
-    compiled(parse_note(text, "the pattern"), "regex")
+    compile_pattern(parse_plain_text(text, "the pattern"), "regex")
     return text
 
 
@@ -323,11 +323,11 @@ def parse_property(text: str) -> tuple[str, Any]:
     name, equals, value = text.partition("=")
     if not equals or not _PROPERTY.fullmatch(name):
         raise ValueError(f"{text!r} is not a property; expected name=value")
-    if name in RESERVED:
+    if name in RESERVED_PROPERTIES:
         raise ValueError(f"{name} cannot be set by a rule")
-    if len(value) > LONGEST_VALUE:
-        raise ValueError(f"the value of {name} has {len(value)} characters; expected at most {LONGEST_VALUE}")
+    if len(value) > MAX_VALUE_LENGTH:
+        raise ValueError(f"the value of {name} has {len(value)} characters; expected at most {MAX_VALUE_LENGTH}")
     try:
         return name, json.loads(value) if value else None
     except (ValueError, RecursionError):
-        return name, parse_note(value, f"the value of {name}")
+        return name, parse_plain_text(value, f"the value of {name}")

@@ -16,7 +16,7 @@ from mtaq.config.storage import StorageAddress
 from mtaq.model.errors import ConfigError, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.extras import describe_missing_extra
 from mtaq.model.stored_key import origin_store_id
-from mtaq.store.objects import MARKER, StoredObject, is_ours
+from mtaq.store.objects import MARKER_NAME, StoredObject, is_managed_name
 
 if TYPE_CHECKING:
     from obstore import WritableFile
@@ -28,16 +28,16 @@ _CLOUD_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT", "IDENTITY_EN
 #: The minimum S3 multipart size.
 _PART_BYTES = 5 << 20
 #: WebDAV has no multipart upload, so objects are buffered whole.
-_WHOLE_BYTES = 1 << 30
+_MAX_BUFFERED_BYTES = 1 << 30
 #: Prefix for mtaq's objects, so that garbage collection ignores the rest of the bucket.
-_OURS = "mtaq"
+_PREFIX = "mtaq"
 #: Objects per list or delete request.
-_AT_ONCE = 1000
+_BATCH_SIZE = 1000
 #: A missing bucket is an outage, not lost content.
-_NO_BUCKET = ("NoSuchBucket", "ContainerNotFound", "The specified bucket does not exist")
+_NO_BUCKET_ERRORS = ("NoSuchBucket", "ContainerNotFound", "The specified bucket does not exist")
 
 
-class BucketObjects:
+class BucketBackend:
     """A ``StorageBackend`` for an object storage bucket."""
 
     block_bytes = 1 << 20
@@ -55,26 +55,26 @@ class BucketObjects:
             raise ConfigError(problem, key="storage-address") from error
         self._obstore = obstore
         account = address.user if address.kind == "azure" else ""
-        self._location = f"{address.kind} {address.endpoint} {account} {address.place} {address.prefix}".encode()
-        self._part_bytes = _WHOLE_BYTES if address.kind == "http" else _PART_BYTES
+        self._location = f"{address.kind} {address.endpoint} {account} {address.location} {address.prefix}".encode()
+        self._part_bytes = _MAX_BUFFERED_BYTES if address.kind == "http" else _PART_BYTES
         try:
             with _without_cloud_variables():
-                self._store: Any = _open(address, timeout_s)
+                self._store: Any = _open_store(address, timeout_s)
         except Exception as error:
-            raise ConfigError(_said(error), key="storage-address") from error
+            raise ConfigError(_summarize_error(error), key="storage-address") from error
 
     def identity(self) -> bytes:
         """Return the store's identity. It initially derives from the address, so concurrent first starts agree."""
-        path = f"{_OURS}/{MARKER}"
-        with contextlib.suppress(ContentLost), _failures(MARKER):
+        path = f"{_PREFIX}/{MARKER_NAME}"
+        with contextlib.suppress(ContentLost), _translate_errors(MARKER_NAME):
             return bytes(self._store.get(path).bytes())
-        with contextlib.suppress(StoreError), _failures(MARKER):  # the credentials may be read-only
+        with contextlib.suppress(StoreError), _translate_errors(MARKER_NAME):  # the credentials may be read-only
             self._store.put(path, self._location)
         return self._location
 
-    def begin(self, name: str) -> BucketUpload:
+    def begin_upload(self, name: str) -> BucketUpload:
         """Start an upload."""
-        with _failures(name):
+        with _translate_errors(name):
             return BucketUpload(
                 self._obstore.open_writer(self._store, _path(name), buffer_size=self._part_bytes, max_concurrency=1)
             )
@@ -95,23 +95,23 @@ class BucketObjects:
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects in batches, ignoring missing ones."""
-        left = [_path(name) for name in names]
-        while left:
-            some, left = left[:_AT_ONCE], left[_AT_ONCE:]
-            with _failures(some[0]), contextlib.suppress(FileNotFoundError):
-                self._store.delete(some)
+        remaining = [_path(name) for name in names]
+        while remaining:
+            batch, remaining = remaining[:_BATCH_SIZE], remaining[_BATCH_SIZE:]
+            with _translate_errors(batch[0]), contextlib.suppress(FileNotFoundError):
+                self._store.delete(batch)
 
-    def listed(self) -> Iterator[StoredObject]:
+    def list_objects(self) -> Iterator[StoredObject]:
         """Yield mtaq's objects, sorted by name."""
-        return iter(sorted(self._listed()))  # servers do not guarantee an order
+        return iter(sorted(self._iter_objects()))  # servers do not guarantee an order
 
-    def _listed(self) -> Iterator[StoredObject]:
-        with _failures("the bucket"):
-            for some in self._store.list(_OURS, chunk_size=_AT_ONCE):
-                for each in some:
-                    name = each["path"].rpartition("/")[2]
-                    if is_ours(name):
-                        yield StoredObject(name, each["size"], each["last_modified"])
+    def _iter_objects(self) -> Iterator[StoredObject]:
+        with _translate_errors("the bucket"):
+            for batch in self._store.list(_PREFIX, chunk_size=_BATCH_SIZE):
+                for item in batch:
+                    name = item["path"].rpartition("/")[2]
+                    if is_managed_name(name):
+                        yield StoredObject(name, item["size"], item["last_modified"])
 
 
 class BucketUpload:
@@ -120,14 +120,14 @@ class BucketUpload:
     def __init__(self, file: WritableFile) -> None:
         self._file = file
 
-    def write(self, octets: bytes) -> None:
+    def write(self, data: bytes) -> None:
         """Append *data*."""
-        with _failures("the bucket"):
-            self._file.write(octets)
+        with _translate_errors("the bucket"):
+            self._file.write(data)
 
     def commit(self) -> None:
         """Complete the upload."""
-        with _failures("the bucket"):
+        with _translate_errors("the bucket"):
             self._file.close()
 
     def abort(self) -> None:
@@ -137,18 +137,18 @@ class BucketUpload:
 
 
 def _path(name: str) -> str:
-    return f"{_OURS}/{name}" if is_ours(name) else name
+    return f"{_PREFIX}/{name}" if is_managed_name(name) else name
 
 
 def _request(name: str, send: Callable[[str], T]) -> T:
     """Call *send* with the path of mtaq's own object, or else of a script's object of that name."""
     if origin_store_id(name) is not None:
-        with _failures(name):
+        with _translate_errors(name):
             return send(_path(name))
-    if is_ours(name):
-        with contextlib.suppress(ContentLost), _failures(name):
+    if is_managed_name(name):
+        with contextlib.suppress(ContentLost), _translate_errors(name):
             return send(_path(name))
-    with _failures(name):
+    with _translate_errors(name):
         return send(name)
 
 
@@ -162,10 +162,10 @@ def _without_cloud_variables() -> Iterator[None]:
         os.environ.update(hidden)
 
 
-def _open(address: StorageAddress, timeout_s: float) -> Any:
+def _open_store(address: StorageAddress, timeout_s: float) -> Any:
     from obstore import store
 
-    limits: dict[str, Any] = {
+    options: dict[str, Any] = {
         "client_options": {"timeout": f"{timeout_s:g}s", "connect_timeout": "5s", "allow_http": True},
         "retry_config": {"max_retries": 2, "retry_timeout": timedelta(seconds=timeout_s)},
     }
@@ -173,37 +173,42 @@ def _open(address: StorageAddress, timeout_s: float) -> Any:
     endpoint: dict[str, Any] = {"endpoint": address.endpoint} if address.endpoint else {}
     if address.kind == "s3":
         return store.S3Store(
-            address.place, prefix=prefix, region=address.region, access_key_id=address.user,
-            secret_access_key=address.secret, **endpoint, **limits,
+            address.location, prefix=prefix, region=address.region, access_key_id=address.user,
+            secret_access_key=address.secret, **endpoint, **options,
         )  # fmt: skip
     if address.kind == "azure":
         return store.AzureStore(
-            address.place, prefix=prefix, account_name=address.user, account_key=address.secret, **endpoint, **limits
+            address.location,
+            prefix=prefix,
+            account_name=address.user,
+            account_key=address.secret,
+            **endpoint,
+            **options,
         )
     if address.kind == "gs":
-        return store.GCSStore(address.place, prefix=prefix, service_account=address.secret, **limits)
-    url = address.place
+        return store.GCSStore(address.location, prefix=prefix, service_account=address.secret, **options)
+    url = address.location
     if address.user:
         url = url.replace("://", f"://{quote(address.user, safe='')}:{quote(address.secret, safe='')}@", 1)
-    return store.HTTPStore(url, **limits)
+    return store.HTTPStore(url, **options)
 
 
 @contextlib.contextmanager
-def _failures(name: str) -> Iterator[None]:
+def _translate_errors(name: str) -> Iterator[None]:
     try:
         yield
     except StoreError:
         raise
     except FileNotFoundError as error:
-        if any(words in str(error) for words in _NO_BUCKET):
+        if any(marker in str(error) for marker in _NO_BUCKET_ERRORS):
             raise StoreUnavailable("no such bucket; check storage-address") from None
         raise ContentLost(f"{name} is not in the message store") from None
     except Exception as error:  # obstore raises classes of its own, OSError and ValueError
-        raise StoreUnavailable(_said(error)) from None
+        raise StoreUnavailable(_summarize_error(error)) from None
 
 
-def _said(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     """Return the first line of an error, without the request URL."""
     line = str(error).strip().partition("\n")[0]
-    before, found, after = line.partition("Error performing ")
-    return (before + after.partition(" - ")[2] if found and " - " in after else line)[:300]
+    before, separator, after = line.partition("Error performing ")
+    return (before + after.partition(" - ")[2] if separator and " - " in after else line)[:300]

@@ -15,12 +15,12 @@ from functools import partial
 from typing import ParamSpec, TypeVar
 
 from mtaq.config.storage import StorageAddress, StorageOptions
-from mtaq.mime.headers import HEADER_LIMIT_BYTES, body_start
+from mtaq.mime.headers import MAX_HEADER_BYTES, body_start
 from mtaq.model.errors import ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import StoredBody
-from mtaq.model.stored_key import StoredKey, new_name, origin_store_id
-from mtaq.store.folder import FolderObjects
-from mtaq.store.objects import Objects, Upload
+from mtaq.model.stored_key import StoredKey, new_object_name, origin_store_id
+from mtaq.store.directory import DirectoryBackend
+from mtaq.store.objects import StorageBackend, Upload
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,21 +43,21 @@ class MessageStore:
         Raises:
             ConfigError: A required library is not installed.
         """
-        self.objects: Objects
+        self.backend: StorageBackend
         if address.kind == "dir":
-            self.objects = FolderObjects(address.place, address.depth)
+            self.backend = DirectoryBackend(address.location, address.depth)
         else:
-            from mtaq.store.bucket import BucketObjects
+            from mtaq.store.bucket import BucketBackend
 
-            self.objects = BucketObjects(address, timeout_s=timeout_s)
+            self.backend = BucketBackend(address, timeout_s=timeout_s)
         self._timeout_s = timeout_s
-        self._threads = ThreadPoolExecutor(threads, thread_name_prefix="store")
+        self._executor = ThreadPoolExecutor(threads, thread_name_prefix="store")
 
     async def close(self) -> None:
         """Shut down the thread pool without waiting for running operations."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._executor.shutdown(wait=False, cancel_futures=True)
 
-    async def run(self, work: Callable[P, T], *args: P.args, **named: P.kwargs) -> T:
+    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run *function* in the store's thread pool and return its result.
 
         Raises:
@@ -67,7 +67,7 @@ class MessageStore:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(self._timeout_s):
-                return await loop.run_in_executor(self._threads, partial(work, *args, **named))
+                return await loop.run_in_executor(self._executor, partial(function, *args, **kwargs))
         except TimeoutError:
             raise StoreUnavailable(f"the message store did not answer within {self._timeout_s:g} s") from None
 
@@ -77,7 +77,7 @@ class MessageStore:
         Raises:
             StoreUnavailable: The store is unreachable or not mounted.
         """
-        return hashlib.sha256(self.objects.identity()).hexdigest()[:8]
+        return hashlib.sha256(self.backend.identity()).hexdigest()[:8]
 
     async def store_id(self) -> str:
         """Like ``read_id``, without blocking the event loop."""
@@ -85,9 +85,9 @@ class MessageStore:
 
     # Writing.
 
-    def begin(self, name: str | None = None) -> Incoming:
+    def open_writer(self, name: str | None = None) -> ContentWriter:
         """Start writing content, replacing the object called *name* if that is given."""
-        return Incoming(self, name or "")
+        return ContentWriter(self, name or "")
 
     async def put(
         self, content: bytes, *, header_bytes: int = 0, copies: int = 0, name: str | None = None
@@ -97,18 +97,18 @@ class MessageStore:
         Raises:
             StoreUnavailable: The write failed.
         """
-        incoming = self.begin(name)
+        writer = self.open_writer(name)
         try:
-            await incoming.write(content)
-            key = await incoming.finish()
+            await writer.write(content)
+            key = await writer.finish()
         except BaseException:
-            await incoming.abort()
+            await writer.abort()
             raise
         return key._replace(header_bytes=header_bytes, copies=copies)
 
     def write(self, name: str, content: bytes) -> None:
         """Write a whole object durably. Blocks."""
-        upload = self.objects.begin(name)
+        upload = self.backend.begin_upload(name)
         try:
             upload.write(content)
             upload.commit()
@@ -121,46 +121,46 @@ class MessageStore:
     def _read(self, name: str, start: int, size_bytes: int) -> bytes:
         """Read a byte range. An object written to a different store counts as unavailable rather than lost."""
         try:
-            return self.objects.read(name, start, size_bytes)
+            return self.backend.read(name, start, size_bytes)
         except ContentLost:
             origin = origin_store_id(name)
-            if origin is None or origin == (own := self.read_id()):
+            if origin is None or origin == (own_id := self.read_id()):
                 raise
             raise StoreUnavailable(
-                f"the content is in message store {origin}, but storage-address points to store {own}; "
+                f"the content is in message store {origin}, but storage-address points to store {own_id}; "
                 "all processes must share one store"
             ) from None
 
     def body(self, key: StoredKey) -> StoredBody:
         """Return a handle for streaming the body of *key*, whose size must be known."""
         assert key.size_bytes is not None
-        return StoredBody(key.size_bytes - key.header_bytes, partial(self.blocks, key), partial(self.stream, key))
+        return StoredBody(key.size_bytes - key.header_bytes, partial(self.iter_blocks, key), partial(self.stream, key))
 
-    def blocks(self, key: StoredKey) -> Iterator[bytes]:
+    def iter_blocks(self, key: StoredKey) -> Iterator[bytes]:
         """Yield the content after ``header_bytes`` in blocks, using blocking I/O.
 
         Raises:
             ContentLost: The object is missing or corrupt. This is raised before the last block is yielded.
         """
-        hasher, position, held = hashlib.sha256(), 0, b""
-        size_bytes = self.objects.size(key.name) if key.size_bytes is None else key.size_bytes
+        hasher, position, pending = hashlib.sha256(), 0, b""
+        size_bytes = self.backend.size(key.name) if key.size_bytes is None else key.size_bytes
         while position < size_bytes:
-            octets = self._read(key.name, position, min(self.objects.block_bytes, size_bytes - position))
-            if not octets:
+            data = self._read(key.name, position, min(self.backend.block_bytes, size_bytes - position))
+            if not data:
                 break
-            hasher.update(octets)
-            if held:
-                yield held
-            held = octets[max(key.header_bytes - position, 0) :]
-            position += len(octets)
+            hasher.update(data)
+            if pending:
+                yield pending
+            pending = data[max(key.header_bytes - position, 0) :]
+            position += len(data)
         if position != size_bytes or key.sha256 not in ("", hasher.hexdigest()):
             raise ContentLost(f"{key.name} in the message store is corrupt (size or checksum mismatch)")
-        if held:
-            yield held
+        if pending:
+            yield pending
 
     async def stream(self, key: StoredKey) -> AsyncIterator[bytes]:
         """Like ``iter_blocks``, without blocking the event loop."""
-        blocks = self.blocks(key)
+        blocks = self.iter_blocks(key)
         while (block := await self.run(next, blocks, None)) is not None:
             yield block
 
@@ -174,33 +174,33 @@ class MessageStore:
         if key.size_bytes != 0 and not await self.run(self._read, key.name, 0, 1):
             raise ContentLost(f"{key.name} in the message store is empty")
 
-    async def header_of(self, key: StoredKey) -> tuple[bytes, StoredKey]:
+    async def read_header(self, key: StoredKey) -> tuple[bytes, StoredKey]:
         """Read an object's headers; return them with the key's header length and size filled in.
 
         Raises:
             ContentLost: The object is missing.
         """
-        beginning = await self.run(self._read, key.name, 0, HEADER_LIMIT_BYTES)
-        size_bytes = await self.run(self.objects.size, key.name)
-        end = body_start(beginning)
-        return beginning[:end], key._replace(header_bytes=end, size_bytes=size_bytes)
+        head = await self.run(self._read, key.name, 0, MAX_HEADER_BYTES)
+        size_bytes = await self.run(self.backend.size, key.name)
+        end = body_start(head)
+        return head[:end], key._replace(header_bytes=end, size_bytes=size_bytes)
 
     # Deleting.
 
     async def discard(self, key: StoredKey) -> None:
         """Delete unreferenced content. On failure, garbage collection removes it later."""
         with contextlib.suppress(StoreError):
-            await self.run(self.objects.delete, [key.name])
+            await self.run(self.backend.delete, [key.name])
 
 
-def store_for(options: StorageOptions) -> MessageStore | None:
+def open_message_store(options: StorageOptions) -> MessageStore | None:
     """Create the configured message store, or return ``None`` if there is none."""
     if options.storage_address is None:
         return None
     return MessageStore(options.storage_address, timeout_s=options.storage_timeout, threads=options.storage_threads)
 
 
-class Incoming:
+class ContentWriter:
     """Streams one object into the store.
 
     Attributes:
@@ -214,24 +214,24 @@ class Incoming:
         self._hasher = hashlib.sha256()
         self._upload: Upload | None = None
 
-    async def write(self, octets: bytes) -> None:
+    async def write(self, data: bytes) -> None:
         """Append *data*.
 
         Raises:
             StoreUnavailable: The write failed, and the upload must be aborted.
         """
-        self.size_bytes += len(octets)
-        await self._store.run(self._write, octets)
+        self.size_bytes += len(data)
+        await self._store.run(self._write, data)
 
     def _open(self) -> Upload:
         if self._upload is None:
-            self._name = self._name or new_name(self._store.read_id())
-            self._upload = self._store.objects.begin(self._name)
+            self._name = self._name or new_object_name(self._store.read_id())
+            self._upload = self._store.backend.begin_upload(self._name)
         return self._upload
 
-    def _write(self, octets: bytes) -> None:
-        self._hasher.update(octets)
-        self._open().write(octets)
+    def _write(self, data: bytes) -> None:
+        self._hasher.update(data)
+        self._open().write(data)
 
     async def finish(self) -> StoredKey:
         """Make the content durable and return its key.

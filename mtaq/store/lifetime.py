@@ -67,10 +67,10 @@ def marker_name(name: str, now: datetime) -> str:
 
 def group_entries(objects: Iterable[StoredObject]) -> Iterator[StoreEntry]:
     """Group a sorted listing by content object."""
-    for name, group in groupby(objects, key=lambda each: each.name[:32]):
+    for name, group in groupby(objects, key=lambda item: item.name[:32]):
         members = list(group)
         content = members[0]  # or a marker, if a sweep was interrupted
-        markers = [each.name for each in members if each.name != name]
+        markers = [item.name for item in members if item.name != name]
         times = [datetime.fromtimestamp(int(match[1]), UTC) for match in map(_match_marker, markers) if match]
         # Writing the content again, as an import does, voids its markers.
         unused_since = max((time for time in times if time > content.modified_at), default=None)

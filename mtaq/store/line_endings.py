@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 
 from mtaq.model.message import StoredBody
-from mtaq.smtp.data import normalise_line_ends
+from mtaq.smtp.data import normalize_line_endings
 
 
-class _Normaliser:
+class _Normalizer:
     """Normalises consecutive blocks, between which a CRLF may be split."""
 
     def __init__(self, preceding: bytes) -> None:
@@ -17,7 +17,7 @@ class _Normaliser:
     def feed(self, block: bytes) -> bytes:
         rest = block.removeprefix(b"\n") if self._after_cr else block
         self._after_cr = block.endswith(b"\r")
-        return normalise_line_ends(rest)
+        return normalize_line_endings(rest)
 
 
 def with_crlf(body: StoredBody, header: bytes) -> StoredBody:
@@ -27,12 +27,12 @@ def with_crlf(body: StoredBody, header: bytes) -> StoredBody:
     """
 
     def blocks() -> Iterator[bytes]:
-        return filter(None, map(_Normaliser(header).feed, body.blocks()))
+        return filter(None, map(_Normalizer(header).feed, body.blocks()))
 
     async def stream() -> AsyncIterator[bytes]:
-        normaliser = _Normaliser(header)
+        normalizer = _Normalizer(header)
         async for block in body.stream():
-            if normalised := normaliser.feed(block):
-                yield normalised
+            if normalized := normalizer.feed(block):
+                yield normalized
 
     return StoredBody(body.size_bytes, blocks, stream)

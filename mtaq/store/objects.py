@@ -11,9 +11,9 @@ from datetime import datetime
 from typing import NamedTuple, Protocol
 
 #: Matches mtaq's content and marker objects. Other names belong to scripts and are never garbage-collected.
-is_ours = re.compile(r"[0-9a-f]{32}(?:~[0-9a-z~]+)?").fullmatch
+is_managed_name = re.compile(r"[0-9a-f]{32}(?:~[0-9a-z~]+)?").fullmatch
 #: Holds the store's identity. In a directory it also distinguishes a store from an empty mount point.
-MARKER = ".mtaq-store"
+MARKER_NAME = ".mtaq-store"
 
 
 class StoredObject(NamedTuple):
@@ -27,7 +27,7 @@ class StoredObject(NamedTuple):
 class Upload(Protocol):
     """An upload in progress, invisible to readers until ``commit``."""
 
-    def write(self, octets: bytes) -> None:
+    def write(self, data: bytes) -> None:
         """Append *data*."""
 
     def commit(self) -> None:
@@ -37,7 +37,7 @@ class Upload(Protocol):
         """Discard the upload. Never raises."""
 
 
-class Objects(Protocol):
+class StorageBackend(Protocol):
     """A store of named binary objects.
 
     Attributes:
@@ -49,7 +49,7 @@ class Objects(Protocol):
     def identity(self) -> bytes:
         """Return a value that is unique to this store, whichever path or URL it is reached by."""
 
-    def begin(self, name: str) -> Upload:
+    def begin_upload(self, name: str) -> Upload:
         """Start writing an object, replacing any with the same name."""
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
@@ -69,5 +69,5 @@ class Objects(Protocol):
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones."""
 
-    def listed(self) -> Iterator[StoredObject]:
+    def list_objects(self) -> Iterator[StoredObject]:
         """Yield mtaq's objects, with names that share a prefix adjacent."""

@@ -19,13 +19,13 @@ from typing import Any, Final, Literal, Protocol, Unpack
 
 import orjson
 
+from mtaq.telemetry.event_types import BUG, DEBUG, ERROR, INFO, LEVEL_NAMES, LEVELS, WARNING, Event, Fields
 from mtaq.telemetry.tally import Tally
-from mtaq.telemetry.vocabulary import BUG, DEBUG, ERROR, INFO, LEVEL_NAMES, LEVELS, WARNING, Event, Fields
 
 Record = dict[str, Any]
 """An unformatted log record."""
 
-_LONGEST: Final = 8000
+_MAX_ERROR_CHARS: Final = 8000
 
 
 class Sink(Protocol):
@@ -51,18 +51,18 @@ class EventLog:
         self.history: deque[Any] | None = None
         self._sink = sink
         self._clock = clock
-        self._lowest = LEVELS[level]
+        self._min_level = LEVELS[level]
 
     def set_level(self, level: str) -> None:
         """Set the minimum level: ``debug``, ``info``, ``warning`` or ``error``."""
-        self._lowest = LEVELS[level]
+        self._min_level = LEVELS[level]
 
     def write(self, event: Event, detail: Any = None, /, **fields: Unpack[Fields]) -> None:
         """Log *event* if its level is enabled, omitting ``None`` fields. *detail* goes only to the history."""
         if self.tally is not None:
             self.tally.add(event, fields)
         history = self.history if event.share else None
-        if event.level < self._lowest and history is None:
+        if event.level < self._min_level and history is None:
             return
         record: Record = {
             "at": self._clock(),
@@ -75,69 +75,69 @@ class EventLog:
                 record[name] = value
         if history is not None:
             history.append((event.share, record, detail))
-        if event.level >= self._lowest:
+        if event.level >= self._min_level:
             self._sink.write(event.level, record)
 
     def bug(self, exception: BaseException | None = None, **fields: Unpack[Fields]) -> None:
         """Log an internal error, with the message and traceback of *exception* if given."""
         if exception is not None:
-            fields = {**told_by(exception), **fields}
+            fields = {**exception_fields(exception), **fields}
         self.write(BUG, **fields)
 
 
-def told_by(exception: BaseException) -> Fields:
+def exception_fields(exception: BaseException) -> Fields:
     """Return the ``error`` and ``traceback`` log fields for an exception, each up to 8000 characters."""
     lines = traceback.format_exception(exception)
-    return {"error": lines[-1].strip()[:_LONGEST], "traceback": "".join(lines)[-_LONGEST:]}
+    return {"error": lines[-1].strip()[:_MAX_ERROR_CHARS], "traceback": "".join(lines)[-_MAX_ERROR_CHARS:]}
 
 
 # Formatters
 
-Format = Callable[[Record], bytes]
+Formatter = Callable[[Record], bytes]
 """Formats any record as one line, including the newline."""
 
 _OPTIONS: Final = orjson.OPT_APPEND_NEWLINE | orjson.OPT_UTC_Z
-_HEAD: Final = ("at", "level", "event", "node")
+_HEADER_FIELDS: Final = ("at", "level", "event", "node")
 
 
-def json_line(record: dict[str, Any]) -> bytes:
+def format_json_line(record: dict[str, Any]) -> bytes:
     """Format *record* as a JSON line, with escaped control characters (RFC 8259 §7) and RFC 3339 times."""
     try:
         return orjson.dumps(record, str, _OPTIONS)
     except (TypeError, ValueError):
-        return _unusual_json_line(record)
+        return _format_json_fallback(record)
 
 
-def _unusual_json_line(record: dict[Any, Any]) -> bytes:
+def _format_json_fallback(record: dict[Any, Any]) -> bytes:
     options = _OPTIONS | orjson.OPT_NON_STR_KEYS  # three times slower
     try:
         return orjson.dumps(record, str, options)
     except (TypeError, ValueError):
         # Invalid UTF-8, or an integer over 64 bits.
-        return orjson.dumps({key: _harmless(value) for key, value in record.items()}, option=options)
+        return orjson.dumps({key: _to_valid_utf8(value) for key, value in record.items()}, option=options)
 
 
-def _harmless(value: object) -> str:
+def _to_valid_utf8(value: object) -> str:
     return str(value).encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-def console_line(record: dict[str, Any]) -> bytes:
+def format_console_line(record: dict[str, Any]) -> bytes:
     """Format *record* as ``time level event key=value …``, escaping unprintable characters."""
     at = record.get("at")
     time = f"{at:%H:%M:%S}" if isinstance(at, datetime) else str(at)
-    values = " ".join(f"{key}={_visible(value)}" for key, value in record.items() if key not in _HEAD)
+    values = " ".join(f"{key}={_quote_value(value)}" for key, value in record.items() if key not in _HEADER_FIELDS)
     line = f"{time} {record.get('level', ''):<7} {record.get('event', ''):<18} {values}"
     return line.rstrip().encode("utf-8", "backslashreplace") + b"\n"
 
 
-def _visible(value: object) -> str:
+def _quote_value(value: object) -> str:
     text = value.isoformat(sep=" ", timespec="seconds") if isinstance(value, datetime) else str(value)
     if text.isprintable() and '"' not in text and "\\" not in text:
         return f'"{text}"' if " " in text or not text else text
-    return '"' + "".join(map(_escaped, text)) + '"'
+    return '"' + "".join(map(_escape_character, text)) + '"'
 
 
-def _escaped(character: str) -> str:
+def _escape_character(character: str) -> str:
     if character in '"\\':
         return "\\" + character
     if character.isprintable():
@@ -147,14 +147,14 @@ def _escaped(character: str) -> str:
 
 # Sinks: standard streams, files and syslog
 
-_STANDARD: Final = {"stdout": 1, "stderr": 2}
+_STANDARD_STREAMS: Final = {"stdout": 1, "stderr": 2}
 _PRIORITIES: Final = {
     DEBUG: syslog.LOG_DEBUG,
     INFO: syslog.LOG_INFO,
     WARNING: syslog.LOG_WARNING,
     ERROR: syslog.LOG_ERR,
 }
-_LOOK_EVERY_S: Final = 1.0
+_ROTATION_CHECK_INTERVAL_S: Final = 1.0
 _MODE: Final = 0o640
 
 
@@ -180,16 +180,16 @@ def open_sink(
 
 def _open(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
     if target == "syslog":
-        return SyslogSink(console_line if log_format == "console" else json_line)
-    if target in _STANDARD:
-        return DescriptorSink(_STANDARD[target], choose_format(log_format, _STANDARD[target]))
-    return FileSink(target, console_line if log_format == "console" else json_line, monotonic)
+        return SyslogSink(format_console_line if log_format == "console" else format_json_line)
+    if target in _STANDARD_STREAMS:
+        return DescriptorSink(_STANDARD_STREAMS[target], choose_format(log_format, _STANDARD_STREAMS[target]))
+    return FileSink(target, format_console_line if log_format == "console" else format_json_line, monotonic)
 
 
-def choose_format(log_format: str, descriptor: int) -> Format:
+def choose_format(log_format: str, descriptor: int) -> Formatter:
     """Return the formatter for *descriptor*; ``auto`` depends on whether it is a terminal."""
     readable = log_format == "console" or (log_format == "auto" and os.isatty(descriptor))
-    return console_line if readable else json_line
+    return format_console_line if readable else format_json_line
 
 
 class Tee:
@@ -211,39 +211,39 @@ class DescriptorSink:
         dropped: Lines that could not be written, or only in part.
     """
 
-    def __init__(self, descriptor: int, line: Format) -> None:
+    def __init__(self, descriptor: int, formatter: Formatter) -> None:
         self._descriptor = descriptor
-        self._line = line
-        self._torn = b""
+        self._formatter = formatter
+        self._pending_newline = b""
         self.dropped = 0
 
     def write(self, level: int, record: Record) -> None:
         """Write one line, or count it as dropped."""
         written = 0
         try:
-            line = self._torn + self._line(record)
+            line = self._pending_newline + self._formatter(record)
             while written < len(line):
                 written += os.write(self._descriptor, line[written:] if written else line)
-            self._torn = b""
+            self._pending_newline = b""
         except Exception:  # logging failures must not stop mail
-            self._torn = b"\n" if written else self._torn
+            self._pending_newline = b"\n" if written else self._pending_newline
             self.dropped += 1
 
 
 class FileSink(DescriptorSink):
     """Appends to a file, reopening it after it is rotated or deleted."""
 
-    def __init__(self, path: str, line: Format, monotonic: Callable[[], float]) -> None:
-        super().__init__(_open_for_append(path), line)
+    def __init__(self, path: str, formatter: Formatter, monotonic: Callable[[], float]) -> None:
+        super().__init__(_open_for_append(path), formatter)
         self._path = path
         self._monotonic = monotonic
-        self._look_at = monotonic() + _LOOK_EVERY_S
+        self._next_check_at = monotonic() + _ROTATION_CHECK_INTERVAL_S
 
     def write(self, level: int, record: Record) -> None:
         """Write one line, or count it as dropped."""
         now = self._monotonic()
-        if now >= self._look_at:
-            self._look_at = now + _LOOK_EVERY_S
+        if now >= self._next_check_at:
+            self._next_check_at = now + _ROTATION_CHECK_INTERVAL_S
             self._follow_rotation()
         super().write(level, record)
 
@@ -274,14 +274,14 @@ class SyslogSink:
         dropped: Lines that could not be written.
     """
 
-    def __init__(self, line: Format) -> None:
-        self._line = line
+    def __init__(self, formatter: Formatter) -> None:
+        self._formatter = formatter
         self.dropped = 0
         syslog.openlog("mtaq", syslog.LOG_PID, syslog.LOG_MAIL)
 
     def write(self, level: int, record: Record) -> None:
         """Write one line, or count it as dropped."""
         try:
-            syslog.syslog(_PRIORITIES[level], self._line(record).decode().rstrip("\n"))
+            syslog.syslog(_PRIORITIES[level], self._formatter(record).decode().rstrip("\n"))
         except Exception:  # logging failures must not stop mail
             self.dropped += 1

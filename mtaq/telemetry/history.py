@@ -22,31 +22,31 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 
-from mtaq.telemetry.dialogue import Piece, lines_of, packed
-from mtaq.telemetry.events import Record, json_line
-from mtaq.telemetry.shape import field_names, shape_of
+from mtaq.telemetry.events import Record, format_json_line
+from mtaq.telemetry.shape import build_shape, field_names
+from mtaq.telemetry.transcript import Chunk, pack_transcript, transcript_lines
 
 Share = Literal["mail", "refused", "dialogues"]
 SHARES: Final[Mapping[Share, float]] = {"mail": 0.7, "refused": 0.1, "dialogues": 0.2}
 """Each share's fraction of ``history-size``."""
 
 #: Maximum buffered events. If the disk stalls, the oldest are dropped.
-MOST_WAITING: Final = 10_000
-WRITE_EVERY_S: Final = 1.0
+MAX_PENDING: Final = 10_000
+WRITE_INTERVAL_S: Final = 1.0
 #: Under load (``BUSY_EVENTS`` or more per batch), write more often, since formatting a batch holds up mail.
-BUSY_EVERY_S: Final = 0.1
+BUSY_INTERVAL_S: Final = 0.1
 BUSY_EVENTS: Final = 50
-MOST_SUBJECT: Final = 300
+MAX_SUBJECT_CHARS: Final = 300
 #: Files are deleted whole, so each covers only a small part of its share's size and retention period.
-FILES_OF_A_SHARE: Final = 16
-CLEAN_EVERY: Final = timedelta(minutes=5)
+FILES_PER_SHARE: Final = 16
+CLEANUP_INTERVAL: Final = timedelta(minutes=5)
 #: The fraction of free disk space that the history must leave for mail.
-_LEFT_TO_MAIL: Final = 3 / 4
+_RESERVED_FOR_MAIL: Final = 3 / 4
 _MODE: Final = 0o640
 
 
 @dataclass(slots=True)
-class Detail:
+class EventDetail:
     """Event data that is stored in the history but not in the log.
 
     Attributes:
@@ -63,9 +63,9 @@ class Detail:
     headers: Mapping[str, str | int | bool] = field(default_factory=dict)
     properties: Mapping[str, Any] | None = None
     size_bytes: int = 0
-    top: bytes = b""
+    header_prefix: bytes = b""
     fields: Sequence[str] | None = None
-    dialogue: Sequence[Piece] = ()
+    transcript: Sequence[Chunk] = ()
     subject: Any = None
     counts: Sequence[Sequence[str | int]] = ()
 
@@ -82,11 +82,11 @@ class HistoryLimits(NamedTuple):
 
     size_bytes: int
     age: timedelta
-    dialogues_age: timedelta
+    transcript_age: timedelta
     subjects: bool = True
 
 
-class History:
+class HistoryWriter:
     """Writes one process's history files.
 
     Attributes:
@@ -94,17 +94,17 @@ class History:
         listeners: Called with each written batch, from the writer thread.
     """
 
-    def __init__(self, folder: Path, process: str, limits: HistoryLimits, clock: Callable[[], datetime]) -> None:
+    def __init__(self, directory: Path, process: str, limits: HistoryLimits, clock: Callable[[], datetime]) -> None:
         """Create a writer. The *process* name must be unique on this host."""
-        self.waiting: deque[tuple[Share, Record, Detail | None]] = deque(maxlen=MOST_WAITING)
+        self.pending: deque[tuple[Share, Record, EventDetail | None]] = deque(maxlen=MAX_PENDING)
         self.listeners: list[Callable[[Sequence[Record]], None]] = []
-        self._folder = folder
+        self._directory = directory
         self._process = process
         self._limits = limits
         self._clock = clock
         self._current: dict[Share, Path] = {}
         self._clean_at = datetime.min
-        self._ending = threading.Event()
+        self._stopping = threading.Event()
         self._writer = threading.Thread(target=self._run, name="history", daemon=True)
 
     def start(self) -> None:
@@ -113,13 +113,13 @@ class History:
 
     def close(self) -> None:
         """Flush pending events and stop the thread."""
-        self._ending.set()
-        self._writer.join(timeout=2 * WRITE_EVERY_S)  # a stalled disk must not block shutdown
+        self._stopping.set()
+        self._writer.join(timeout=2 * WRITE_INTERVAL_S)  # a stalled disk must not block shutdown
 
     def _run(self) -> None:
-        wait_s = WRITE_EVERY_S
-        while not self._ending.wait(wait_s):
-            wait_s = BUSY_EVERY_S if len(self.waiting) >= BUSY_EVENTS else WRITE_EVERY_S
+        wait_s = WRITE_INTERVAL_S
+        while not self._stopping.wait(wait_s):
+            wait_s = BUSY_INTERVAL_S if len(self.pending) >= BUSY_EVENTS else WRITE_INTERVAL_S
             self.write()
         self.write()
 
@@ -127,39 +127,39 @@ class History:
         """Write all pending events. Never raises."""
         lines = {share: BytesIO() for share in SHARES}  # not lists: orjson allocates kilobytes per result
         entries = []
-        while self.waiting:
-            share, record, detail = self.waiting.popleft()
+        while self.pending:
+            share, record, detail = self.pending.popleft()
             try:
-                entry, said = entry_of(record, detail)
+                entry, transcript = build_entry(record, detail)
                 if detail is not None and detail.subject and self._limits.subjects:
-                    entry["subject"] = str(detail.subject)[:MOST_SUBJECT]
-                lines[share].write(json_line(entry))
-                if said and self._limits.dialogues_age:
-                    lines["dialogues"].write(json_line(said))
+                    entry["subject"] = str(detail.subject)[:MAX_SUBJECT_CHARS]
+                lines[share].write(format_json_line(entry))
+                if transcript and self._limits.transcript_age:
+                    lines["dialogues"].write(format_json_line(transcript))
                 if self.listeners:
                     entries.append(entry)
             except Exception:  # noqa: S112 - skip a malformed event; it is still in the application log
                 continue
         now = self._clock().replace(tzinfo=None)
         try:
-            for share, some in lines.items():
-                if some.tell() and self._limits.size_bytes:
-                    self._append(share, some.getvalue(), now)
+            for share, buffer in lines.items():
+                if buffer.tell() and self._limits.size_bytes:
+                    self._append(share, buffer.getvalue(), now)
             if now >= self._clean_at:
-                self._clean_at = now + CLEAN_EVERY
-                self._clean(now)
+                self._clean_at = now + CLEANUP_INTERVAL
+                self._prune(now)
         except OSError:
             pass  # for example a full disk; mail flow continues
-        for listen in self.listeners if entries else ():
-            listen(entries)
+        for listener in self.listeners if entries else ():
+            listener(entries)
 
     def _append(self, share: Share, text: bytes, now: datetime) -> None:
         path = self._current.get(share)
         if path is None or not path.exists():
-            path = max(self._folder.glob(f"{share}.*.{self._process}.jsonl"), default=None)
+            path = max(self._directory.glob(f"{share}.*.{self._process}.jsonl"), default=None)
         if path is None or self._is_full(path, share, now):
-            self._folder.mkdir(mode=0o750, exist_ok=True)
-            path = self._folder / f"{share}.{now:%Y%m%dT%H%M%S}.{self._process}.jsonl"
+            self._directory.mkdir(mode=0o750, exist_ok=True)
+            path = self._directory / f"{share}.{now:%Y%m%dT%H%M%S}.{self._process}.jsonl"
             self._clean_at = now
         self._current[share] = path
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _MODE)
@@ -169,32 +169,32 @@ class History:
             os.close(descriptor)
 
     def _is_full(self, path: Path, share: Share, now: datetime) -> bool:
-        begun = began_at(path)
-        if begun is None or now - begun > self._age(share) / FILES_OF_A_SHARE:
+        started_at = file_start_time(path)
+        if started_at is None or now - started_at > self._age(share) / FILES_PER_SHARE:
             return True
-        return path.stat().st_size > self._limits.size_bytes * SHARES[share] / FILES_OF_A_SHARE
+        return path.stat().st_size > self._limits.size_bytes * SHARES[share] / FILES_PER_SHARE
 
     def _age(self, share: Share) -> timedelta:
-        return self._limits.dialogues_age if share == "dialogues" else self._limits.age
+        return self._limits.transcript_age if share == "dialogues" else self._limits.age
 
-    def _clean(self, now: datetime) -> None:
+    def _prune(self, now: datetime) -> None:
         """Delete any process's files that exceed the age or size limit, oldest first."""
-        disk = os.statvfs(self._folder)
-        sizes = {path: path.stat().st_size for path in self._folder.glob("*.jsonl")}
-        room = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _LEFT_TO_MAIL)
-        size_bytes = min(self._limits.size_bytes, room) if disk.f_blocks else self._limits.size_bytes
-        for share, part in SHARES.items():
-            left = size_bytes * part
+        disk = os.statvfs(self._directory)
+        sizes = {path: path.stat().st_size for path in self._directory.glob("*.jsonl")}
+        available_bytes = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _RESERVED_FOR_MAIL)
+        size_bytes = min(self._limits.size_bytes, available_bytes) if disk.f_blocks else self._limits.size_bytes
+        for share, fraction in SHARES.items():
+            remaining_bytes = size_bytes * fraction
             for path in sorted((path for path in sizes if path.name.startswith(f"{share}.")), reverse=True):
-                left -= sizes[path]
-                begun = began_at(path)
-                is_old = begun is None or now - begun > self._age(share) * (1 + 1 / FILES_OF_A_SHARE)
-                if left < 0 or is_old:
+                remaining_bytes -= sizes[path]
+                started_at = file_start_time(path)
+                is_old = started_at is None or now - started_at > self._age(share) * (1 + 1 / FILES_PER_SHARE)
+                if remaining_bytes < 0 or is_old:
                     path.unlink(missing_ok=True)
 
 
 @lru_cache(maxsize=64)
-def began_at(path: Path) -> datetime | None:
+def file_start_time(path: Path) -> datetime | None:
     """Return a history file's start time as naive UTC, or ``None`` for other files."""
     try:
         return datetime.strptime(path.name.split(".")[1], "%Y%m%dT%H%M%S")
@@ -202,7 +202,7 @@ def began_at(path: Path) -> datetime | None:
         return None
 
 
-def entry_of(record: Record, detail: Detail | None) -> tuple[Record, Record | None]:
+def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Record | None]:
     """Return an event's history entry and, for a delivered message, its separate transcript entry."""
     if detail is None:
         return record, None
@@ -213,12 +213,12 @@ def entry_of(record: Record, detail: Detail | None) -> tuple[Record, Record | No
     if detail.counts:
         entry["counts"] = [[*each] for each in detail.counts]
     if detail.properties is not None:
-        fields = field_names(detail.top) if detail.fields is None else [*detail.fields]
-        entry["shape"] = shape_of(detail.properties, detail.size_bytes, fields)
-    if not detail.dialogue:
+        fields = field_names(detail.header_prefix) if detail.fields is None else [*detail.fields]
+        entry["shape"] = build_shape(detail.properties, detail.size_bytes, fields)
+    if not detail.transcript:
         return entry, None
     is_delivered = record.get("outcome") == "delivered"
     if not is_delivered:
-        return entry | {"dialogue": lines_of(detail.dialogue, whole=True)}, None
+        return entry | {"dialogue": transcript_lines(detail.transcript, include_opening=True)}, None
     names = ("at", "message_id", "attempt")
-    return entry, {name: record.get(name) for name in names} | {"pieces": packed(detail.dialogue)}
+    return entry, {name: record.get(name) for name in names} | {"pieces": pack_transcript(detail.transcript)}

@@ -17,25 +17,25 @@ from typing import BinaryIO
 import orjson
 
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history import SHARES, Share, began_at
+from mtaq.telemetry.history import SHARES, Share, file_start_time
 
-MOST_FOUND = 2000
-MOST_SECONDS = 20.0
-_PAST_BYTES = 512 * 1024
-_PIECE_BYTES = 512 * 1024
+MAX_RESULTS = 2000
+SEARCH_TIMEOUT_S = 20.0
+_RECENT_BYTES = 512 * 1024
+_CHUNK_BYTES = 512 * 1024
 #: How far lines may be out of order: processes write once a second, or later on a slow disk.
-_DISORDER = timedelta(seconds=5)
+_MAX_TIME_SKEW = timedelta(seconds=5)
 #: The binary search stops at this distance.
-_NEAR_BYTES = 64 * 1024
+_SEEK_PRECISION_BYTES = 64 * 1024
 
 
-def files_of(folder: Path, shares: Iterable[Share] = tuple(SHARES)) -> list[Path]:
+def list_history_files(directory: Path, shares: Iterable[Share] = tuple(SHARES)) -> list[Path]:
     """Return the history files, newest first."""
-    found = [path for share in shares for path in folder.glob(f"{share}.*.jsonl")]
-    return sorted(found, key=lambda path: path.name.split(".")[1], reverse=True)
+    paths = [path for share in shares for path in directory.glob(f"{share}.*.jsonl")]
+    return sorted(paths, key=lambda path: path.name.split(".")[1], reverse=True)
 
 
-class Search:
+class HistorySearch:
     """A text search of the history.
 
     Attributes:
@@ -43,16 +43,20 @@ class Search:
     """
 
     def __init__(
-        self, folder: Path, *, most_seconds: float = MOST_SECONDS, between: tuple[datetime, datetime] | None = None
+        self,
+        directory: Path,
+        *,
+        timeout_s: float = SEARCH_TIMEOUT_S,
+        time_range: tuple[datetime, datetime] | None = None,
     ) -> None:
         """Create a search. A UTC *time_range* restricts it to the parts of files that may cover that range."""
-        self.is_cut = False
-        self._folder = folder
-        self._between = between
-        self._give_up_at = time.monotonic() + most_seconds
+        self.is_truncated = False
+        self._directory = directory
+        self._time_range = time_range
+        self._deadline = time.monotonic() + timeout_s
 
     def find(
-        self, texts: Sequence[str], *, shares: Iterable[Share] = tuple(SHARES), most: int = MOST_FOUND
+        self, texts: Sequence[str], *, shares: Iterable[Share] = tuple(SHARES), limit: int = MAX_RESULTS
     ) -> list[Record]:
         """Return the events that contain any of *texts*, ignoring case, in chronological order."""
         # Lowercasing both sides is several times faster than a case-insensitive search.
@@ -60,58 +64,58 @@ class Search:
         if not escaped:
             return []
         pattern = re.compile(b"|".join(escaped))
-        found: list[Record] = []
+        records: list[Record] = []
         for path in self._files(shares):
-            if len(found) >= most or time.monotonic() > self._give_up_at:
-                self.is_cut = True
+            if len(records) >= limit or time.monotonic() > self._deadline:
+                self.is_truncated = True
                 break
-            found += _matching_lines(path, pattern, self._between)
-        found.sort(key=lambda record: str(record.get("at", "")))
-        return found[-most:]
+            records += _matching_lines(path, pattern, self._time_range)
+        records.sort(key=lambda record: str(record.get("at", "")))
+        return records[-limit:]
 
     def _files(self, shares: Iterable[Share]) -> Iterator[Path]:
         """Yield the files to search, newest first. A file's time range ends where its process's next file starts."""
-        followed_at: dict[tuple[str, str], datetime] = {}
-        for path in files_of(self._folder, shares):
-            began = began_at(path)
-            if self._between is not None and began is not None:
+        next_start: dict[tuple[str, str], datetime] = {}
+        for path in list_history_files(self._directory, shares):
+            started_at = file_start_time(path)
+            if self._time_range is not None and started_at is not None:
                 share, _, process = path.name.split(".")[:3]
-                since, until = (each.replace(tzinfo=None) for each in self._between)
-                ended = followed_at.get((share, process))
-                followed_at[share, process] = began
-                if began > until or (ended is not None and ended < since):
+                since, until = (each.replace(tzinfo=None) for each in self._time_range)
+                ended_at = next_start.get((share, process))
+                next_start[share, process] = started_at
+                if started_at > until or (ended_at is not None and ended_at < since):
                     continue
             yield path
 
 
 def _matching_lines(
-    path: Path, pattern: re.Pattern[bytes], between: tuple[datetime, datetime] | None = None
+    path: Path, pattern: re.Pattern[bytes], time_range: tuple[datetime, datetime] | None = None
 ) -> Iterator[Record]:
     try:
         with path.open("rb") as file:
             until = b"~"  # sorts after every timestamp
-            if between is not None:
-                _go_to(file, _written(between[0] - _DISORDER))
-                until = _written(between[1] + _DISORDER)
-            while piece := file.read(_PIECE_BYTES) + file.readline():
-                if _time_of(piece) > until:
+            if time_range is not None:
+                _seek_to_time(file, _format_timestamp(time_range[0] - _MAX_TIME_SKEW))
+                until = _format_timestamp(time_range[1] + _MAX_TIME_SKEW)
+            while chunk := file.read(_CHUNK_BYTES) + file.readline():
+                if _read_timestamp(chunk) > until:
                     return
-                lowered, position = piece.lower(), 0
+                lowered, position = chunk.lower(), 0
                 while match := pattern.search(lowered, position):
-                    start = piece.rfind(b"\n", 0, match.start()) + 1
-                    position = piece.find(b"\n", match.end()) + 1 or len(piece)
-                    if (record := read_line(piece[start:position])) is not None:
+                    start = chunk.rfind(b"\n", 0, match.start()) + 1
+                    position = chunk.find(b"\n", match.end()) + 1 or len(chunk)
+                    if (record := parse_line(chunk[start:position])) is not None:
                         yield record
     except FileNotFoundError:  # deleted by cleanup
         return
 
 
-def _written(at: datetime) -> bytes:
+def _format_timestamp(at: datetime) -> bytes:
     """Format a UTC time as in the history, without fractional seconds."""
     return f"{at:%Y-%m-%dT%H:%M:%S}".encode()
 
 
-def _time_of(line: bytes) -> bytes:
+def _read_timestamp(line: bytes) -> bytes:
     """Return the timestamp at the start of *line*; empty if the line is truncated."""
     match = _FIND_TIME(line, 0, 200)
     return match[1] if match else b""
@@ -120,20 +124,20 @@ def _time_of(line: bytes) -> bytes:
 _FIND_TIME = re.compile(rb'"at":"([\dT:-]{19})').search
 
 
-def _go_to(file: BinaryIO, at: bytes) -> None:
+def _seek_to_time(file: BinaryIO, timestamp: bytes) -> None:
     """Seek to a line shortly before the first one at *timestamp*."""
     low, high = 0, file.seek(0, SEEK_END)
-    while high - low > _NEAR_BYTES:
+    while high - low > _SEEK_PRECISION_BYTES:
         middle = (low + high) // 2
         file.seek(middle)
         file.readline()
-        low, high = (middle, high) if b"" < _time_of(file.readline()) < at else (low, middle)
+        low, high = (middle, high) if b"" < _read_timestamp(file.readline()) < timestamp else (low, middle)
     file.seek(low)
     if low:
         file.readline()
 
 
-def read_line(line: bytes) -> Record | None:
+def parse_line(line: bytes) -> Record | None:
     """Parse a history line; return ``None`` if it is corrupt, for example after a full disk."""
     try:
         record = orjson.loads(line)
@@ -142,31 +146,33 @@ def read_line(line: bytes) -> Record | None:
     return record if isinstance(record, dict) else None
 
 
-class Follower:
+class HistoryFollower:
     """Follows the history, like ``tail -f``."""
 
     def __init__(
-        self, folder: Path, *, shares: Sequence[Share] = ("mail", "refused"), is_past_wanted: bool = False
+        self, directory: Path, *, shares: Sequence[Share] = ("mail", "refused"), include_recent: bool = False
     ) -> None:
         """Start at the end of each file, or slightly before it if *include_recent* is true."""
-        self._folder = folder
+        self._directory = directory
         self._shares = shares
-        back = _PAST_BYTES if is_past_wanted else 0
-        self._read_to = {path: max(0, path.stat().st_size - back) for path in files_of(folder, shares)}
+        rewind_bytes = _RECENT_BYTES if include_recent else 0
+        self._offsets = {
+            path: max(0, path.stat().st_size - rewind_bytes) for path in list_history_files(directory, shares)
+        }
 
     def read(self) -> list[Record]:
         """Return the events added since the last call, in chronological order."""
-        found: list[Record] = []
-        there = files_of(self._folder, self._shares)
-        for path in there:
+        records: list[Record] = []
+        paths = list_history_files(self._directory, self._shares)
+        for path in paths:
             try:
                 with path.open("rb") as file:
-                    file.seek(self._read_to.get(path, 0))
+                    file.seek(self._offsets.get(path, 0))
                     text = file.read()
             except OSError:
                 continue
             end = text.rfind(b"\n") + 1  # skip a partially written line
-            self._read_to[path] = self._read_to.get(path, 0) + end
-            found += filter(None, map(read_line, text[:end].splitlines()))
-        self._read_to = {path: self._read_to[path] for path in there if path in self._read_to}
-        return sorted(found, key=lambda record: str(record.get("at", "")))
+            self._offsets[path] = self._offsets.get(path, 0) + end
+            records += filter(None, map(parse_line, text[:end].splitlines()))
+        self._offsets = {path: self._offsets[path] for path in paths if path in self._offsets}
+        return sorted(records, key=lambda record: str(record.get("at", "")))

@@ -8,8 +8,8 @@ from __future__ import annotations
 import logging
 import re
 
-from mtaq.telemetry.events import EventLog, told_by
-from mtaq.telemetry.vocabulary import LIBRARY, Fields
+from mtaq.telemetry.event_types import LIBRARY, Fields
+from mtaq.telemetry.events import EventLog, exception_fields
 
 _CREDENTIALS = re.compile(r"(://[^:/@\s]*):[^@/\s]*@")
 
@@ -24,20 +24,20 @@ class LibraryHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Turn one record into one event."""
         try:
-            fields: Fields = {"logger": record.name, "reason": _masked(record.getMessage())}
+            fields: Fields = {"logger": record.name, "reason": _mask_passwords(record.getMessage())}
             if record.exc_info and record.exc_info[1] is not None:
-                told = told_by(record.exc_info[1])
-                fields["error"] = _masked(told["error"] or "")
-                fields["traceback"] = _masked(told["traceback"] or "")
+                details = exception_fields(record.exc_info[1])
+                fields["error"] = _mask_passwords(details["error"] or "")
+                fields["traceback"] = _mask_passwords(details["traceback"] or "")
         except Exception:  # bad format arguments; log the raw message
-            fields = {"logger": record.name, "reason": _masked(str(record.msg))}
+            fields = {"logger": record.name, "reason": _mask_passwords(str(record.msg))}
         self._events.write(LIBRARY, **fields)
 
 
-def _masked(text: str) -> str:
+def _mask_passwords(text: str) -> str:
     return _CREDENTIALS.sub(r"\1:***@", text)
 
 
-def adopt_libraries(events: EventLog) -> None:
+def capture_library_logs(events: EventLog) -> None:
     """Redirect library logging from standard error to *events*."""
     logging.basicConfig(handlers=[LibraryHandler(events)], level=logging.WARNING, force=True)

@@ -18,13 +18,13 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 """The media type of ``render``'s output."""
 
-SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
+DURATION_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 """Buckets for durations, up to the longest attempt."""
 
 _FILE_BYTES = 256 << 10
 
 
-def _reserve(folder: Path, pid: int) -> None:
+def _preallocate(directory: Path, pid: int) -> None:
     """Preallocate the metrics files of process *pid*, with space for 1500 values of each type.
 
     The library memory-maps sparse files, and writing to an unallocated page on a full disk would crash the process.
@@ -33,7 +33,7 @@ def _reserve(folder: Path, pid: int) -> None:
         OSError: The disk is full.
     """
     for kind in ("counter", "histogram", "gauge_livesum"):
-        path = folder / f"{kind}_{pid}.db"
+        path = directory / f"{kind}_{pid}.db"
         with path.open("ab") as file:
             try:
                 os.posix_fallocate(file.fileno(), 0, _FILE_BYTES)
@@ -42,7 +42,7 @@ def _reserve(folder: Path, pid: int) -> None:
 
 
 if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
-    _reserve(Path(os.environ["PROMETHEUS_MULTIPROC_DIR"]), os.getpid())
+    _preallocate(Path(os.environ["PROMETHEUS_MULTIPROC_DIR"]), os.getpid())
 
 
 def counter(name: str, help: str, labels: Sequence[str] = ()) -> Counter:
@@ -55,17 +55,19 @@ def gauge(name: str, help: str, labels: Sequence[str] = ()) -> Gauge:
     return Gauge(name, help, labels, multiprocess_mode="livesum")
 
 
-def histogram(name: str, help: str, labels: Sequence[str] = (), *, buckets: Sequence[float] = SECONDS) -> Histogram:
+def histogram(
+    name: str, help: str, labels: Sequence[str] = (), *, buckets: Sequence[float] = DURATION_BUCKETS
+) -> Histogram:
     """Declare a histogram. The default buckets are for durations in seconds."""
     return Histogram(name, help, labels, buckets=buckets)
 
 
-def forget_process(folder: str, pid: int) -> None:
+def forget_process(directory: str, pid: int) -> None:
     """Remove an exited process from the gauges. Its counters are kept."""
-    multiprocess.mark_process_dead(pid, folder)  # type: ignore[no-untyped-call]  # published without types
+    multiprocess.mark_process_dead(pid, directory)  # type: ignore[no-untyped-call]  # published without types
 
 
-class Measure(NamedTuple):
+class ComputedGauge(NamedTuple):
     """A gauge that is computed at scrape time.
 
     Attributes:
@@ -79,32 +81,32 @@ class Measure(NamedTuple):
     values: Mapping[str, float]
 
 
-class _Measured:
-    def __init__(self, measures: Iterable[Measure]) -> None:
-        self._measures = tuple(measures)
+class _ComputedCollector:
+    def __init__(self, gauges: Iterable[ComputedGauge]) -> None:
+        self._gauges = tuple(gauges)
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        for measure in self._measures:
-            family = GaugeMetricFamily(measure.name, measure.help, labels=[measure.label])
-            for value, number in measure.values.items():
+        for computed in self._gauges:
+            family = GaugeMetricFamily(computed.name, computed.help, labels=[computed.label])
+            for value, number in computed.values.items():
                 family.add_metric([value], number)
             yield family
 
 
 class _ProcessTotals:
-    def __init__(self, folders: Sequence[str]) -> None:
-        self._folders = folders
+    def __init__(self, directories: Sequence[str]) -> None:
+        self._directories = directories
 
     def collect(self) -> Iterator[Metric]:
-        files = [str(path) for folder in self._folders for path in Path(folder).glob("*.db")]
+        files = [str(path) for directory in self._directories for path in Path(directory).glob("*.db")]
         yield from multiprocess.MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]  # has no types
 
 
-def render(folders: Sequence[str] | None = None, measures: Iterable[Measure] = ()) -> bytes:
+def render(directories: Sequence[str] | None = None, gauges: Iterable[ComputedGauge] = ()) -> bytes:
     """Return Prometheus text output: summed over the processes in *directories*, or for this one."""
-    if folders is None:
+    if directories is None:
         return generate_latest(REGISTRY)
     registry = CollectorRegistry()
-    registry.register(_ProcessTotals(folders))
-    registry.register(_Measured(measures))
+    registry.register(_ProcessTotals(directories))
+    registry.register(_ComputedCollector(gauges))
     return generate_latest(registry)

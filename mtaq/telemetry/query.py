@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import idna
 
-from mtaq.telemetry.vocabulary import EVENTS
+from mtaq.telemetry.event_types import EVENTS
 
-WORDS: dict[str, str] = {
+FILTERS: dict[str, str] = {
     "to": "recipient address, or part of one",
     "from": "sender address, or part of one; `from:<>` for bounces",
     "site": "site or MX hostname, or part of one",
@@ -34,7 +34,7 @@ Record = Mapping[str, Any]
 
 _TOKEN = re.compile(r'(-?)(?:([a-z]+):)?(?:"([^"]*)"?|(\S+))')
 #: An address with a display name, as copied from a mail client.
-_COPIED = re.compile(r"""\s*(?:[^<>@:]*|"[^<>"]*"\s*)<([^<>\s@]+@[^<>\s@]+)>[\s,;]*""")
+_NAME_ADDR = re.compile(r"""\s*(?:[^<>@:]*|"[^<>"]*"\s*)<([^<>\s@]+@[^<>\s@]+)>[\s,;]*""")
 _AGE = re.compile(r"([0-9]{1,6})\s*(s|m|h|d|w)", re.ASCII)
 _AGE_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 _CODE = re.compile(r"[245](?:[0-9x]{0,2}|\.[0-9]{1,3}(?:\.[0-9]{1,3})?)", re.ASCII)
@@ -42,11 +42,11 @@ _ID = re.compile(r"[^@\s]+\.[0-9]+|[A-Za-z0-9-]+\.[0-9a-v]{26}", re.ASCII)
 #: Event names and their components, plus ``waiting`` for messages without a final result.
 _EVENTS = {"waiting", *(word for event in EVENTS for word in (event.name, *event.name.split(".")))}
 #: The fields searched by free-text terms.
-_TEXTS = (
+_TEXT_FIELDS = (
     "subject", "forward_path", "reverse_path", "site", "mx_host", "tags", "reply_text", "reason", "event", "user",
     "helo",
 )  # fmt: skip
-_ADDRESSES = ("peer_ip", "remote_ip", "egress_source", "local_ip")
+_IP_FIELDS = ("peer_ip", "remote_ip", "egress_source", "local_ip")
 
 
 class QueryError(ValueError):
@@ -56,8 +56,8 @@ class QueryError(ValueError):
         token: The term as typed.
     """
 
-    def __init__(self, token: str, problem: str) -> None:
-        super().__init__(problem)
+    def __init__(self, token: str, message: str) -> None:
+        super().__init__(message)
         self.token = token
 
 
@@ -72,14 +72,16 @@ class Term(NamedTuple):
 
     kind: str
     value: str
-    hides: bool = False
+    negated: bool = False
 
     def __str__(self) -> str:
         is_plain = (
-            self.value and not re.search(r"\s", self.value) and (self.kind != "text" or _guessed(self.value) == "text")
+            self.value
+            and not re.search(r"\s", self.value)
+            and (self.kind != "text" or _infer_kind(self.value) == "text")
         )
         value = self.value if is_plain else f'"{self.value}"'
-        return f"{'-' if self.hides else ''}{f'{self.kind}:' if self.kind in WORDS else ''}{value}"
+        return f"{'-' if self.negated else ''}{f'{self.kind}:' if self.kind in FILTERS else ''}{value}"
 
 
 class Query:
@@ -93,24 +95,24 @@ class Query:
     def __init__(self, terms: tuple[Term, ...] = (), since: datetime | None = None) -> None:
         self.terms = terms
         self.since = since
-        wanted: dict[str, list[Term]] = {}
+        terms_by_kind: dict[str, list[Term]] = {}
         for term in terms:
-            if not term.hides and term.kind != "since":
-                wanted.setdefault(term.kind, []).append(term)
-        self._wanted = [(_MATCHES[kind], [term.value for term in some]) for kind, some in wanted.items()]
-        self._hidden = [(_MATCHES[term.kind], term.value) for term in terms if term.hides]
+            if not term.negated and term.kind != "since":
+                terms_by_kind.setdefault(term.kind, []).append(term)
+        self._required = [(_MATCHERS[kind], [term.value for term in group]) for kind, group in terms_by_kind.items()]
+        self._excluded = [(_MATCHERS[term.kind], term.value) for term in terms if term.negated]
 
     def __str__(self) -> str:
         return " ".join(map(str, self.terms))
 
     def matches(self, record: Record) -> bool:
         """Return whether a log record matches the query."""
-        if self.since is not None and _moment(record.get("at")) < self.since:
+        if self.since is not None and _parse_event_time(record.get("at")) < self.since:
             return False
-        for matches, values in self._wanted:
+        for matches, values in self._required:
             if not any(matches(record, value) for value in values):
                 return False
-        return not any(matches(record, value) for matches, value in self._hidden)
+        return not any(matches(record, value) for matches, value in self._excluded)
 
 
 def parse_query(text: str, *, now: datetime) -> Query:
@@ -124,34 +126,34 @@ def parse_query(text: str, *, now: datetime) -> Query:
     """
     terms: list[Term] = []
     since: datetime | None = None
-    if (copied := _COPIED.fullmatch(text)) is not None:
-        text = copied[1]
+    if (name_addr := _NAME_ADDR.fullmatch(text)) is not None:
+        text = name_addr[1]
     for match in _TOKEN.finditer(text):
-        minus, kind, quoted, plain = match.groups()
-        value = (plain if quoted is None else quoted).lower()
-        if kind is not None and kind not in WORDS:  # such as "re: invoice" or a URL
+        minus, kind, quoted, unquoted = match.groups()
+        value = (unquoted if quoted is None else quoted).lower()
+        if kind is not None and kind not in FILTERS:  # such as "re: invoice" or a URL
             kind, value = None, f"{kind}:{value}"
         if "@" in value and quoted is None:  # strip punctuation around a pasted address
-            value = _as_kept(value.removeprefix("mailto:").strip("<>,;"))
+            value = _normalize_address(value.removeprefix("mailto:").strip("<>,;"))
         if kind is None:
-            kind = "text" if quoted is not None else _guessed(value)
+            kind = "text" if quoted is not None else _infer_kind(value)
         elif kind == "code" and not _CODE.fullmatch(value):
             raise QueryError(match[0], f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
         elif kind == "event" and value not in _EVENTS:
-            near = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
-            raise QueryError(match[0], f"{match[0]} is not an event. Try {minus}event:{near}")
+            suggestion = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
+            raise QueryError(match[0], f"{match[0]} is not an event. Try {minus}event:{suggestion}")
         elif kind == "since":
             if minus:
                 raise QueryError(
                     match[0], f"{match[0]} is not valid: since cannot be negated. Try since:2h for the last two hours"
                 )
-            since = _since(value, now, match[0])
+            since = _parse_since(value, now, match[0])
         if value or kind in ("from", "to"):
             terms.append(Term(kind, value, bool(minus)))
     return Query(tuple(terms), since)
 
 
-def _as_kept(address: str) -> str:
+def _normalize_address(address: str) -> str:
     """Convert an ``xn--`` domain to U-labels, the form used in the history."""
     name, at, domain = address.rpartition("@")
     try:
@@ -160,7 +162,7 @@ def _as_kept(address: str) -> str:
         return address
 
 
-def _guessed(value: str) -> str:
+def _infer_kind(value: str) -> str:
     if "@" in value:
         return "address"
     try:
@@ -170,7 +172,7 @@ def _guessed(value: str) -> str:
     return "ip"
 
 
-def _since(value: str, now: datetime, token: str) -> datetime:
+def _parse_since(value: str, now: datetime, token: str) -> datetime:
     if age := _AGE.fullmatch(value):
         try:
             return now - timedelta(**{_AGE_UNITS[age[2]]: int(age[1])})
@@ -183,12 +185,12 @@ def _since(value: str, now: datetime, token: str) -> datetime:
             return moment if moment <= now else moment - timedelta(days=1)
         moment = datetime.fromisoformat(value.upper())
     except ValueError:
-        problem = f"{token} is not a time. Try since:2h, since:7d, since:14:00 or since:2026-12-15 (UTC)"
-        raise QueryError(token, problem) from None
+        message = f"{token} is not a time. Try since:2h, since:7d, since:14:00 or since:2026-12-15 (UTC)"
+        raise QueryError(token, message) from None
     return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
 
 
-def _moment(at: object) -> datetime:
+def _parse_event_time(at: object) -> datetime:
     """Return an event's time, given as a datetime or an ISO string."""
     if isinstance(at, str):
         try:
@@ -201,67 +203,69 @@ def _moment(at: object) -> datetime:
 # Matchers, one per filter.
 
 
-def is_address(found: str, wanted: str) -> bool:
+def matches_address(value: str, pattern: str) -> bool:
     """Match an address exactly, by substring, by ``@domain`` or with ``*`` wildcards."""
-    found = found.lower()
-    if "*" in wanted:
-        return fnmatchcase(found, wanted.replace("[", "[[]"))
-    if wanted.startswith("@"):
-        return found.endswith(wanted)
-    return found == wanted if "@" in wanted[:-1] else wanted in found
+    value = value.lower()
+    if "*" in pattern:
+        return fnmatchcase(value, pattern.replace("[", "[[]"))
+    if pattern.startswith("@"):
+        return value.endswith(pattern)
+    return value == pattern if "@" in pattern[:-1] else pattern in value
 
 
-def _to(record: Record, wanted: str) -> bool:
-    return any(is_address(found, wanted) for found in str(record.get("forward_path") or "").split())
+def _match_to(record: Record, pattern: str) -> bool:
+    return any(matches_address(value, pattern) for value in str(record.get("forward_path") or "").split())
 
 
-def _from(record: Record, wanted: str) -> bool:
-    found = record.get("reverse_path")
-    if found is None:
+def _match_from(record: Record, pattern: str) -> bool:
+    value = record.get("reverse_path")
+    if value is None:
         return False
-    return found == "" if wanted in ("<>", "") else is_address(str(found), wanted)
+    return value == "" if pattern in ("<>", "") else matches_address(str(value), pattern)
 
 
-def _site(record: Record, wanted: str) -> bool:
-    return wanted in str(record.get("site") or "").lower() or wanted in str(record.get("mx_host") or "").lower()
+def _match_site(record: Record, pattern: str) -> bool:
+    return pattern in str(record.get("site") or "").lower() or pattern in str(record.get("mx_host") or "").lower()
 
 
-def _tag(record: Record, wanted: str) -> bool:
-    return wanted in str(record.get("tags") or "").lower().split(",")
+def _match_tag(record: Record, pattern: str) -> bool:
+    return pattern in str(record.get("tags") or "").lower().split(",")
 
 
-def _event(record: Record, wanted: str) -> bool:
+def _match_event(record: Record, pattern: str) -> bool:
     name = str(record.get("event"))
-    return wanted == name or wanted in name.split(".")
+    return pattern == name or pattern in name.split(".")
 
 
-def _code(record: Record, wanted: str) -> bool:
-    if "." in wanted:
-        return f"{record.get('enhanced_code')}.".startswith(f"{wanted}.")
-    return str(record.get("reply_code")).startswith(wanted.rstrip("x"))
+def _match_code(record: Record, pattern: str) -> bool:
+    if "." in pattern:
+        return f"{record.get('enhanced_code')}.".startswith(f"{pattern}.")
+    return str(record.get("reply_code")).startswith(pattern.rstrip("x"))
 
 
-def _id(record: Record, wanted: str) -> bool:
+def _match_id(record: Record, pattern: str) -> bool:
     """Match an ID. Inbound events carry the transaction ID, and delivery events the per-recipient ID."""
-    found = str(record.get("message_id") or "").lower()
-    if found and (found == wanted or found.startswith(f"{wanted}.") or wanted.startswith(f"{found}.")):
+    value = str(record.get("message_id") or "").lower()
+    if value and (value == pattern or value.startswith(f"{pattern}.") or pattern.startswith(f"{value}.")):
         return True
-    return str(record.get("session_id") or "").lower() == wanted
+    return str(record.get("session_id") or "").lower() == pattern
 
 
-def _text(record: Record, wanted: str) -> bool:
-    return any(wanted in str(record[name]).lower() for name in _TEXTS if record.get(name))
+def _match_text(record: Record, pattern: str) -> bool:
+    return any(pattern in str(record[name]).lower() for name in _TEXT_FIELDS if record.get(name))
 
 
-_MATCHES: dict[str, Callable[[Record, str], bool]] = {
-    "to": _to,
-    "from": _from,
-    "site": _site,
-    "tag": _tag,
-    "event": _event,
-    "code": _code,
-    "id": _id,
-    "address": lambda record, wanted: _to(record, wanted) or _from(record, wanted) or _id(record, wanted),
-    "ip": lambda record, wanted: any(record.get(name) == wanted for name in _ADDRESSES),
-    "text": _text,
+_MATCHERS: dict[str, Callable[[Record, str], bool]] = {
+    "to": _match_to,
+    "from": _match_from,
+    "site": _match_site,
+    "tag": _match_tag,
+    "event": _match_event,
+    "code": _match_code,
+    "id": _match_id,
+    "address": lambda record, wanted: (
+        _match_to(record, wanted) or _match_from(record, wanted) or _match_id(record, wanted)
+    ),
+    "ip": lambda record, wanted: any(record.get(name) == wanted for name in _IP_FIELDS),
+    "text": _match_text,
 }

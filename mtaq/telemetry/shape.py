@@ -15,23 +15,23 @@ from zlib import crc32
 import orjson
 
 #: Properties whose values are kept.
-_SHOWN: Final = frozenset(
+_STORED_PROPERTIES: Final = frozenset(
     ("envelope", "pool", "tags", "ips", "priority", "maxdelivertime", "maxattempts", "retries", "delayed", "security",
      "queues", "body", "smtputf8", "requiretls", "keepmime", "inlinecss"),
 )  # fmt: skip
 #: Properties set by the SMTP server. A checksum shows whether a script changed them.
-_COMPARED: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
+_CHECKSUMMED_PROPERTIES: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
 #: Properties that differ even without a script: per-recipient values, delivery state and parsed content.
 _IGNORED: Final = frozenset(("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt"))
 #: Headers that the SMTP server prepends.
 _TRACE_FIELDS: Final = frozenset(
     ("received", "return-path", "date", "message-id", "authentication-results", "received-spf", "x-mq-")
 )
-_LONGEST: Final = 200
+_MAX_VALUE_BYTES: Final = 200
 _FIELD_NAME: Final = re.compile(r"\n([!-9;-~]+)[ \t]*:")
 
 #: How much content is scanned for header names.
-TOP_BYTES: Final = 8192
+MAX_PREFIX_BYTES: Final = 8192
 
 Shape = dict[str, Any]
 """``properties`` by name, names of the header ``fields``, ``size_bytes`` of the content."""
@@ -53,62 +53,68 @@ class Difference(NamedTuple):
     what: str
 
 
-def shape_of(properties: Mapping[str, Any], size_bytes: int, fields: list[str] | None) -> Shape:
+def build_shape(properties: Mapping[str, Any], size_bytes: int, fields: list[str] | None) -> Shape:
     """Return the shape of a message. *fields* is ``None`` if the header names are unknown."""
-    found = {
-        name: _kept(name, value) for name, value in properties.items() if value is not None and name not in _IGNORED
+    summary = {
+        name: _summarize_value(name, value)
+        for name, value in properties.items()
+        if value is not None and name not in _IGNORED
     }
-    shape: Shape = {"properties": found, "size_bytes": size_bytes}
+    shape: Shape = {"properties": summary, "size_bytes": size_bytes}
     if fields is not None:
         shape["fields"] = fields
     return shape
 
 
-def top_of(content: bytes) -> bytes:
+def header_prefix(content: bytes) -> bytes:
     """Return the headers of *content* with the blank line, up to ``MAX_PREFIX_BYTES``."""
-    end = content.find(b"\r\n\r\n", 0, TOP_BYTES)
-    top = content[: TOP_BYTES if end < 0 else end + 4]
-    end = top.find(b"\n\n")
-    return top if end < 0 else top[: end + 2]
+    end = content.find(b"\r\n\r\n", 0, MAX_PREFIX_BYTES)
+    prefix = content[: MAX_PREFIX_BYTES if end < 0 else end + 4]
+    end = prefix.find(b"\n\n")
+    return prefix if end < 0 else prefix[: end + 2]
 
 
-def field_names(top: bytes) -> list[str] | None:
+def field_names(prefix: bytes) -> list[str] | None:
     """Return the distinct lowercase header names, or ``None`` if *prefix* is incomplete."""
-    section = top_of(top)
-    if not top or (len(top) >= TOP_BYTES and not section.endswith((b"\r\n\r\n", b"\n\n"))):
+    section = header_prefix(prefix)
+    if not prefix or (len(prefix) >= MAX_PREFIX_BYTES and not section.endswith((b"\r\n\r\n", b"\n\n"))):
         return None
     return list(dict.fromkeys(_FIELD_NAME.findall("\n" + section.lower().decode("latin-1"))))
 
 
-def _kept(name: str, value: object) -> object:
-    if name in _SHOWN:
+def _summarize_value(name: str, value: object) -> object:
+    if name in _STORED_PROPERTIES:
         text = orjson.dumps(value, default=str)
-        return value if len(text) <= _LONGEST else {"crc": crc32(text)}
-    return {"crc": crc32(orjson.dumps(value, default=str, option=orjson.OPT_SORT_KEYS))} if name in _COMPARED else {}
+        return value if len(text) <= _MAX_VALUE_BYTES else {"crc": crc32(text)}
+    return (
+        {"crc": crc32(orjson.dumps(value, default=str, option=orjson.OPT_SORT_KEYS))}
+        if name in _CHECKSUMMED_PROPERTIES
+        else {}
+    )
 
 
-def differences(before: Shape, after: Shape) -> list[Difference]:
+def diff_shapes(before: Shape, after: Shape) -> list[Difference]:
     """Return the differences between two shapes, properties first."""
     old, new = before["properties"], after["properties"]
-    found = []
+    changes = []
     for name in [*new, *(name for name in old if name not in new)]:
         if name not in old:
-            found.append(Difference(name, None, _text(new[name]), "set"))
+            changes.append(Difference(name, None, _format_value(new[name]), "set"))
         elif name not in new:
-            found.append(Difference(name, _text(old[name]), None, "removed"))
+            changes.append(Difference(name, _format_value(old[name]), None, "removed"))
         elif old[name] != new[name]:
-            found.append(Difference(name, _text(old[name]), _text(new[name]), "changed"))
+            changes.append(Difference(name, _format_value(old[name]), _format_value(new[name]), "changed"))
     if "fields" in before and "fields" in after:
-        had, has = ({*shape["fields"]} - _TRACE_FIELDS for shape in (before, after))
-        found += [Difference(f"header {name}", None, None, "set") for name in sorted(has - had)]
-        found += [Difference(f"header {name}", None, None, "removed") for name in sorted(had - has)]
+        old_fields, new_fields = ({*shape["fields"]} - _TRACE_FIELDS for shape in (before, after))
+        changes += [Difference(f"header {name}", None, None, "set") for name in sorted(new_fields - old_fields)]
+        changes += [Difference(f"header {name}", None, None, "removed") for name in sorted(old_fields - new_fields)]
     if before["size_bytes"] != after["size_bytes"] and after["size_bytes"]:  # 0 for content in the message store
-        was, is_now = (f"{shape['size_bytes']} bytes" for shape in (before, after))
-        found.append(Difference("content", was, is_now, "changed"))
-    return found
+        old_size, new_size = (f"{shape['size_bytes']} bytes" for shape in (before, after))
+        changes.append(Difference("content", old_size, new_size, "changed"))
+    return changes
 
 
-def _text(value: object) -> str | None:
+def _format_value(value: object) -> str | None:
     """Format a stored value; return ``None`` if only its presence or checksum was stored."""
     if isinstance(value, dict) and (not value or "crc" in value):
         return None

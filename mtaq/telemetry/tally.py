@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mtaq.telemetry.vocabulary import (
+from mtaq.telemetry.event_types import (
     BROKER_RESTORED,
     CONFIG_LOADED,
     DELIVERY_DEFERRED,
@@ -29,23 +29,23 @@ from mtaq.telemetry.vocabulary import (
     Event,
 )
 
-ATTEMPTS = frozenset({DELIVERY_DELIVERED.name, DELIVERY_DEFERRED.name, DELIVERY_FAILED.name})
-RECEPTION = frozenset(
+ATTEMPT_EVENTS = frozenset({DELIVERY_DELIVERED.name, DELIVERY_DEFERRED.name, DELIVERY_FAILED.name})
+INBOUND_EVENTS = frozenset(
     event.name
     for event in (MESSAGE_ACCEPTED, MESSAGE_REFUSED, MESSAGE_DROPPED, SESSION_CLOSED, SESSION_REFUSED,
                   LOGIN_ACCEPTED, LOGIN_REFUSED)
 )  # fmt: skip
-REFUSALS = frozenset({SESSION_REFUSED.name, LOGIN_REFUSED.name})
+REJECTION_EVENTS = frozenset({SESSION_REFUSED.name, LOGIN_REFUSED.name})
 """Counted by client IP (in place of the source IP) and reason."""
-_NOTED = frozenset(
+_INSTANCE_EVENTS = frozenset(
     event.name for event in (CONFIG_LOADED, SERVICE_STARTED, BROKER_RESTORED, JOURNAL_RESTORED, STATE_RESTORED)
 )
 
 #: Limits per interval. Further sites are counted without their names.
-MOST_COUNTS = 5000
-MOST_NOTES = 50
+MAX_COUNTS = 5000
+MAX_NOTES = 50
 
-Counted = tuple[str, str, str, str]
+CounterKey = tuple[str, str, str, str]
 """Event name, site, source IP, and either ``first`` (a first attempt) or the reason for a wait or rejection."""
 
 
@@ -53,7 +53,7 @@ class Tally:
     """Counts events of one process."""
 
     def __init__(self) -> None:
-        self._counts: dict[Counted, int] = {}
+        self._counts: dict[CounterKey, int] = {}
         self._notes: list[dict[str, Any]] = []
         self._seen = 0
 
@@ -61,28 +61,28 @@ class Tally:
         """Count a mail event, or record an instance-level event as a note."""
         self._seen += 1
         name = event.name
-        if name in ATTEMPTS:
+        if name in ATTEMPT_EVENTS:
             detail = "first" if fields.get("attempt") == 1 else ""
             key = (name, fields.get("site") or "", fields.get("egress_source") or "", detail)
             number = 1
-        elif name in REFUSALS:
+        elif name in REJECTION_EVENTS:
             key, number = (name, "", fields.get("peer_ip") or "", fields.get("reason") or ""), 1
-        elif name in RECEPTION:
+        elif name in INBOUND_EVENTS:
             key, number = (name, "", "", ""), fields.get("recipients") or 1 if name == MESSAGE_ACCEPTED.name else 1
         elif name == DELIVERY_PARKED.name:
             key = (name, fields.get("site") or "", fields.get("egress_source") or "", fields.get("reason") or "")
             number = 1
         else:
-            if (event.level >= WARNING or name in _NOTED) and len(self._notes) < MOST_NOTES:
-                known = {key: value for key, value in fields.items() if value is not None and key != "traceback"}
-                self._notes.append({"event": name, **known})
+            if (event.level >= WARNING or name in _INSTANCE_EVENTS) and len(self._notes) < MAX_NOTES:
+                present = {key: value for key, value in fields.items() if value is not None and key != "traceback"}
+                self._notes.append({"event": name, **present})
             return
         counts = self._counts
-        if len(counts) >= MOST_COUNTS and key not in counts:
+        if len(counts) >= MAX_COUNTS and key not in counts:
             key = (name, "", "", key[3])
         counts[key] = counts.get(key, 0) + number
 
-    def take(self) -> dict[str, Any]:
+    def drain(self) -> dict[str, Any]:
         """Return and reset ``counts``, ``notes`` and ``seen`` (the total number of events)."""
         counts, self._counts = self._counts, {}
         notes, self._notes = self._notes, []

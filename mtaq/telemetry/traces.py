@@ -23,7 +23,7 @@ from mtaq.telemetry.events import Record
 from mtaq.version import __version__
 
 _SAMPLED = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f][13579bdf]")
-_NS_A_MS = 1_000_000
+_NS_PER_MS = 1_000_000
 #: Event field → span attribute. The first ones follow the messaging and network semantic conventions.
 _ATTRIBUTES = {
     "message_id": "messaging.message.id",
@@ -39,10 +39,10 @@ _ATTRIBUTES = {
     "enhanced_code": "smtp.reply.status",
     "reply_text": "smtp.reply.text",
 }
-_ATTEMPTS = ("delivery.delivered", "delivery.deferred", "delivery.failed")
+_ATTEMPT_EVENTS = ("delivery.delivered", "delivery.deferred", "delivery.failed")
 
 
-class Traces:
+class TraceExporter:
     """Sends spans to an OTLP receiver."""
 
     def __init__(self, endpoint: str, *, node: str) -> None:
@@ -52,36 +52,36 @@ class Traces:
         )
         self._spans = BatchSpanProcessor(OTLPSpanExporter(endpoint=f"{endpoint.rstrip('/')}/v1/traces"))
 
-    def take(self, records: Sequence[Record]) -> None:
+    def export(self, records: Sequence[Record]) -> None:
         """Convert history events to spans and queue them for export."""
         for record in records:
-            for span in self._spans_of(record):
+            for span in self._build_spans(record):
                 self._spans.on_end(span)
 
     def close(self) -> None:
         """Flush pending spans and shut down."""
         self._spans.shutdown()  # type: ignore[no-untyped-call]  # published without types
 
-    def _spans_of(self, record: Record) -> Iterator[ReadableSpan]:
+    def _build_spans(self, record: Record) -> Iterator[ReadableSpan]:
         match = _SAMPLED.fullmatch(str(record.get("traceparent")))
         if match is None:
             return
         root = _context(match[1], int(match[2], 16))
         end_ns = _nanoseconds(record["at"])
-        start_ns = end_ns - int(float(record.get("duration_ms") or 0) * _NS_A_MS)
+        start_ns = end_ns - int(float(record.get("duration_ms") or 0) * _NS_PER_MS)
         event, parent = record["event"], root
         if event == "message.accepted":
             yield self._span("receive", root, None, SpanKind.SERVER, start_ns, end_ns, record)
             return
-        taken, _, returned = str(record.get("script") or "").partition("-")
-        if taken.isdecimal() and returned.isdecimal():
+        started_ms, _, finished_ms = str(record.get("script") or "").partition("-")
+        if started_ms.isdecimal() and finished_ms.isdecimal():
             parent = _context(match[1], _span_id(record, "script"))
-            times = (int(taken) * _NS_A_MS, int(returned) * _NS_A_MS)
+            times = (int(started_ms) * _NS_PER_MS, int(finished_ms) * _NS_PER_MS)
             if "shape" in record:  # only the first event after the script has a shape
                 yield self._span("script", parent, root, SpanKind.CONSUMER, *times, record)
-        if event in _ATTEMPTS:
-            own = _context(match[1], _span_id(record, f"attempt {record.get('attempt')}"))
-            yield self._span("deliver", own, parent, SpanKind.CLIENT, start_ns, end_ns, record)
+        if event in _ATTEMPT_EVENTS:
+            context = _context(match[1], _span_id(record, f"attempt {record.get('attempt')}"))
+            yield self._span("deliver", context, parent, SpanKind.CLIENT, start_ns, end_ns, record)
 
     def _span(
         self, name: str, context: SpanContext, parent: SpanContext | None, kind: SpanKind, start_ns: int, end_ns: int,
@@ -102,9 +102,9 @@ def _context(trace: str, span: int) -> SpanContext:
     return SpanContext(int(trace, 16), span, is_remote=False, trace_flags=TraceFlags(TraceFlags.SAMPLED))
 
 
-def _span_id(record: Record, what: str) -> int:
+def _span_id(record: Record, label: str) -> int:
     """Return a deterministic span ID, so that a repeated event does not create a second span."""
-    digest = sha256(f"{record['traceparent']} {record.get('message_id')} {what}".encode()).digest()
+    digest = sha256(f"{record['traceparent']} {record.get('message_id')} {label}".encode()).digest()
     return int.from_bytes(digest[:8]) or 1
 
 

@@ -14,18 +14,18 @@ import json
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-Answer = tuple[int, dict[str, Any] | None]
+Response = tuple[int, dict[str, Any] | None]
 
 
-def decide(asked: dict[str, Any]) -> Answer:
+def decide(request: dict[str, Any]) -> Response:
     """Return the HTTP status and response body. 2xx accepts unless the body says otherwise, and 403 rejects."""
-    if asked["hook"] == "sender" and asked["envelope"] == "":
+    if request["hook"] == "sender" and request["envelope"] == "":
         return 403, {"text": "no bounces here"}
-    if asked["hook"] == "recipient" and asked["recipient"].startswith("full@"):
+    if request["hook"] == "recipient" and request["recipient"].startswith("full@"):
         return 200, {"action": "defer", "code": 452, "status": "4.2.2", "text": "mailbox full"}
-    if asked["hook"] == "pipeline" and "unwanted" in asked.get("tags", []):
+    if request["hook"] == "pipeline" and "unwanted" in request.get("tags", []):
         return 200, {"action": "drop"}
-    if asked["hook"] == "pipeline":
+    if request["hook"] == "pipeline":
         return 200, {"changes": {"priority": 5}}
     return 204, None
 
@@ -35,13 +35,13 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         """Read the JSON request and send the decision."""
-        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        status, answer = decide(asked)
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        status, body = decide(request)
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
-        if answer is not None:
-            self.wfile.write(json.dumps(answer).encode())
+        if body is not None:
+            self.wfile.write(json.dumps(body).encode())
 
 
 def main() -> None:

@@ -9,7 +9,7 @@ import argparse
 from collections.abc import Iterator
 
 from mtaq.cli.main import build_full_parser
-from mtaq.cli.settings import EVERY_KEY
+from mtaq.cli.settings import OVERRIDES_EPILOG
 from mtaq.config import DEFAULT_PATH
 
 _HEAD = f"""\
@@ -35,34 +35,34 @@ Exit statuses follow sysexits.h: 0 success, 64 usage error, 69 service unavailab
 def render_cli() -> str:
     """Return the command-line reference."""
     return _HEAD + "".join(
-        _section(name, parser, words) for name, parser, words in verbs_below("mtaq", build_full_parser())
+        _render_section(name, parser, summary) for name, parser, summary in walk_commands("mtaq", build_full_parser())
     )
 
 
-def verbs_below(prefix: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser, str]]:
+def walk_commands(prefix: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser, str]]:
     """Yield the full name, parser and summary of every command that has no subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            words = {choice.dest: choice.help or "" for choice in action._choices_actions}
-            for verb in sorted(action.choices):
-                below = list(verbs_below(f"{prefix} {verb}", action.choices[verb]))
-                yield from below or [(f"{prefix} {verb}", action.choices[verb], words.get(verb, ""))]
+            summaries = {choice.dest: choice.help or "" for choice in action._choices_actions}
+            for command in sorted(action.choices):
+                subcommands = list(walk_commands(f"{prefix} {command}", action.choices[command]))
+                yield from subcommands or [(f"{prefix} {command}", action.choices[command], summaries.get(command, ""))]
 
 
-def _section(name: str, parser: argparse.ArgumentParser, words: str) -> str:
+def _render_section(name: str, parser: argparse.ArgumentParser, summary: str) -> str:
     actions = [action for action in parser._actions if not isinstance(action, argparse._HelpAction)]
-    shown = [action for action in actions if action.help is not argparse.SUPPRESS and action.dest != "config"]
-    rows = "".join(map(_row, shown))
+    visible = [action for action in actions if action.help is not argparse.SUPPRESS and action.dest != "config"]
+    rows = "".join(map(_render_row, visible))
     table = f"\n| argument | meaning |\n|---|---|\n{rows}" if rows else ""
-    text = parser.description or words
-    own = (parser.epilog or "").removesuffix(EVERY_KEY).rstrip()
-    epilog = f"\n{own}\n" if own else ""
+    text = parser.description or summary
+    extra_text = (parser.epilog or "").removesuffix(OVERRIDES_EPILOG).rstrip()
+    epilog = f"\n{extra_text}\n" if extra_text else ""
     return f"\n## `{name}`\n\n{text[:1].upper()}{text[1:].rstrip('.')}.\n{table}{epilog}"
 
 
-def _row(action: argparse.Action) -> str:
+def _render_row(action: argparse.Action) -> str:
     names = ", ".join(f"`{name}`" for name in action.option_strings)
     value = action.metavar or ("|".join(map(str, action.choices)) if action.choices else action.dest.upper())
-    shown = "" if action.nargs == 0 else f"`{value}`"
-    cells = (" ".join(part for part in (names, shown) if part), action.help or "")
+    placeholder = "" if action.nargs == 0 else f"`{value}`"
+    cells = (" ".join(part for part in (names, placeholder) if part), action.help or "")
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n"

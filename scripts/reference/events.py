@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import get_type_hints
 
-from mtaq.telemetry.vocabulary import EVENTS, LEVEL_NAMES, Event, Fields
+from mtaq.telemetry.event_types import EVENTS, LEVEL_NAMES, Event, Fields
 
 _HEAD = """\
 # Events
@@ -30,4 +30,4 @@ def render_events() -> str:
 
 def _event_row(event: Event) -> str:
     fields = " ".join(f"`{name}`" for name in event.fields.split())
-    return f"| `{event.name}` | {LEVEL_NAMES[event.level]} | {event.meaning} | {fields} |\n"
+    return f"| `{event.name}` | {LEVEL_NAMES[event.level]} | {event.description} | {fields} |\n"

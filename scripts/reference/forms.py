@@ -20,20 +20,20 @@ class Property:
     """
 
     name: str
-    form: Mapping[str, Any]
-    meaning: str
+    schema: Mapping[str, Any]
+    description: str
     required: bool = False
     properties: tuple[Property, ...] = ()
 
 
-def words(choices: Sequence[str]) -> dict[str, Any]:
+def string_enum(choices: Sequence[str]) -> dict[str, Any]:
     """Return the schema of a string that must be one of *choices*."""
     return {"type": "string", "enum": list(choices)}
 
 
 TEXT = {"type": "string"}
 TEXTS = {"type": "array", "items": TEXT}
-YES_NO = {"type": "boolean"}
+BOOLEAN = {"type": "boolean"}
 COUNT = {"type": "integer", "minimum": 0}
 PORT = {"type": "integer", "minimum": 1, "maximum": 65535}
 #: A PROXY header may report port 0.

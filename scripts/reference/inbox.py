@@ -7,6 +7,7 @@ from typing import get_args
 from mtaq.model.message import Body
 from reference.forms import (
     BASE64,
+    BOOLEAN,
     COUNT,
     LISTS,
     MESSAGE_ID,
@@ -17,14 +18,13 @@ from reference.forms import (
     TEXT,
     TEXTS,
     TIME,
-    YES_NO,
     Property,
-    words,
+    string_enum,
 )
 
 _NOTIFY_ON = "(SUCCESS|FAILURE|DELAY)"
 
-_PARTS = (
+_ADDRESS_PARTS = (
     Property("local", TEXT, "The local part.", True),
     Property("domain", TEXT, "The domain.", True),
 )
@@ -35,10 +35,10 @@ _CONNECTION = (
     Property("remote-ip", TEXT, "The client's IP address; IPv4-mapped IPv6 addresses are written as IPv4.", True),
     Property("remote-port", PROXIED_PORT, "The client's port.", True),
     Property("helo", TEXT, "The client's EHLO or HELO name.", True),
-    Property("secure", YES_NO, "Whether the session was encrypted.", True),
+    Property("secure", BOOLEAN, "Whether the session was encrypted.", True),
     Property(
         "trusted",
-        YES_NO,
+        BOOLEAN,
         "Whether the client authenticated or may relay. Stored DKIM keys sign only trusted mail.",
     ),
     Property(
@@ -54,7 +54,7 @@ _CONNECTION = (
                 "The client certificate, if one was presented. `smtp-tls-client-ca` requests it.",
                 properties=(
                     Property("subject", TEXT, "The certificate's subject.", True),
-                    Property("verified", YES_NO, "Whether it was signed by one of those CAs.", True),
+                    Property("verified", BOOLEAN, "Whether it was signed by one of those CAs.", True),
                 ),
             ),
         ),
@@ -95,7 +95,7 @@ _ATTACHMENT = (
     Property("type", TEXT, "The media type, in lowercase.", True),
     Property("size", COUNT, "The decoded size in bytes.", True),
     Property("sha256", TEXT, "The hexadecimal SHA-256 digest of the decoded content.", True),
-    Property("disposition", words(("attachment", "inline")), "The Content-Disposition, if any."),
+    Property("disposition", string_enum(("attachment", "inline")), "The Content-Disposition, if any."),
     Property("cid", TEXT, "The Content-ID without angle brackets, if any."),
     Property("container", TEXT, "The name of the `winmail.dat` (TNEF) file that contained it, if any."),
 )
@@ -108,12 +108,12 @@ EXTRACTED = (
     Property("date", TEXT, "The Date header, unparsed."),
     Property("message-id", TEXT, "The Message-ID header, unparsed."),
     Property("headers", LISTS, "All headers by lowercase name; a repeated header is an array."),
-    Property("envelope", OBJECT, "The parts of the envelope sender address.", properties=_PARTS),
-    Property("recipient", OBJECT, "The parts of the recipient address.", properties=_PARTS),
+    Property("envelope", OBJECT, "The parts of the envelope sender address.", properties=_ADDRESS_PARTS),
+    Property("recipient", OBJECT, "The parts of the recipient address.", properties=_ADDRESS_PARTS),
     Property("text", TEXT, "The text bodies, concatenated; requires `smtp-parse: full` or `parse-full`."),
     Property("html", TEXT, "The HTML bodies, concatenated and not sanitized; same requirement as `text`."),
     Property("attachments", OBJECTS, "All other MIME parts; same requirement as `text`.", properties=_ATTACHMENT),
-    Property("truncated", YES_NO, "True if text, parts or nesting levels were omitted because of size limits."),
+    Property("truncated", BOOLEAN, "True if text, parts or nesting levels were omitted because of size limits."),
 )
 
 DSN = (
@@ -122,28 +122,30 @@ DSN = (
         {"type": "string", "pattern": f"^(NEVER|{_NOTIFY_ON}(,{_NOTIFY_ON})*)$"},
         "When to send a DSN: `NEVER`, or a comma-separated list of `SUCCESS`, `FAILURE` and `DELAY`.",
     ),
-    Property("ret", words(("FULL", "HDRS")), "Whether a DSN includes the full message or only its headers."),
+    Property("ret", string_enum(("FULL", "HDRS")), "Whether a DSN includes the full message or only its headers."),
     Property("orcpt", TEXT, "The original recipient with its address type: `rfc822;grace@example.com`."),
     Property("envid", TEXT, "The sender's envelope ID."),
 )
 """The ``dsn`` property of inbox and outbox messages."""
 
-_WORD = words(("none", "pass", "fail", "softfail", "neutral", "policy", "temperror", "permerror"))
-_POLICY = words(("none", "quarantine", "reject"))
+_AUTH_RESULT = string_enum(("none", "pass", "fail", "softfail", "neutral", "policy", "temperror", "permerror"))
+_POLICY = string_enum(("none", "quarantine", "reject"))
 
 _CHECK = (
-    Property("spf", _WORD, "The SPF result for the client IP and envelope sender (RFC 8601 §2.7.2)."),
+    Property("spf", _AUTH_RESULT, "The SPF result for the client IP and envelope sender (RFC 8601 §2.7.2)."),
     Property("smtp.mailfrom", TEXT, "SPF: the envelope sender; empty for the null sender."),
     Property("smtp.helo", TEXT, "SPF: the client's EHLO or HELO name."),
     Property("explanation", TEXT, "SPF: an explanation; after a `fail`, the domain's own if it publishes one."),
-    Property("helo-spf", _WORD, "SPF: the separate result for the EHLO or HELO name."),
-    Property("dkim", _WORD, "The result for one DKIM signature (RFC 8601 §2.7.1); `none` if the message is unsigned."),
+    Property("helo-spf", _AUTH_RESULT, "SPF: the separate result for the EHLO or HELO name."),
+    Property(
+        "dkim", _AUTH_RESULT, "The result for one DKIM signature (RFC 8601 §2.7.1); `none` if the message is unsigned."
+    ),
     Property("domain", TEXT, "DKIM: the signing domain (`d=`)."),
     Property("selector", TEXT, "DKIM: the selector (`s=`)."),
     Property("header.i", TEXT, "DKIM: the signing identity (`i=`)."),
     Property("header.b", TEXT, "DKIM: the start of `b=`, which identifies the signature (RFC 6008)."),
     Property("algorithm", TEXT, "DKIM: the algorithm (`a=`)."),
-    Property("dmarc", _WORD, "The DMARC result for the From domain (RFC 9989)."),
+    Property("dmarc", _AUTH_RESULT, "The DMARC result for the From domain (RFC 9989)."),
     Property("header.from", TEXT, "DMARC: the From domain, in A-labels."),
     Property("policy", _POLICY, "DMARC: the domain's published policy."),
     Property("disposition", _POLICY, "DMARC: the policy for this message; enforced only with `smtp-check-reject`."),
@@ -152,22 +154,24 @@ _CHECK = (
         OBJECT,
         "DMARC: which checks passed in alignment with the From domain.",
         properties=(
-            Property("spf", YES_NO, "Whether SPF passed and is aligned.", True),
-            Property("dkim", YES_NO, "Whether a DKIM signature passed and is aligned.", True),
+            Property("spf", BOOLEAN, "Whether SPF passed and is aligned.", True),
+            Property("dkim", BOOLEAN, "Whether a DKIM signature passed and is aligned.", True),
         ),
     ),
-    Property("arc", _WORD, "The result of ARC chain validation (RFC 8617)."),
+    Property("arc", _AUTH_RESULT, "The result of ARC chain validation (RFC 8617)."),
     Property("instances", COUNT, "ARC: the number of ARC sets."),
     Property("oldest-pass", COUNT, "ARC: the oldest set after which the message was not modified."),
     Property("sealers", TEXTS, "ARC: the sealing domains (`d=`), oldest first."),
-    Property("iprev", _WORD, "The forward-confirmed reverse DNS result for the client IP (RFC 8601 §2.7.3)."),
+    Property("iprev", _AUTH_RESULT, "The forward-confirmed reverse DNS result for the client IP (RFC 8601 §2.7.3)."),
     Property("policy.iprev", TEXT, "iprev: the client IP."),
     Property("name", TEXT, "iprev: the reverse DNS name, if any."),
-    Property("spam", words(("spam", "ham", "none", "temperror")), "The spam filter's verdict; `none` if unchecked."),
+    Property(
+        "spam", string_enum(("spam", "ham", "none", "temperror")), "The spam filter's verdict; `none` if unchecked."
+    ),
     Property("score", {"type": "number"}, "spam: the score."),
     Property("threshold", {"type": "number"}, "spam: the score at which a message is spam."),
     Property("rules", TEXTS, "spam: the names of up to 100 matching rules."),
-    Property("engine", words(("spamassassin", "rspamd")), "spam: the filter used."),
+    Property("engine", string_enum(("spamassassin", "rspamd")), "spam: the filter used."),
     Property("action", TEXT, "spam: the action that Rspamd recommends."),
     Property("reason", TEXT, "The reason for the result."),
 )
@@ -182,7 +186,7 @@ _RECEIVED = (
     Property("connection", OBJECT, "The SMTP session, unless the message came from a spool file.", False, _CONNECTION),
     Property("spool", OBJECT, "The spool file that the message came from, if any.", False, _SPOOL),
     Property("size", COUNT, "The size in bytes as received, without mtaq's `Received:` header.", True),
-    Property("body", words(get_args(Body)), "The BODY parameter of MAIL FROM.", True),
+    Property("body", string_enum(get_args(Body)), "The BODY parameter of MAIL FROM.", True),
     Property("smtputf8", {"const": True}, "Present if the client requested SMTPUTF8."),
     Property("requiretls", {"const": True}, "Present if the client requested REQUIRETLS (RFC 8689)."),
     Property("ips", TEXTS, "The source IPs for delivery, from `x-mq-ip` headers or the mapped local address."),
@@ -195,7 +199,7 @@ _REFUSED = (
     Property("code", {"type": "integer", "minimum": 500, "maximum": 599}, "The SMTP reply code.", True),
     Property("status", TEXT, "The enhanced status code; empty if the reply had none.", True),
     Property("reason", TEXT, "The reason, in more detail than the client received.", True),
-    Property("stage", words(STAGES), "The command, or the content, hook or check stage, that rejected it.", True),
+    Property("stage", string_enum(STAGES), "The command, or the content, hook or check stage, that rejected it.", True),
 )
 
 INBOX: tuple[Property, ...] = (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import re
 
+from mtaq.cli.commands import COMMAND_GROUPS
 from mtaq.cli.main import build_full_parser
-from mtaq.cli.verbs import GROUPS
-from reference.commands import verbs_below
+from reference.commands import walk_commands
 
 _HEAD = r"""
 .TH MTAQ 1 "" mtaq "User commands"
@@ -45,28 +45,28 @@ Exit statuses follow sysexits.h: 0 success, 64 usage error, 69 service unavailab
 def render_man() -> str:
     """Return the man page in roff format."""
     parsers: dict[str, list[tuple[str, argparse.ArgumentParser, str]]] = {}
-    for name, parser, words in verbs_below("mtaq", build_full_parser()):
-        parsers.setdefault(name.split()[1], []).append((name, parser, words))
+    for name, parser, summary in walk_commands("mtaq", build_full_parser()):
+        parsers.setdefault(name.split()[1], []).append((name, parser, summary))
     sections = []
-    for heading, verbs in GROUPS.items():
-        sections.append(f".SH {_text(heading.upper())}\n")
-        sections += [_verb(*found) for verb in verbs for found in parsers[verb]]
+    for heading, commands in COMMAND_GROUPS.items():
+        sections.append(f".SH {_escape(heading.upper())}\n")
+        sections += [_render_command(*entry) for command in commands for entry in parsers[command]]
     return _HEAD + "".join(sections) + _TAIL
 
 
-def _verb(name: str, parser: argparse.ArgumentParser, words: str) -> str:
-    text = f".SS {_text(name.removeprefix('mtaq '))}\n{_text(parser.description or words)}\n"
+def _render_command(name: str, parser: argparse.ArgumentParser, summary: str) -> str:
+    text = f".SS {_escape(name.removeprefix('mtaq '))}\n{_escape(parser.description or summary)}\n"
     for action in parser._actions:
         if isinstance(action, argparse._HelpAction) or action.help is argparse.SUPPRESS or action.dest == "config":
             continue
         value = action.metavar or ("|".join(map(str, action.choices)) if action.choices else action.dest.upper())
         names = ", ".join(action.option_strings)
-        shown = " ".join(part for part in (names, "" if action.nargs == 0 else str(value)) if part)
-        text += f".TP\n.B {_text(shown)}\n{_text(action.help or '')}\n"
+        usage = " ".join(part for part in (names, "" if action.nargs == 0 else str(value)) if part)
+        text += f".TP\n.B {_escape(usage)}\n{_escape(action.help or '')}\n"
     return text
 
 
-def _text(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape *text* for roff."""
     escaped = re.sub(r"[\\\-]", lambda match: {"\\": r"\e", "-": r"\-"}[match[0]], text)
     return rf"\&{escaped}" if escaped.startswith((".", "'")) else escaped

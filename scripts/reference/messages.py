@@ -68,14 +68,14 @@ _INBOX_HEAD = """
 A received message.
 You can publish it to the outbox unchanged, or add and change properties first.
 Mail for local addresses, archive copies and rejected messages have the same format.
-The sender may have added outbox or custom properties with [`x-mq-*` headers](../guide/submitting-mail.md#x-mq-fields).
+The sender may have added outbox or custom properties with [`x-mq-*` headers](../guide/submitting-mail.md#x-mq-headers).
 """
 
 _REPORT_HEAD = """
 ## Reports
 
 A bounce or other report sent to a local address, with the parsed data in `report`.
-[The guide](../guide/inbound-checks.md#reports-from-others) has examples.
+[The guide](../guide/inbound-checks.md#incoming-bounces-and-reports) has examples.
 In `rabbitmq-reports`, its AMQP type is `mtaq.report.v1`.
 Without that queue, it is routed like other local mail as `mtaq.inbox.v1`, and still has the `report` property.
 """
@@ -91,7 +91,7 @@ Properties that are not listed here are preserved and returned in the result.
 An invalid message goes to `rabbitmq-dead`, with the reason in a header, and is not retried.
 """
 
-_SPELLINGS = """
+_ALTERNATIVE_FORMATS = """
 ### Other spellings
 
 PHP programs and programs written for MailerQ encode some properties differently.
@@ -166,7 +166,7 @@ def render_message_json() -> str:
             _table([row for row in REPORTS if row not in INBOX]),
             _OUTBOX_HEAD,
             _table(OUTBOX),
-            _SPELLINGS,
+            _ALTERNATIVE_FORMATS,
             _RESULT_HEAD,
             _table([row for row in RESULT if row not in OUTBOX]),
             _example(_result_example()),
@@ -180,34 +180,35 @@ def render_message_json() -> str:
 def _table(rows: Sequence[Property]) -> str:
     head = "\n| property | type | meaning |\n|---|---|---|\n"
     return head + "".join(
-        f"| `{name}`{' ●' if row.required else ''} | {_form(row.form)} | {row.meaning} |\n" for name, row in _flat(rows)
+        f"| `{name}`{' ●' if row.required else ''} | {_format_type(row.schema)} | {row.description} |\n"
+        for name, row in _flatten(rows)
     )
 
 
-def _flat(rows: Sequence[Property], prefix: str = "") -> Iterator[tuple[str, Property]]:
+def _flatten(rows: Sequence[Property], prefix: str = "") -> Iterator[tuple[str, Property]]:
     for row in rows:
         yield prefix + row.name, row
         if row.properties is not ATTEMPT:
-            yield from _flat(row.properties, f"{prefix}{row.name}.")
+            yield from _flatten(row.properties, f"{prefix}{row.name}.")
 
 
-def _form(form: Any) -> str:
-    if "enum" in form:
-        return ", ".join(f"`{word}`" for word in form["enum"])
-    if "const" in form:
+def _format_type(value_schema: Any) -> str:
+    if "enum" in value_schema:
+        return ", ".join(f"`{word}`" for word in value_schema["enum"])
+    if "const" in value_schema:
         return "`true`"
-    if "anyOf" in form:
-        return " or ".join(map(_form, form["anyOf"]))
-    kinds = form["type"] if isinstance(form["type"], list) else [form["type"]]
-    return " or ".join(_kind(kind, form) for kind in kinds)
+    if "anyOf" in value_schema:
+        return " or ".join(map(_format_type, value_schema["anyOf"]))
+    types = value_schema["type"] if isinstance(value_schema["type"], list) else [value_schema["type"]]
+    return " or ".join(_format_single_type(type_name, value_schema) for type_name in types)
 
 
-def _kind(kind: str, form: Any) -> str:
-    if kind == "array":
-        return f"array of {_form(form['items'])}s"
-    if "pattern" in form and "[0-9]{2}:[0-9]{2}" in form["pattern"]:
+def _format_single_type(type_name: str, value_schema: Any) -> str:
+    if type_name == "array":
+        return f"array of {_format_type(value_schema['items'])}s"
+    if "pattern" in value_schema and "[0-9]{2}:[0-9]{2}" in value_schema["pattern"]:
         return "time"
-    return {"integer": "number", "boolean": "true or false", "null": "`null`"}.get(kind, kind)
+    return {"integer": "number", "boolean": "true or false", "null": "`null`"}.get(type_name, type_name)
 
 
 def _example(properties: dict[str, Any]) -> str:

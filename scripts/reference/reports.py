@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reference.forms import OBJECT, OBJECTS, TEXT, TEXTS, YES_NO, Property, words
+from reference.forms import BOOLEAN, OBJECT, OBJECTS, TEXT, TEXTS, Property, string_enum
 from reference.inbox import INBOX
 
 _RECIPIENT = (
@@ -29,8 +29,8 @@ _ORIGINAL = (
 )
 
 REPORT = (
-    Property("type", words(("dsn", "mdn", "arf", "dmarc", "tlsrpt")), "The report type.", True),
-    Property("truncated", YES_NO, "True if the parsed data was truncated. The raw message has the complete report."),
+    Property("type", string_enum(("dsn", "mdn", "arf", "dmarc", "tlsrpt")), "The report type.", True),
+    Property("truncated", BOOLEAN, "True if the parsed data was truncated. The raw message has the complete report."),
     Property(
         "original",
         OBJECT,
@@ -38,7 +38,9 @@ REPORT = (
         properties=_ORIGINAL,
     ),
     Property("recipients", OBJECTS, "`dsn`: the status of each recipient.", properties=_RECIPIENT),
-    Property("recognised-by", words(("flufl.bounce", "verp")), "`dsn`: how a non-standard bounce was recognized."),
+    Property(
+        "recognised-by", string_enum(("flufl.bounce", "verp")), "`dsn`: how a non-standard bounce was recognized."
+    ),
     Property("verp", TEXT, "`dsn`: the recipient encoded in the VERP address that received the bounce."),
     Property("original-envelope-id", TEXT, "`dsn`, `arf`: the sender's envelope ID."),
     Property("reporting-mta", TEXT, "`dsn`, `arf`: the server that generated the report, without its name type."),

@@ -13,11 +13,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, get_args
 
 from mtaq.model.message import Body, Security
-from mtaq.model.outcome import ResultWord, State
-from reference.dkim import DKIM_ASKED, DKIM_SHOWN
+from mtaq.model.outcome import ResultCode, State
+from reference.dkim import DKIM_REQUEST, DKIM_RESULT
 from reference.forms import (
     ANY_TIME,
     BASE64,
+    BOOLEAN,
     COUNT,
     LISTS,
     NAME_OR_NAMES,
@@ -28,14 +29,13 @@ from reference.forms import (
     TEXTS,
     TIME,
     VALUES,
-    YES_NO,
     Property,
-    words,
+    string_enum,
 )
 from reference.inbox import CONTENT, DSN, EXTRACTED, INBOX, STORED_HEADER
 from reference.reports import REPORTS
 
-Kind = Literal["inbox", "outbox", "result", "report"]
+MessageKind = Literal["inbox", "outbox", "result", "report"]
 
 CATEGORIES = (
     "bad-mailbox", "bad-domain", "policy", "spam", "reputation", "quota", "content", "greylist", "rate", "network",
@@ -43,14 +43,14 @@ CATEGORIES = (
 )  # fmt: skip
 """The failure categories that ``deliver.classify`` assigns."""
 
-NOTICES = ("failure", "delay", "success")
+DSN_TYPES = ("failure", "delay", "success")
 """The DSN types (RFC 3461 §4.1)."""
 
 ATTEMPT: tuple[Property, ...] = (
     Property("attempt", {"type": "integer", "minimum": 1}, "The attempt number.", True),
     Property("time", TIME, "When the attempt ended, in UTC.", True),
-    Property("state", words(get_args(State)), "The stage at which the attempt ended.", True),
-    Property("result", words(get_args(ResultWord)), "The outcome at that stage.", True),
+    Property("state", string_enum(get_args(State)), "The stage at which the attempt ended.", True),
+    Property("result", string_enum(get_args(ResultCode)), "The outcome at that stage.", True),
     Property("mta", TEXT, "The hostname in the remote server's greeting."),
     Property("from", TEXT, "The source IP."),
     Property("to", TEXT, "The remote server's IP address."),
@@ -74,13 +74,15 @@ ATTEMPT: tuple[Property, ...] = (
         OBJECT,
         "The server's certificate; present only if the connection was encrypted.",
         properties=(
-            Property("verified", YES_NO, "Whether it was checked and is valid for the hostname.", True),
+            Property("verified", BOOLEAN, "Whether it was checked and is valid for the hostname.", True),
             Property("subject", TEXT, "The certificate's subject."),
             Property("issuer", TEXT, "The certificate's issuer."),
             Property("notafter", TIME, "The expiry time, in UTC."),
         ),
     ),
-    Property("tls-policy", words(("none", *get_args(Security), "dane", "mta-sts")), "The TLS policy that applied."),
+    Property(
+        "tls-policy", string_enum(("none", *get_args(Security), "dane", "mta-sts")), "The TLS policy that applied."
+    ),
     Property("authentication", TEXT, "The SMTP AUTH mechanism, if mtaq authenticated."),
     Property(
         "messages", {"type": "integer", "minimum": 1}, "Transactions on the connection so far, including this one."
@@ -95,9 +97,9 @@ ATTEMPT: tuple[Property, ...] = (
         ),
     ),
     Property("duration", COUNT, "The duration of the attempt in milliseconds."),
-    Property("dsn", YES_NO, "Whether the server announced the DSN extension."),
-    Property("category", words(CATEGORIES), "The failure category."),
-    Property("notice", words(NOTICES), "The type of DSN sent to the sender because of this attempt."),
+    Property("dsn", BOOLEAN, "Whether the server announced the DSN extension."),
+    Property("category", string_enum(CATEGORIES), "The failure category."),
+    Property("notice", string_enum(DSN_TYPES), "The type of DSN sent to the sender because of this attempt."),
 )
 """One item of ``results``."""
 
@@ -118,7 +120,7 @@ _HEADER_EDITS = (
 )
 
 #: The properties that a script may set, apart from the content.
-_ORDERS = (
+_DELIVERY_OPTIONS = (
     Property("recipient", {"type": "string", "minLength": 1}, "The recipient address.", True),
     Property("envelope", TEXT, "The envelope sender; absent or empty for the null sender."),
     Property("message-id", TEXT, "Identifies the message in logs and results."),
@@ -140,7 +142,7 @@ _ORDERS = (
         "Seconds to wait after each temporary failure; the last value repeats. Overrides `retry-interval`.",
     ),
     Property("priority", COUNT, "The queue priority with which the SMTP server and `mtaq.client` publish the message."),
-    Property("security", words(get_args(Security)), "The required TLS level; overrides `delivery-security`."),
+    Property("security", string_enum(get_args(Security)), "The required TLS level; overrides `delivery-security`."),
     Property(
         "smarthost",
         OBJECT,
@@ -150,7 +152,9 @@ _ORDERS = (
             Property("port", {"type": "integer", "minimum": 1, "maximum": 65535}, "The port; default: 25."),
             Property("username", TEXT, "The SMTP AUTH username, which is sent only over TLS."),
             Property("password", TEXT, "The SMTP AUTH password; shown as `***` in results."),
-            Property("security", words(get_args(Security)), "The required TLS level. SMTP AUTH always requires TLS."),
+            Property(
+                "security", string_enum(get_args(Security)), "The required TLS level. SMTP AUTH always requires TLS."
+            ),
         ),
     ),
     Property(
@@ -160,10 +164,10 @@ _ORDERS = (
         properties=_QUEUES,
     ),
     Property("headers", OBJECT, "Header changes to apply before sending.", properties=_HEADER_EDITS),
-    Property("keepmime", YES_NO, "Whether to include the content in the result."),
-    Property("body", words(get_args(Body)), "The body type; `binarymime` can only be sent with BDAT."),
-    Property("smtputf8", YES_NO, "Whether the message needs SMTPUTF8."),
-    Property("requiretls", YES_NO, "Whether to send only over TLS, to servers that support REQUIRETLS (RFC 8689)."),
+    Property("keepmime", BOOLEAN, "Whether to include the content in the result."),
+    Property("body", string_enum(get_args(Body)), "The body type; `binarymime` can only be sent with BDAT."),
+    Property("smtputf8", BOOLEAN, "Whether the message needs SMTPUTF8."),
+    Property("requiretls", BOOLEAN, "Whether to send only over TLS, to servers that support REQUIRETLS (RFC 8689)."),
     Property("dsn", OBJECT, "The sender's DSN parameters (RFC 3461); included in every result.", properties=DSN),
     Property(
         "idempotency-key",
@@ -173,7 +177,7 @@ _ORDERS = (
     Property("idempotency-scope", TEXT, "Namespace of `idempotency-key`. The HTTP API sets one for each token."),
 )
 
-_CARRIED = (
+_MANAGED_BY_MTAQ = (
     Property("connection", OBJECT, "From the inbox: `local-ip` marks `ips` as mapped, and `trusted` allows signing."),
     Property("seen", ANY_TIME, "When delivery first picked up the message; set by mtaq."),
     Property("results", OBJECTS, "The delivery attempts so far; set by mtaq.", properties=ATTEMPT),
@@ -216,25 +220,30 @@ _CONTENT = (
         OBJECT,
         "Template variables for the subject, bodies and address headers. Without `data`, templating is disabled.",
     ),
-    Property("inlinecss", YES_NO, "Whether to inline the CSS of the HTML body."),
+    Property("inlinecss", BOOLEAN, "Whether to inline the CSS of the HTML body."),
 )
 
-OUTBOX: tuple[Property, ...] = (*_ORDERS, DKIM_ASKED, *_CONTENT, *_CARRIED)
+OUTBOX: tuple[Property, ...] = (*_DELIVERY_OPTIONS, DKIM_REQUEST, *_CONTENT, *_MANAGED_BY_MTAQ)
 """A message to deliver."""
 
 RESULT: tuple[Property, ...] = (
-    *_ORDERS,
-    DKIM_SHOWN,
-    *_CARRIED[:-1],
+    *_DELIVERY_OPTIONS,
+    DKIM_RESULT,
+    *_MANAGED_BY_MTAQ[:-1],
     Property("results", OBJECTS | {"minItems": 1}, "One item per attempt, oldest first.", True, ATTEMPT),
     Property("extracted", OBJECT, "The parsed headers.", properties=EXTRACTED),
     *_CONTENT,
 )
 """A delivery result: the outbox message without its content, unless ``keepmime`` is set."""
 
-TABLES: Mapping[Kind, tuple[Property, ...]] = {"inbox": INBOX, "outbox": OUTBOX, "result": RESULT, "report": REPORTS}
+TABLES: Mapping[MessageKind, tuple[Property, ...]] = {
+    "inbox": INBOX,
+    "outbox": OUTBOX,
+    "result": RESULT,
+    "report": REPORTS,
+}
 
-_TITLES: Mapping[Kind, str] = {
+_TITLES: Mapping[MessageKind, str] = {
     "inbox": "A received message in the inbox",
     "outbox": "A message to deliver, in the outbox",
     "result": "The delivery result of a message",
@@ -246,45 +255,45 @@ _RECEIVED = ("inbox", "report")
 """The message types that the SMTP server writes. They omit absent properties instead of using ``null``."""
 
 
-def schema(kind: Kind) -> dict[str, Any]:
+def schema(kind: MessageKind) -> dict[str, Any]:
     """Return the JSON Schema (2020-12) of a *kind* of message."""
     head = {"$schema": "https://json-schema.org/draft/2020-12/schema", "$id": f"urn:mtaq:{kind}:v1"}
     head |= {"title": _TITLES[kind], "type": "object"}
-    made = head | _object(TABLES[kind], null_is_absent=kind not in _RECEIVED)
+    document = head | _object_schema(TABLES[kind], null_is_absent=kind not in _RECEIVED)
     content = [{"required": [row.name], "properties": {row.name: {"not": {"type": "null"}}}} for row in CONTENT]
-    return made if kind == "result" else made | {"oneOf" if kind in _RECEIVED else "anyOf": content}
+    return document if kind == "result" else document | {"oneOf" if kind in _RECEIVED else "anyOf": content}
 
 
-def render_schema(kind: Kind) -> str:
+def render_schema(kind: MessageKind) -> str:
     """Return ``docs/schema/<kind>.json``."""
     return json.dumps(schema(kind), indent=2, ensure_ascii=False) + "\n"
 
 
-def _object(rows: Sequence[Property], *, null_is_absent: bool) -> dict[str, Any]:
+def _object_schema(rows: Sequence[Property], *, null_is_absent: bool) -> dict[str, Any]:
     return {
-        "properties": {row.name: _value(row, null_is_absent=null_is_absent) for row in rows},
+        "properties": {row.name: _property_schema(row, null_is_absent=null_is_absent) for row in rows},
         "required": [row.name for row in rows if row.required],
     }
 
 
-def _value(row: Property, *, null_is_absent: bool) -> dict[str, Any]:
-    form = dict(row.form)
+def _property_schema(row: Property, *, null_is_absent: bool) -> dict[str, Any]:
+    value_schema = dict(row.schema)
     if row.properties:
-        below = _object(row.properties, null_is_absent=null_is_absent)
-        if "items" in form:
-            form["items"] = dict(form["items"]) | below
-        if "object" in form["type"]:
-            form |= below
+        nested = _object_schema(row.properties, null_is_absent=null_is_absent)
+        if "items" in value_schema:
+            value_schema["items"] = dict(value_schema["items"]) | nested
+        if "object" in value_schema["type"]:
+            value_schema |= nested
     if null_is_absent and not row.required:
-        form = _or_null(form)
-    return {"description": row.meaning.replace("`", ""), **form}
+        value_schema = _make_nullable(value_schema)
+    return {"description": row.description.replace("`", ""), **value_schema}
 
 
-def _or_null(form: dict[str, Any]) -> dict[str, Any]:
+def _make_nullable(value_schema: dict[str, Any]) -> dict[str, Any]:
     """Allow ``null``, which outbox messages may use for an absent property."""
-    if "anyOf" in form:
-        return form | {"anyOf": [*form["anyOf"], {"type": "null"}]}
-    if "enum" in form:
-        return form | {"type": [form["type"], "null"], "enum": [*form["enum"], None]}
-    kinds = [form["type"]] if isinstance(form["type"], str) else form["type"]
-    return form if "null" in kinds else form | {"type": [*kinds, "null"]}
+    if "anyOf" in value_schema:
+        return value_schema | {"anyOf": [*value_schema["anyOf"], {"type": "null"}]}
+    if "enum" in value_schema:
+        return value_schema | {"type": [value_schema["type"], "null"], "enum": [*value_schema["enum"], None]}
+    types = [value_schema["type"]] if isinstance(value_schema["type"], str) else value_schema["type"]
+    return value_schema if "null" in types else value_schema | {"type": [*types, "null"]}

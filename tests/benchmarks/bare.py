@@ -12,8 +12,8 @@ from typing import cast
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.broker import RabbitMQBroker
-from mtaq.cli.loop import run_in_loop
-from mtaq.model.parcel import Parcel, QueueSpec
+from mtaq.model.queue_message import QueueMessage, QueueSpec
+from mtaq.runtime.loop import run_in_loop
 from tests.benchmarks.front_door import FrontDoor
 
 
@@ -48,7 +48,7 @@ class _Session(asyncio.Protocol):
             self._write(b"221 bye\r\n" if data == b"QUIT\r\n" else b"250 ok\r\n")
 
     async def _publish(self, content: bytes) -> None:
-        await self._broker.publish(BareIntake.name, Parcel(body=content, type=""), timeout_s=60)
+        await self._broker.publish(BareIntake.name, QueueMessage(body=content, type=""), timeout_s=60)
         self._write(b"250 ok\r\n")
 
 

@@ -23,9 +23,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mtaq.console.mail_index import MailIndex
+from mtaq.console.mail.index import MailIndex
 from mtaq.model.identity import transaction_id
-from mtaq.telemetry.events import json_line
+from mtaq.telemetry.events import format_json_line
 from tests.benchmarks.processes import Group, cpu_s
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 
@@ -166,14 +166,14 @@ def _keep_busy(folder: Path, ending: threading.Event) -> None:
                 for _, tried in some:
                     counts[tried["site"]] = counts.get(tried["site"], 0) + 1
                 with path.open("ab") as file:
-                    file.write(b"".join(json_line(event) for pair in some for event in pair))
+                    file.write(b"".join(format_json_line(event) for pair in some for event in pair))
                 told = [["delivery.delivered", site, "192.0.2.1", "first", many] for site, many in counts.items()]
                 frame = {
                     "node": "relay1", "process": f"deliver {number}", "pid": number, "at": int(time.time()),
                     "broker": "up", "notes": [], "seen": 2 * len(some),
                     "counts": told,
                 }  # fmt: skip
-                sock.sendall(json_line(frame))
+                sock.sendall(format_json_line(frame))
             second += 1
             ending.wait(max(0.0, 1 - (time.monotonic() - began)))
 

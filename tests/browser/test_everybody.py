@@ -70,6 +70,6 @@ def test_letters_are_keys_until_they_are_switched_off(page: Page) -> None:
     page.keyboard.type("gl")
     expect(page.get_by_label("Find a key")).to_have_value("gl")
     page.goto("/keys")
-    page.get_by_role("button", name="Switch letters off").click()
+    page.get_by_role("button", name="Disable single-letter shortcuts").click()
     page.keyboard.type("gl")
     expect(page).to_have_title("Keys · relay1")

@@ -13,7 +13,7 @@ def test_a_new_key_is_looked_for_in_dns(relay: Town, page: Page) -> None:
     page.goto("/signing/keys?new=1")
     page.locator("[name=domain]").fill("keys.example")
     page.locator("[name=selector]").fill("s1")
-    page.get_by_role("button", name="Make the key").click()
+    page.get_by_role("button", name="Create key").click()
     key = page.get_by_role("region", name="s1._domainkey.keys.example")
     expect(key).to_contain_text("Missing")
 
@@ -23,4 +23,4 @@ def test_addresses_are_those_that_mail_leaves_from(relay: Town, page: Page) -> N
     relay.send("ann@example.com")
     wait_until(lambda: relay.ask("addresses")["rows"][0]["first_try"], "a first attempt to be counted")
     page.goto("/sources")
-    expect(page.get_by_role("region", name="Our addresses")).to_contain_text("127.0.0.1")
+    expect(page.get_by_role("region", name="Source IPs")).to_contain_text("127.0.0.1")

@@ -42,7 +42,9 @@ def test_the_story_has_the_words_of_both_hosts(relay: Town, page: Page) -> None:
     page.keyboard.press("ArrowDown")
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", name="Delivered on the first attempt")).to_be_visible()
-    expect(page.get_by_role("region", name="Attempt 1, word for word")).to_contain_text("RCPT TO:<story@example.com>")
+    expect(page.get_by_role("region", name="SMTP transcript of attempt 1")).to_contain_text(
+        "RCPT TO:<story@example.com>"
+    )
 
 
 def test_what_strangers_write_is_inert(browser: Browser, relay: Town) -> None:

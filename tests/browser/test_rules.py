@@ -51,7 +51,7 @@ def test_an_empty_editor_does_not_complain(page: Page) -> None:
     page.locator("[name=reason]").focus()
     page.wait_for_timeout(600)  # twice as long as the editor waits for the next letter
     assert asked == []
-    expect(page.get_by_role("heading", name="What changes")).to_have_count(0)
+    expect(page.get_by_role("heading", name="Preview")).to_have_count(0)
 
 
 @pytest.mark.parametrize(

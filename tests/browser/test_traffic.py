@@ -46,8 +46,8 @@ def test_every_page_is_whole_without_scripts(browser: Browser, relay: Town) -> N
     relay.send("ann@city.example")
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/")
-        expect(page.get_by_role("list", name="The way of mail").get_by_role("listitem")).to_have_count(5)
-        page.get_by_role("region", name="Messages a minute").get_by_text("As table").click()
+        expect(page.get_by_role("list", name="Mail pipeline").get_by_role("listitem")).to_have_count(5)
+        page.get_by_role("region", name="Messages per minute").get_by_text("Show table").click()
         expect(page.get_by_role("columnheader", name="Delivered")).to_be_visible()
 
 
@@ -55,7 +55,7 @@ def test_a_chart_reaches_back_a_day_and_says_what_changed(relay: Town, page: Pag
     """The tester of limits names what counts and what loses."""
     page.goto("/")
     page.get_by_role("link", name="Day", exact=True).click()
-    expect(page.get_by_role("img", name="Messages a minute, Last")).to_be_visible()
+    expect(page.get_by_role("img", name="Messages per minute, Last")).to_be_visible()
     assert page.url.endswith("?span=day")
 
     for scope in ({"to": "", "connections": "9"}, {"to": "clinic.example", "to_what": "domain", "connections": "4"}):

@@ -11,13 +11,13 @@ import pytest
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.mailauth.arc import ArcResult, check_arc
 from mtaq.mailauth.arc_chain import find_chain
-from mtaq.mailauth.arc_seal import ChainVerdict, seal
-from mtaq.mailauth.arc_seal_results import results_in
-from mtaq.mailauth.asking import Steps, answered
+from mtaq.mailauth.arc_seal import ChainVerdict, build_arc_set
+from mtaq.mailauth.arc_seal_results import results_from_headers
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import Signer
 from mtaq.mailauth.dkim_sign_key import load_key
 from mtaq.mailauth.dkim_tags import parse_tags
+from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
 from tests.support.zones import driven, split_zones
@@ -27,14 +27,14 @@ SEALING = "arc/signing"
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 
 
-def steps(case: dict[str, Any]) -> Steps[ArcResult]:
+def steps(case: dict[str, Any]) -> DnsSteps[ArcResult]:
     content = case["message"].replace("\n", "\r\n").encode()
     return check_arc(find_chain(SignedMessage(content)), now=NOW)
 
 
 def settle(case: dict[str, Any], result: ArcResult) -> None:
     """Fail unless the case is met, or is listed as not met and is not."""
-    assert (result.word in case["accept"]) is not departs(SUITE, case["id"]), result
+    assert (result.result in case["accept"]) is not departs(SUITE, case["id"]), result
 
 
 @pytest.mark.parametrize("case", params(SUITE))
@@ -48,7 +48,7 @@ async def test_case_through_the_resolver(case: dict[str, Any]) -> None:
     """The same with a resolver in between and a name server that is asked over UDP and TCP."""
     async with DnsServer(split_zones(case["scenario"]["zone"])) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
-        settle(case, await answered(steps(case), resolver.ask))
+        settle(case, await run_dns_steps(steps(case), resolver.lookup))
 
 
 @pytest.mark.parametrize("case", params(SEALING))
@@ -58,11 +58,11 @@ def test_sealing(case: dict[str, Any]) -> None:
     message = SignedMessage(content)
     found = driven(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).word
     verdicts: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
-    added = seal(
+    added = build_arc_set(
         content,
         Signer(domain=scenario["domain"], selector=scenario["sel"], key=load_key(scenario["privatekey"])),
         verdict=verdicts[found],
-        results=results_in(message, case["srv-id"]),
+        results=results_from_headers(message, case["srv-id"]),
         now=datetime.fromtimestamp(case["t"], UTC),
         names=case["sig-headers"].encode().split(b":"),
     )

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from mtaq.mailauth.authres import AuthresSyntaxError, compose, parse
-from mtaq.mailauth.authres_forged import without_forged
+from mtaq.mailauth.authres import AuthresSyntaxError, format_authres, parse_authres
+from mtaq.mailauth.authres_forged import remove_forged_results
 from tests.conformance.vectors import departs, params
 
 OURS = "mx.relay.test"
@@ -17,7 +17,7 @@ READABLE = [param for param in params("authres/authres") if "error" not in param
 def parsed(field: str) -> dict[str, Any]:
     """Return a field as the vectors have it."""
     try:
-        read = parse(field.partition(":")[2].encode())
+        read = parse_authres(field.partition(":")[2].encode())
     except AuthresSyntaxError:
         return {"error": "SyntaxError"}
     return {
@@ -44,8 +44,8 @@ def test_parse(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize("case", READABLE)
 def test_what_was_read_is_written(case: dict[str, Any]) -> None:
     """What is read of a field and written anew is read the same."""
-    read = parse(case["header"].partition(":")[2].encode())
-    again = parse(compose(read.authserv_id, read.verdicts).partition(b":")[2])
+    read = parse_authres(case["header"].partition(":")[2].encode())
+    again = parse_authres(format_authres(read.authserv_id, read.verdicts).partition(b":")[2])
     assert (again.authserv_id, again.verdicts) == (read.authserv_id, read.verdicts)
 
 
@@ -54,5 +54,5 @@ def test_forged(case: dict[str, Any]) -> None:
     """Fields that claim to be ours go, others stay octet for octet."""
     before, field, after = b"Subject: a\r\n", case["header"].encode() + b"\r\n", b"To: b\r\n\r\nbody\r\n"
     kept = field if case["expect"] == "keep" else b""
-    is_met = without_forged(before + field + after, OURS) == before + kept + after
+    is_met = remove_forged_results(before + field + after, OURS) == before + kept + after
     assert is_met is not departs("authres/forged", case["id"])

@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from mtaq.deliver.category import category_of_reply
-from mtaq.reports import recognise
+from mtaq.deliver.category import categorize_reply
+from mtaq.reports import parse_report
 from tests.conformance.vectors import cases, home
 
 WORDS = {
@@ -63,7 +63,7 @@ class Diagnostic(NamedTuple):
 
 def diagnostics(case: dict[str, Any]) -> Iterator[Diagnostic]:
     """Yield the replies that the notice *case* quotes."""
-    report = recognise((home("reports/sisimai") / case["file"]).read_bytes(), envelope="")
+    report = parse_report((home("reports/sisimai") / case["file"]).read_bytes(), envelope="")
     recipients = report.to_json().get("recipients", []) if report is not None else []
     for number, verdict in enumerate(case["sisimai"]):
         about = [one for one in recipients if verdict["recipient"].lower() in str(one).lower()] or recipients[number:]
@@ -81,6 +81,6 @@ def test_replies_in_bounces_are_called_what_others_call_them() -> None:
     replies = [(case["file"].rpartition("/")[2], one) for case in cases("reports/sisimai") for one in diagnostics(case)]
     assert len(replies) > 130
     differing = {
-        name for name, one in replies if category_of_reply(one.code, one.status, one.text) not in WORDS[one.reason]
+        name for name, one in replies if categorize_reply(one.code, one.status, one.text) not in WORDS[one.reason]
     }
     assert differing == set(DEPARTURES)

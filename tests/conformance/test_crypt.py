@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
-from mtaq.smtpauth.crypt import fits
-from mtaq.smtpauth.users_file import UsersFile
+from mtaq.model.login import AuthVerdict
+from mtaq.smtpauth.crypt import verify_password
+from mtaq.smtpauth.users_file import PasswordFileBackend
 from tests.conformance.vectors import cases, departs
 
 SUITE = "crypt/hashes"
@@ -17,7 +17,7 @@ SUITE = "crypt/hashes"
 @pytest.mark.parametrize("case", cases(SUITE), ids=lambda case: case["id"])
 def test_hash(case: dict[str, Any]) -> None:
     """The password fits its hash and another does not; or the scheme is a listed departure, and fits nothing."""
-    assert fits(case["password"], case["hash"]) is (case["ok"] and not departs(SUITE, case["id"]))
+    assert verify_password(case["password"], case["hash"]) is (case["ok"] and not departs(SUITE, case["id"]))
 
 
 async def test_through_a_file(tmp_path) -> None:
@@ -25,8 +25,8 @@ async def test_through_a_file(tmp_path) -> None:
     usable = [case for case in cases(SUITE) if ":" not in case["hash"]]
     path = tmp_path / "users"
     path.write_text("".join(f"user{number}:{case['hash']}\n" for number, case in enumerate(usable)))
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     for number, case in enumerate(usable):
         verdict = await form.check(f"user{number}", case["password"], "192.0.2.1")
-        assert (verdict is LoginVerdict.ACCEPTED) is (case["ok"] and not departs(SUITE, case["id"])), case["id"]
+        assert (verdict is AuthVerdict.ACCEPTED) is (case["ok"] and not departs(SUITE, case["id"])), case["id"]
     await form.close()

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from mtaq.deliver.dane import Tlsa, objection, usable
-from mtaq.deliver.tls_policy import TlsPolicies
+from mtaq.deliver.tls.dane import Tlsa, usable_records, verify_chain
+from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from tests.conformance.vectors import about, home, params
 from tests.support.delivery import Clock, World, options, outbox_json
@@ -28,7 +28,7 @@ def test_case(case: dict[str, Any]) -> None:
     ends = pem.split("-----BEGIN")[1:]
     chain = [ssl.PEM_cert_to_DER_cert("-----BEGIN" + each) for each in ends]
     records = [Tlsa(*row[:3], bytes.fromhex(row[3])) for row in case["tlsa"]]
-    agrees = not records or objection(chain, usable(records), [about(SUITE)["mx"]], now=NOW) is None
+    agrees = not records or verify_chain(chain, usable_records(records), [about(SUITE)["mx"]], now=NOW) is None
     assert agrees is (case["expect"] == "deliver")
 
 
@@ -46,7 +46,7 @@ async def test_case_in_delivery(case: dict[str, Any]) -> None:
         async with DnsServer(zones) as dns:
             dns.secure = set(zones) if case["ad_bit"] else set()
             names = Resolver(ResolverOptions(nameservers=(dns.address,), hosts=Path("/nonexistent"), trust_ad=True))
-            tls_policies = TlsPolicies(("dane",), names=names, trusts_dnssec=True, clock=Clock())
+            tls_policies = TlsPolicies(("dane",), resolver=names, trusts_dnssec=True, clock=Clock())
             async with World(options=options(delivery_port=mx.port), resolver=names, tls=tls_policies) as world:
                 await world.deliver(outbox_json("bob@domain.example"))
                 queue = {"deliver": "success", "defer": "retry"}[case["expect"]]

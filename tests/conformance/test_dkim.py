@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.asking import Steps, answered
 from mtaq.mailauth.dkim import DkimResult, check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage
+from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, home, params
 from tests.support.dns_server import DnsServer
 from tests.support.zones import driven, split_zones
@@ -26,7 +26,7 @@ CASES = [
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 
 
-def steps(suite: str, case: dict[str, Any]) -> Steps[DkimResult]:
+def steps(suite: str, case: dict[str, Any]) -> DnsSteps[DkimResult]:
     content = (home(suite) / case["file"]).read_bytes()
     return check_dkim(find_signatures(SignedMessage(content)), now=NOW)
 
@@ -57,4 +57,4 @@ async def test_case_through_the_resolver(suite: str, case: dict[str, Any]) -> No
                 nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0, interval_s=0.2, attempts=1
             )
         )
-        settle(suite, case, await answered(steps(suite, case), resolver.ask))
+        settle(suite, case, await run_dns_steps(steps(suite, case), resolver.lookup))

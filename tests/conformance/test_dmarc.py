@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.asking import Steps, answered
 from mtaq.mailauth.dmarc import DmarcResult
+from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, params
 from tests.support.dmarc import check_dmarc
 from tests.support.dns_server import DnsServer
@@ -18,7 +18,7 @@ from tests.support.zones import driven
 SUITE = "dmarc/mailauth"
 
 
-def steps(case: dict[str, Any]) -> Steps[DmarcResult]:
+def steps(case: dict[str, Any]) -> DnsSteps[DmarcResult]:
     addresses = [case["from"]] if isinstance(case["from"], str) else case["from"]
     content = f"From: {', '.join(addresses)}\r\n\r\n".encode()
     # All cases name one MAIL FROM domain at most, as a message has.
@@ -37,7 +37,7 @@ def settle(case: dict[str, Any], result: DmarcResult) -> None:
     expected = case["expect"]
     met = [
         result.result == expected.get("result", result.result),
-        result.policy_in_force == expected.get("disposition_policy", result.policy_in_force),
+        result.effective_policy == expected.get("disposition_policy", result.effective_policy),
         result.policy_domain == expected.get("record_domain", result.policy_domain),
         result.policy == expected.get("record", {}).get("p", result.policy),
     ]
@@ -55,4 +55,4 @@ async def test_case_through_the_resolver(case: dict[str, Any]) -> None:
     """The same with a resolver in between and a name server."""
     async with DnsServer(zones(case)) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
-        settle(case, await answered(steps(case), resolver.ask))
+        settle(case, await run_dns_steps(steps(case), resolver.lookup))

@@ -13,13 +13,13 @@ import orjson
 import pytest
 
 from mtaq.mime.describe import parse_full
-from mtaq.mime.entity import entity_at, inner_places
+from mtaq.mime.entity import child_spans, parse_entity
 from mtaq.mime.extract import extracted
 from mtaq.model.address import Address
-from mtaq.model.codec import content_of
+from mtaq.model.codec import decode_content
 from mtaq.receive.message import InboxRecipient, encode_inbox
-from mtaq.reports import may_be_report, recognise
-from mtaq.reports.fields import groups
+from mtaq.reports import may_be_report, parse_report
+from mtaq.reports.fields import parse_groups
 from tests.conformance.vectors import SUITES, departs, home, params
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 
@@ -56,7 +56,7 @@ async def test_what_is_sent_is_what_the_json_holds(suite: str, case: Json, block
     received = b"Received: from a.test by mx.test; x\r\n"
     recipient = InboxRecipient("t.1", Address("x", "local.example"))
     ((_, body),) = encode_inbox({"envelope": "a@b.test"}, [recipient], received + content)
-    out = content_of(orjson.loads(body)).removeprefix(received)
+    out = decode_content(orjson.loads(body)).removeprefix(received)
     without_last_line_end = sent if sent.endswith(b"\r\n") or not sent else sent + b"\r\n"
     assert out == without_last_line_end
     digests = {hashlib.sha256(octets).hexdigest() for octets in (out, out.removesuffix(b"\r\n"))}
@@ -67,20 +67,20 @@ async def test_what_is_sent_is_what_the_json_holds(suite: str, case: Json, block
 def test_parts(suite: str, case: Json) -> None:
     """Type and number of parts are those that CPython finds, but for listed departures."""
     content = on_the_wire(suite, case)
-    found = entity_at(content, 0, len(content)).media_type, number_of_parts(content, 0, len(content))
+    found = parse_entity(content, 0, len(content)).media_type, number_of_parts(content, 0, len(content))
     wanted = case["content_type"], case["parts"]
     assert (found == wanted) is not departs(suite, case["id"]), f"{found} for {wanted}"
 
 
 def number_of_parts(content: bytes, start: int, end: int, default: str = "text/plain") -> int:
     """Count a part and those inside of it, messages and groups of fields included, as CPython does."""
-    entity = entity_at(content, start, end)
+    entity = parse_entity(content, start, end)
     media_type = entity.media_type if entity.values(b"content-type") else default
     if media_type in ("message/delivery-status", "message/global-delivery-status"):
-        return 1 + len(groups(content[entity.body : entity.end]))
-    inner = list(inner_places(content, entity)) if media_type.startswith("multipart/") else []
+        return 1 + len(parse_groups(content[entity.body_start : entity.end]))
+    inner = list(child_spans(content, entity)) if media_type.startswith("multipart/") else []
     if media_type.startswith("message/"):
-        inner = [(entity.body, entity.end)]
+        inner = [(entity.body_start, entity.end)]
     of_inner = "message/rfc822" if media_type == "multipart/digest" else "text/plain"
     return 1 + sum(number_of_parts(content, *place, of_inner) for place in inner)
 
@@ -92,5 +92,5 @@ def test_nothing_in_it_is_too_odd(suite: str, case: Json) -> None:
     for octets in [content, *(content[: len(content) * part // 7] for part in range(7))]:
         orjson.dumps([extracted(octets, "", "x@local.example"), parse_full(octets)])
         may_be_report(octets, "")
-        found = recognise(octets, envelope="")
+        found = parse_report(octets, envelope="")
         orjson.dumps(found and found.to_json())

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from mtaq.deliver.mta_sts import StsPolicy, parse_policy, policy_id
-from mtaq.model.dns import DnsAnswer, Found
+from mtaq.deliver.tls.mta_sts import StsPolicy, parse_policy, parse_policy_id
+from mtaq.model.dns import DnsAnswer, DnsStatus
 from tests.conformance.vectors import cases
 
 SUITE = "mta-sts/mta-sts"
@@ -33,8 +33,8 @@ def test_policy(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize("case", of_kind("txt"))
 def test_txt(case: dict[str, Any]) -> None:
     """A domain has a policy when exactly one of its records says so."""
-    answer = DnsAnswer(Found.RECORDS, tuple((record.encode(),) for record in case["records"]))
-    assert (policy_id(answer) is not None) is case["sts_supported"]
+    answer = DnsAnswer(DnsStatus.RECORDS, tuple((record.encode(),) for record in case["records"]))
+    assert (parse_policy_id(answer) is not None) is case["sts_supported"]
 
 
 @pytest.mark.parametrize("case", of_kind("mx_match"))
@@ -42,4 +42,4 @@ def test_mx_match(case: dict[str, Any]) -> None:
     """A policy names a host, or does not."""
     policy = parse_policy(f"version: STSv1\nmode: enforce\nmx: {case['pattern']}\nmax_age: 1\n".encode())
     assert isinstance(policy, StsPolicy)
-    assert policy.names(case["mx"]) is case["match"]
+    assert policy.allows_host(case["mx"]) is case["match"]

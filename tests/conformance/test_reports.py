@@ -17,7 +17,7 @@ import pytest
 from jsonschema import Draft202012Validator
 from reference.schema import schema
 
-from mtaq.reports import may_be_report, recognise
+from mtaq.reports import may_be_report, parse_report
 from tests.conformance.vectors import HERE, departs, home, params
 
 SCHEMA = Draft202012Validator(schema("report")["properties"]["report"])
@@ -30,13 +30,13 @@ Json = dict[str, Any]
 
 def read(content: bytes, envelope: str = "") -> Json:
     """Return the report in *content*, or an empty one; CRLF and LF give the same, and the quick look agrees."""
-    report = recognise(content, envelope=envelope)
+    report = parse_report(content, envelope=envelope)
     assert report is None or may_be_report(content, envelope)
     found = {} if report is None else report.to_json()
     assert not found or [error.message for error in SCHEMA.iter_errors(found)] == []
     assert orjson.loads(orjson.dumps(found)) == found
     if b"\r\n" not in content and b"\n\n" in content and b"Encoding: binary" not in content:
-        on_the_wire = recognise(content.replace(b"\n", b"\r\n"), envelope=envelope)
+        on_the_wire = parse_report(content.replace(b"\n", b"\r\n"), envelope=envelope)
         assert (on_the_wire.to_json() if on_the_wire else {}).keys() == found.keys()
     return found
 

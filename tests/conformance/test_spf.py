@@ -9,10 +9,10 @@ import pytest
 import spf as pyspf
 
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.mailauth.asking import Steps, answered
+from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from mtaq.mailauth.spf import SpfResult, check_spf
 from mtaq.model.address import Address
-from mtaq.model.dns import Found, Question
+from mtaq.model.dns import DnsQuery, DnsStatus
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
 from tests.support.replay import LookUp, replayed
@@ -23,7 +23,7 @@ SUITE = "spf/rfc7208"
 PYSPF_FAILS = {"PTR mechanism syntax/ptr-cname-loop"}
 
 
-def steps(case: dict[str, Any]) -> Steps[SpfResult]:
+def steps(case: dict[str, Any]) -> DnsSteps[SpfResult]:
     local_part, _, domain = case["mailfrom"].rpartition("@")
     envelope = Address(local_part, domain.lower()) if case["mailfrom"] else None
     return check_spf(client_ip=case["host"], helo=case["helo"], envelope=envelope, receiver="mx.test")
@@ -31,7 +31,7 @@ def steps(case: dict[str, Any]) -> Steps[SpfResult]:
 
 def settle(case: dict[str, Any], result: SpfResult) -> None:
     """Fail unless the case is met, or is listed as not met and is not."""
-    is_met = result.word in case["result"]
+    is_met = result.result in case["result"]
     if "explanation" in case:
         wanted = None if case["explanation"] == "DEFAULT" else case["explanation"]
         is_met = is_met and result.identity.explanation == wanted
@@ -49,7 +49,7 @@ async def test_case_through_the_resolver(case: dict[str, Any]) -> None:
     """The same with a resolver in between and a name server that is asked over UDP and TCP."""
     async with DnsServer(openspf_zones(case["scenario"]["zonedata"])) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
-        settle(case, await answered(steps(case), resolver.ask))
+        settle(case, await run_dns_steps(steps(case), resolver.lookup))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
@@ -66,8 +66,8 @@ def with_pyspf(case: dict[str, Any]) -> Any:
 
     def check(look_up: LookUp) -> Any:
         def dns_lookup(name: str, kind: Any, strict: bool = True, timeout: int = 0) -> list[Any]:
-            answer = look_up(Question(name, kind))
-            if answer.found is Found.FAILED:
+            answer = look_up(DnsQuery(name, kind))
+            if answer.status is DnsStatus.FAILED:
                 raise pyspf.TempError("DNS")
             return [((name, kind), record) for record in answer.records]
 

@@ -29,7 +29,7 @@ import pytest
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client.sync import Message, Queues, connect
-from mtaq.model.parcel import Depth
+from mtaq.model.queue_message import QueueDepth
 from mtaq.model.times import utc_now
 from tests.support.dns_thread import running_dns
 from tests.support.fake_mx import FakeMx
@@ -120,7 +120,7 @@ class Scenario:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    def depth(self, role: str) -> Depth:
+    def depth(self, role: str) -> QueueDepth:
         """Return the depth of a queue."""
 
         async def ask() -> Any:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import Consumed
+from mtaq.model.queue_message import QueueDelivery
 from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.faults
@@ -55,7 +55,7 @@ async def drain(folder: Path) -> list[str]:
     taken: list[str] = []
     more = asyncio.Event()
 
-    def on_message(message: Consumed) -> None:
+    def on_message(message: QueueDelivery) -> None:
         taken.append(message.correlation_id)
         message.ack()
         more.set()

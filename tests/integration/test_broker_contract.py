@@ -13,7 +13,7 @@ import pytest
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import BrokerAddress, EmbeddedAddress, parse_addresses
 from mtaq.model.errors import BrokerUnavailable, TooLarge, UnconfirmedPublish
-from mtaq.model.parcel import INBOX_TYPE, BrokerState, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, BrokerState, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
 
 Connect = Callable[..., Awaitable[Broker]]
@@ -48,7 +48,7 @@ async def broker(connect: Connect) -> Broker:
 async def test_round_trip(broker: Broker) -> None:
     """Body and every property come out as they went in, not redelivered."""
     queue = await fresh_queue(broker)
-    sent = Parcel(
+    sent = QueueMessage(
         body='{"recipient":"ü@example.test"}'.encode(),
         type=INBOX_TYPE,
         correlation_id="host.0123456789.1",
@@ -233,7 +233,7 @@ async def test_stop_in_the_middle(broker: Broker) -> None:
     await publish_all(broker, queue, bodies)
     taken, late, stopping = Inbox(ack=True), Inbox(ack=True), asyncio.Event()
 
-    def on_message(message: Consumed) -> None:
+    def on_message(message: QueueDelivery) -> None:
         (late if stopping.is_set() else taken)(message)
 
     consumer = broker.consume(queue, prefetch=100, on_message=on_message)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.config.process import cpu_count
-from mtaq.net.slots import MOST
+from mtaq.net.slots import MAX_SLOTS
 from tests.support.instance import Relay, wait_until
 from tests.support.load import read_reply
 
@@ -205,11 +205,11 @@ async def test_the_client_beyond_the_cap_waits_and_delivery_has_the_rest(
     assert (await Client(relay.port, tally).open()).greeting.startswith("421 4.7.0")
     await clients[0].send([f"grace@further{number}.test" for number in range(50)])
     await until(lambda: relay.events("delivery.waiting"), "delivery to tell that it has no more")
-    assert (locks.held(), locks.held(MOST), locks.held(2 * MOST)) == (TOTAL, IN, TOTAL - IN)
+    assert (locks.held(), locks.held(MAX_SLOTS), locks.held(2 * MAX_SLOTS)) == (TOTAL, IN, TOTAL - IN)
     for client in clients[:30]:
         client.close()
     await until(lambda: tally.deliveries == OUT, "delivery to use what reception left, up to its own cap")
-    assert (locks.held(), locks.held(MOST), locks.held(2 * MOST)) == (IN - 30 + OUT, IN - 30, OUT)
+    assert (locks.held(), locks.held(MAX_SLOTS), locks.held(2 * MAX_SLOTS)) == (IN - 30 + OUT, IN - 30, OUT)
     assert tally.most_together <= TOTAL
 
 
@@ -221,12 +221,12 @@ async def test_the_slots_of_killed_workers_are_used_at_once(relay: Relay, tally:
         pid = relay.worker_pids(role)[0]
         os.kill(pid, signal.SIGKILL)
         await until(lambda role=role, pid=pid: pid not in relay.worker_pids(role), "the worker's end")
-    missing = IN - locks.held(MOST)
+    missing = IN - locks.held(MAX_SLOTS)
     assert 0 < missing < IN
     clients += [await Client(relay.port, tally).open() for _ in range(missing)]
     assert {client.greeting[:3] for client in clients} == {"220"}
-    await until(lambda: locks.held(2 * MOST) == TOTAL - IN, "delivery to have its connections again")
-    assert (locks.held(), locks.held(MOST)) == (TOTAL, IN)
+    await until(lambda: locks.held(2 * MAX_SLOTS) == TOTAL - IN, "delivery to have its connections again")
+    assert (locks.held(), locks.held(MAX_SLOTS)) == (TOTAL, IN)
 
 
 async def test_the_sum_never_exceeds_the_total_in_a_storm(
@@ -249,15 +249,15 @@ async def test_the_sum_never_exceeds_the_total_in_a_storm(
         task.add_done_callback(tasks.discard)
         if number % 500 == 0:
             assert locks.held() <= TOTAL
-            assert locks.held(MOST) <= IN
-            assert locks.held(2 * MOST) <= OUT
+            assert locks.held(MAX_SLOTS) <= IN
+            assert locks.held(2 * MAX_SLOTS) <= OUT
     await asyncio.gather(*tasks)
     assert outcomes["220"] > IN
     assert tally.most_clients <= IN
     assert tally.most_deliveries <= OUT
     assert tally.most_together <= TOTAL
     assert relay.events("worker.died") == []
-    await until(lambda: locks.held() == locks.held(MOST) == locks.held(2 * MOST) == 0, "all slots to be free")
+    await until(lambda: locks.held() == locks.held(MAX_SLOTS) == locks.held(2 * MAX_SLOTS) == 0, "all slots to be free")
 
 
 async def visit(port: int, tally: Tally, outcomes: dict[str, int], *, sends: bool) -> None:

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from mtaq.state import change_log
-from mtaq.state.change_log import Author
+from mtaq.state import audit_log
+from mtaq.state.audit_log import Author
 from mtaq.state.database import Database
-from mtaq.state.kinds.dkim import DkimKey, generate, key_facts
-from mtaq.state.kinds.source import Source
+from mtaq.state.rules.dkim import DkimKey, generate, parse_key_fields
+from mtaq.state.rules.source import Source
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
 
@@ -46,12 +46,14 @@ def test_old_and_new_are_noted(database: Database) -> None:
     database.put([source("one.example.com")], now=NOW)
     database.put([source("two.example.com")], now=NOW)
     database.remove("sources", ["192.0.2.1"], now=NOW)
-    found = database.noted()
+    found = database.read_audit_log()
     assert {change.author for change in found} == {ANN}
     names = [tuple(said and said["ehlo_name"] for said in (change.before, change.after)) for change in found]
     one, two = "one.example.com", "two.example.com"
     assert names == [(two, None), (one, two), (None, one)]
-    assert [change.id for change in database.noted(below=found[0].id)] == [change.id for change in found[1:]]
+    assert [change.id for change in database.read_audit_log(before_id=found[0].id)] == [
+        change.id for change in found[1:]
+    ]
 
 
 def test_suppressions_are_noted_and_many_are_counted(database: Database) -> None:
@@ -60,7 +62,7 @@ def test_suppressions_are_noted_and_many_are_counted(database: Database) -> None
     store.put([Suppression(pattern="ann@example.com", reason="asked", created_at=NOW)], now=NOW)
     store.remove([Suppression(pattern="ann@example.com")], now=NOW)
     store.put([Suppression(pattern=f"{number}@example.com", created_at=NOW) for number in range(100)], now=NOW)
-    many, removed, added = database.noted()
+    many, removed, added = database.read_audit_log()
     assert added.after is not None
     assert added.after["reason"] == "asked"
     assert removed.before is not None
@@ -71,9 +73,9 @@ def test_suppressions_are_noted_and_many_are_counted(database: Database) -> None
 
 def test_no_secret_is_noted(database: Database) -> None:
     """The key that signs mail stays where it is."""
-    facts = key_facts(generate("ed25519-sha256"))
+    facts = parse_key_fields(generate("ed25519-sha256"))
     database.put([DkimKey(domain="example.com", selector="s", signs=(), created_at=NOW, **facts)], now=NOW)
-    [change] = database.noted()
+    [change] = database.read_audit_log()
     assert "PRIVATE" not in json.dumps(change.after)
     assert change.after is not None
     assert change.after["pem"] == "(hidden)"
@@ -81,17 +83,17 @@ def test_no_secret_is_noted(database: Database) -> None:
 
 def test_the_oldest_go(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     """However much programs change."""
-    monkeypatch.setattr(change_log, "MOST_KEPT", 3)
+    monkeypatch.setattr(audit_log, "MAX_RECORDS", 3)
     for number in range(5):
-        database.note_deed(f"deed {number}")
-    assert [change.what for change in database.noted()] == ["deed 4", "deed 3", "deed 2"]
+        database.audit_operation(f"deed {number}")
+    assert [change.what for change in database.read_audit_log()] == ["deed 4", "deed 3", "deed 2"]
 
 
 def test_what_mtaq_does_by_itself_is_not_noted(database: Database) -> None:
     """That is in its log."""
     database.author = None
     database.put([source("one.example.com")], now=NOW)
-    assert database.noted() == []
+    assert database.read_audit_log() == []
 
 
 def test_verbs_are_noted(tmp_path: Path) -> None:
@@ -113,7 +115,7 @@ def test_verbs_are_noted(tmp_path: Path) -> None:
     mtaq("requeue", "--dry-run")
     opened = Database(f"sqlite://{tmp_path}/mtaq.db")
     opened.open()
-    flushed, added = opened.noted()
+    flushed, added = opened.read_audit_log()
     opened.close()
     assert flushed.what == "mtaq flush --all"
     assert (added.kind, added.author.way) == ("sources", "command line")

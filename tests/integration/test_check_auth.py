@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
+from mtaq.runtime import exits
 from tests.support.login_servers import PASSWORD, free_port, running_web_server
 
 # The password is "password".

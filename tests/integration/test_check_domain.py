@@ -14,9 +14,9 @@ import checkdmarc
 import pytest
 from expiringdict import ExpiringDict
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
-from mtaq.state.kinds.dkim import Algorithm, generate, record_of
+from mtaq.runtime import exits
+from mtaq.state.rules.dkim import Algorithm, build_txt_record, generate
 from tests.support.dns_server import DnsServer, Zones
 from tests.support.guide import blocks, section
 
@@ -133,7 +133,7 @@ async def test_what_is_no_domain_is_a_usage_error(check: Check) -> None:
 
 async def test_the_guide_shows_what_is_printed(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     """But for the id of a policy, which is the time."""
-    guide = section("dkim-signing.md", "Check a domain")
+    guide = section("dkim-signing.md", "Checking SPF, DKIM and DMARC records")
     [command], [output] = blocks(guide), blocks(guide, "text")
     zones = GOOD | {"example.test": {"TXT": ["v=spf1 ip4:192.0.2.10 -all"], "MX": [[10, "mx.example.test"]]}}
     await check(zones, *command.split()[2:])
@@ -151,7 +151,7 @@ async def test_stored_keys_are_verified_against_dns(
     assert await check({}, "add", "example.test", "s1", f"--key={tmp_path}/key", command="dkim") == exits.OK
 
     async def check_with(published: str) -> int:
-        zones = GOOD | {"s1._domainkey.example.test": {"TXT": [re.findall(".{1,255}", record_of(published))]}}
+        zones = GOOD | {"s1._domainkey.example.test": {"TXT": [re.findall(".{1,255}", build_txt_record(published))]}}
         return await check(zones, "example.test", "--ip", "192.0.2.10")
 
     assert await check_with(pem) == exits.OK

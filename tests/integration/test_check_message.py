@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
-from mtaq.mailauth.authres import compose
+from mtaq.mailauth.authres import format_authres
 from mtaq.mailauth.spf import check_spf
 from mtaq.model.address import Address
+from mtaq.runtime import exits
 from tests.support.dmarc import check_dmarc
 from tests.support.dns_server import DnsServer, Zones
 from tests.support.guide import blocks, commands, section
@@ -52,7 +52,7 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
 
 async def test_the_example_of_the_guide(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     """The guide's message and command give what the guide shows."""
-    guide = section("inbound-checks.md", "Try it with a file")
+    guide = section("inbound-checks.md", "Checking a saved message")
     [message], [(command, shown)] = blocks(guide), commands(guide)
     Path("mail.eml").write_text(message)
     program, verb, *arguments = shlex.split(command)
@@ -68,7 +68,7 @@ def test_the_field_of_the_guide() -> None:
     steps = check_spf(client_ip="192.0.2.1", helo="mail.example.net", envelope=envelope, receiver="mx.example.org")
     spf = driven(steps, ZONES)
     dmarc = driven(check_dmarc(b"From: ceo@bank.example\r\n\r\n", spf=(spf.domain, spf.word), dkim=[]), ZONES)
-    field = compose("mx.example.org", [*spf.verdicts(), *dmarc.verdicts()])
+    field = format_authres("mx.example.org", [*spf.verdicts(), *dmarc.verdicts()])
     assert field.decode().replace("\r\n", "\n") == shown
 
 

@@ -23,7 +23,7 @@ from mtaq.broker.address import parse_addresses
 from mtaq.client import Message, address_from_environment, connect
 from mtaq.client import sync as plain
 from mtaq.model.errors import BadMessage, BrokerError, BrokerUnavailable, UnconfirmedPublish
-from mtaq.model.parcel import INBOX_TYPE, OUTBOX_TYPE, SCRIPT_HEADER, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, SCRIPT_HEADER, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rabbitmq import RabbitNode
 
@@ -75,13 +75,13 @@ def without_times(headers: Mapping[str, Any]) -> dict[str, Any]:
 
 async def put(broker: Broker, queue: str, body: dict[str, Any] | bytes, **fields: Any) -> None:
     data = body if isinstance(body, bytes) else orjson.dumps(body)
-    parcel = Parcel(**{"body": data, "type": INBOX_TYPE, "correlation_id": "srv.1", **fields})
+    parcel = QueueMessage(**{"body": data, "type": INBOX_TYPE, "correlation_id": "srv.1", **fields})
     await broker.publish(queue, parcel, timeout_s=PATIENCE_S)
 
 
-async def take(broker: Broker, queue: str, count: int = 1) -> list[Consumed]:
+async def take(broker: Broker, queue: str, count: int = 1) -> list[QueueDelivery]:
     """Take and ack *count* messages, and make sure that there is no further one."""
-    arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+    arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     consumer = broker.consume(queue, prefetch=count + 1, on_message=arrived.put_nowait)
     taken = []
     async with asyncio.timeout(PATIENCE_S):
@@ -302,7 +302,7 @@ async def test_while_the_broker_is_away_the_message_waits(
     tmp_path: Path, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An unavailable broker ends no script and counts no try."""
-    monkeypatch.setattr("mtaq.client.consumption._PAUSE_S", 0)
+    monkeypatch.setattr("mtaq.client.consumption._RETRY_DELAY_S", 0)
     address = f"embedded://{tmp_path / 'queues'}"
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json())

@@ -17,7 +17,7 @@ __all__ = ["address", "names"]  # fixtures
 
 async def test_others_pass_what_rests(address: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     """With room for one message, those behind a failed one are worked on before its long pause is over."""
-    monkeypatch.setattr("mtaq.client.consumption._HOLD_S", 0.05)
+    monkeypatch.setattr("mtaq.client.consumption._MAX_HOLD_S", 0.05)
     async with operator(address, names) as broker:
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(number=number), publish_id=f"origin {number}")

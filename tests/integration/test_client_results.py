@@ -13,7 +13,7 @@ import pytest
 from mtaq.client import connect
 from mtaq.client import sync as plain
 from mtaq.client.results import KNOWN_PROPERTIES
-from mtaq.model.parcel import RESULT_TYPE
+from mtaq.model.queue_message import RESULT_TYPE
 from tests.integration.test_client import address, names, operator, put, take
 from tests.support.patience import PATIENCE_S
 

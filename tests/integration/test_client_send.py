@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.client import connect
 from mtaq.client import sync as plain
-from mtaq.model.codec import content_of
+from mtaq.model.codec import decode_content
 from mtaq.model.errors import UnconfirmedPublish
 from tests.integration.test_client import address, names, operator, take
 
@@ -35,7 +35,7 @@ async def test_everybody_in_the_fields_gets_it(address: str, names: dict[str, st
     assert [message["recipient"] for message in sent] == ["bob@example.net", "eve@example.net", "carl@example.net"]
     assert {message["envelope"] for message in sent} == {"ada@example.org"}
     assert (sent[0]["tags"], sent[0]["idempotency-key"]) == (["greeting"], "1")
-    (content,) = {content_of(message) for message in sent}
+    (content,) = {decode_content(message) for message in sent}
     header = content.partition(b"\r\n\r\n")[0].lower()
     assert b"carl" not in content
     assert header.isascii()
@@ -55,7 +55,7 @@ async def test_given_recipients_count_alone(address: str, names: dict[str, str])
         ids = await asyncio.to_thread(script)
         (message,) = await take(broker, names["outbox"])
     sent = orjson.loads(message.body)
-    assert (sent["recipient"], sent["envelope"], content_of(sent)) == ("c@x.test", "", content)
+    assert (sent["recipient"], sent["envelope"], decode_content(sent)) == ("c@x.test", "", content)
     assert [message.correlation_id] == [sent["message-id"]] == ids
 
 

@@ -13,13 +13,13 @@ import pytest
 
 from mtaq.broker import BrokerOptions
 from mtaq.broker.address import parse_addresses
-from mtaq.broker.rabbitmq import RabbitMQBroker, holding, sweep
+from mtaq.broker.rabbitmq import RabbitMQBroker, holding, scan
 from mtaq.broker.rabbitmq.consume import RabbitMQMessage
 from mtaq.broker.rabbitmq.frames import ack_frame
 from mtaq.client import Message, Queues
 from mtaq.client import connect as connect_client
 from mtaq.model.errors import BrokerError, BrokerUnavailable
-from mtaq.model.parcel import Consumed, QueueSpec
+from mtaq.model.queue_message import QueueDelivery, QueueSpec
 from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
 from tests.support.rabbitmq import RabbitNode
 
@@ -39,10 +39,10 @@ async def broker(rabbitmq: RabbitNode) -> AsyncIterator[RabbitMQBroker]:
     await opened.close()
 
 
-def close_channel_of(message: Consumed) -> None:
+def close_channel_of(message: QueueDelivery) -> None:
     """Bring the broker to close the channel by which *message* came."""
     assert isinstance(message, RabbitMQMessage)
-    message._settlements.settle(_UNKNOWN_TAG, requeue=False)
+    message._acks.settle(_UNKNOWN_TAG, requeue=False)
 
 
 class Load:
@@ -51,12 +51,12 @@ class Load:
     def __init__(self, broker: RabbitMQBroker, queue: str) -> None:
         self.published: set[bytes] = set()
         self.consumed: set[bytes] = set()
-        self.last: Consumed | None = None
+        self.last: QueueDelivery | None = None
         self._broker = broker
         self._queue = queue
         self._numbers = itertools.count()
 
-    def on_message(self, message: Consumed) -> None:
+    def on_message(self, message: QueueDelivery) -> None:
         """Take one."""
         self.last = message
         self.consumed.add(message.body)
@@ -80,7 +80,7 @@ class Load:
             ends = await asyncio.gather(*tasks, return_exceptions=True)
         assert {type(end) for end in ends} == {asyncio.CancelledError}
 
-    async def message(self) -> Consumed:
+    async def message(self) -> QueueDelivery:
         """Wait for a message whose channel is open."""
         async with asyncio.timeout(PATIENCE_S):
             while self.last is None or self.last.is_stale:
@@ -130,15 +130,15 @@ async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch)
     def spoilt(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
         return ack_frame(channel, _UNKNOWN_TAG if next(acks) == 3 else delivery_tag, multiple=multiple)
 
-    monkeypatch.setattr(sweep, "MOST_PREFETCH", sweep.LEAST_PREFETCH)  # many acks
+    monkeypatch.setattr(scan, "MAX_PREFETCH", scan.MIN_PREFETCH)  # many acks
     monkeypatch.setattr(holding, "ack_frame", spoilt)
     for _ in range(_TIMES):
         acks = itertools.count()
         with pytest.raises(BrokerUnavailable):
-            await broker.scan(queue, lambda waiting: parcel(waiting.body), to=moved_to)
+            await broker.scan(queue, lambda waiting: parcel(waiting.body), destination=moved_to)
         assert not held.is_stale
     acks = itertools.count(4)
-    await broker.scan(queue, lambda waiting: parcel(waiting.body), to=moved_to)
+    await broker.scan(queue, lambda waiting: parcel(waiting.body), destination=moved_to)
     inbox = Inbox(ack=True)
     broker.consume(moved_to, prefetch=1000, on_message=inbox)
     async with asyncio.timeout(_LONG_S):

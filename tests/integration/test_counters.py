@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.net import counters
-from mtaq.net.counters import SETS, WAYS, CountTable, RateTable, TallyTable
+from mtaq.net.counters import SETS, WAYS, CountTable, RateTable, TotalsTable
 
 ROOT = Path(__file__).resolve().parents[2]
 BOOT, NEXT_BOOT = b"1" * 36, b"2" * 36
@@ -42,19 +42,19 @@ def elsewhere(path: Path, code: str) -> subprocess.Popen[str]:
 
 def test_a_minutes_worth_may_come_at_once_and_then_no_more(counts: CountTable) -> None:
     """Until the window has passed; other keys have their own."""
-    assert [counts.take(b"a", limit=3, now=NOW) for _ in range(3)] == [0, 0, 0]
-    wait = counts.take(b"a", limit=3, now=NOW)
+    assert [counts.acquire(b"a", limit=3, now=NOW) for _ in range(3)] == [0, 0, 0]
+    wait = counts.acquire(b"a", limit=3, now=NOW)
     assert 60 <= wait <= 65
-    assert counts.take(b"a", limit=3, now=NOW + wait - 0.01) > 0
-    assert counts.take(b"b", limit=3, now=NOW) == 0
-    assert counts.take(b"a", limit=3, now=NOW + wait) == 0
+    assert counts.acquire(b"a", limit=3, now=NOW + wait - 0.01) > 0
+    assert counts.acquire(b"b", limit=3, now=NOW) == 0
+    assert counts.acquire(b"a", limit=3, now=NOW + wait) == 0
 
 
 def test_what_was_refused_is_not_counted(counts: CountTable) -> None:
     """Asking again and again does not lengthen the wait."""
-    counts.take(b"a", limit=1, now=NOW)
-    wait = counts.take(b"a", limit=1, now=NOW)
-    assert counts.take(b"a", limit=1, now=NOW + 30) == pytest.approx(wait - 30)
+    counts.acquire(b"a", limit=1, now=NOW)
+    wait = counts.acquire(b"a", limit=1, now=NOW)
+    assert counts.acquire(b"a", limit=1, now=NOW + 30) == pytest.approx(wait - 30)
     assert counts.count(b"a", now=NOW + 30) == 1
 
 
@@ -123,7 +123,7 @@ def test_a_flood_of_clients_takes_no_more_room(path: Path, counts: CountTable) -
 
 def test_a_set_that_is_full_forgets_the_oldest(counts: CountTable, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nine keys in one set: the one touched longest ago is gone."""
-    monkeypatch.setattr("mtaq.net.counters._place", lambda key: (7, key))
+    monkeypatch.setattr("mtaq.net.counters._hash_key", lambda key: (7, key))
     keys = [b"key %04d" % number for number in range(WAYS + 1)]
     for number, key in enumerate(keys[:WAYS]):
         counts.add(key, now=NOW + number)
@@ -135,14 +135,14 @@ def test_a_set_that_is_full_forgets_the_oldest(counts: CountTable, monkeypatch: 
 def test_rates_are_spread(path: Path) -> None:
     """With a burst of 1 each has to wait for the one before; the wait is told, and kept over a restart."""
     table = RateTable(path, boot=BOOT)
-    assert table.take(b"a", per_minute=60, now=NOW) == 0
-    assert table.take(b"a", per_minute=60, now=NOW + 0.25) == pytest.approx(0.75)
-    assert table.take(b"b", per_minute=60, now=NOW) == 0
+    assert table.acquire(b"a", per_minute=60, now=NOW) == 0
+    assert table.acquire(b"a", per_minute=60, now=NOW + 0.25) == pytest.approx(0.75)
+    assert table.acquire(b"b", per_minute=60, now=NOW) == 0
     table.close()
     table = RateTable(path, boot=BOOT)
-    assert table.take(b"a", per_minute=60, now=NOW + 0.5) == pytest.approx(0.5)
-    assert table.take(b"a", per_minute=60, now=NOW + 1) == 0
-    assert [table.take(b"c", per_minute=60, burst=3, now=NOW) for _ in range(4)] == [0, 0, 0, pytest.approx(1)]
+    assert table.acquire(b"a", per_minute=60, now=NOW + 0.5) == pytest.approx(0.5)
+    assert table.acquire(b"a", per_minute=60, now=NOW + 1) == 0
+    assert [table.acquire(b"c", per_minute=60, burst=3, now=NOW) for _ in range(4)] == [0, 0, 0, pytest.approx(1)]
 
 
 def test_a_real_boot_has_a_name(path: Path) -> None:
@@ -152,30 +152,30 @@ def test_a_real_boot_has_a_name(path: Path) -> None:
 
 def test_things_of_different_size_share_a_window(counts: CountTable) -> None:
     """What does not fit waits for room; what is larger than the limit goes alone."""
-    assert counts.take(b"a", limit=100, count=70, now=NOW) == 0
-    assert counts.look(b"a", limit=100, count=30, now=NOW) == 0
-    wait = counts.look(b"a", limit=100, count=31, now=NOW)
-    assert wait == counts.take(b"a", limit=100, count=31, now=NOW) > 59
-    assert counts.take(b"a", limit=100, count=900, now=NOW) > 59
-    assert counts.take(b"a", limit=100, count=900, now=NOW + wait) == 0
+    assert counts.acquire(b"a", limit=100, count=70, now=NOW) == 0
+    assert counts.peek(b"a", limit=100, count=30, now=NOW) == 0
+    wait = counts.peek(b"a", limit=100, count=31, now=NOW)
+    assert wait == counts.acquire(b"a", limit=100, count=31, now=NOW) > 59
+    assert counts.acquire(b"a", limit=100, count=900, now=NOW) > 59
+    assert counts.acquire(b"a", limit=100, count=900, now=NOW + wait) == 0
 
 
 def test_turns_are_reserved_one_behind_the_other(path: Path) -> None:
     """However many processes ask, and none that would come too late."""
     line = RateTable(path, boot=BOOT)
-    found = [line.reserve(b"a", takes_s=2, not_before_s=5, within_s=60, now=NOW) for _ in range(3)]
+    found = [line.reserve(b"a", duration_s=2, not_before_s=5, within_s=60, now=NOW) for _ in range(3)]
     assert found == [pytest.approx(5), pytest.approx(7), pytest.approx(9)]
-    assert line.look(b"a", now=NOW) == pytest.approx(11)
-    assert line.reserve(b"a", takes_s=2, not_before_s=5, within_s=10, now=NOW) is None
-    assert line.look(b"a", now=NOW) == pytest.approx(11)
-    assert line.reserve(b"b", takes_s=2, not_before_s=0, within_s=0, now=NOW) == 0
+    assert line.peek(b"a", now=NOW) == pytest.approx(11)
+    assert line.reserve(b"a", duration_s=2, not_before_s=5, within_s=10, now=NOW) is None
+    assert line.peek(b"a", now=NOW) == pytest.approx(11)
+    assert line.reserve(b"b", duration_s=2, not_before_s=0, within_s=0, now=NOW) == 0
     line.close()
 
 
 def test_a_tally_counts_to_its_limit_and_no_further(path: Path) -> None:
     """Each key has its own total."""
-    tally = TallyTable(path)
-    assert [tally.take(b"day 1", limit=2) for _ in range(3)] == [True, True, False]
+    tally = TotalsTable(path)
+    assert [tally.try_increment(b"day 1", limit=2) for _ in range(3)] == [True, True, False]
     assert (tally.count(b"day 1"), tally.count(b"day 2")) == (2, 0)
     tally.close()
 
@@ -183,10 +183,10 @@ def test_a_tally_counts_to_its_limit_and_no_further(path: Path) -> None:
 def test_a_tally_survives_an_upgrade_and_a_reboot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The table of an older release, which carries a boot ID, is imported only once."""
     legacy = counters._Table(tmp_path / "old", b"tally\0\0\1", 8, BOOT)
-    legacy.change(b"today", NOW, lambda _: ((4).to_bytes(8, "little"), None))
+    legacy.update(b"today", NOW, lambda _: ((4).to_bytes(8, "little"), None))
     legacy.close()
     for has_room in (True, False):
-        tally = TallyTable(tmp_path / "new", legacy_path=tmp_path / "old")
-        assert tally.take(b"today", limit=5) is has_room
+        tally = TotalsTable(tmp_path / "new", legacy_path=tmp_path / "old")
+        assert tally.try_increment(b"today", limit=5) is has_room
         tally.close()
         monkeypatch.setattr(counters, "boot_id", lambda: b"another boot")

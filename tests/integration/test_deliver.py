@@ -112,7 +112,7 @@ async def test_a_message_arrives_and_its_result_says_all():
         }
         assert result["sent"]["data"] == len(content.encode()) + 2 + 3  # two dots doubled, and the final dot
         assert result["sent"]["connection"] > result["sent"]["data"]
-        parcel = success.parcel
+        parcel = success.queue_message
         assert (parcel.type, parcel.correlation_id, parcel.priority) == ("mtaq.result.v1", "test.1", 3)
         assert world.queues.stored["outbox"] == world.queues.stored["failure"] == world.queues.stored["retry"] == []
 
@@ -719,7 +719,7 @@ async def test_refused_starttls_goes_on_in_clear():
 async def test_verified_wants_a_certificate_for_the_host(authority, name, queue):
     """Of an authority that is trusted, for the MX host's name."""
     script = Script(tls=server_tls(authority, name))
-    async with relay(script, surroundings=trusting(authority), delivery_security="verified") as (world, _):
+    async with relay(script, network=trusting(authority), delivery_security="verified") as (world, _):
         await world.deliver(outbox_json())
         result = world.result(queue)
         assert result["tls-policy"] == "verified"
@@ -734,7 +734,7 @@ async def test_requiretls_goes_only_to_hosts_that_promise_it(authority, promised
     """RFC 8689 §4.2.1: a verified host that announces REQUIRETLS is told so with MAIL; any other ends it for good."""
     extensions = b"250-mx\r\n250-STARTTLS\r\n250 REQUIRETLS\r\n" if promised else b"250-mx\r\n250 STARTTLS\r\n"
     script = Script(tls=server_tls(authority, "mx.example.com"), replies={"EHLO": extensions})
-    async with relay(script, surroundings=trusting(authority), delivery_security="optional") as (world, mx):
+    async with relay(script, network=trusting(authority), delivery_security="optional") as (world, mx):
         await world.deliver(outbox_json(requiretls=True))
         if promised:
             assert world.result("success")["certificate"]["verified"] is True
@@ -753,7 +753,7 @@ async def test_requiretls_looks_for_a_host_that_promises_it(authority):
     async with (
         FakeMx(first, ip="127.0.0.2") as one,
         FakeMx(second, ip="127.0.0.3", port=one.port) as two,
-        World(options=options(delivery_port=one.port), surroundings=trusting(authority)) as world,
+        World(options=options(delivery_port=one.port), network=trusting(authority)) as world,
     ):
         world.resolver.add("example.com", (10, "one.example.com", one.ip), (20, "two.example.com", two.ip))
         await world.deliver(outbox_json(requiretls=True))
@@ -767,7 +767,7 @@ async def test_tls_from_the_first_octet(authority, security, name):
     """A port of ``delivery-secure-port`` is never waited for in clear; ``verified`` looks at the certificate."""
     async with FakeMx(secure=server_tls(authority, name)) as mx:
         secure = options(delivery_secure_port=(mx.port,))
-        async with World(options=secure, surroundings=trusting(authority)) as world:
+        async with World(options=secure, network=trusting(authority)) as world:
             await world.deliver(outbox_json(smarthost={"hostname": mx.ip, "port": mx.port, "security": security}))
             if name == mx.ip or security != "verified":
                 assert world.result("success")["cipher"]["version"].startswith("TLSv1.")
@@ -785,7 +785,7 @@ async def test_a_host_that_speaks_in_clear_on_a_secure_port_gets_nothing():
 
 async def test_requiretls_is_never_sent_in_clear(authority):
     """A host without STARTTLS does not get it, whatever the configuration would allow."""
-    async with relay(Script(), surroundings=trusting(authority), delivery_security="optional") as (world, mx):
+    async with relay(Script(), network=trusting(authority), delivery_security="optional") as (world, mx):
         await world.deliver(outbox_json(requiretls=True))
         item = world.result("failure")
         assert (item["state"], item["code"], item["status"]) == ("starttls", 550, "5.7.10")

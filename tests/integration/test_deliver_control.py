@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from mtaq.state.kinds.flood import FloodPattern
-from mtaq.state.kinds.force_error import ForcedError
-from mtaq.state.kinds.pause import Pause
-from mtaq.state.kinds.pool import Pool, PoolMember
-from mtaq.state.kinds.response import ResponsePattern
-from mtaq.state.kinds.rewrite import RewriteRule
-from mtaq.state.kinds.throttle import Limits, Throttle
-from mtaq.state.kinds.warm_up import WarmUp
 from mtaq.state.replies import ReplyPattern
+from mtaq.state.rules.flood import FloodPattern
+from mtaq.state.rules.force_error import ForcedError
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.state.rules.response import ResponsePattern
+from mtaq.state.rules.rewrite import RewriteRule
+from mtaq.state.rules.throttle import Limits, Throttle
+from mtaq.state.rules.warm_up import WarmUp
 from mtaq.state.scopes import Scope
 from mtaq.state.suppressions import Suppression, Suppressions
 from tests.support.delivery import START, World, options, outbox_json, set_entries
@@ -46,7 +46,7 @@ class Scene:
 def parked(world: World) -> Any:
     """The only message that waits in the delay queues, and its headers."""
     [stored] = world.queues.stored["outbox"]
-    return stored, stored.parcel.headers
+    return stored, stored.queue_message.headers
 
 
 async def test_a_suppressed_recipient_gets_nothing():
@@ -54,7 +54,7 @@ async def test_a_suppressed_recipient_gets_nothing():
     async with Scene() as (world, mx):
         entry = Suppression(pattern="bob@example.com", reason="asked to be left alone", created_at=START)
         world.control.tables["suppressions"] = Suppressions()
-        world.control.tables["suppressions"].change([entry], [])
+        world.control.tables["suppressions"].update([entry], [])
         await world.deliver(outbox_json())
         item = world.result("failure")
         assert (item["state"], item["result"], item["code"]) == ("suppression", "error", 550)
@@ -166,7 +166,7 @@ async def test_a_throttled_message_waits_for_its_turn_outside():
         waits = [stored.delay_s for stored in world.queues.stored["outbox"]]
         assert [round(wait, 0) for wait in waits] == [10, 20, 30]
         assert len(mx.mail) == 1
-        headers = world.queues.stored["outbox"][0].parcel.headers
+        headers = world.queues.stored["outbox"][0].queue_message.headers
         assert headers["parked-reason"] == "throttle"
         assert len(world.lines.of("delivery.parked")) == 3
         assert len(world.lines.of("delivery.throttled")) == 1
@@ -174,7 +174,7 @@ async def test_a_throttled_message_waits_for_its_turn_outside():
         world.clock.forward(10)
         await world.deliver(outbox_json(), headers=headers)
         assert len(mx.mail) == 2
-        assert "parked" not in str(world.queues.stored["success"][-1].parcel.headers)
+        assert "parked" not in str(world.queues.stored["success"][-1].queue_message.headers)
 
 
 async def test_a_flood_pattern_pauses_the_way_that_answered():

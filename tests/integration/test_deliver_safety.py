@@ -16,7 +16,7 @@ from mtaq.broker.claims import Claims
 from mtaq.broker.journal import Journal
 from mtaq.deliver.report import REDELIVERED
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, ResolverTimeout, TopologyMismatch
-from mtaq.model.parcel import BrokerState
+from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import format_time
 from tests.support.delivery import NAMES, START, World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
@@ -112,10 +112,10 @@ async def test_who_waits_for_the_journal_is_given_back_when_stopping():
 async def test_the_journal_has_it_before_anything_else_is_done():
     """A bug in the reporting comes too late to have the mail sent again."""
     async with relay() as (world, mx):
-        message, report = outbox_json(), world.service._reporter.report
-        world.service._reporter.report = lambda *_: 1 / 0
+        message, report = outbox_json(), world.service._logger.log_outcome
+        world.service._logger.log_outcome = lambda *_: 1 / 0
         assert await world.deliver(message, publish_id="m1") == "requeue"
-        world.service._reporter.report = report
+        world.service._logger.log_outcome = report
         assert await world.deliver(message, publish_id="m1", redelivered=True) == "ack"
         assert len(mx.mail) == 1
         assert len(world.queues.stored["success"]) == 1
@@ -150,9 +150,9 @@ async def test_what_follows_is_done_again_exactly_so(script):
         world.clock.forward(60)
         del world.history[:]
         assert await world.deliver(message, publish_id="m1", redelivered=True) == "ack"
-        assert {queue: [stored.parcel for stored in queued] for queue, queued in world.queues.stored.items()} == {
-            queue: [stored.parcel for stored in queued] for queue, queued in first.items()
-        }
+        assert {
+            queue: [stored.queue_message for stored in queued] for queue, queued in world.queues.stored.items()
+        } == {queue: [stored.queue_message for stored in queued] for queue, queued in first.items()}
         assert "record" not in world.history
         assert world.history[-2:] == ["settle", "ack"]
         assert [dialog for dialog in mx.dialogs if "DATA" in dialog] == [d for d in dialogs if "DATA" in d]
@@ -165,7 +165,7 @@ async def test_of_two_retry_copies_one_is_sent():
         [retry] = world.queues.stored["outbox"]
         world.clock.forward(retry.delay_s)
         for _ in range(2):
-            assert await world.deliver(retry.parcel.body, publish_id=retry.parcel.publish_id) == "ack"
+            assert await world.deliver(retry.queue_message.body, publish_id=retry.queue_message.publish_id) == "ack"
         assert [dialog.count("DATA") for dialog in mx.dialogs] == [1, 1]
         assert len(world.lines.of("delivery.duplicate")) == 1
 
@@ -252,27 +252,27 @@ async def test_the_first_copy_may_come_after_the_one_that_says_so():
 async def test_a_message_in_other_hands_for_long_is_sent_away_for_a_while():
     """It keeps its identity and says that it may have been dealt with; until then it took up a place here."""
     async with relay() as (world, mx):
-        take, world.claims.take = world.claims.take, lambda key: False
+        take, world.claims.try_claim = world.claims.try_claim, lambda key: False
         assert await world.deliver(outbox_json(), publish_id="m1", headers={"traceparent": "t"}) == "ack"
         assert world.history == ["publish outbox", "ack"]
         [away] = world.queues.stored["outbox"]
-        assert (away.delay_s, away.json, away.parcel.publish_id) == (60, outbox_json(), "m1")
-        assert away.parcel.headers == {"traceparent": "t", "redelivered": True}
-        world.claims.take = take
+        assert (away.delay_s, away.json, away.queue_message.publish_id) == (60, outbox_json(), "m1")
+        assert away.queue_message.headers == {"traceparent": "t", "redelivered": True}
+        world.claims.try_claim = take
         for _ in range(2):
-            await world.deliver(away.parcel.body, publish_id="m1", headers=dict(away.parcel.headers))
+            await world.deliver(away.queue_message.body, publish_id="m1", headers=dict(away.queue_message.headers))
         assert len(mx.mail) == 1
 
 
 async def test_without_an_identity_a_message_in_other_hands_waits():
     """Sent away, or given back, it could be taken for the other one and never be sent."""
     async with relay() as (world, mx):
-        take, world.claims.take = world.claims.take, lambda key: False
+        take, world.claims.try_claim = world.claims.try_claim, lambda key: False
         consumed = world.queues.hand_out(outbox_json(), publish_id="")
         while len(world.slept) < 200:
             await asyncio.sleep(0.001)
         assert not consumed.settled.done()
-        world.claims.take = take
+        world.claims.try_claim = take
         assert await consumed.outcome() == "ack"
         assert len(mx.mail) == 1
 
@@ -280,7 +280,7 @@ async def test_without_an_identity_a_message_in_other_hands_waits():
 async def test_who_waits_for_a_claim_on_a_lost_connection_goes_away():
     """The broker hands the message out again: each loss of the connection would add one that waits."""
     async with relay() as (world, _):
-        world.claims.take = lambda key: False
+        world.claims.try_claim = lambda key: False
         consumed = world.queues.hand_out(outbox_json(), publish_id="m1")
         while len(world.slept) < 3:
             await asyncio.sleep(0.001)
@@ -315,9 +315,9 @@ async def test_a_deferred_message_goes_back_with_its_history():
         await world.deliver(message, headers={"traceparent": "00-1-2-03", "x-death": "no"})
         [retry] = world.queues.stored["outbox"]
         assert retry.delay_s == 600
-        assert retry.parcel.type == "mtaq.outbox.v1"
-        assert retry.parcel.headers == {"traceparent": "00-1-2-03", "parked-site": "mx.example.com"}
-        assert (retry.parcel.priority, retry.parcel.correlation_id) == (3, "test.1")
+        assert retry.queue_message.type == "mtaq.outbox.v1"
+        assert retry.queue_message.headers == {"traceparent": "00-1-2-03", "parked-site": "mx.example.com"}
+        assert (retry.queue_message.priority, retry.queue_message.correlation_id) == (3, "test.1")
         body = retry.json
         assert body["nextattempt"] == {"note": "kept", "time": "2026-01-02 03:14:05"}
         assert body["seen"] == "2026-01-02 03:04:05"
@@ -341,7 +341,7 @@ async def test_a_message_is_tried_until_its_time_is_over():
             retry = world.queues.stored["outbox"].pop()
             waits.append(retry.delay_s)
             world.clock.forward(retry.delay_s)
-            body, message_id = retry.parcel.body, retry.parcel.publish_id
+            body, message_id = retry.queue_message.body, retry.queue_message.publish_id
         assert waits == [600, 3600, 3600]
         [failure] = world.queues.stored["failure"]
         assert [item["attempt"] for item in failure.json["results"]] == [1, 2, 3, 4]
@@ -382,7 +382,9 @@ async def test_a_message_that_is_not_due_is_parked():
         world.clock.forward(parked.delay_s)
         for _ in range(2):  # a crash between publish and ack leaves two
             await world.deliver(
-                parked.parcel.body, publish_id=parked.parcel.publish_id, headers=dict(parked.parcel.headers)
+                parked.queue_message.body,
+                publish_id=parked.queue_message.publish_id,
+                headers=dict(parked.queue_message.headers),
             )
         assert len(mx.mail) == 1
 
@@ -395,11 +397,13 @@ async def test_copies_of_a_parked_message_are_one_message_on_whatever_trips():
         await world.deliver(message, publish_id="m1", redelivered=True)  # the ack of the first was lost
         one, other = world.queues.stored.pop("outbox")
         world.clock.forward(98)
-        await world.deliver(one.parcel.body, publish_id=one.parcel.publish_id, headers=dict(one.parcel.headers))
+        await world.deliver(
+            one.queue_message.body, publish_id=one.queue_message.publish_id, headers=dict(one.queue_message.headers)
+        )
         [again] = world.queues.stored["outbox"]
         assert again.delay_s == 2
         world.clock.forward(2)
-        for parcel in (other.parcel, again.parcel):
+        for parcel in (other.queue_message, again.queue_message):
             assert parcel.publish_id == "m1"
             await world.deliver(parcel.body, publish_id=parcel.publish_id, headers=dict(parcel.headers))
         assert len(mx.mail) == 1
@@ -413,7 +417,7 @@ async def test_equal_messages_without_identity_are_both_sent_when_they_were_park
             await world.deliver(message, publish_id="")
         world.clock.forward(100)
         for stored in world.queues.stored.pop("outbox"):
-            parcel = stored.parcel
+            parcel = stored.queue_message
             await world.deliver(parcel.body, publish_id=parcel.publish_id, headers=dict(parcel.headers))
         assert len(mx.mail) == 2
 
@@ -426,7 +430,7 @@ async def deliver_parked(world: World, count: int = 1) -> None:
     waiting = world.queues.stored.pop("outbox")
     assert len(waiting) == count
     for stored in waiting:
-        parcel = stored.parcel
+        parcel = stored.queue_message
         await world.deliver(parcel.body, publish_id=parcel.publish_id, headers=dict(parcel.headers))
 
 
@@ -453,7 +457,7 @@ async def test_a_parked_message_without_identity_whose_process_died():
         entry.settled = False
         await world.deliver(SCHEDULED, publish_id="", redelivered=True)
         one, other = world.queues.stored["outbox"]
-        assert one.parcel == other.parcel
+        assert one.queue_message == other.queue_message
         world.clock.forward(100)
         await deliver_parked(world, 2)
         assert len(mx.mail) == 1
@@ -464,14 +468,14 @@ async def test_a_parked_message_without_identity_whose_process_died():
 async def test_of_equal_messages_without_identity_none_is_taken_for_another(message, lost_acks: int):
     """Four were published, two were dealt with when the broker was killed: four mails, whatever comes back."""
     async with relay() as (world, mx):
-        take, world.claims.take = world.claims.take, lambda key: False
+        take, world.claims.try_claim = world.claims.try_claim, lambda key: False
         waiting = [world.queues.hand_out(message, publish_id="") for _ in range(2)]
         while len(world.slept) < 2:
             await asyncio.sleep(0.001)
         for consumed in waiting:
             consumed.is_stale = True
             assert await consumed.outcome() == "requeue"
-        world.claims.take = take
+        world.claims.try_claim = take
         for _ in range(2):
             await world.deliver(message, publish_id="")
         for _ in range(2 + lost_acks):
@@ -488,7 +492,7 @@ async def test_equal_messages_without_identity_are_each_tried_again():
         for _ in range(2):
             await world.deliver(outbox_json(), publish_id="")
         one, other = world.queues.stored["outbox"]
-        assert one.parcel.publish_id != other.parcel.publish_id
+        assert one.queue_message.publish_id != other.queue_message.publish_id
 
 
 async def test_the_copy_in_the_retry_queue_says_when_the_next_attempt_is():
@@ -508,14 +512,14 @@ async def test_a_message_that_cannot_be_parked_goes_to_the_dead_queue():
         assert await world.deliver(message) == "ack"
         [dead] = world.queues.stored["dead"]
         assert dead.json == message
-        assert "not due yet" in dead.parcel.headers["reason"]
+        assert "not due yet" in dead.queue_message.headers["reason"]
         assert mx.dialogs == []
 
 
 async def test_a_message_in_other_hands_that_cannot_be_sent_away_is_given_back():
     """It is not lost, and not taken for dead: somebody is working on it."""
     async with relay() as (world, _):
-        world.claims.take = lambda key: False
+        world.claims.try_claim = lambda key: False
         world.queues.missing = {"outbox"}
         assert await world.deliver(outbox_json(), publish_id="m1") == "requeue"
 
@@ -581,8 +585,8 @@ async def test_what_cannot_be_understood_goes_to_the_dead_queue(body):
     async with relay() as (world, mx):
         await world.deliver(body)
         [dead] = world.queues.stored["dead"]
-        assert dead.parcel.body == body
-        assert dead.parcel.headers["reason"]
+        assert dead.queue_message.body == body
+        assert dead.queue_message.headers["reason"]
         assert world.history == ["publish dead", "ack"]
         assert len(world.lines.of("outbox.dead")) == 1
         assert mx.dialogs == []
@@ -599,10 +603,10 @@ async def test_the_log_names_what_cannot_be_understood():
 @pytest.mark.plain
 async def test_what_breaks_the_decoder_is_dead_and_a_bug(monkeypatch):
     """It would break it every time; nobody's place is taken by it for ever."""
-    monkeypatch.setattr("mtaq.deliver.service.understand", lambda *_: 1 / 0)
+    monkeypatch.setattr("mtaq.deliver.service.parse_outbox_message", lambda *_: 1 / 0)
     async with relay() as (world, _):
         assert await world.deliver(outbox_json()) == "ack"
-        assert "ZeroDivisionError" in world.queues.stored["dead"][0].parcel.headers["reason"]
+        assert "ZeroDivisionError" in world.queues.stored["dead"][0].queue_message.headers["reason"]
         assert len(world.lines.of("bug")) == 1
 
 
@@ -667,13 +671,13 @@ async def test_what_may_have_been_sent_is_told_from_what_was_not(stage: str, out
 async def test_what_another_instance_had_is_uncertain(others: bool, was_here: bool, reasons: list[str]):
     """Its journal is not ours. A single instance knows better, and does not worry anybody at each restart."""
     async with relay() as (world, mx):
-        world.may_be_sent = lambda: others
+        world.peer_may_have_sent = lambda: others
         if was_here:
-            world.claims.take = lambda key: False
+            world.claims.try_claim = lambda key: False
             consumed = world.queues.hand_out(outbox_json(), publish_id="m1")
             consumed.is_stale = True
             await consumed.outcome()
-            del world.claims.take
+            del world.claims.try_claim
         await world.deliver(outbox_json(), publish_id="m1", redelivered=True)
         assert len(mx.mail) == 1
         assert [line["reason"] for line in world.lines.of("delivery.uncertain")] == reasons
@@ -732,7 +736,7 @@ async def test_a_missing_queue_that_may_not_be_declared_makes_the_result_dead():
         await world.deliver(outbox_json(queues={"success": "mine"}))
         [dead] = world.queues.stored["dead"]
         assert dead.json["results"][0]["code"] == 250
-        assert "mine" in dead.parcel.headers["reason"]
+        assert "mine" in dead.queue_message.headers["reason"]
         assert world.history == ["record", "publish dead", "publish results", "settle", "ack"]
 
 
@@ -742,7 +746,7 @@ async def test_a_queue_that_cannot_be_declared_makes_the_result_dead():
         world.queues.missing = {"mine"}
         world.queues.not_declared = [TopologyMismatch("no such name")]
         await world.deliver(outbox_json(queues={"success": "mine"}))
-        assert "no such name" in world.queues.stored["dead"][0].parcel.headers["reason"]
+        assert "no such name" in world.queues.stored["dead"][0].queue_message.headers["reason"]
 
 
 async def test_a_broker_lost_while_declaring_does_not_make_the_result_dead():
@@ -764,7 +768,7 @@ async def test_a_retry_copy_that_is_refused_for_long_goes_to_the_dead_queue():
         assert dead.json["results"][0]["code"] == 450
         assert dead.json["mime"] == outbox_json()["mime"]
         assert dead.json["nextattempt"]["time"]
-        assert "no queue outbox" in dead.parcel.headers["reason"]
+        assert "no queue outbox" in dead.queue_message.headers["reason"]
         assert len(world.slept) == 9
         assert world.history == ["record", "publish dead", "publish retry", "settle", "ack"]
         assert "no queue outbox" in world.lines.of("outbox.dead")[0]["reason"]
@@ -792,7 +796,7 @@ async def test_a_retry_copy_that_is_too_large_leaves_the_message_as_it_came():
         assert await world.deliver(message) == "ack"
         [dead] = world.queues.stored["dead"]
         assert dead.json == message
-        assert "deferred" in dead.parcel.headers["reason"]
+        assert "deferred" in dead.queue_message.headers["reason"]
         assert world.slept == []
 
 
@@ -818,8 +822,8 @@ async def test_a_result_that_nothing_makes_small_enough_leaves_the_message_as_it
         assert await world.deliver(message) == "ack"
         [dead] = world.queues.stored["dead"]
         assert dead.json == message
-        assert "delivered, but queue success" in dead.parcel.headers["reason"]
-        assert "delivered, but queue results" in dead.parcel.headers["reason"]
+        assert "delivered, but queue success" in dead.queue_message.headers["reason"]
+        assert "delivered, but queue results" in dead.queue_message.headers["reason"]
         assert len(mx.mail) == 1
 
 
@@ -844,7 +848,7 @@ async def test_a_message_id_longer_than_amqp_allows_is_cut_on_the_result():
         message["message-id"] = "ü" * 200
         assert await world.deliver(message) == "ack"
         [stored] = world.queues.stored["success"]
-        assert stored.parcel.correlation_id == "ü" * 127
+        assert stored.queue_message.correlation_id == "ü" * 127
         assert stored.json["message-id"] == "ü" * 200
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.telemetry.history import entry_of
+from mtaq.telemetry.history import build_entry
 from tests.support.delivery import World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
@@ -35,8 +35,8 @@ def submission(context):
 def told(world: World) -> str:
     """Everything that was published, logged or kept in the history."""
     queues: Any = world.queues
-    published = [item.parcel.body for name in ("results", "success", "failure") for item in queues.stored[name]]
-    kept = [entry_of(record, detail) for _, record, detail in world.kept]
+    published = [item.queue_message.body for name in ("results", "success", "failure") for item in queues.stored[name]]
+    kept = [build_entry(record, detail) for _, record, detail in world.kept]
     assert "EHLO out.test" in repr(kept)
     return repr(published) + repr(world.lines.records) + repr(kept)
 

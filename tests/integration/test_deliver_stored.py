@@ -18,8 +18,8 @@ from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mime.headers import body_start
 from mtaq.model.codec import stored_properties
 from mtaq.model.stored_key import StoredKey, parse_key
-from mtaq.store.content import MessageStore, store_for
-from mtaq.store.folder import prepare_folder
+from mtaq.store.content import MessageStore, open_message_store
+from mtaq.store.directory import prepare_directory
 from tests.support.delivery import START, World, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record
@@ -33,9 +33,9 @@ BODY = b".".join([b"x" * 90 + b"\r\n"] * 33_000) + b".\r\n"
 @asynccontextmanager
 async def relay(folder: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx, MessageStore]]:
     """A delivery service with a store in *folder*, and one MX for ``example.com``."""
-    prepare_folder(folder, folder / "note")
+    prepare_directory(folder, folder / "note")
     storage = StorageOptions(storage_address=storage_address(f"dir://{folder}"), storage_threshold=100_000)
-    store = store_for(storage)
+    store = open_message_store(storage)
     assert store is not None
     async with (
         FakeMx(*scripts) as mx,
@@ -169,7 +169,7 @@ async def test_what_is_tried_again_waits_without_its_content(tmp_path: Path):
         [retry] = world.queues.stored["outbox"]
         assert retry.json["mime-header"] == HEADER.decode()
         assert "mime" not in retry.json
-        assert len(retry.parcel.body) < 4000
+        assert len(retry.queue_message.body) < 4000
         world.clock.forward(7200)
         assert await world.deliver(retry.json) == "ack"
         assert mx.mail[-1].content == HEADER + BODY
@@ -210,7 +210,7 @@ async def test_without_a_store_a_key_is_for_the_operator(tmp_path: Path):
         message = outbox_json() | {"key": str(StoredKey("0" * 32, 1, 0, 5, "0" * 64))}
         del message["mime"]
         assert await world.deliver(message) == "ack"
-        assert "storage-address" in world.queues.stored["dead"][0].parcel.headers["reason"]
+        assert "storage-address" in world.queues.stored["dead"][0].queue_message.headers["reason"]
 
 
 def test_the_body_is_larger_than_a_block():
@@ -232,7 +232,7 @@ async def test_content_in_another_store_is_deferred_without_an_attempt(tmp_path:
 @pytest.mark.parametrize("block_bytes", [1, 2, 1000])
 async def test_line_endings_are_normalised_before_signing_and_dot_stuffing(block_bytes: int, tmp_path: Path):
     async with relay(tmp_path) as (world, mx, store):
-        store.objects.block_bytes = block_bytes
+        store.backend.block_bytes = block_bytes
         await store.put(HEADER.replace(b"\r", b"") + b".\none\n.\n.two\r\n.\r.three\r", name="lf.eml")
         message = outbox_json(dkim={"domain": "example.org", "selector": "s1", "key": rsa_pem()})
         assert await world.deliver(message | {"key": "lf.eml", "mime": None}) == "ack"

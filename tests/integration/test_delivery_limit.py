@@ -13,7 +13,7 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq.delivery_limit import DEFAULT_RENEWAL_COUNT
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.parcel import Waiting, copied
+from mtaq.model.queue_message import ScannedMessage, copy_for_republish
 from tests.support.queues import PATIENCE_S, fresh_name, fresh_queue, parcel
 from tests.support.rabbitmq import RabbitNode
 from tests.support.verbs import run_verb
@@ -45,8 +45,8 @@ async def foreign_queue(node: RabbitNode, limit: int | None, bodies: list[bytes]
 
 async def read(broker: Broker, queue: str, limit: int | None = None) -> list[bytes]:
     """Return the sorted bodies that one scan sees."""
-    messages: list[Waiting] = []
-    await broker.scan(queue, messages.append, most=limit)
+    messages: list[ScannedMessage] = []
+    await broker.scan(queue, messages.append, limit=limit)
     assert all(message.headers.keys() - {"redelivered"} == {"reason"} for message in messages)
     return sorted(message.body for message in messages)
 
@@ -73,7 +73,9 @@ async def test_rejected_moves(rabbitmq: RabbitNode, broker: Broker) -> None:
     """A message that its destination keeps rejecting stays in the queue."""
     queue = await foreign_queue(rabbitmq, 5, [b"a"])
     for _ in range(8):
-        assert (await broker.scan(queue, lambda message: copied(message, {}), to=fresh_name())).refused == 1
+        assert (
+            await broker.scan(queue, lambda message: copy_for_republish(message, {}), destination=fresh_name())
+        ).rejected == 1
     assert await read(broker, queue) == [b"a"]
 
 

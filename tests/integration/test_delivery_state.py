@@ -16,17 +16,17 @@ from sqlalchemy import text
 from mtaq.model.address import Address
 from mtaq.state import store, suppression_store
 from mtaq.state.database import Database
-from mtaq.state.engine import make_file, open_engine, sqlite_path
-from mtaq.state.kinds import KINDS
-from mtaq.state.kinds.force_error import ForcedError, forced_error_for
-from mtaq.state.kinds.pause import Pause, pause_for
-from mtaq.state.kinds.pool import Pool, PoolMember
-from mtaq.state.kinds.source import Source
-from mtaq.state.kinds.throttle import Limits, Throttle, limits_for
-from mtaq.state.kinds.tls import TlsLevel, tls_level
-from mtaq.state.scopes import Scope, Way
+from mtaq.state.engine import create_sqlite_file, open_engine, sqlite_path
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.force_error import ForcedError, forced_error_for
+from mtaq.state.rules.pause import Pause, pause_for
+from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.state.rules.source import Source
+from mtaq.state.rules.throttle import Limits, Throttle, limits_for
+from mtaq.state.rules.tls import TlsLevel, tls_level
+from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.state.state import State
-from mtaq.state.store import TooManyEntries
+from mtaq.state.store import TooManyRules
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import suppression_for
 from mtaq.state.tables import MIGRATIONS
@@ -102,11 +102,11 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 
 def is_paused(state: State) -> bool:
-    return pause_for(state.control, place(), tags=(), sender_domain="") is not None
+    return pause_for(state.rules, place(), tags=(), sender_domain="") is not None
 
 
 def is_suppressed(state: State, recipient: Address = ANN) -> bool:
-    return suppression_for(state.control, recipient, sender_domain="", tags=()) is not None
+    return suppression_for(state.rules, recipient, sender_domain="", tags=()) is not None
 
 
 def test_adding_and_removing(database):
@@ -116,9 +116,9 @@ def test_adding_and_removing(database):
     assert database.put([one, other], now=START) == [one, other]
     two = Pause(scope=Scope(), **about(reason="two"))
     assert database.put([two], now=START) == []
-    assert sorted(database.entries("pauses"), key=lambda entry: entry.reason) == [other, two]
+    assert sorted(database.list_rules("pauses"), key=lambda entry: entry.reason) == [other, two]
     assert database.remove("pauses", [one.id, "none", one.id], now=START) == [one.id]
-    assert database.entries("pauses") == [other]
+    assert database.list_rules("pauses") == [other]
 
 
 def test_kinds_are_counted_apart(database):
@@ -128,7 +128,7 @@ def test_kinds_are_counted_apart(database):
         [Pause(scope=Scope(), **about()), Pool(name="bulk", members=(PoolMember("192.0.2.1"),), **about())], now=START
     )
     assert set(database.read(known=before)[1]) == {"pauses", "pools"}
-    assert set(database.read()[1]) == set(KINDS)
+    assert set(database.read()[1]) == set(RULE_TYPES)
 
 
 def test_automatic_entries(database):
@@ -137,52 +137,52 @@ def test_automatic_entries(database):
     own = Pause(scope=Scope(), **about(for_s=10))
     database.put([longer], now=START)
     assert database.put([short, own], now=START) == [own]
-    assert {entry.expires_at for entry in database.entries("pauses")} == {longer.expires_at, own.expires_at}
+    assert {entry.expires_at for entry in database.list_rules("pauses")} == {longer.expires_at, own.expires_at}
     assert database.remove("pauses", [own.id], now=START + timedelta(seconds=10)) == []
-    assert database.entries("pauses") == [longer]
+    assert database.list_rules("pauses") == [longer]
 
 
 def test_there_is_an_end_to_everything(database, monkeypatch):
     """Too many entries of operators are refused as a whole; of automatic ones those that end first give way."""
-    monkeypatch.setattr(store, "MOST_ENTRIES", 3)
-    monkeypatch.setattr(store, "MOST_AUTOMATIC", 3)
+    monkeypatch.setattr(store, "MAX_RULES", 3)
+    monkeypatch.setattr(store, "MAX_AUTOMATIC_RULES", 3)
     own = [Pause(scope=Scope(domain=f"d{number}.example"), **about()) for number in range(4)]
     database.put(own[:3], now=START)
-    with pytest.raises(TooManyEntries, match="more than 3 pauses"):
+    with pytest.raises(TooManyRules, match="more than 3 pauses"):
         database.put(own[3:], now=START)
     many = [
         Pause(scope=Scope(domain=f"d{number}.example"), **about(automatic=True, for_s=60 + number))
         for number in range(5)
     ]
     database.put(many, now=START)
-    assert {entry.id for entry in database.entries("pauses")} == {entry.id for entry in (*own[:3], *many[2:])}
+    assert {entry.id for entry in database.list_rules("pauses")} == {entry.id for entry in (*own[:3], *many[2:])}
 
 
 def test_a_row_that_cannot_be_read(database):
     """What somebody spoiled by hand is left out; the rest holds."""
     entries = [Pause(scope=Scope(domain=f"d{number}.example"), **about()) for number in range(2)]
     database.put(entries, now=START)
-    with database.connected(writes=True) as hand:
+    with database.transaction(writes=True) as hand:
         hand.execute(text("UPDATE mtaq_control SET entry = '{' WHERE id = :id"), {"id": entries[0].id})
-    assert database.entries("pauses") == [entries[1]]
+    assert database.list_rules("pauses") == [entries[1]]
 
 
 async def test_changes_arrive(state, database):
     """What an operator changes is in force in running processes, which are told what changed."""
     told: list[frozenset[str]] = []
-    state.control.on_change(told.append)
+    state.rules.on_change(told.append)
     limits = Limits(messages_per_minute=5)
     database.put([Throttle(scope=Scope(domain="example.com"), limits=limits, **about())], now=START)
     database.put([Pause(scope=Scope(), **about())], now=START)
     database.put([ForcedError(pattern="example.com", code=550, text="no", status="", **about())], now=START)
     SuppressionStore(database).put([suppression("example.com", reason="asked to")], now=START)
     await wait_until(lambda: set().union(*told) == {"throttles", "pauses", "forced_errors", "suppressions"})
-    assert limits_for(state.control, place()).messages_per_minute.amount == 5
+    assert limits_for(state.rules, place()).messages_per_minute.amount == 5
     assert is_paused(state)
-    assert forced_error_for(state.control, ANN, sender_domain="", tags=()).code == 550
-    assert suppression_for(state.control, ANN, sender_domain="", tags=()).reason == "asked to"
+    assert forced_error_for(state.rules, ANN, sender_domain="", tags=()).code == 550
+    assert suppression_for(state.rules, ANN, sender_domain="", tags=()).reason == "asked to"
     told.clear()
-    database.remove("pauses", [entry.id for entry in database.entries("pauses")], now=START)
+    database.remove("pauses", [entry.id for entry in database.list_rules("pauses")], now=START)
     await wait_until(lambda: told == [frozenset({"pauses"})])
     assert not is_paused(state)
 
@@ -203,10 +203,10 @@ async def test_what_a_process_adds(state, build, database, lines, clock):
     await other.start()
     for _ in range(1000):
         pause = Pause(scope=Scope(site="mx.example.net"), **about(automatic=True, for_s=600, reason="too many"))
-        state.control.add(pause)
+        state.rules.add(pause)
     assert is_paused(state)
     await wait_until(lambda: is_paused(other))
-    assert [entry.reason for entry in database.entries("pauses")] == ["too many"]
+    assert [entry.reason for entry in database.list_rules("pauses")] == ["too many"]
     assert [record for record in lines.records if record["event"] == "bug"] == []
     clock.now += timedelta(seconds=600)
     assert not is_paused(other)
@@ -214,27 +214,27 @@ async def test_what_a_process_adds(state, build, database, lines, clock):
 
 async def test_what_is_not_written_at_the_end(state, database):
     """A pause made a moment before the end is written."""
-    state.control.add(Pause(scope=Scope(), **about(automatic=True, for_s=600, reason="x")))
+    state.rules.add(Pause(scope=Scope(), **about(automatic=True, for_s=600, reason="x")))
     await state.stop()
-    assert [entry.reason for entry in database.entries("pauses")] == ["x"]
+    assert [entry.reason for entry in database.list_rules("pauses")] == ["x"]
 
 
 async def test_many_suppressions(build, database, monkeypatch):
     """Many are read in pages, changes alone afterwards, and removed ones are gone."""
-    monkeypatch.setattr(suppression_store, "MOST_CHANGED", 7)
-    monkeypatch.setattr(suppression_store, "MOST_READ", 10)
+    monkeypatch.setattr(suppression_store, "WRITE_BATCH_SIZE", 7)
+    monkeypatch.setattr(suppression_store, "PAGE_SIZE", 10)
     entries = [suppression(f"u{number}@example.com", reason="bounced") for number in range(100)]
     assert SuppressionStore(database).put(entries, now=START) == 100
     state = build()
     await state.start()
     assert all(is_suppressed(state, Address(f"u{number}", "example.com")) for number in range(100))
-    held = state.control.tables["suppressions"]
+    held = state.rules.tables["suppressions"]
     removed = SuppressionStore(database).remove([entries[5], suppression("x@example.com")], now=START)
     assert removed == [entries[5]]
     SuppressionStore(database).put([suppression("ann@example.com")], now=START)
     await wait_until(lambda: is_suppressed(state))
     assert not is_suppressed(state, Address("u5", "example.com"))
-    assert (len(held), state.control.tables["suppressions"] is held) == (100, True)
+    assert (len(held), state.rules.tables["suppressions"] is held) == (100, True)
 
 
 async def test_what_was_forgotten_meanwhile(build, database, monkeypatch):
@@ -245,24 +245,24 @@ async def test_what_was_forgotten_meanwhile(build, database, monkeypatch):
     assert is_suppressed(state)
     SuppressionStore(database).remove([suppression("ann@example.com")], now=START)
     SuppressionStore(database).put([suppression("bob@example.com")], now=START + timedelta(days=2))
-    with database.connected() as connection:
+    with database.transaction() as connection:
         assert connection.execute(text("SELECT count(*) FROM mtaq_suppressions")).scalar_one() == 1
-    state.notice()
+    state.on_change_notification()
     await wait_until(lambda: is_suppressed(state, Address("bob", "example.com")))
     assert not is_suppressed(state)
 
 
 async def test_pages_of_what_was_forgotten(build, database, monkeypatch):
     """Reading everything comes to an end as well when a part of it is older than what was forgotten last."""
-    monkeypatch.setattr(suppression_store, "MOST_CHANGED", 1)
-    monkeypatch.setattr(suppression_store, "MOST_READ", 2)
+    monkeypatch.setattr(suppression_store, "WRITE_BATCH_SIZE", 1)
+    monkeypatch.setattr(suppression_store, "PAGE_SIZE", 2)
     names = [suppression(f"u{number}@example.com") for number in range(9)]
     SuppressionStore(database).put(names, now=START)
     SuppressionStore(database).remove(names[:4], now=START)
     SuppressionStore(database).put([suppression("ann@example.com")], now=START + timedelta(days=2))
     state = build()
     await state.start()
-    assert len(state.control.tables["suppressions"]) == 6
+    assert len(state.rules.tables["suppressions"]) == 6
 
 
 async def test_what_nobody_counted(build, database):
@@ -270,7 +270,7 @@ async def test_what_nobody_counted(build, database):
     SuppressionStore(database).put([suppression(f"{name}@example.com") for name in ("ann", "bob")], now=START)
     state = build(ttl_s=0.5)
     await state.start()
-    with database.connected(writes=True) as hand:
+    with database.transaction(writes=True) as hand:
         hand.execute(text("DELETE FROM mtaq_suppressions WHERE pattern = 'ann@example.com'"))
     await wait_until(lambda: not is_suppressed(state))
     assert is_suppressed(state, Address("bob", "example.com"))
@@ -278,7 +278,7 @@ async def test_what_nobody_counted(build, database):
 
 def test_listing_suppressions(database, monkeypatch):
     """All are given out in order, piece by piece; ended and removed ones are not; single ones can be asked for."""
-    monkeypatch.setattr(suppression_store, "MOST_READ", 3)
+    monkeypatch.setattr(suppression_store, "PAGE_SIZE", 3)
     conditions = [{}, {"tag": "spring"}, {"sender_domain": ""}, {"sender_domain": "shop.example", "tag": "spring"}]
     entries = [
         suppression(f"{name}@example.com", **condition, for_s=60)
@@ -294,10 +294,10 @@ def test_listing_suppressions(database, monkeypatch):
         (entry.pattern, entry.sender_domain, entry.tag) for entry in entries[2:]
     }
     assert [entry.pattern for entry in found] == sorted(entry.pattern for entry in found)
-    assert [entry.pattern for entry in SuppressionStore(database).holding("ann@example.com", later)] == [
+    assert [entry.pattern for entry in SuppressionStore(database).find_matching("ann@example.com", later)] == [
         "ann@example.com"
     ] * 2
-    assert SuppressionStore(database).holding("old@example.com", later) == []
+    assert SuppressionStore(database).find_matching("old@example.com", later) == []
     assert SuppressionStore(database).count(later) == 10
     assert SuppressionStore(database).put([entries[0]], now=later) == 1
     assert SuppressionStore(database).count(later) == 11
@@ -316,9 +316,9 @@ async def test_a_kind_that_came_later(address, build):
     operator.open()
     entry = TlsLevel(scope=Scope(domain="example.com"), level="required", **about())
     operator.put([entry], now=START)
-    await wait_until(lambda: tls_level(state.control, Way("example.com")) == entry)
+    await wait_until(lambda: tls_level(state.rules, DeliveryPath("example.com")) == entry)
     operator.remove("tls_levels", [entry.id], now=START)
-    await wait_until(lambda: tls_level(state.control, Way("example.com")) is None)
+    await wait_until(lambda: tls_level(state.rules, DeliveryPath("example.com")) is None)
     operator.close()
 
 
@@ -330,10 +330,10 @@ def test_the_format_before(address):
     old.close()
     new = Database(address)
     new.open()
-    assert [source.ip for source in new.entries("sources")] == ["192.0.2.1"]
+    assert [source.ip for source in new.list_rules("sources")] == ["192.0.2.1"]
     new.put([Pause(scope=Scope(), **about())], now=START)
     SuppressionStore(new).put([suppression("example.com")], now=START)
-    assert len(new.entries("pauses")) == 1
+    assert len(new.list_rules("pauses")) == 1
     assert len(SuppressionStore(new).read(0).added) == 1
     new.close()
 
@@ -345,7 +345,7 @@ async def test_what_an_older_program_wrote(address, build):
     """A database with an entry of each kind is read as it is, and an entry is stored again as it was."""
     engine = open_engine(address)
     if path := sqlite_path(address):
-        make_file(path)
+        create_sqlite_file(path)
     with engine.connect() as connection, connection.begin():
         for statement in WRITTEN.split(";\n")[:-1]:
             connection.exec_driver_sql(statement.replace("%", "%%") if path is None else statement)
@@ -355,7 +355,7 @@ async def test_what_an_older_program_wrote(address, build):
     stored = "SELECT kind, id, entry, expires_at, automatic FROM mtaq_control ORDER BY kind, id"
 
     def rows() -> list[Any]:
-        with database.connected() as connection:
+        with database.transaction() as connection:
             return [(*row[:2], json.loads(row[2]), *row[3:]) for row in connection.exec_driver_sql(stored)]
 
     before = rows()
@@ -370,8 +370,8 @@ async def test_what_an_older_program_wrote(address, build):
     assert state.is_local(ANN)
     assert state.block_for("192.0.2.7").reason == "größer"
     assert state.ehlo_name("192.0.2.1") == "a.example.com"
-    assert limits_for(state.control, place(source="192.0.2.9")).messages_per_minute.amount == 100
-    assert limits_for(state.control, place()).messages_per_minute.amount == 0.5
-    assert suppression_for(state.control, ANN, sender_domain="", tags=("spring",)).reason == "asked"
+    assert limits_for(state.rules, place(source="192.0.2.9")).messages_per_minute.amount == 100
+    assert limits_for(state.rules, place()).messages_per_minute.amount == 0.5
+    assert suppression_for(state.rules, ANN, sender_domain="", tags=("spring",)).reason == "asked"
     assert not is_suppressed(state, Address("bob", "example.com"))
     database.close()

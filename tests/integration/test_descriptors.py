@@ -17,13 +17,13 @@ import uvloop
 
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.options import BrokerOptions
-from mtaq.broker.rabbitmq.link import Link
+from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.model.dns import Question
+from mtaq.model.dns import DnsQuery
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.net import streams
 from mtaq.net.connect import connect
-from mtaq.receive.listener import Acceptor, Handshake
+from mtaq.receive.listener import Acceptor, HandshakeOptions
 from tests.support.dns_thread import running_dns
 
 #: Given up of each kind on each loop, so many at a time. One that leaves a socket behind in a hundred is found.
@@ -117,7 +117,7 @@ def asking(name_server: tuple[str, int]) -> Attempt:
 
     async def ask() -> None:
         number = next(numbers)
-        await resolvers[number % len(resolvers)].ask(Question(f"a{number}.test", "MX"))
+        await resolvers[number % len(resolvers)].lookup(DnsQuery(f"a{number}.test", "MX"))
 
     return ask
 
@@ -156,7 +156,10 @@ def test_connections_to_services(runner: asyncio.Runner, tcp: Silent, tls: bool)
     context = ssl.create_default_context() if tls else False
 
     async def ask() -> None:
-        async with streams.connected("localhost", tcp.port, tls=context, timeout_s=60, address="127.0.0.1") as (it, _):
+        async with streams.open_stream("localhost", tcp.port, tls=context, timeout_s=60, address="127.0.0.1") as (
+            it,
+            _,
+        ):
             await it.read()
 
     runner.run(nothing_is_left(ask, tcp.forget))
@@ -166,8 +169,8 @@ def test_datagrams_to_services(runner: asyncio.Runner, udp: Silent) -> None:
     """And for those that are asked over UDP."""
 
     async def ask() -> None:
-        await streams.exchange(
-            "127.0.0.1", udp.port, b"?", is_answer=lambda _: True, again_after_s=60, timeout_s=60
+        await streams.udp_exchange(
+            "127.0.0.1", udp.port, b"?", is_response=lambda _: True, retransmit_s=60, timeout_s=60
         )  # fmt: skip
 
     runner.run(nothing_is_left(ask))
@@ -179,7 +182,7 @@ def test_connections_to_rabbitmq(runner: asyncio.Runner, tcp: Silent, scheme: st
     address = parse_addresses(f"{scheme}://guest:guest@127.0.0.1:{tcp.port}/")
 
     async def open_link() -> None:
-        link = Link(address, BrokerOptions(addresses=address, connect_timeout_s=60), "test")  # type: ignore[arg-type]
+        link = AmqpLink(address, BrokerOptions(addresses=address, connect_timeout_s=60), "test")  # type: ignore[arg-type]
         try:
             await link.open()
         finally:
@@ -211,8 +214,8 @@ def test_handshakes_with_clients(runner: asyncio.Runner, tmp_path: Path) -> None
         listening.setblocking(False)
         acceptor = Acceptor(
             listening, lambda _slot, _header, _early: asyncio.Protocol(), slots=OneSlot(), is_proxy=lambda _ip: False,
-            admits=lambda _ip, _slot: True, header_refused=lambda _ip, _port, _reason: None,
-            handshake=lambda: Handshake(context, 0.002), wait_s=5,
+            is_allowed=lambda _ip, _slot: True, on_bad_header=lambda _ip, _port, _reason: None,
+            handshake=lambda: HandshakeOptions(context, 0.002), wait_s=5,
         )  # fmt: skip
         port = listening.getsockname()[1]
         acceptor.start()

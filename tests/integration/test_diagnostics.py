@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import trustme
 
-from mtaq.cli.logs import history_folder
 from mtaq.config import Settings, load
 from mtaq.diagnostics.finding import ERROR, OK, Severity
 from mtaq.diagnostics.outbound import check_outbound
 from mtaq.diagnostics.rabbitmq_policies import find_unsafe_policies
 from mtaq.diagnostics.smtp import check_ports, check_smarthost
+from mtaq.runtime.logs import history_directory
 from tests.support.instance import Relay, free_port
 from tests.support.patience import PATIENCE_S
 
@@ -75,13 +75,13 @@ async def test_smarthost(relay: Relay, password: str, security: str, severity: S
 async def test_blocked_outbound_port(relay: Relay) -> None:
     """Failed connection attempts in the real history become an error."""
     settings = settings_of(relay)
-    assert (await anext(check_outbound(settings, history_folder(settings)))).severity is OK
+    assert (await anext(check_outbound(settings, history_directory(settings)))).severity is OK
     with smtplib.SMTP("127.0.0.1", relay.port) as client:
         client.starttls()
         client.login("ann", "s3cret")
         client.sendmail("ann@relay.test", [f"user{n}@example.test" for n in range(6)], "Subject: x\r\n\r\n")
     async with asyncio.timeout(PATIENCE_S):
-        while (finding := await anext(check_outbound(settings, history_folder(settings)))).severity is not ERROR:
+        while (finding := await anext(check_outbound(settings, history_directory(settings)))).severity is not ERROR:
             await asyncio.sleep(0.1)
     assert "smarthost" in finding.fix
 

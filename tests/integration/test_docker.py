@@ -59,11 +59,11 @@ def mtaq(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str
 @projects
 def test_services_share_their_configuration_and_volumes(project: dict[str, Any]) -> None:
     """Only the metrics port may differ, and nothing causes a warning."""
-    expected = dict(settings_of(project, "receive").given) | {"metrics-port": None}
+    expected = dict(settings_of(project, "receive").raw_values) | {"metrics-port": None}
     for name in RELAY_SERVICES:
         settings = settings_of(project, name)
         assert settings.warnings == ()
-        assert dict(settings.given) | {"metrics-port": None} == expected
+        assert dict(settings.raw_values) | {"metrics-port": None} == expected
         assert project["services"][name]["volumes"] == project["services"]["receive"]["volumes"]
 
 

@@ -20,7 +20,7 @@ from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
@@ -116,7 +116,7 @@ async def declare_another(address: str) -> None:
     """Make the inbox with an argument that we do not want."""
     broker = open_broker(BrokerOptions(addresses=parse_addresses(address)))
     await broker.start()
-    await broker.declare([QueueSpec(name="doctor.inbox", keeps_nothing=True, dead_letter_to="doctor.dead")])
+    await broker.declare([QueueSpec(name="doctor.inbox", discards_messages=True, dead_letter_to="doctor.dead")])
     await broker.close()
 
 
@@ -145,7 +145,7 @@ async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list
         for body in (b"a", b"b"):
             await broker.publish(queue, parcel(body), timeout_s=PATIENCE_S)
         for _ in range(12):
-            await broker.scan(queue, lambda message: seen.append(message.body), most=1)
+            await broker.scan(queue, lambda message: seen.append(message.body), limit=1)
     finally:
         await broker.close()
     assert len(seen) == 12
@@ -207,6 +207,6 @@ def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, 
 async def test_reverse_names(dns: DnsServer, ip: str, mark: str) -> None:
     """An address whose name does not lead back, or that has none, is named with what to ask for."""
     resolver = Resolver(ResolverOptions(nameservers=(("127.0.0.1", dns.port),)))
-    symptom = (await check_ptr(ip, "relay.test", resolver.ask)).finding
+    symptom = (await check_ptr(ip, "relay.test", resolver.lookup)).finding
     assert symptom.severity == mark
     assert ("PTR" in symptom.fix) is (mark == "wrong")

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from mtaq.model.identity import MAX_SERVER_ID
+from mtaq.model.identity import MAX_SERVER_ID_LENGTH
 from mtaq.model.times import format_time
-from mtaq.reports import recognise
-from mtaq.state.kinds.force_error import ForcedError
+from mtaq.reports import parse_report
+from mtaq.state.rules.force_error import ForcedError
 from tests.support.delivery import NAMES, START, Stored, World, options, outbox_json, set_entries
 from tests.support.fake_mx import OK, FakeMx, Script
 
@@ -35,7 +35,7 @@ async def relay(*scripts: Script, dsn: str | None = "dsn", **changes: Any) -> As
 def notice(world: World, queue: str = "dsn") -> tuple[Stored, dict[str, Any]]:
     """Return the only notice in *queue*, and what its report says of the recipient."""
     [stored] = world.queues.stored[queue]
-    report = recognise(stored.json["mime"].encode(), envelope="")
+    report = parse_report(stored.json["mime"].encode(), envelope="")
     assert report is not None
     [recipient] = report.to_json()["recipients"]
     return stored, recipient
@@ -88,9 +88,9 @@ async def test_a_failure_is_told_to_the_sender():
         stored, recipient = notice(world)
         told = stored.json
         assert (told["envelope"], told["recipient"], told["dsn"]) == ("", "ada@example.org", {"notify": "NEVER"})
-        assert told["message-id"] == stored.parcel.correlation_id != "test.1"
+        assert told["message-id"] == stored.queue_message.correlation_id != "test.1"
         assert told["message-id"].startswith("relay1.")
-        assert stored.parcel.type == "mtaq.dsn.v1"
+        assert stored.queue_message.type == "mtaq.dsn.v1"
         assert recipient["action"] == "failed"
         assert recipient["status"] == "5.1.1"
         assert recipient["final-recipient"] == "bob@example.com"
@@ -154,7 +154,7 @@ async def test_a_notice_that_cannot_be_delivered_makes_none():
         world.resolver.mx["example.org"] = world.resolver.mx["example.com"]
         await world.deliver(outbox_json())
         [stored] = world.queues.stored.pop("outbox")
-        assert await world.deliver(stored.parcel.body, headers=stored.parcel.headers) == "ack"
+        assert await world.deliver(stored.queue_message.body, headers=stored.queue_message.headers) == "ack"
         assert world.queues.stored["outbox"] == []
         assert len(world.queues.stored["failure"]) == 2
 
@@ -238,7 +238,7 @@ async def test_a_notice_whose_queue_is_missing_goes_to_the_dead_queue():
         assert await world.deliver(outbox_json()) == "ack"
         [dead] = world.queues.stored["dead"]
         assert dead.json["recipient"] == "ada@example.org"
-        assert "rejected the" in str(dead.parcel.headers["reason"])
+        assert "rejected the" in str(dead.queue_message.headers["reason"])
         assert len(world.queues.stored["failure"]) == 1
 
 
@@ -311,7 +311,7 @@ async def test_the_notice_of_one_event_is_the_same_however_often_it_is_made(scri
         world.clock.forward(7)
         await world.deliver(message, publish_id="m1", redelivered=True)
         [_, second] = world.queues.stored["dsn"]
-        assert (first.parcel.publish_id is not None, second.parcel) == (True, first.parcel)
+        assert (first.queue_message.publish_id is not None, second.queue_message) == (True, first.queue_message)
 
 
 async def test_of_two_copies_of_a_notice_one_is_sent():
@@ -322,7 +322,7 @@ async def test_of_two_copies_of_a_notice_one_is_sent():
         [stored] = world.queues.stored.pop("outbox")
         await mx.wait_for(lambda: mx.open == 0)
         for _ in range(2):
-            parcel = stored.parcel
+            parcel = stored.queue_message
             assert await world.deliver(parcel.body, publish_id=parcel.publish_id, headers=parcel.headers) == "ack"
         [mail] = [mail for mail in mx.mail if mail.content]
         assert b"multipart/report" in mail.content
@@ -357,14 +357,14 @@ async def test_what_cannot_be_understood_is_not_guessed(dsn: dict[str, Any]):
     async with relay() as (world, mx):
         await world.deliver(outbox_json(dsn=dsn))
         [dead] = world.queues.stored["dead"]
-        assert str(dead.parcel.headers["reason"]).startswith("dsn.")
+        assert str(dead.queue_message.headers["reason"]).startswith("dsn.")
         assert mx.dialogs == []
 
 
 async def test_ids_of_notices_are_as_long_as_others():
     """Sixty-four characters at most."""
     async with relay(Script(replies=NO_USER)) as (world, _):
-        assert len(world.names.server_id) <= MAX_SERVER_ID
+        assert len(world.names.server_id) <= MAX_SERVER_ID_LENGTH
         await world.deliver(outbox_json())
         assert len(notice(world)[0].json["message-id"]) <= 64
 
@@ -372,7 +372,7 @@ async def test_ids_of_notices_are_as_long_as_others():
 @pytest.mark.plain
 async def test_a_bug_in_composing_costs_the_notice_and_nothing_else(monkeypatch: pytest.MonkeyPatch):
     """It is logged; the result is published, and the message does not come back for ever."""
-    monkeypatch.setattr("mtaq.deliver.results.make_notice", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr("mtaq.deliver.results.build_dsn", lambda *_, **__: 1 / 0)
     async with relay(Script(replies=NO_USER)) as (world, _):
         assert await world.deliver(outbox_json()) == "ack"
         assert (len(world.queues.stored["failure"]), world.queues.stored["dsn"]) == (1, [])

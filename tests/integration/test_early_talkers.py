@@ -1,4 +1,4 @@
-"""Clients that speak before their greeting, in a running relay with the configuration of docs/guide/access-control.md."""
+"""Clients that talk before the greeting, on a relay configured as in docs/guide/access-control.md."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ import pytest
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.broker.embedded import clock as queue_clock
 from mtaq.model.errors import BrokerUnavailable, ConfigError, TopologyMismatch, UnconfirmedPublish
-from mtaq.model.parcel import BrokerState, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import BrokerState, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
 
 PROJECT = Path(__file__).parents[2]
@@ -36,7 +36,7 @@ async def opened(path: Path, **options: object) -> AsyncIterator[EmbeddedBroker]
 
 async def put(broker: EmbeddedBroker, queue: str, *bodies: str, priority: int = 0, delay_s: float = 0) -> None:
     for body in bodies:
-        parcel = Parcel(body=body.encode(), type="test", priority=priority)
+        parcel = QueueMessage(body=body.encode(), type="test", priority=priority)
         await broker.publish(queue, parcel, timeout_s=PATIENCE_S, delay_s=delay_s)
 
 
@@ -44,12 +44,12 @@ class Taker:
     """Collects what a queue hands out."""
 
     def __init__(self, broker: EmbeddedBroker, queue: str, prefetch: int = 100, *, ack: bool = False) -> None:
-        self.messages: list[Consumed] = []
+        self.messages: list[QueueDelivery] = []
         self._ack = ack
         self._changed = asyncio.Event()
         self.consumer = broker.consume(queue, prefetch=prefetch, on_message=self._on_message)
 
-    def _on_message(self, message: Consumed) -> None:
+    def _on_message(self, message: QueueDelivery) -> None:
         self.messages.append(message)
         if self._ack:
             message.ack()
@@ -59,7 +59,7 @@ class Taker:
     def bodies(self) -> list[str]:
         return [message.body.decode() for message in self.messages]
 
-    async def wait(self, count: int) -> Sequence[Consumed]:
+    async def wait(self, count: int) -> Sequence[QueueDelivery]:
         async with asyncio.timeout(PATIENCE_S):
             while len(self.messages) < count:
                 self._changed.clear()
@@ -78,7 +78,7 @@ async def all_taken(*takers: Taker, count: int) -> None:
 
 async def test_a_message_comes_out_as_it_went_in(tmp_path: Path) -> None:
     """Body and every property survive a restart."""
-    parcel = Parcel(
+    parcel = QueueMessage(
         body=b'{"a":1}',
         type="mtaq.inbox.v1",
         correlation_id="srv.1",
@@ -101,7 +101,7 @@ async def test_a_body_of_any_size_comes_back_unchanged(tmp_path: Path, size: int
     """Bodies are stored byte for byte, the streamed large ones too."""
     body = os.urandom(size)
     async with opened(tmp_path / "q") as broker:
-        await broker.publish("inbox", Parcel(body=body, type="test"), timeout_s=PATIENCE_S)
+        await broker.publish("inbox", QueueMessage(body=body, type="test"), timeout_s=PATIENCE_S)
         (message,) = await Taker(broker, "inbox").wait(1)
         assert message.body == body
 
@@ -123,9 +123,9 @@ async def test_what_cannot_be_stored_is_unconfirmed(tmp_path: Path) -> None:
     """Too large, a delay for a queue without delays, and text that is no Unicode are refused at once."""
     async with opened(tmp_path / "q", max_size_bytes=10) as broker:
         for parcel, delay_s in (
-            (Parcel(body=b"x" * 11, type="test"), 0),
-            (Parcel(body=b"x", type="test"), 1),
-            (Parcel(body=b"x", type="\udc80"), 0),
+            (QueueMessage(body=b"x" * 11, type="test"), 0),
+            (QueueMessage(body=b"x", type="test"), 1),
+            (QueueMessage(body=b"x", type="\udc80"), 0),
         ):
             with pytest.raises(UnconfirmedPublish):
                 await broker.publish("inbox", parcel, timeout_s=PATIENCE_S, delay_s=delay_s)
@@ -284,7 +284,7 @@ async def test_a_folder_that_cannot_be_made_is_unavailable(tmp_path: Path) -> No
     with pytest.raises(BrokerUnavailable):
         await broker.start()
     with pytest.raises(BrokerUnavailable):
-        await broker.publish("inbox", Parcel(body=b"", type="test"), timeout_s=1)
+        await broker.publish("inbox", QueueMessage(body=b"", type="test"), timeout_s=1)
 
 
 FULL_DISK = """
@@ -292,7 +292,7 @@ import asyncio, resource, sys
 from pathlib import Path
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.parcel import BrokerState, Parcel, QueueSpec
+from mtaq.model.queue_message import BrokerState, Parcel, QueueSpec
 from tests.support.patience import PATIENCE_S
 
 def allow(size):
@@ -340,7 +340,7 @@ async def test_a_locked_queue_delays_nobody_without_end(tmp_path: Path) -> None:
         holder = sqlite3.connect(tmp_path / "q" / "queue.db", isolation_level=None)
         holder.execute("BEGIN IMMEDIATE")
         with pytest.raises(BrokerUnavailable):
-            await broker.publish("inbox", Parcel(body=b"x", type="test"), timeout_s=0.05)
+            await broker.publish("inbox", QueueMessage(body=b"x", type="test"), timeout_s=0.05)
         holder.execute("ROLLBACK")
         holder.close()
         await put(broker, "inbox", "y")
@@ -352,14 +352,14 @@ async def test_a_callback_that_raises_keeps_nothing_else_back(tmp_path: Path) ->
     asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context["exception"]))
     async with opened(tmp_path / "q") as broker:
         await put(broker, "inbox", "bad", "good")
-        taken: asyncio.Queue[Consumed] = asyncio.Queue()
+        taken: asyncio.Queue[QueueDelivery] = asyncio.Queue()
         broker.consume("inbox", prefetch=10, on_message=picky(taken.put_nowait))
         assert (await taken.get()).body == b"good"
     assert [type(error) for error in heard] == [ValueError]
 
 
-def picky(accept: Callable[[Consumed], None]) -> Callable[[Consumed], None]:
-    def on_message(message: Consumed) -> None:
+def picky(accept: Callable[[QueueDelivery], None]) -> Callable[[QueueDelivery], None]:
+    def on_message(message: QueueDelivery) -> None:
         if message.body == b"bad":
             raise ValueError
         accept(message)

@@ -15,7 +15,7 @@ import pytest
 from mtaq.broker.claims import Claims
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.errors import QueueFull
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
 from tests.support.queues import Inbox, parcel
 
 DISK_BYTES = 24 << 20

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import Parcel, QueueSpec
+from mtaq.model.queue_message import QueueMessage, QueueSpec
 from tests.support.embedded_script import SIZE, WAYS
 
 PROJECT = Path(__file__).parents[2]
@@ -22,7 +22,7 @@ async def restart(folder: Path, *, publish: int) -> int:
     await broker.start()
     await broker.declare([QueueSpec(name="outbox")])
     for _ in range(publish):
-        await broker.publish("outbox", Parcel(body=b"x" * SIZE, type="test"), timeout_s=30)
+        await broker.publish("outbox", QueueMessage(body=b"x" * SIZE, type="test"), timeout_s=30)
     depth = (await broker.depths(["outbox"]))["outbox"]
     await broker.close()
     assert depth is not None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.telemetry.vocabulary import EVENTS
+from mtaq.telemetry.event_types import EVENTS
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.verbs import run_verb
 from tests.support.wire import Wire

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from mtaq.deliver.dispatch import CONNECTIONS, READY
+from mtaq.deliver.scheduler.dispatch import CONNECTIONS, READY
 from mtaq.net.tls import client_context
 from tests.support.delivery import PATIENCE_S, World, options, outbox_json, surroundings
 from tests.support.running_sink import SinkHere, scripted
@@ -390,9 +390,9 @@ async def test_certificates(tmp_path: Path, kind: str, security: str) -> None:
     """Who wants a verified host takes the good one only, and defers; who does not, takes any and says so."""
     async with cell(tmp_path, f"certificate: {kind}", delivery_security=security) as trial:
         trial.sink.authority.write(tmp_path / "ca.pem")
-        verified = client_context(verified=True, authorities=tmp_path / "ca.pem")
+        verified = client_context(verified=True, ca_file=tmp_path / "ca.pem")
         around = surroundings(verified=verified)
-        async with World(options=trial.world.options, surroundings=around) as world:
+        async with World(options=trial.world.options, network=around) as world:
             world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
             await world.deliver(outbox_json())
             if security == "verified" and kind != "good":

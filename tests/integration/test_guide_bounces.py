@@ -10,13 +10,13 @@ from dataclasses import replace
 
 from reference.schema import CATEGORIES
 
-from mtaq.receive.properties import FIELDS
+from mtaq.receive.properties import HEADER_SPECS
 from tests.support.delivery import NAMES, World, options
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.guide import blocks, section
 
-NOTICES = section("delivery.md", "Notices to senders")
-REASONS = section("delivery.md", "Reasons of failures")
+NOTICES = section("delivery.md", "Bounces and DSNs")
+REASONS = section("delivery.md", "Bounce categories")
 NO_USER = Script(replies={"RCPT": b"550 5.1.1 <grace@example.net>: user unknown\r\n"})
 
 
@@ -46,4 +46,4 @@ def test_every_word_is_explained() -> None:
     """In the order of the page; and the field that it names is one."""
     words = re.findall(r"^\| `([a-z-]+)` \| .* \| .* \|$", REASONS, re.MULTILINE)
     assert set(words) == set(CATEGORIES)
-    assert "dsn-notify" in FIELDS
+    assert "dsn-notify" in HEADER_SPECS

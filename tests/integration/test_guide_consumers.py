@@ -17,7 +17,7 @@ import pytest
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
 from tests.support.rabbitmq import RabbitNode
 
@@ -38,8 +38,8 @@ async def test_example(example: str, tmp_path: Path) -> None:
     await broker.start()
     await broker.declare([QueueSpec(name=name) for name in ("inbox", "results", "dead")])
     await broker.declare([QueueSpec(name="outbox", ladder=True)])
-    await broker.publish("inbox", Parcel(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
-    await broker.publish("results", Parcel(body=orjson.dumps(RESULT), type=RESULT_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish("inbox", QueueMessage(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish("results", QueueMessage(body=orjson.dumps(RESULT), type=RESULT_TYPE), timeout_s=PATIENCE_S)
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-c", example),
@@ -50,7 +50,7 @@ async def test_example(example: str, tmp_path: Path) -> None:
     )
     async with asyncio.timeout(PATIENCE_S):
         if 'consume("inbox"' in example:
-            arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+            arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
             broker.consume("outbox", prefetch=10, on_message=arrived.put_nowait)
             message = await arrived.get()
             assert orjson.loads(message.body)["recipient"] == INBOX["recipient"]
@@ -85,7 +85,7 @@ async def test_other_languages(rabbitmq: RabbitNode, language: str, program: str
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
     await broker.declare([QueueSpec(name=f"inbox-{tail}")])
-    await broker.publish(f"inbox-{tail}", Parcel(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish(f"inbox-{tail}", QueueMessage(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
     async with asyncio.timeout(PATIENCE_S):
         process = await asyncio.create_subprocess_exec(*command, env=environment, stderr=subprocess.PIPE)
         _, errors = await process.communicate()
@@ -93,7 +93,7 @@ async def test_other_languages(rabbitmq: RabbitNode, language: str, program: str
         assert b"queue outbox does not exist" in errors
         await broker.declare([QueueSpec(name=f"outbox-{tail}")])
         process = await asyncio.create_subprocess_exec(*command, env=environment)
-        arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+        arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
         broker.consume(f"outbox-{tail}", prefetch=10, on_message=arrived.put_nowait)
         message = await arrived.get()
         assert orjson.loads(message.body) == {**INBOX, "tags": ["seen"]}

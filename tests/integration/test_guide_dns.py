@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from mtaq.config import load
-from mtaq.dns.resolver import Resolver, resolver_for
-from mtaq.model.dns import DnsAnswer, Found, Question
+from mtaq.dns.resolver import Resolver, create_resolver
+from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
 from tests.support.guide import blocks, section
 from tests.support.unbound import PROGRAM, Unbound
 
-TEXT = section("tls.md", "Name servers")
+TEXT = section("tls.md", "DNS resolvers")
 
 SIGNED = """\
 @ IN MX 10 mx
@@ -46,20 +46,20 @@ def resolver(unbound: Unbound, tmp_path: Path) -> Resolver:
     file = tmp_path / "mtaq.conf"
     [configuration] = blocks(TEXT)
     file.write_text(configuration.replace(f"dns-nameserver: {host}", f"dns-nameserver: {host}:{port}"))
-    return resolver_for(load(path=str(file), environ={}, overrides=[]))
+    return create_resolver(load(path=str(file), environ={}, overrides=[]))
 
 
 async def test_what_is_proved_is_secure(resolver: Resolver) -> None:
     """A validating resolver that is trusted says of records, of their absence and of aliases that they are proved."""
-    tlsa = await resolver.ask(Question("_25._tcp.mx.signed.test", "TLSA"))
-    assert (tlsa.found, tlsa.secure, tlsa.records[0][:3]) == (Found.RECORDS, True, (3, 1, 1))
-    assert await resolver.ask(Question("none.signed.test", "TXT")) == DnsAnswer(Found.NO_NAME, secure=True)
-    assert await resolver.ask(Question("mx.signed.test", "TXT")) == DnsAnswer(Found.NO_DATA, secure=True)
-    assert (await resolver.locate_mail_hosts("signed.test")).secure
-    assert (await resolver.locate_addresses("alias.signed.test")).secure
+    tlsa = await resolver.lookup(DnsQuery("_25._tcp.mx.signed.test", "TLSA"))
+    assert (tlsa.status, tlsa.secure, tlsa.records[0][:3]) == (DnsStatus.RECORDS, True, (3, 1, 1))
+    assert await resolver.lookup(DnsQuery("none.signed.test", "TXT")) == DnsAnswer(DnsStatus.NO_NAME, secure=True)
+    assert await resolver.lookup(DnsQuery("mx.signed.test", "TXT")) == DnsAnswer(DnsStatus.NO_DATA, secure=True)
+    assert (await resolver.resolve_mx_with_dnssec("signed.test")).secure
+    assert (await resolver.addresses_with_dnssec("alias.signed.test")).secure
 
 
 async def test_what_is_not_proved_is_not_secure(resolver: Resolver) -> None:
     """A zone without signatures is answered, and is not secure, nor is an alias that leads into it."""
     for name in ("mx.insecure.test", "out.signed.test"):
-        assert await resolver.ask(Question(name, "A")) == DnsAnswer(Found.RECORDS, ("127.0.0.8",), secure=False)
+        assert await resolver.lookup(DnsQuery(name, "A")) == DnsAnswer(DnsStatus.RECORDS, ("127.0.0.8",), secure=False)

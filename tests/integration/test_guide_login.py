@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from mtaq.cli import exits
+from mtaq.runtime import exits
 from tests.support import login_servers
 from tests.support.guide import blocks, commands, section
 from tests.support.login_servers import (
@@ -28,7 +28,7 @@ from tests.support.login_servers import (
     system_account,
 )
 
-TEXT = section("access-control.md", "Logins")
+TEXT = section("access-control.md", "SMTP AUTH")
 PAM_SERVICE = Path("/etc/pam.d/mtaq")
 
 Check = Callable[..., int]

@@ -19,7 +19,7 @@ import pytest
 from mtaq.mailauth.dkim import check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_tags import parse_tags
-from mtaq.state.kinds.dkim import generate, record_of
+from mtaq.state.rules.dkim import build_txt_record, generate
 from tests.support.dns_server import DnsServer
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.patience import PATIENCE_S
@@ -104,7 +104,7 @@ async def test_the_page(tmp_path: Path) -> None:
         published = json.loads(await shell.run(record.partition(" | jq")[0]))
         zones |= split_zones({published["name"]: {"TXT": [published["content"]]}})
         pem = generate("ed25519-sha256")
-        zones |= split_zones({"news._domainkey.example.com": {"TXT": [record_of(pem)]}})
+        zones |= split_zones({"news._domainkey.example.com": {"TXT": [build_txt_record(pem)]}})
         (tmp_path / "news.pem").write_text(pem)
 
         async with running(sink, relay):
@@ -117,5 +117,5 @@ async def test_the_page(tmp_path: Path) -> None:
         message = SignedMessage(news)
         result = driven(check_dkim(find_signatures(message), now=datetime.now(UTC)), zones)
         assert [(each.word, each.named.selector) for each in result.signatures] == [("pass", "news"), ("pass", "s2036")]
-        assert "feedback-id" in parse_tags(message.named(b"dkim-signature")[0].value)["h"]
+        assert "feedback-id" in parse_tags(message.get_all(b"dkim-signature")[0].value)["h"]
         assert pem.splitlines()[1] not in relay.log.read_text()

@@ -25,11 +25,11 @@ PROJECT = Path(__file__).parents[2]
     ("page", "heading"),
     [
         ("access-control.md", "Local addresses"),
-        ("access-control.md", "The blocked list"),
+        ("access-control.md", "IP blocklist"),
         ("delivery-rules.md", None),
         ("operations.md", None),
-        ("delivery.md", "Source addresses"),
-        ("tls.md", "Mail hosts"),
+        ("delivery.md", "Source IPs"),
+        ("tls.md", "Outbound TLS"),
     ],
 )
 def test_examples(page: str, heading: str | None, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import orjson
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import Consumed, QueueSpec
+from mtaq.model.queue_message import QueueDelivery, QueueSpec
 from tests.support.patience import PATIENCE_S, until
 
 ROOT = Path(__file__).parents[2]
@@ -83,7 +83,7 @@ async def test_a_list_is_sent(tmp_path: Path) -> None:
     [command] = re.findall(r"^python -m (.*)$", GUIDE, re.MULTILINE)
     done = run(tmp_path, *command.split(), MTAQ_RABBITMQ_ADDRESS=address)
     assert (done.returncode, done.stderr) == (0, b"")
-    found: list[Consumed] = []
+    found: list[QueueDelivery] = []
     broker.consume("outbox", prefetch=10, on_message=found.append)
     await until(lambda: len(found) == 2)
     messages = [orjson.loads(consumed.body) for consumed in found]

@@ -23,7 +23,7 @@ from tests.support.policy_server import PolicyServer, policy
 from tests.support.ports import free_port
 from tests.support.unbound import PROGRAM, Unbound
 
-TEXT = section("tls.md", "Mail hosts")
+TEXT = section("tls.md", "Outbound TLS")
 MESSAGE = {"envelope": "ada@example.org", "mime": "Subject: hello\r\n\r\nhello\r\n"}
 WEB_IP, HOST_IP, OTHER_IP = "127.0.85.1", "127.0.85.2", "127.0.85.3"
 PORT = free_port()

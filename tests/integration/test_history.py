@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from mtaq.client import connect
-from mtaq.telemetry.dialogue import lines_of, unpacked
-from mtaq.telemetry.history_files import Search, files_of
-from mtaq.telemetry.shape import differences
+from mtaq.telemetry.history_files import HistorySearch, list_history_files
+from mtaq.telemetry.shape import diff_shapes
+from mtaq.telemetry.transcript import transcript_lines, unpack_transcript
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.verbs import run_verb
 from tests.support.wire import Wire
@@ -67,7 +67,7 @@ class Scene:
 
     def find(self, text: str) -> list[dict[str, object]]:
         """Return what the history has of *text* by now."""
-        return Search(self.folder).find([text])
+        return HistorySearch(self.folder).find([text])
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def test_the_way_of_a_message(scene: Scene) -> None:
     assert failed["subject"] == accepted["subject"]
     taken, returned = map(int, str(failed["script"]).split("-"))
     assert taken <= returned
-    changed = {each.name: each.after for each in differences(accepted["shape"], failed["shape"])}
+    changed = {each.name: each.after for each in diff_shapes(accepted["shape"], failed["shape"])}
     assert changed.pop("content")
     assert changed == {"tags": "invoice", "header x-campaign": None}
     said = [text for _, _, text in failed["dialogue"]]
@@ -107,7 +107,10 @@ def test_the_way_of_a_message(scene: Scene) -> None:
     delivered = wait_until(
         lambda: [it for it in scene.find("RCPT TO:<ok@example.com>") if "pieces" in it], "the other dialogue"
     )
-    assert lines_of(unpacked(delivered[0]["pieces"]), whole=False)[-1][1:] == ("<", "250 2.6.0 accepted")
+    assert transcript_lines(unpack_transcript(delivered[0]["pieces"]), include_opening=False)[-1][1:] == (
+        "<",
+        "250 2.6.0 accepted",
+    )
     assert not scene.find("nobody's business")
 
 
@@ -158,4 +161,4 @@ def test_what_is_not_wanted_is_not_kept(scene: Scene) -> None:
     wait_until(lambda: [it for it in scene.find("ok@example.com") if it["event"] == "delivery.delivered"], "the end")
     assert not scene.find("Your invoice")
     assert "Your invoice" not in scene.relay.log.read_text()
-    assert not files_of(scene.folder, ["dialogues"])
+    assert not list_history_files(scene.folder, ["dialogues"])

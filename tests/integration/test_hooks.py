@@ -22,8 +22,8 @@ import pytest
 import trustme
 
 from mtaq.config.hooks import hook, pipeline
-from mtaq.hooks.call import CALLS, NOT_DECIDED
-from mtaq.hooks.loading import Hooks
+from mtaq.hooks.call import CALLS, FAILURE_DECISION
+from mtaq.hooks.loading import HookRegistry
 from mtaq.model.decision import Decision, accept, defer, drop, reject
 from mtaq.model.errors import ConfigError
 from mtaq.telemetry.events import EventLog
@@ -77,7 +77,7 @@ class World:
     def __init__(self, at_once: int = 32) -> None:
         self.lines = Lines()
         events = EventLog(self.lines, node="test", clock=lambda: datetime(2026, 3, 1, tzinfo=UTC))
-        self.hooks = Hooks(events=events, at_once=at_once)
+        self.hooks = HookRegistry(events=events, max_concurrency=at_once)
 
     def hook(self, text: str, timeout_s: float = 30) -> Any:
         return self.hooks.hook(hook(text), timeout_s=timeout_s)
@@ -205,20 +205,22 @@ async def test_what_programs_answer(world: World, tmp_path: Path, script: str, d
 )
 async def test_programs_that_fail(world: World, tmp_path: Path, script: str, reason: str) -> None:
     """Anything else is a transient refusal that says nothing; the log says why."""
-    assert await world.hook(program(tmp_path, script)).message(MESSAGE) == NOT_DECIDED
+    assert await world.hook(program(tmp_path, script)).message(MESSAGE) == FAILURE_DECISION
     assert reason in world.reason()
-    assert NOT_DECIDED.reply.is_transient
+    assert FAILURE_DECISION.reply.is_transient
 
 
 async def test_a_program_that_is_not_there(world: World, tmp_path: Path) -> None:
     """A program that cannot be started refuses for now."""
-    assert await world.hook(f"exec://{tmp_path}/nothing").sender(SENDER) == NOT_DECIDED
+    assert await world.hook(f"exec://{tmp_path}/nothing").sender(SENDER) == FAILURE_DECISION
     assert "No such file" in world.reason()
 
 
 async def test_what_a_program_complains_of_is_in_the_log(world: World, tmp_path: Path) -> None:
     """The standard error of a program that fails stands in the log, and the client learns nothing of it."""
-    assert await world.hook(program(tmp_path, "echo the database is away >&2; exit 1")).sender(SENDER) == NOT_DECIDED
+    assert (
+        await world.hook(program(tmp_path, "echo the database is away >&2; exit 1")).sender(SENDER) == FAILURE_DECISION
+    )
     [line] = world.lines.of("hook.failed")
     assert line["error"] == "the database is away"
     assert (line["point"], line["peer_ip"], line["reverse_path"]) == ("sender", "192.0.2.1", "a@example.org")
@@ -249,7 +251,7 @@ async def test_a_hung_program_is_killed_with_its_children(world: World, tmp_path
 
 async def test_time_is_up(world: World, tmp_path: Path) -> None:
     """No answer within ``smtp-hook-timeout`` is a transient refusal."""
-    assert await world.hook(program(tmp_path, "sleep 600"), timeout_s=0.05).sender(SENDER) == NOT_DECIDED
+    assert await world.hook(program(tmp_path, "sleep 600"), timeout_s=0.05).sender(SENDER) == FAILURE_DECISION
     assert world.reason() == "no answer within 0.05 s"
 
 
@@ -262,7 +264,7 @@ async def test_waiting_for_a_place_counts(tmp_path: Path) -> None:
     running = [asyncio.create_task(asked.sender(SENDER)) for _ in range(4)]
     while not (tmp_path / "running").exists() or (tmp_path / "running").read_text(encoding="utf-8") != "x\nx\n":
         await asyncio.sleep(0.01)
-    assert await world.hook(program(tmp_path, "exit 0", "other"), timeout_s=0.1).sender(SENDER) == NOT_DECIDED
+    assert await world.hook(program(tmp_path, "exit 0", "other"), timeout_s=0.1).sender(SENDER) == FAILURE_DECISION
     assert (tmp_path / "running").read_text(encoding="utf-8") == "x\nx\n"
     go_on.touch()
     assert await asyncio.gather(*running) == [accept()] * 4
@@ -315,17 +317,17 @@ async def test_a_web_service_gets_the_json_of_each_point(world: World) -> None:
         (403, b'{"text": "no"}', "application/json; charset=utf-8", reject("no")),
         (200, b'{"action": "drop"}', "application/json", drop()),
         (200, b'{"changes": {"tags": ["x"]}}', "application/json", accept({**MESSAGE, "tags": ["x"]})),
-        (200, b"<html>Welcome</html>", "text/html", NOT_DECIDED),
-        (200, b"\xff", "application/json", NOT_DECIDED),
-        (200, b'{"action": "maybe"}', "application/json", NOT_DECIDED),
-        (200, b"x" * 8_000_000, "application/json", NOT_DECIDED),
-        (403, b"{", "application/json", NOT_DECIDED),
-        (403, b'{"action": "accept"}', "application/json", NOT_DECIDED),
-        (302, b"", "text/html", NOT_DECIDED),
-        (401, b"", "text/html", NOT_DECIDED),
-        (404, b"", "text/html", NOT_DECIDED),
-        (500, b"", "text/html", NOT_DECIDED),
-        (503, b'{"action": "reject"}', "application/json", NOT_DECIDED),
+        (200, b"<html>Welcome</html>", "text/html", FAILURE_DECISION),
+        (200, b"\xff", "application/json", FAILURE_DECISION),
+        (200, b'{"action": "maybe"}', "application/json", FAILURE_DECISION),
+        (200, b"x" * 8_000_000, "application/json", FAILURE_DECISION),
+        (403, b"{", "application/json", FAILURE_DECISION),
+        (403, b'{"action": "accept"}', "application/json", FAILURE_DECISION),
+        (302, b"", "text/html", FAILURE_DECISION),
+        (401, b"", "text/html", FAILURE_DECISION),
+        (404, b"", "text/html", FAILURE_DECISION),
+        (500, b"", "text/html", FAILURE_DECISION),
+        (503, b'{"action": "reject"}', "application/json", FAILURE_DECISION),
     ],
 )
 async def test_what_web_services_answer(
@@ -340,7 +342,7 @@ async def test_no_web_service(world: World) -> None:
     """A service that is away refuses for now."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
-        assert await world.hook(f"http://127.0.0.1:{taken.getsockname()[1]}/").sender(SENDER) == NOT_DECIDED
+        assert await world.hook(f"http://127.0.0.1:{taken.getsockname()[1]}/").sender(SENDER) == FAILURE_DECISION
     assert world.reason().startswith("request failed")
 
 
@@ -348,7 +350,7 @@ async def test_a_web_service_that_says_nothing(world: World) -> None:
     """A service that takes the connection and does not answer refuses for now when the time is up."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         asked = world.hook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_s=0.1)
-        assert await asked.sender(SENDER) == NOT_DECIDED
+        assert await asked.sender(SENDER) == FAILURE_DECISION
     assert world.reason() == "no answer within 0.1 s"
 
 
@@ -358,7 +360,7 @@ async def test_a_certificate_must_be_valid(world: World, tmp_path: Path) -> None
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
     service = Service(lambda _: (204, {}, b""), context)
     try:
-        assert await world.hook(f"https://127.0.0.1:{service.port}/").sender(SENDER) == NOT_DECIDED
+        assert await world.hook(f"https://127.0.0.1:{service.port}/").sender(SENDER) == FAILURE_DECISION
     finally:
         service.close()
     assert service.asked == []
@@ -465,7 +467,7 @@ async def test_a_module_decides(world: World, module: str) -> None:
 )
 async def test_modules_that_fail(world: World, module: str, name: str, reason: str) -> None:
     """An exception or an odd answer is a transient refusal, and the worker goes on."""
-    assert await world.hook(f"python://{module}:{name}").message(MESSAGE) == NOT_DECIDED
+    assert await world.hook(f"python://{module}:{name}").message(MESSAGE) == FAILURE_DECISION
     assert reason in world.reason()
 
 
@@ -481,7 +483,7 @@ async def test_an_exception_is_explained_in_the_log(world: World, module: str) -
 async def test_modules_that_hang(world: World, module: str, name: str) -> None:
     """A function that blocks or waits too long refuses for now, and holds nobody else up."""
     asked = world.hook(f"python://{module}:{name}", timeout_s=0.05)
-    assert await asyncio.gather(*(asked.sender(SENDER) for _ in range(5))) == [NOT_DECIDED] * 5
+    assert await asyncio.gather(*(asked.sender(SENDER) for _ in range(5))) == [FAILURE_DECISION] * 5
 
 
 async def test_what_a_module_may_not_change(world: World, module: str) -> None:
@@ -490,7 +492,7 @@ async def test_what_a_module_may_not_change(world: World, module: str) -> None:
     decision = await world.pipeline(f"python://{module}:forges").run(MESSAGE)
     assert decision == accept({**MESSAGE, "recipients": ["c@example.net"]})
     assert json.dumps(MESSAGE) == before
-    assert await world.pipeline(f"python://{module}:nonsense").run(MESSAGE) == NOT_DECIDED
+    assert await world.pipeline(f"python://{module}:nonsense").run(MESSAGE) == FAILURE_DECISION
 
 
 async def test_one_object_for_all_ports(world: World, module: str) -> None:
@@ -526,7 +528,7 @@ async def test_steps_run_in_order_on_what_the_one_before_made(world: World, tmp_
 
 
 @pytest.mark.parametrize(
-    ("script", "decision"), [("exit 99", drop()), ("exit 1", NOT_DECIDED), ("exit 77", NOT_DECIDED)]
+    ("script", "decision"), [("exit 99", drop()), ("exit 1", FAILURE_DECISION), ("exit 77", FAILURE_DECISION)]
 )
 async def test_the_first_step_that_does_not_pass_it_on_ends_it(
     world: World, tmp_path: Path, script: str, decision: Decision

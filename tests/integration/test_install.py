@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.cli import exits
+from mtaq.runtime import exits
 from tests.support.instance import wait_until
 from tests.support.ports import free_port
 

@@ -18,7 +18,7 @@ from pamqp.commands import Basic
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
 from tests.benchmarks.processes import peak_while_running
 from tests.support.instance import ROOT
 from tests.support.patience import PATIENCE_S

@@ -67,6 +67,6 @@ async def test_what_cannot_be_written_reaches_nobody(changes, named):
     async with relay() as (world, mx):
         assert await world.deliver(outbox_json(**changes)) == "ack"
         [dead] = world.queues.stored["dead"]
-        assert named in dead.parcel.headers["reason"]
+        assert named in dead.queue_message.headers["reason"]
         assert dead.json["mime"] == changes["mime"]
         assert mx.mail == []

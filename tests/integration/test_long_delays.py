@@ -17,9 +17,9 @@ from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.broker.journal import Journal
 from mtaq.broker.port import Consumer
 from mtaq.broker.rabbitmq import RabbitMQBroker
-from mtaq.broker.rabbitmq.ladder import LONGEST
+from mtaq.broker.rabbitmq.ladder import MAX_DELAY_UNITS
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.parcel import Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
 from mtaq.model.times import format_time
 from tests.support.delivery import NAMES, START, World, options, outbox_json
 from tests.support.fake_mx import FakeMx
@@ -44,7 +44,7 @@ class Hurried:
         self._broker = broker
         self._outbox = outbox
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Publish, with a delay that is as much shorter as time flies."""
         if queue == self._outbox:
             self.delays_s.append(delay_s)
@@ -53,7 +53,7 @@ class Hurried:
             self.lose_confirms -= 1
             raise BrokerUnavailable("not confirmed")
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> Consumer:
+    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> Consumer:
         """Consume."""
         return self._broker.consume(queue, prefetch=prefetch, on_message=on_message)
 
@@ -92,7 +92,7 @@ async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirm
     await journal.start()
     claims = Claims(tmp_path / "claims")
     due_at = START + timedelta(days=365)
-    arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+    arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     async with FakeMx() as mx:
         world = World(
             options=options(delivery_port=mx.port), names=names, queues=queues, clock=clock, journal=journal,
@@ -116,6 +116,6 @@ async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirm
     if isinstance(broker, RabbitMQBroker) and not lost_confirms:
         assert len(queues.delays_s) >= 2, "the longest trip is 97 days"
         assert all(later < earlier for earlier, later in zip(queues.delays_s, queues.delays_s[1:], strict=False))
-        assert queues.delays_s[0] > LONGEST
+        assert queues.delays_s[0] > MAX_DELAY_UNITS
     await journal.close()
     claims.close()

@@ -15,7 +15,7 @@ import pytest
 
 from mtaq.client.sync import connect as connect_queues
 from mtaq.model.times import format_time
-from mtaq.receive.properties import FIELDS
+from mtaq.receive.properties import HEADER_SPECS
 from tests.support.instance import Relay
 from tests.support.running_sink import RunningSink
 from tests.support.verbs import run_verb
@@ -132,7 +132,7 @@ def _recipient(seen: Passage, name: str) -> dict[str, Any]:
 
 def test_every_field_has_a_case() -> None:
     """And one that is in no table stands for all others."""
-    assert set(ORDERS) == {*FIELDS, "order-id"}
+    assert set(ORDERS) == {*HEADER_SPECS, "order-id"}
     assert set(ORDERS) == {*VALUES, "delayed"}
 
 

@@ -23,9 +23,9 @@ from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.config.storage import StorageOptions, storage_address
 from mtaq.model.times import format_time
 from mtaq.net.tls import client_context
-from mtaq.state.kinds.pool import Pool, PoolMember
-from mtaq.store.content import MessageStore, store_for
-from mtaq.store.folder import prepare_folder
+from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.store.content import MessageStore, open_message_store
+from mtaq.store.directory import prepare_directory
 from tests.support.delivery import NAMES, START, World, options, outbox_json, set_entries, surroundings
 from tests.support.keys import ed25519_pem, rsa_pem
 from tests.support.running_sink import SinkHere, scripted
@@ -72,7 +72,7 @@ async def scene(
         around = surroundings(verified=client_context(verified=True))
         stored = {} if storage is None else {"store": store, "storage": storage}
         async with World(
-            options=options(**usual, **changes), names=names, keys=keys, surroundings=around, **stored
+            options=options(**usual, **changes), names=names, keys=keys, network=around, **stored
         ) as world:
             yield Scene(world, sink)
         await keys.close()
@@ -117,9 +117,9 @@ async def _content_in_base64(folder: Path) -> None:
 
 @case("key", "mime-header", "mime-header-base64")
 async def _content_in_the_store(folder: Path) -> None:
-    prepare_folder(folder / "store", folder / "note")
+    prepare_directory(folder / "store", folder / "note")
     storage = StorageOptions(storage_address=storage_address(f"dir://{folder / 'store'}"))
-    store = store_for(storage)
+    store = open_message_store(storage)
     assert store is not None
     key = str(await store.put(b"Subject: hi\r\n\r\nbody\r\n", header_bytes=15, copies=1))
     async with scene(folder, store=store, storage=storage) as here:
@@ -137,7 +137,7 @@ async def _id(folder: Path) -> None:
     async with scene(folder) as here:
         await here.deliver(message_id="order-1")
         [stored] = here.world.queues.stored["success"]
-        assert (stored.json["message-id"], stored.parcel.correlation_id) == ("order-1", "order-1")
+        assert (stored.json["message-id"], stored.queue_message.correlation_id) == ("order-1", "order-1")
 
 
 @case("ips")
@@ -179,7 +179,7 @@ async def _later(folder: Path) -> None:
             [parked] = here.world.queues.stored.pop("outbox")
             assert parked.delay_s == 3600
         here.world.clock.forward(3600)
-        await here.world.deliver(parked.parcel.body, publish_id=parked.parcel.publish_id)
+        await here.world.deliver(parked.queue_message.body, publish_id=parked.queue_message.publish_id)
         assert len(here.sink.notes()) == 1
 
 

@@ -20,12 +20,12 @@ import trustme
 import uvloop
 
 from mtaq.model.errors import ConfigError
-from mtaq.net.addresses import can_bind, host_ips, is_loopback, is_own, is_private, own_addresses
+from mtaq.net.addresses import can_bind, host_ips, is_local_ip, is_loopback, is_private, local_networks
 from mtaq.net.connect import READ_LIMIT, SourceUnusable, TcpStream, connect
 from mtaq.net.listeners import Listener, listen
-from mtaq.net.monitor import Monitor, WebPage
-from mtaq.net.slots import Slots
-from mtaq.net.tls import client_context, server_context, tls_facts
+from mtaq.net.monitor import MonitorResponse, MonitorServer
+from mtaq.net.slots import ConnectionSlots
+from mtaq.net.tls import client_context, server_context, tls_info
 from tests.support.patience import PATIENCE_S
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -121,13 +121,13 @@ def test_waiting_has_an_end(run: Callable[[Any], Any]) -> None:
             reading.cancel()
             await asyncio.wait([reading])
             assert reading.cancelled()
-            arrival = stream.arrival()
+            arrival = stream.wait_readable()
             assert not arrival.done()
             speak.set()
             await arrival
-            assert stream.arrival().done()
+            assert stream.wait_readable().done()
             assert await stream.read(now() - 1) == b"220 hello\r\n"
-            again = stream.arrival()
+            again = stream.wait_readable()
             assert not again.done()
             stream.abort()
             await again
@@ -272,7 +272,7 @@ def test_start_tls_verified(
     """A certificate for the right name from a known authority is taken; for another name it is refused."""
     authorities = tmp_path / "ca.pem"
     authority.cert_pem.write_to_path(authorities)
-    verified = client_context(verified=True, authorities=authorities)
+    verified = client_context(verified=True, ca_file=authorities)
 
     async def main() -> None:
         async with await tls_peer(server_context(certificate)) as port:
@@ -281,8 +281,8 @@ def test_start_tls_verified(
             await read_exactly(stream, 14)
             await stream.start_tls(verified, "mx.test")
             assert stream.tls is not None
-            assert tls_facts(stream.tls).version == "TLSv1.3"
-            assert tls_facts(stream.tls).cipher
+            assert tls_info(stream.tls).version == "TLSv1.3"
+            assert tls_info(stream.tls).cipher
             assert await read_exactly(stream, 9) == b"in secret"
             stream.write(b"yes")
             await stream.drain()
@@ -397,13 +397,13 @@ def test_certificate_errors(certificate: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="NOPE"):
         server_context(certificate, ciphers="NOPE")
     with pytest.raises(ConfigError, match=r"nonsense\.pem"):
-        client_context(verified=True, authorities=nonsense)
+        client_context(verified=True, ca_file=nonsense)
 
 
 def test_old_tls_is_refused(certificate: Path) -> None:
     """TLS 1.2 is the floor, 1.3 when asked for."""
     assert server_context(certificate).minimum_version == ssl.TLSVersion.TLSv1_2
-    assert server_context(certificate, floor="1.3").minimum_version == ssl.TLSVersion.TLSv1_3
+    assert server_context(certificate, min_version="1.3").minimum_version == ssl.TLSVersion.TLSv1_3
     assert client_context(verified=False).minimum_version == ssl.TLSVersion.TLSv1_2
 
 
@@ -467,15 +467,15 @@ def test_own_addresses(tmp_path: Path) -> None:
     """The kernel's tables give this host's addresses, and neither its routes nor its broadcast addresses."""
     (tmp_path / "fib_trie").write_text(FIB_TRIE)
     (tmp_path / "if_inet6").write_text("fd000000000000000000000000000002 04 40 00 82     eth0\n")
-    networks = own_addresses(tmp_path)
+    networks = local_networks(tmp_path)
     assert [str(network) for network in networks] == ["127.0.0.0/8", "192.0.2.2/32", "fd00::2/128"]
-    assert is_own("192.0.2.2", networks)
-    assert is_own("::ffff:192.0.2.2", networks)
-    assert is_own("127.9.9.9", networks)
-    assert is_own("0.0.0.0", networks)
-    assert not is_own("192.0.2.3", networks)
-    assert not is_own("192.0.2.255", networks)
-    assert own_addresses(tmp_path / "none") == ()
+    assert is_local_ip("192.0.2.2", networks)
+    assert is_local_ip("::ffff:192.0.2.2", networks)
+    assert is_local_ip("127.9.9.9", networks)
+    assert is_local_ip("0.0.0.0", networks)
+    assert not is_local_ip("192.0.2.3", networks)
+    assert not is_local_ip("192.0.2.255", networks)
+    assert local_networks(tmp_path / "none") == ()
 
 
 def test_mail_leaves_from_no_link_local_address(tmp_path: Path) -> None:
@@ -488,11 +488,11 @@ def test_mail_leaves_from_no_link_local_address(tmp_path: Path) -> None:
 
 def test_this_hosts_addresses() -> None:
     """On this host the loopback is own, and an address of the documentation nets is not."""
-    assert is_own("127.0.0.1")
-    assert not is_own("203.0.113.5")
+    assert is_local_ip("127.0.0.1")
+    assert not is_local_ip("203.0.113.5")
     assert can_bind("127.0.0.3")
     assert not can_bind("203.0.113.5")
-    assert not is_own("203.0.113.5", ())
+    assert not is_local_ip("203.0.113.5", ())
 
 
 @pytest.mark.parametrize(
@@ -555,38 +555,38 @@ def test_slots_hold_across_processes(tmp_path: Path, holders: list[subprocess.Po
     path = tmp_path / "slots"
     assert hold(holders, path, 10, 4) == 4
     assert hold(holders, path, 10, 20) == 6
-    slots = Slots(path, 10)
-    assert slots.take() is None
+    slots = ConnectionSlots(path, 10)
+    assert slots.acquire() is None
 
 
 def test_slots_of_a_killed_process_are_free_at_once(tmp_path: Path, holders: list[subprocess.Popen[str]]) -> None:
     """`kill -9` gives a process's slots back without anybody's help."""
     path = tmp_path / "slots"
     assert hold(holders, path, 5, 5) == 5
-    slots = Slots(path, 5)
-    assert slots.take() is None
+    slots = ConnectionSlots(path, 5)
+    assert slots.acquire() is None
     holders[0].send_signal(signal.SIGKILL)
     holders[0].wait()
-    assert sorted(slots.take() for _ in range(5)) == [0, 1, 2, 3, 4]  # type: ignore[type-var]
-    assert slots.take() is None
+    assert sorted(slots.acquire() for _ in range(5)) == [0, 1, 2, 3, 4]  # type: ignore[type-var]
+    assert slots.acquire() is None
 
 
 def test_slots_within_one_process(tmp_path: Path) -> None:
     """One process never gets a slot twice, and gets back what it gave back; closing gives everything back."""
     path = tmp_path / "slots"
-    slots = Slots(path, 3)
-    held = {slots.take() for _ in range(3)}
+    slots = ConnectionSlots(path, 3)
+    held = {slots.acquire() for _ in range(3)}
     assert held == {0, 1, 2}
-    assert slots.taken == 3
-    assert slots.take() is None
+    assert slots.held_count == 3
+    assert slots.acquire() is None
     slots.release(1)
     slots.release(1)
-    assert slots.take() == 1
+    assert slots.acquire() == 1
     slots.close()
     slots.close()
-    assert slots.taken == 0
-    assert Slots(path, 3).take() is not None
-    assert Slots(tmp_path / "none", 0).take() is None
+    assert slots.held_count == 0
+    assert ConnectionSlots(path, 3).acquire() is not None
+    assert ConnectionSlots(tmp_path / "none", 0).acquire() is None
 
 
 def visit(host: str, port: int, path: str) -> bytes:
@@ -601,12 +601,14 @@ def test_visitors_that_vanish_print_nothing(capfd: pytest.CaptureFixture[str]) -
     """Whoever resets the connection to ``metrics-port`` does not put a traceback on the operator's terminal."""
     started, go_on = threading.Event(), threading.Event()
 
-    def slow_page() -> WebPage:
+    def slow_page() -> MonitorResponse:
         started.set()
         go_on.wait(PATIENCE_S)
-        return WebPage(200, "text/plain", b"x" * 10_000_000)
+        return MonitorResponse(200, "text/plain", b"x" * 10_000_000)
 
-    monitor = Monitor("127.0.0.1", 0, {"/slow": slow_page, "/live": lambda: WebPage(200, "text/plain", b"alive")})
+    monitor = MonitorServer(
+        "127.0.0.1", 0, {"/slow": slow_page, "/live": lambda: MonitorResponse(200, "text/plain", b"alive")}
+    )
     client = socket.create_connection(("127.0.0.1", monitor.port), 30)
     client.sendall(b"GET /slow HTTP/1.0\r\n\r\n")
     started.wait(PATIENCE_S)
@@ -621,10 +623,10 @@ def test_visitors_that_vanish_print_nothing(capfd: pytest.CaptureFixture[str]) -
 def test_a_page_that_cannot_be_read_is_answered(capfd: pytest.CaptureFixture[str]) -> None:
     """The file of a worker that ends while ``/metrics`` is made gives 500, and no traceback."""
 
-    def gone() -> WebPage:
+    def gone() -> MonitorResponse:
         raise FileNotFoundError("gone")
 
-    monitor = Monitor("127.0.0.1", 0, {"/metrics": gone})
+    monitor = MonitorServer("127.0.0.1", 0, {"/metrics": gone})
     assert b" 500 " in visit("127.0.0.1", monitor.port, "/metrics")
     monitor.close()
     assert capfd.readouterr().err == ""
@@ -632,7 +634,7 @@ def test_a_page_that_cannot_be_read_is_answered(capfd: pytest.CaptureFixture[str
 
 def test_the_monitor_listens_on_ipv6() -> None:
     """``metrics-port: [::1]:9100`` works."""
-    monitor = Monitor("::1", 0, {"/live": lambda: WebPage(200, "text/plain", b"alive")})
+    monitor = MonitorServer("::1", 0, {"/live": lambda: MonitorResponse(200, "text/plain", b"alive")})
     assert visit("::1", monitor.port, "/live").endswith(b"alive")
     monitor.close()
 
@@ -644,4 +646,4 @@ def test_a_monitor_port_in_use_is_named() -> None:
         taken.listen()
         port = taken.getsockname()[1]
         with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1:{port}: "):
-            Monitor("127.0.0.1", port, {})
+            MonitorServer("127.0.0.1", port, {})

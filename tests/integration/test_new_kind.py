@@ -9,53 +9,54 @@ from dataclasses import dataclass
 
 import pytest
 
-from mtaq.cli import entries, exits
+from mtaq.cli.commands import COMMANDS, CliCommand
 from mtaq.cli.main import main
-from mtaq.cli.verbs import VERBS, Verb
+from mtaq.cli.rules import command as entries
 from mtaq.model.times import utc_now
-from mtaq.state.control import LiveControl, live_of
+from mtaq.runtime import exits
 from mtaq.state.database import Database
-from mtaq.state.entry import KINDS, Entry, Kind, digest, part, typed
-from mtaq.state.scopes import Scope, ScopeTable, Way
+from mtaq.state.rule import RULE_TYPES, Rule, RuleType, cli_field, hash_rule_id, nested_field
+from mtaq.state.rule_set import LiveRules, build_live_rules
+from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable
 from mtaq.state.values import parse_count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Nap(Entry):
+class Nap(Rule):
     """Seconds of rest between two messages to one place."""
 
-    scope: Scope = part(Scope)
-    seconds: int = typed("--seconds", "N", parse_count, "how long", required=True)
+    scope: Scope = nested_field(Scope)
+    seconds: int = cli_field("--seconds", "N", parse_count, "how long", required=True)
 
-    def _check(self) -> None:
+    def _validate(self) -> None:
         if self.seconds == 0:
             raise ValueError("no rest; expected at least 1")
 
-    def _id(self) -> str:
-        return digest("nap", self.scope)
+    def _compute_id(self) -> str:
+        return hash_rule_id("nap", self.scope)
 
 
-def nap_s(control: LiveControl, way: Way) -> int:
+def nap_s(control: LiveRules, way: DeliveryPath) -> int:
     """Return how long to rest there."""
-    return next((nap.seconds for nap in control.holding("naps", way)), 0) if "naps" in control.tables else 0
+    return next((nap.seconds for nap in control.find_matching("naps", way)), 0) if "naps" in control.tables else 0
 
 
 @pytest.fixture
 def naps(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """What the file of a new kind does when it is imported."""
-    Kind(
+    RuleType(
         name="naps",
-        entry=Nap,
+        rule_class=Nap,
         table=ScopeTable,
-        verb="nap",
-        adding="rest between messages",
-        one="nap",
-        nothing="no naps",
+        command="nap",
+        add_help="rest between messages",
+        singular_name="nap",
+        empty_text="no naps",
         row=lambda nap: {**nap.scope.row(), "seconds": str(nap.seconds)},
     )
-    monkeypatch.setitem(VERBS, "nap", Verb(entries.__name__, "rest between messages"))
+    monkeypatch.setitem(COMMANDS, "nap", CliCommand(entries.__name__, "rest between messages"))
     yield
-    del KINDS["naps"]
+    del RULE_TYPES["naps"]
 
 
 @pytest.mark.usefixtures("naps")
@@ -74,7 +75,7 @@ def test_a_new_kind(tmp_path, capsys):
     assert (status, added["scope"]["domain"], added["seconds"]) == (exits.OK, "example.com", 5)
     assert json.loads(mtaq("nap", "list", "--json")[1]) == [added]
     database = Database(f"sqlite://{tmp_path}/state.db")
-    live = live_of({"naps": database.entries("naps")}, utc_now)
+    live = build_live_rules({"naps": database.list_rules("naps")}, utc_now)
     database.close()
-    assert [nap_s(live, Way(domain)) for domain in ("example.com", "example.org")] == [5, 0]
+    assert [nap_s(live, DeliveryPath(domain)) for domain in ("example.com", "example.org")] == [5, 0]
     assert mtaq("nap", "remove", added["id"]) == (exits.OK, f"removed {added['id']}\n")

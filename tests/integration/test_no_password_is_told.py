@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from mtaq.config.logins import logins
-from mtaq.model.login import LoginVerdict
-from mtaq.smtpauth.build import authenticator_for
+from mtaq.config.logins import auth_backends
+from mtaq.model.login import AuthVerdict
+from mtaq.smtpauth.build import build_authenticator
 from tests.support.login_servers import free_port
 
 PASSWORD = "hunter2-is-secret"
@@ -75,8 +75,8 @@ async def test_no_password_is_told(form: str, is_there: bool, tmp_path: Path, ca
     told: list[str] = []
     async with echoing() as port:
         text = form.format(port=port if is_there else free_port(), folder=tmp_path)
-        parsed = logins(text)
-        authenticator = authenticator_for(
+        parsed = auth_backends(text)
+        authenticator = build_authenticator(
             parsed,
             clock=lambda: 0.0,
             on_unavailable=lambda *what: told.extend(what),
@@ -84,15 +84,15 @@ async def test_no_password_is_told(form: str, is_there: bool, tmp_path: Path, ca
             timeout_s=0.5,
         )
         verdict = await authenticator.check("ada", PASSWORD, client_ip="192.0.2.1")
-        backend = authenticator.forms[0].backend
+        backend = authenticator.backends[0].backend
         try:
             async with asyncio.timeout(0.5):
                 await backend.check("ada", PASSWORD, "192.0.2.1")
         except OSError as error:
             told += traceback.format_exception(error)
-        told += [repr(thing) for thing in (parsed, authenticator, authenticator.forms, backend, backend.name)]
+        told += [repr(thing) for thing in (parsed, authenticator, authenticator.backends, backend, backend.name)]
         await authenticator.close()
-    assert (verdict is LoginVerdict.ACCEPTED) is form.startswith("hardcoded")
+    assert (verdict is AuthVerdict.ACCEPTED) is form.startswith("hardcoded")
     for secret in SECRETS:
         assert secret not in "\n".join(told)
         assert secret not in caplog.text

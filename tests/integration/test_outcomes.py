@@ -15,14 +15,14 @@ import trustme
 from reference.schema import ATTEMPT
 
 from mtaq.broker.idempotency import IdempotencyKeys
-from mtaq.deliver import opening
-from mtaq.deliver.attempt import SHORTAGE_S
-from mtaq.deliver.category import category_of_reply
+from mtaq.deliver import connector
+from mtaq.deliver.attempt import FD_SHORTAGE_DELAY_S
+from mtaq.deliver.category import categorize_reply
 from mtaq.model.errors import BrokerUnavailable, OutOfFiles
 from mtaq.net.tls import client_context
-from mtaq.sink.script import TEXTS
-from mtaq.state.kinds.pool import Pool, PoolMember
-from mtaq.state.kinds.throttle import Limits, Throttle
+from mtaq.sink.script import PROVIDER_REPLIES
+from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
 from tests.support.delivery import NAMES, START, World, options, outbox_json, set_entries, surroundings
 from tests.support.fake_mx import OK, FakeMx, Script
@@ -56,7 +56,7 @@ async def test_a_result_over_tls_and_with_a_login_has_every_property():
     authority.configure_trust(trusting)
     ehlo = OK["EHLO"].replace(b"250-PIPELINING", b"250-DSN\r\n250-AUTH PLAIN\r\n250-STARTTLS\r\n250-PIPELINING")
     script = Script(tls=server_context(authority), replies={"EHLO": ehlo, "AUTH": b"235 2.7.0 welcome\r\n"})
-    async with relay(script, surroundings=surroundings(verified=trusting)) as (world, mx):
+    async with relay(script, network=surroundings(verified=trusting)) as (world, mx):
         login = {"hostname": mx.ip, "port": mx.port, "username": "mtaq", "password": "secret", "security": "verified"}
         message = outbox_json(smarthost=login)
         await world.deliver(message)
@@ -107,22 +107,23 @@ async def test_the_header_of_a_result_says_how_the_message_ended():
         world.clock.forward(600)
         await world.deliver(retry.json)
         results = [*world.queues.stored["retry"], *world.queues.stored["failure"]]
-        assert [result.parcel.headers["outcome"] for result in results] == ["deferred", "failed"]
+        assert [result.queue_message.headers["outcome"] for result in results] == ["deferred", "failed"]
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in TEXTS if TEXTS[name].stage in ("connect", "mail", "rcpt", "message")]
+    "name",
+    [name for name in PROVIDER_REPLIES if PROVIDER_REPLIES[name].stage in ("connect", "mail", "rcpt", "message")],
 )
 async def test_what_large_receivers_say_ends_where_and_how_it_should(name: str):
     """A 4yz is tried again, a 5yz is not, unless it greets; the word is that of the text, whatever the stage."""
-    text, reply = TEXTS[name], TEXTS[name].fault.reply
+    text, reply = PROVIDER_REPLIES[name], PROVIDER_REPLIES[name].fault.reply
     assert reply is not None
     is_transient = reply.is_transient or text.stage == "connect"
     stage = {"connect": "banner", "mail": "MAIL", "rcpt": "RCPT", "message": "content"}[text.stage]
     async with relay(Script(replies={stage: reply.wire})) as (world, _):
         await world.deliver(outbox_json())
         result = world.result("retry" if is_transient else "failure")
-        word = category_of_reply(reply.code, reply.status, reply.text)
+        word = categorize_reply(reply.code, reply.status, reply.text)
         assert (result["code"], result.get("status"), result["category"]) == (reply.code, reply.status, word)
         [line] = world.lines.of("delivery.deferred" if is_transient else "delivery.failed")
         assert line["concerns"] in ("message", "recipient", "host", "site")
@@ -166,7 +167,7 @@ async def test_a_greylisted_message_of_a_pool_comes_back_from_the_same_member():
 async def keyed(folder: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
     """A relay that keeps idempotency keys in *folder*."""
     keys = IdempotencyKeys(folder)
-    async with relay(*scripts, keys=keys, **changes) as (world, mx):
+    async with relay(*scripts, idempotency_keys=keys, **changes) as (world, mx):
         yield world, mx
     await keys.close()
 
@@ -229,9 +230,9 @@ async def test_equal_json_without_ids_is_sent_once(tmp_path: Path):
 async def test_a_message_without_ids_that_is_handed_out_again_is_sent(tmp_path: Path):
     """Whoever had it died with the key claimed: that was itself."""
     keys = IdempotencyKeys(tmp_path)
-    async with relay(Script(drop=frozenset({"banner"})), keys=keys) as (world, _):
+    async with relay(Script(drop=frozenset({"banner"})), idempotency_keys=keys) as (world, _):
         await world.deliver(order(None), publish_id="")
-    async with relay(keys=keys) as (world, mx):
+    async with relay(idempotency_keys=keys) as (world, mx):
         await world.deliver(order(None), publish_id="", redelivered=True)
         assert len(mx.mail) == 1
     await keys.close()
@@ -251,7 +252,9 @@ async def test_a_parked_claimant_stays_the_claimant(tmp_path: Path, message_id: 
         set_entries(world.control, "throttles")
         world.clock.forward(parked.delay_s)
         await world.deliver(
-            parked.parcel.body, publish_id=parked.parcel.publish_id, headers=dict(parked.parcel.headers)
+            parked.queue_message.body,
+            publish_id=parked.queue_message.publish_id,
+            headers=dict(parked.queue_message.headers),
         )
         assert len(mx.mail) == 2
 
@@ -260,7 +263,7 @@ async def test_a_key_is_free_again_after_its_time(tmp_path: Path):
     """``idempotency-ttl`` counts from the claim."""
     now = [1e9]
     keys = IdempotencyKeys(tmp_path, clock=lambda: now[0])
-    async with relay(keys=keys, idempotency_ttl=100) as (world, mx):
+    async with relay(idempotency_keys=keys, idempotency_ttl=100) as (world, mx):
         await world.deliver(order("one"))
         now[0] += 99
         await world.deliver(order("two"))
@@ -283,7 +286,7 @@ async def test_nothing_is_sent_while_keys_cannot_be_asked(tmp_path: Path):
                 raise BrokerUnavailable("disk full")
             return owner
 
-    async with relay(keys=Failing()) as (world, mx):
+    async with relay(idempotency_keys=Failing()) as (world, mx):
         await world.deliver(order())
         assert (len(mx.mail), world.slept) == (1, [0.5] * 3)
 
@@ -349,13 +352,13 @@ async def test_without_descriptors_mail_comes_again_soon(where: str, monkeypatch
     async def connect(*_: Any, **__: Any) -> None:
         raise refused
 
-    monkeypatch.setattr(opening, "connect", connect)
+    monkeypatch.setattr(connector, "connect", connect)
     async with World() as world:
         world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.9"))
         if where == "look-up":
             world.resolver.mx["example.com"] = OutOfFiles(refused.strerror)
         await world.deliver(outbox_json())
         [waiting] = world.queues.stored["outbox"]
-        assert 0 < waiting.delay_s <= SHORTAGE_S
+        assert 0 < waiting.delay_s <= FD_SHORTAGE_DELAY_S
         assert "results" not in waiting.json
         assert "Too many open files" in str(world.lines.of("delivery.waiting"))

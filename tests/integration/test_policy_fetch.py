@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trustme
 
-from mtaq.deliver.mta_sts_fetch import PolicyUnavailable
+from mtaq.deliver.tls.mta_sts_fetch import PolicyUnavailable
 from tests.support.policy_server import OK, PolicyServer, policy
 
 POLICY = policy("enforce", "mx.a.test")
@@ -43,7 +43,7 @@ async def test_what_is_no_plain_text_is_no_policy(authority, response):
     async with PolicyServer(authority, "mta-sts.a.test", response=response) as server:
         with pytest.raises(PolicyUnavailable) as failure:
             await server.fetcher()("a.test")
-        assert failure.value.kind == "sts-policy-fetch-error"
+        assert failure.value.result_type == "sts-policy-fetch-error"
         assert len(server.requests) == 1
 
 
@@ -55,7 +55,7 @@ async def test_another_host_is_not_believed(authority):
             fetcher._port = other.port if fetcher is trusting else strange.port
             with pytest.raises(PolicyUnavailable) as failure:
                 await fetcher("a.test")
-            assert failure.value.kind == "sts-webpki-invalid"
+            assert failure.value.result_type == "sts-webpki-invalid"
         assert (other.requests, strange.requests) == ([], [])
 
 

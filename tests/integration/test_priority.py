@@ -18,7 +18,7 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq import RabbitMQBroker
 from mtaq.model.errors import TopologyMismatch
-from mtaq.model.parcel import QueueSpec, urgent_queue
+from mtaq.model.queue_message import QueueSpec, urgent_queue
 from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel
 from tests.support.rabbitmq import RabbitNode
 

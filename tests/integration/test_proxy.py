@@ -369,7 +369,7 @@ class TestBehindHaproxyThatSpeaksTls:
 
 # The guide.
 
-GUIDE = section("inbound-smtp.md", "Behind a proxy")
+GUIDE = section("inbound-smtp.md", "PROXY protocol")
 
 
 class TestTheGuide:

@@ -15,7 +15,7 @@ import trustme
 from jsonschema import Draft202012Validator
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, Consumed, Parcel
+from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
 from tests.support.instance import ROOT, Relay, Sink
 from tests.support.patience import PATIENCE_S
 
@@ -71,15 +71,15 @@ async def test_everything_published_is_valid(tmp_path: Path) -> None:
     assert states == ["process", "starttls"]
 
 
-def results_of(message: Consumed) -> list[dict[str, Any]]:
+def results_of(message: QueueDelivery) -> list[dict[str, Any]]:
     results: list[dict[str, Any]] = json.loads(message.body)["results"]
     return results
 
 
-async def collect(broker: EmbeddedBroker, port: int) -> dict[str, list[Consumed]]:
+async def collect(broker: EmbeddedBroker, port: int) -> dict[str, list[QueueDelivery]]:
     """Send, pass everything on with orders that make it end in different ways, and return what was published."""
-    published: dict[str, list[Consumed]] = defaultdict(list)
-    arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+    published: dict[str, list[QueueDelivery]] = defaultdict(list)
+    arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     for name in EXPECTED:
         broker.consume(name, prefetch=10, on_message=arrived.put_nowait)
     await asyncio.to_thread(send, port)
@@ -105,4 +105,4 @@ def orders(message: dict[str, Any]) -> dict[str, Any]:
 
 async def put(broker: EmbeddedBroker, message: dict[str, Any]) -> None:
     assert problems("outbox", orjson.dumps(message)) == []
-    await broker.publish("outbox", Parcel(body=orjson.dumps(message), type=OUTBOX_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish("outbox", QueueMessage(body=orjson.dumps(message), type=OUTBOX_TYPE), timeout_s=PATIENCE_S)

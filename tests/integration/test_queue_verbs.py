@@ -18,11 +18,11 @@ import aiormq
 import pytest
 from pamqp.commands import Basic
 
-from mtaq.admin.queue_export import read_line
+from mtaq.admin.queue_export import parse_export_line
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.model.errors import BadMessage
-from mtaq.model.parcel import OUTBOX_TYPE, RESULT_TYPE, Parcel, QueueSpec, Waiting
+from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage, QueueSpec, ScannedMessage
 from tests.support.instance import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.queues import fresh_name
@@ -60,7 +60,7 @@ class Verbs:
 
         return asyncio.run(do())
 
-    def publish(self, *parcels: Parcel, delay_s: float = 0.0) -> None:
+    def publish(self, *parcels: QueueMessage, delay_s: float = 0.0) -> None:
         """Put messages into the outbox."""
 
         async def work(broker: Broker) -> None:
@@ -69,9 +69,9 @@ class Verbs:
 
         self.on_broker(work)
 
-    def waiting(self, queue: str) -> list[Waiting]:
+    def waiting(self, queue: str) -> list[ScannedMessage]:
         """Everything in *queue*, by body."""
-        found: list[Waiting] = []
+        found: list[ScannedMessage] = []
 
         async def work(broker: Broker) -> None:
             if queue == self.outbox:
@@ -99,7 +99,7 @@ def verbs(request: pytest.FixtureRequest, tmp_path: Path) -> Verbs:
     return Verbs(tmp_path, request.getfixturevalue("rabbitmq").address)
 
 
-def properties(message: Waiting) -> tuple[object, ...]:
+def properties(message: ScannedMessage) -> tuple[object, ...]:
     """All that must survive."""
     return (
         message.body, message.publish_id, message.correlation_id, message.type, message.priority, dict(message.headers),
@@ -107,19 +107,19 @@ def properties(message: Waiting) -> tuple[object, ...]:
 
 
 PARCELS = (
-    Parcel(
+    QueueMessage(
         body='{ "recipient":"ä@example.org",\t"n": 1.0 }'.encode(), type=OUTBOX_TYPE, correlation_id="c1",
         publish_id="id-1", priority=3, headers={"traceparent": "00-1", "tries": 2, "odd": True},
     ),
-    Parcel(body=b"\xff not JSON", type="somebody's", publish_id="id-2", priority=7),
-    Parcel(body=b"{}", type="", publish_id="id-2"),
+    QueueMessage(body=b"\xff not JSON", type="somebody's", publish_id="id-2", priority=7),
+    QueueMessage(body=b"{}", type="", publish_id="id-2"),
 )  # fmt: skip
 
 
 def test_export_and_import_keep_everything(verbs: Verbs) -> None:
     """A file takes every octet and property to another queue and back, and a second import adds nothing."""
     verbs.publish(*PARCELS)
-    verbs.publish(Parcel(body=b"~later", type=OUTBOX_TYPE, publish_id="id-3"), delay_s=5000)
+    verbs.publish(QueueMessage(body=b"~later", type=OUTBOX_TYPE, publish_id="id-3"), delay_s=5000)
     before = verbs.waiting(verbs.outbox)
     exported = verbs.run("export", verbs.outbox)
     assert [properties(each) for each in verbs.waiting(verbs.outbox)] == [properties(each) for each in before]
@@ -215,13 +215,13 @@ def test_import_refuses(verbs: Verbs) -> None:
 def test_a_line_that_is_refused_is_not_printed(line: bytes) -> None:
     """It may be a compressed file, or a message of some megabytes."""
     with pytest.raises(BadMessage) as refusal:
-        read_line(line)
+        parse_export_line(line)
     assert len(str(refusal.value)) < 300
 
 
 def test_reader_that_stops(verbs: Verbs) -> None:
     """An export into a pipe that is closed ends, and takes nothing from the queue."""
-    verbs.publish(*(Parcel(body=b"%03d" % number + bytes(100_000), type=OUTBOX_TYPE) for number in range(40)))
+    verbs.publish(*(QueueMessage(body=b"%03d" % number + bytes(100_000), type=OUTBOX_TYPE) for number in range(40)))
     with subprocess.Popen(verbs.command("export", verbs.outbox), cwd=ROOT, stdout=subprocess.PIPE) as exporting:
         assert exporting.stdout is not None
         exporting.stdout.readline()
@@ -234,7 +234,7 @@ def test_move(verbs: Verbs) -> None:
     """What matches is in the other queue as it was, delayed messages too; the rest stays."""
     for number, delay_s in enumerate((0, 0, 5000)):
         body = json.dumps({"tag": "ab"[number % 2], "number": number}).encode()
-        verbs.publish(Parcel(body=body, type=OUTBOX_TYPE, publish_id=str(number), priority=2), delay_s=delay_s)
+        verbs.publish(QueueMessage(body=body, type=OUTBOX_TYPE, publish_id=str(number), priority=2), delay_s=delay_s)
     wanted = ("move", verbs.outbox, verbs.other, "--match", "tag=a")
     assert json.loads(verbs.run(*wanted, "--dry-run", "--json"))["moved"] == 2
     assert verbs.waiting(verbs.other) == []
@@ -248,7 +248,7 @@ def test_move(verbs: Verbs) -> None:
 
 def test_purge(verbs: Verbs) -> None:
     """Nothing is deleted without a yes, and then only what was named."""
-    verbs.publish(*(Parcel(body=b'{"tag": "%d"}' % number, type=OUTBOX_TYPE) for number in range(3)))
+    verbs.publish(*(QueueMessage(body=b'{"tag": "%d"}' % number, type=OUTBOX_TYPE) for number in range(3)))
     verbs.run("purge", verbs.outbox, status=64)
     assert _answered(verbs, "\n", "purge", verbs.outbox) == 1
     assert len(verbs.waiting(verbs.outbox)) == 3

@@ -20,10 +20,10 @@ from mtaq.broker import BrokerOptions
 from mtaq.broker.address import RabbitMQAddress, parse_addresses
 from mtaq.broker.rabbitmq import RabbitMQBroker, consume
 from mtaq.broker.rabbitmq.frames import ack_frame
-from mtaq.broker.rabbitmq.ladder import LONGEST, RUNGS, rung_name
+from mtaq.broker.rabbitmq.ladder import MAX_DELAY_UNITS, RUNGS, rung_name
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable, TopologyMismatch, UnconfirmedPublish
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
 from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
 from tests.support.rabbitmq import RabbitNode
 
@@ -243,7 +243,7 @@ async def test_number_of_queues(connect: Connect, rabbitmq: RabbitNode) -> None:
     assert len([name for name in names if name.startswith(queue)]) == 2 + RUNGS
 
 
-@pytest.mark.parametrize("units", [1, 2, 3, 0b10101010101010101010101, 0b01010101010101010101010, LONGEST])
+@pytest.mark.parametrize("units", [1, 2, 3, 0b10101010101010101010101, 0b01010101010101010101010, MAX_DELAY_UNITS])
 async def test_every_rung(connect: Connect, units: int) -> None:
     """A trip over any set of rungs, all of them included, ends in the queue, and not before its time."""
     unit_s = 2.0**-23  # the longest trip takes one second; a power of two, so that whole units stay whole
@@ -264,7 +264,7 @@ async def test_single_rungs(connect: Connect, channel: Channel) -> None:
     queue = await fresh_queue(broker, ladder=True)
     for number in range(6, RUNGS):
         await broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=2**number)
-    await broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=10 * LONGEST)
+    await broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=10 * MAX_DELAY_UNITS)
     counts = [
         (await channel.queue_declare(rung_name(queue, number), passive=True)).message_count
         for number in range(6, RUNGS)

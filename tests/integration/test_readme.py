@@ -12,7 +12,7 @@ from pathlib import Path
 import orjson
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import INBOX_TYPE, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,7 +38,7 @@ async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
         await broker.declare([QueueSpec(name="inbox"), QueueSpec(name="outbox", ladder=True), QueueSpec(name="dead")])
         for recipient in ("grace@example.com", "ada@example.org"):
             message = {"message-id": recipient, "envelope": "", "recipient": recipient, "mime": "Subject: x\r\n\r\nx"}
-            parcel = Parcel(body=orjson.dumps(message), type=INBOX_TYPE, correlation_id=recipient)
+            parcel = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, correlation_id=recipient)
             await broker.publish("inbox", parcel, timeout_s=PATIENCE_S)
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", script(), cwd=tmp_path,
@@ -58,7 +58,7 @@ async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
 
 async def taken(broker: EmbeddedBroker, queue: str, count: int) -> dict[str, dict[str, object]]:
     """Take *count* messages from *queue*; by recipient."""
-    arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+    arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     consumer = broker.consume(queue, prefetch=count, on_message=arrived.put_nowait)
     found = {}
     async with asyncio.timeout(PATIENCE_S):

@@ -98,7 +98,7 @@ def to_sink(sink: Sink) -> dict[str, Any]:
 
 def test_application(tmp_path: Path) -> None:
     """Mail to the application's domain is posted to its web service, mail to others is refused."""
-    title = "Mail for an application, handed to its web service"
+    title = "Inbound mail to a web application"
     posted: list[tuple[str, bytes]] = []
 
     class Service(http.server.BaseHTTPRequestHandler):
@@ -137,7 +137,7 @@ def accepted(port: int, recipient: str) -> bool:
 
 def test_office(tmp_path: Path) -> None:
     """Mail goes to the smarthost, after a login."""
-    title = "An office relay behind a smarthost"
+    title = "Office relay with a smarthost"
     sink = Sink(tmp_path, "--rule", "certificate: good", "--rule", "login: office@example.com:secret")
     sink.start()
     try:
@@ -152,7 +152,7 @@ def test_office(tmp_path: Path) -> None:
 
 def test_newsletter(tmp_path: Path, sink: Sink) -> None:
     """Mail of the pool leaves from one of its addresses, under a warm-up."""
-    title = "A newsletter from four new addresses"
+    title = "Newsletter with IP warm-up"
     with Kitchen(tmp_path, title, **to_sink(sink)) as kitchen:
         kitchen.run(blocks(title, "sh")[0])
         wait_until(sink.notes, "the newsletter to arrive")
@@ -164,7 +164,7 @@ def test_newsletter(tmp_path: Path, sink: Sink) -> None:
 @pytest.mark.rabbitmq
 def test_existing_rabbitmq(tmp_path: Path, sink: Sink, rabbitmq: RabbitNode) -> None:
     """mtaq has a vhost of its own in a RabbitMQ that serves others; the compose file says the same."""
-    title = "Beside a RabbitMQ that runs in Docker"
+    title = "Existing RabbitMQ in Docker"
     commands = [line.split(" rabbitmqctl ")[1].replace("'", "").split() for line in blocks(title, "sh")[0].splitlines()]
     (text,) = blocks(title, "yaml")
     (tmp_path / "compose.yml").write_text(text)
@@ -187,7 +187,7 @@ def test_existing_rabbitmq(tmp_path: Path, sink: Sink, rabbitmq: RabbitNode) -> 
 
 def test_mailerq(tmp_path: Path, sink: Sink) -> None:
     """The file of a MailerQ, without what the check names, runs; its JSON is delivered."""
-    title = "Moving from MailerQ"
+    title = "Migrating from MailerQ"
     with Kitchen(tmp_path, title, rabbitmq_address=f"embedded://{tmp_path}/queue", **to_sink(sink)) as kitchen:
         kitchen.run(blocks(title, "sh")[0])
         wait_until(sink.notes, "the message to arrive")
@@ -195,7 +195,7 @@ def test_mailerq(tmp_path: Path, sink: Sink) -> None:
 
 def test_why(tmp_path: Path, sink: Sink) -> None:
     """From the recipient alone to what became of the message."""
-    with Kitchen(tmp_path, "A newsletter from four new addresses", **to_sink(sink)) as kitchen:
+    with Kitchen(tmp_path, "Newsletter with IP warm-up", **to_sink(sink)) as kitchen:
         kitchen.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
         wait_until(lambda: "delivery.delivered" in kitchen.log.read_text(), "the delivery to be in the log")
-        assert "Delivered on the first attempt" in kitchen.run(blocks("Why did it not arrive?", "sh")[0])
+        assert "Delivered on the first attempt" in kitchen.run(blocks("Finding a missing message", "sh")[0])

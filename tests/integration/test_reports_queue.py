@@ -20,9 +20,9 @@ from jsonschema import Draft202012Validator
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import INBOX_TYPE, REPORT_TYPE, Parcel, QueueSpec
-from mtaq.reports import recognise
-from mtaq.telemetry.vocabulary import REPORT_RECOGNISED
+from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, QueueMessage, QueueSpec
+from mtaq.reports import parse_report
+from mtaq.telemetry.event_types import REPORT_RECOGNIZED
 from tests.support.front_door import PASSWORD, USER, FrontDoor, messages
 from tests.support.guide import blocks, section
 from tests.support.instance import ROOT, wait_until
@@ -32,7 +32,7 @@ from tests.support.rabbitmq import RabbitNode
 from tests.support.received import example
 from tests.support.wire import Wire
 from tests.unit.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, attachment, dsn_mail, mixed, part
-from tests.unit.reports.test_odd import QMAIL
+from tests.unit.reports.test_nonstandard import QMAIL
 
 VECTORS = ROOT / "tests" / "conformance" / "reports"
 SCHEMAS = {
@@ -122,7 +122,7 @@ def test_each_kind_arrives_read(office: Office, kind: str) -> None:
     assert message["recipient"] == "a@reports.example"
     assert message["mime"].startswith("Return-Path: <reporter@example.net>\r\nReceived: ")
     assert message["mime"].encode().endswith(REPORTS[kind])
-    told = office.relay.events(REPORT_RECOGNISED.name)[-1]
+    told = office.relay.events(REPORT_RECOGNIZED.name)[-1]
     assert (told["report"], told["message_id"]) == (kind, message["message-id"].rpartition(".")[0])
 
 
@@ -199,12 +199,12 @@ async def test_on_rabbitmq(rabbitmq: RabbitNode, tmp_path: Path) -> None:
 
 async def test_the_guides_consumer(tmp_path: Path) -> None:
     """The script of docs/guide/inbound-checks.md says what the reports in the queue say."""
-    [script] = blocks(section("inbound-checks.md", "Reports from others"), "python")
+    [script] = blocks(section("inbound-checks.md", "Incoming bounces and reports"), "python")
     broker = EmbeddedBroker(tmp_path / "queues", max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name="reports")])
     for kind in ("dsn", "arf", "dmarc", "mdn", "tlsrpt"):
-        await broker.publish("reports", Parcel(body=in_the_queue(kind), type=REPORT_TYPE), timeout_s=PATIENCE_S)
+        await broker.publish("reports", QueueMessage(body=in_the_queue(kind), type=REPORT_TYPE), timeout_s=PATIENCE_S)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": f"embedded://{tmp_path / 'queues'}"},
@@ -220,6 +220,6 @@ async def test_the_guides_consumer(tmp_path: Path) -> None:
 
 
 def in_the_queue(kind: str) -> bytes:
-    report = recognise(REPORTS[kind], envelope="")
+    report = parse_report(REPORTS[kind], envelope="")
     assert report is not None
     return orjson.dumps({"recipient": "a@reports.example", "mime": "", "report": report.to_json()})

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from mtaq.admin.resend import resend_messages
-from mtaq.broker.setup import broker_for, topology
+from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config import load
-from mtaq.model.parcel import OUTBOX_TYPE, RESULT_TYPE, Parcel
+from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 
 WHOLE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
 
@@ -22,12 +22,12 @@ async def again(folder: Path, queue: str, message: dict[str, object], kind: str)
         "--rabbitmq-dead=dead",
     ]  # fmt: skip
     settings = load(path=None, environ={}, overrides=overrides)
-    broker = broker_for(settings, "test")
+    broker = create_broker(settings, "test")
     await broker.start()
     try:
-        await broker.declare(topology(settings))
+        await broker.declare(required_queues(settings))
         body = json.dumps(message).encode()
-        await broker.publish(queue, Parcel(body=body, type=kind, headers={"reason": "x"}), timeout_s=30)
+        await broker.publish(queue, QueueMessage(body=body, type=kind, headers={"reason": "x"}), timeout_s=30)
         [done] = await resend_messages(broker, settings, ["a.1"])
         found: list[str] = []
         await broker.scan("outbox", lambda waiting: found.append(json.loads(waiting.body)["message-id"]))

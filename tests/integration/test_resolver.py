@@ -21,7 +21,7 @@ from prometheus_client import REGISTRY
 from mtaq.dns import exchange
 from mtaq.dns.resolver import Resolver, ResolverOptions, system_nameservers
 from mtaq.dns.search import read_search_list
-from mtaq.model.dns import Found, Located, MailHost, Question, RecordType
+from mtaq.model.dns import DnsQuery, DnsStatus, MxHost, RecordType, Resolved
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
@@ -52,14 +52,14 @@ def resolver(server: DnsServer, clock: Clock | None = None, **options: Any) -> R
 async def test_mail_hosts_come_by_preference(server: DnsServer) -> None:
     """MX hosts come sorted by preference, lower case, without the last dot."""
     server.zones["a.test"] = {"MX": [[20, "B.a.test"], [10, "MX.a.test"]]}
-    hosts = await resolver(server).mail_hosts("A.test.")
+    hosts = await resolver(server).resolve_mx("A.test.")
     assert [(host.preference, host.name) for host in hosts] == [(10, "mx.a.test"), (20, "b.a.test")]
 
 
 async def test_without_mx_the_domain_itself(server: DnsServer) -> None:
     """A domain with an address and no MX is its own mail host, of preference 0 (RFC 5321 §5.1)."""
     server.zones["a.test"] = {"AAAA": ["2001:db8::1"]}
-    hosts = await resolver(server).mail_hosts("a.test")
+    hosts = await resolver(server).resolve_mx("a.test")
     assert [(host.preference, host.name) for host in hosts] == [(0, "a.test")]
 
 
@@ -70,7 +70,7 @@ async def test_no_mail_host(server: DnsServer, entry: Any) -> None:
     """No such name, no MX and no address, or addresses where names must stand: there is no mail host."""
     server.zones["a.test"] = entry
     with pytest.raises(NoSuchDomain) as caught:
-        await resolver(server).mail_hosts("a.test")
+        await resolver(server).resolve_mx("a.test")
     assert not caught.value.null_mx
 
 
@@ -78,14 +78,14 @@ async def test_null_mx(server: DnsServer) -> None:
     """A null MX says that the domain takes no mail, whatever addresses it has (RFC 7505)."""
     server.zones["a.test"] = {"MX": [[0, "."]], "A": ["127.0.0.1"]}
     with pytest.raises(NoSuchDomain) as caught:
-        await resolver(server).mail_hosts("a.test")
+        await resolver(server).resolve_mx("a.test")
     assert caught.value.null_mx
 
 
 async def test_null_mx_beside_others_is_passed_over(server: DnsServer) -> None:
     """A dot beside a real MX host is no null MX."""
     server.zones["a.test"] = {"MX": [[0, "."], [10, "mx.a.test"]]}
-    assert [host.name for host in await resolver(server).mail_hosts("a.test")] == ["mx.a.test"]
+    assert [host.name for host in await resolver(server).resolve_mx("a.test")] == ["mx.a.test"]
 
 
 @pytest.mark.parametrize("word", ["SERVFAIL", "REFUSED", "SILENT"])
@@ -93,7 +93,7 @@ async def test_failures_are_transient(server: DnsServer, word: str) -> None:
     """SERVFAIL, REFUSED and silence say nothing about the domain: it is tried again later."""
     server.zones["a.test"] = word
     with pytest.raises(ResolverTimeout):
-        await resolver(server).mail_hosts("a.test")
+        await resolver(server).resolve_mx("a.test")
     with pytest.raises(ResolverTimeout):
         await resolver(server).addresses("a.test")
 
@@ -102,21 +102,21 @@ async def test_no_mx_and_no_answer_for_addresses(server: DnsServer) -> None:
     """No MX, and silence about the addresses, is no proof that there is no mail host."""
     server.zones["a.test"] = {"MX": "NODATA", "A": "SERVFAIL", "AAAA": "NODATA"}
     with pytest.raises(ResolverTimeout):
-        await resolver(server).mail_hosts("a.test")
+        await resolver(server).resolve_mx("a.test")
 
 
 async def test_referral_is_no_answer(server: DnsServer) -> None:
     """A server that only refers to others has not said that there are no records."""
     server.lame = True
     with pytest.raises(ResolverTimeout):
-        await resolver(server).mail_hosts("a.test")
+        await resolver(server).resolve_mx("a.test")
 
 
 async def test_questions_are_repeated_as_often_as_configured(server: DnsServer) -> None:
     """A silent server is asked `attempts` times."""
     server.zones["a.test"] = "SILENT"
     with pytest.raises(ResolverTimeout):
-        await resolver(server, attempts=3, interval_s=0.05).mail_hosts("a.test")
+        await resolver(server, attempts=3, interval_s=0.05).resolve_mx("a.test")
     assert server.count("a.test", "MX") == 3
 
 
@@ -124,7 +124,7 @@ async def test_lifetime_ends_the_repeats(server: DnsServer) -> None:
     """`timeout_s` bounds all attempts together."""
     server.zones["a.test"] = "SILENT"
     with pytest.raises(ResolverTimeout):
-        await resolver(server, attempts=100, interval_s=0.1, timeout_s=0.15).mail_hosts("a.test")
+        await resolver(server, attempts=100, interval_s=0.1, timeout_s=0.15).resolve_mx("a.test")
     assert server.count("a.test", "MX") <= 2
 
 
@@ -143,7 +143,7 @@ async def test_rotation(server: DnsServer) -> None:
         asking = resolver(server, nameservers=(server.address, other.address), rotate=True)
         for number in range(10):
             with pytest.raises(NoSuchDomain):
-                await asking.mail_hosts(f"d{number}.test")
+                await asking.resolve_mx(f"d{number}.test")
         assert len(server.queries) == len(other.queries) == 5
 
 
@@ -173,7 +173,7 @@ async def test_aliases_are_followed(server: DnsServer) -> None:
     """A CNAME leads to the records of its target."""
     server.zones |= {"www.test": {"CNAME": ["a.test"]}, "a.test": {"MX": [[5, "mx.test"]], "A": ["127.0.0.9"]}}
     asking = resolver(server)
-    assert [host.name for host in await asking.mail_hosts("www.test")] == ["mx.test"]
+    assert [host.name for host in await asking.resolve_mx("www.test")] == ["mx.test"]
     assert await asking.addresses("www.test") == ["127.0.0.9"]
 
 
@@ -181,7 +181,7 @@ async def test_endless_aliases_are_transient(server: DnsServer) -> None:
     """Aliases in a circle are a failure of the zone, not an answer."""
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": {"CNAME": ["a.test"]}}
     with pytest.raises(ResolverTimeout):
-        await resolver(server).mail_hosts("a.test")
+        await resolver(server).resolve_mx("a.test")
 
 
 async def test_addresses_ipv6_first(server: DnsServer) -> None:
@@ -201,7 +201,7 @@ async def test_an_ip_address_returns_itself(server: DnsServer, given: str, retur
     """An IP address needs no name server."""
     asking = resolver(server)
     assert await asking.addresses(given) == [returned]
-    assert [host.preference for host in await asking.mail_hosts(given)] == [0]
+    assert [host.preference for host in await asking.resolve_mx(given)] == [0]
     assert not server.queries
 
 
@@ -209,7 +209,7 @@ async def test_an_ip_address_returns_itself(server: DnsServer, given: str, retur
 async def test_impossible_names(server: DnsServer, name: str) -> None:
     """What cannot be a domain name does not exist; nobody is asked."""
     with pytest.raises(NoSuchDomain):
-        await resolver(server).mail_hosts(name)
+        await resolver(server).resolve_mx(name)
     assert not server.queries
 
 
@@ -219,12 +219,12 @@ async def test_answers_are_kept_for_their_ttl(server: DnsServer) -> None:
     server.ttl_s = 100
     clock = Clock()
     asking = resolver(server, clock)
-    await asking.mail_hosts("a.test")
+    await asking.resolve_mx("a.test")
     clock.now += 99
-    await asking.mail_hosts("a.test")
+    await asking.resolve_mx("a.test")
     assert server.count("a.test", "MX") == 1
     clock.now += 1
-    await asking.mail_hosts("a.test")
+    await asking.resolve_mx("a.test")
     assert server.count("a.test", "MX") == 2
 
 
@@ -236,12 +236,12 @@ async def test_floor_and_ceiling(server: DnsServer) -> None:
         server.queries.clear()
         clock = Clock()
         asking = resolver(server, clock, min_ttl_s=60)
-        await asking.mail_hosts("a.test")
+        await asking.resolve_mx("a.test")
         clock.now += kept_s - 1
-        await asking.mail_hosts("a.test")
+        await asking.resolve_mx("a.test")
         assert server.count("a.test", "MX") == 1
         clock.now += 1
-        await asking.mail_hosts("a.test")
+        await asking.resolve_mx("a.test")
         assert server.count("a.test", "MX") == 2
 
 
@@ -251,11 +251,11 @@ async def test_negative_answers_are_kept(server: DnsServer) -> None:
     asking = resolver(server, clock)
     for _ in range(3):
         with pytest.raises(NoSuchDomain):
-            await asking.mail_hosts("no.test")
+            await asking.resolve_mx("no.test")
     assert server.count("no.test", "MX") == 1
     clock.now += 60
     server.zones["no.test"] = {"MX": [[5, "mx.test"]]}
-    assert await asking.mail_hosts("no.test")
+    assert await asking.resolve_mx("no.test")
 
 
 @pytest.mark.parametrize(("min_ttl_s", "questions"), [(0, 3), (60, 1)])
@@ -273,7 +273,7 @@ async def test_without_an_soa_nobody_says_how_long_there_is_nothing(
     server.wire["no.test"] = answer
     asking = resolver(server, min_ttl_s=min_ttl_s)
     for _ in range(3):
-        assert (await asking.ask(Question("no.test", "TXT"))).found in (Found.NO_NAME, Found.NO_DATA)
+        assert (await asking.lookup(DnsQuery("no.test", "TXT"))).status in (DnsStatus.NO_NAME, DnsStatus.NO_DATA)
     assert server.count("no.test", "TXT") == questions
 
 
@@ -284,11 +284,11 @@ async def test_failures_are_kept_for_seconds(server: DnsServer) -> None:
     asking = resolver(server, clock)
     for _ in range(3):
         with pytest.raises(ResolverTimeout):
-            await asking.mail_hosts("a.test")
+            await asking.resolve_mx("a.test")
     assert server.count("a.test", "MX") == 1
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     clock.now += 5
-    assert await asking.mail_hosts("a.test")
+    assert await asking.resolve_mx("a.test")
 
 
 async def test_equal_questions_are_asked_once(server: DnsServer) -> None:
@@ -296,7 +296,7 @@ async def test_equal_questions_are_asked_once(server: DnsServer) -> None:
     server.zones["a.test"] = {"MX": [[5, "mx.test"]]}
     server.gate.clear()
     asking = resolver(server, interval_s=5)
-    waiting = [asyncio.create_task(asking.mail_hosts("a.test")) for _ in range(20)]
+    waiting = [asyncio.create_task(asking.resolve_mx("a.test")) for _ in range(20)]
     await until(lambda: server.queries)
     waiting[0].cancel()
     server.gate.set()
@@ -327,7 +327,7 @@ async def test_hosts_file_goes_first(server: DnsServer, tmp_path: Path) -> None:
     asking = resolver(server, hosts=hosts)
     assert await asking.addresses("SINK.test") == ["::1", "127.0.0.7"]
     assert await asking.reverse("127.0.0.7") == "sink.test"
-    assert [host.name for host in await asking.mail_hosts("sink")] == ["sink"]
+    assert [host.name for host in await asking.resolve_mx("sink")] == ["sink"]
     hosts.write_text("127.0.0.17 sink.test\n")
     assert await asking.addresses("sink.test") == ["127.0.0.17"]
 
@@ -360,26 +360,31 @@ ASKED = [
 async def test_records_are_plain_values(server: DnsServer, kind: RecordType, published: Any, records: Any) -> None:
     """Each type of record comes as text, numbers and bytes; names in lower case, the root as the empty text."""
     server.zones["a.test"] = {kind: published}
-    answer = await resolver(server).ask(Question("A.Test", kind))
-    assert (answer.found, sorted(answer.records)) == (Found.RECORDS, sorted(records))  # the server shuffles them
+    answer = await resolver(server).lookup(DnsQuery("A.Test", kind))
+    assert (answer.status, sorted(answer.records)) == (DnsStatus.RECORDS, sorted(records))  # the server shuffles them
 
 
 @pytest.mark.parametrize(
     ("word", "found"),
-    [("NODATA", Found.NO_DATA), ("NXDOMAIN", Found.NO_NAME), ("SERVFAIL", Found.FAILED), ("SILENT", Found.FAILED)],
+    [
+        ("NODATA", DnsStatus.NO_DATA),
+        ("NXDOMAIN", DnsStatus.NO_NAME),
+        ("SERVFAIL", DnsStatus.FAILED),
+        ("SILENT", DnsStatus.FAILED),
+    ],
 )
-async def test_what_is_not_found_is_an_answer(server: DnsServer, word: str, found: Found) -> None:
+async def test_what_is_not_found_is_an_answer(server: DnsServer, word: str, found: DnsStatus) -> None:
     """No records, no name and no answer are told apart, and nothing is raised."""
     server.zones["a.test"] = word
-    answer = await resolver(server).ask(Question("a.test", "TXT"))
-    assert (answer.found, answer.records) == (found, ())
-    assert bool(answer.reason) == (found is Found.FAILED)
+    answer = await resolver(server).lookup(DnsQuery("a.test", "TXT"))
+    assert (answer.status, answer.records) == (found, ())
+    assert bool(answer.reason) == (found is DnsStatus.FAILED)
 
 
 @pytest.mark.parametrize("name", ["", ".", "a..test", ".a.test", "x" * 64 + ".test", "bücher.test", "a\ud800.test"])
 async def test_what_cannot_be_a_name_does_not_exist(server: DnsServer, name: str) -> None:
     """A name that DNS cannot carry is no such name; nobody is asked."""
-    assert (await resolver(server).ask(Question(name, "TXT"))).found is Found.NO_NAME
+    assert (await resolver(server).lookup(DnsQuery(name, "TXT"))).status is DnsStatus.NO_NAME
     assert not server.queries
 
 
@@ -387,8 +392,8 @@ async def test_hosts_file_takes_no_part_in_questions(server: DnsServer, tmp_path
     """What is asked of DNS is answered by DNS alone: sender authentication must not believe a local table."""
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.7 sink.test\n")
-    answer = await resolver(server, hosts=hosts).ask(Question("sink.test", "A"))
-    assert answer.found is Found.NO_NAME
+    answer = await resolver(server, hosts=hosts).lookup(DnsQuery("sink.test", "A"))
+    assert answer.status is DnsStatus.NO_NAME
 
 
 # When nobody answers.
@@ -401,25 +406,25 @@ async def test_old_answers_stand_in_for_silent_servers(server: DnsServer, word: 
     server.ttl_s = 10
     clock = Clock()
     asking = resolver(server, clock, interval_s=0.3)
-    question = Question("a.test", "TXT")
-    answer = await asking.ask(question)
+    question = DnsQuery("a.test", "TXT")
+    answer = await asking.lookup(question)
     server.zones["a.test"] = word
     for later_s in (10, 200, 99):
         clock.now += later_s
-        assert await asking.ask(question) == answer
+        assert await asking.lookup(question) == answer
     clock.now += 1
-    assert (await asking.ask(question)).found is Found.FAILED
+    assert (await asking.lookup(question)).status is DnsStatus.FAILED
 
 
 async def test_old_absence_stands_in_as_well(server: DnsServer) -> None:
     """That there was no such name counts as much as what there was."""
     clock = Clock()
     asking = resolver(server, clock)
-    question = Question("a.test", "TXT")
-    assert (await asking.ask(question)).found is Found.NO_NAME
+    question = DnsQuery("a.test", "TXT")
+    assert (await asking.lookup(question)).status is DnsStatus.NO_NAME
     server.zones["a.test"] = "SERVFAIL"
     clock.now += 60
-    assert (await asking.ask(question)).found is Found.NO_NAME
+    assert (await asking.lookup(question)).status is DnsStatus.NO_NAME
 
 
 async def test_new_answers_replace_old_ones(server: DnsServer) -> None:
@@ -428,34 +433,34 @@ async def test_new_answers_replace_old_ones(server: DnsServer) -> None:
     server.ttl_s = 10
     clock = Clock()
     asking = resolver(server, clock)
-    question = Question("a.test", "A")
-    await asking.ask(question)
+    question = DnsQuery("a.test", "A")
+    await asking.lookup(question)
     server.zones["a.test"] = "SERVFAIL"
     clock.now += 10
     for _ in range(3):
-        assert (await asking.ask(question)).found is Found.RECORDS
+        assert (await asking.lookup(question)).status is DnsStatus.RECORDS
     assert server.count("a.test", "A") == 2
     server.zones["a.test"] = {"A": ["127.0.0.8"]}
     clock.now += 5
-    assert (await asking.ask(question)).records == ("127.0.0.8",)
+    assert (await asking.lookup(question)).records == ("127.0.0.8",)
 
 
 async def test_an_old_answer_is_not_waited_for_long(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there is an old answer, silence is not waited for to its end; the question goes on meanwhile."""
-    monkeypatch.setattr("mtaq.dns.answers.STALE_AFTER_S", 0.01)
+    monkeypatch.setattr("mtaq.dns.answers.SERVE_STALE_AFTER_S", 0.01)
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = 10
     clock = Clock()
     asking = resolver(server, clock, interval_s=60)
-    question = Question("a.test", "A")
-    answer = await asking.ask(question)
+    question = DnsQuery("a.test", "A")
+    answer = await asking.lookup(question)
     server.zones["a.test"] = {"A": ["127.0.0.8"]}
     server.gate.clear()
     clock.now += 10
-    assert await asyncio.wait_for(asking.ask(question), PATIENCE_S) == answer
+    assert await asyncio.wait_for(asking.lookup(question), PATIENCE_S) == answer
     server.gate.set()
     clock.now += 5
-    assert (await asking.ask(question)).records == ("127.0.0.8",)
+    assert (await asking.lookup(question)).records == ("127.0.0.8",)
     assert server.count("a.test", "A") == 2
 
 
@@ -465,10 +470,10 @@ async def test_a_broken_zone_is_not_silence(server: DnsServer) -> None:
     server.ttl_s = 10
     clock = Clock()
     asking = resolver(server, clock)
-    await asking.ask(Question("a.test", "A"))
+    await asking.lookup(DnsQuery("a.test", "A"))
     server.zones["a.test"] = {"CNAME": ["a.test"]}
     clock.now += 10
-    assert (await asking.ask(Question("a.test", "A"))).found is Found.FAILED
+    assert (await asking.lookup(DnsQuery("a.test", "A"))).status is DnsStatus.FAILED
 
 
 async def test_without_time_to_live_nothing_is_kept(server: DnsServer) -> None:
@@ -476,9 +481,13 @@ async def test_without_time_to_live_nothing_is_kept(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     server.ttl_s = server.negative_ttl_s = 0
     asking = resolver(server)
-    for zone, found in (("NXDOMAIN", Found.NO_NAME), ({"A": ["127.0.0.8"]}, Found.RECORDS), ("SERVFAIL", Found.FAILED)):
+    for zone, found in (
+        ("NXDOMAIN", DnsStatus.NO_NAME),
+        ({"A": ["127.0.0.8"]}, DnsStatus.RECORDS),
+        ("SERVFAIL", DnsStatus.FAILED),
+    ):
         server.zones["a.test"] = zone
-        assert (await asking.ask(Question("a.test", "A"))).found is found
+        assert (await asking.lookup(DnsQuery("a.test", "A"))).status is found
 
 
 # DNSSEC.
@@ -490,7 +499,7 @@ async def test_the_bit_of_a_trusted_server_is_believed(server: DnsServer) -> Non
     server.secure |= {"a.test", "b.test"}
     for trust_ad, expected in ((True, [True, True, False]), (False, [False] * 3)):
         asking = resolver(server, trust_ad=trust_ad)
-        answers = [await asking.ask(Question(name, "A")) for name in ("a.test", "b.test", "c.test")]
+        answers = [await asking.lookup(DnsQuery(name, "A")) for name in ("a.test", "b.test", "c.test")]
         assert [answer.secure for answer in answers] == expected
         assert bool(server.flags & dns.flags.AD) is trust_ad
 
@@ -498,8 +507,8 @@ async def test_the_bit_of_a_trusted_server_is_believed(server: DnsServer) -> Non
 async def test_a_bit_that_was_not_asked_for_is_not_believed(server: DnsServer) -> None:
     """A server that sets the bit by itself is not believed without trust."""
     server.wire["a.test"] = lambda query: [query[:2] + b"\x81\xa3" + query[4:]]  # AD, no such name
-    answer = await resolver(server).ask(Question("a.test", "A"))
-    assert (answer.found, answer.secure) == (Found.NO_NAME, False)
+    answer = await resolver(server).lookup(DnsQuery("a.test", "A"))
+    assert (answer.status, answer.secure) == (DnsStatus.NO_NAME, False)
 
 
 async def test_a_chain_is_as_secure_as_its_weakest_link(server: DnsServer) -> None:
@@ -508,7 +517,7 @@ async def test_a_chain_is_as_secure_as_its_weakest_link(server: DnsServer) -> No
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": {"A": ["127.0.0.9"]}}
     for secure, expected in (({"a.test"}, False), ({"b.test"}, False), ({"a.test", "b.test"}, True)):
         server.secure = secure
-        assert (await resolver(server, trust_ad=True).ask(Question("a.test", "A"))).secure is expected
+        assert (await resolver(server, trust_ad=True).lookup(DnsQuery("a.test", "A"))).secure is expected
 
 
 async def test_whether_hosts_and_addresses_are_secure(server: DnsServer, tmp_path: Path) -> None:
@@ -522,15 +531,15 @@ async def test_whether_hosts_and_addresses_are_secure(server: DnsServer, tmp_pat
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.7 sink.test\n")
     asking = resolver(server, trust_ad=True, hosts=hosts)
-    assert await asking.locate_mail_hosts("a.test") == Located((MailHost(5, "mx.test"),), secure=True)
-    assert await asking.locate_mail_hosts("b.test") == Located((MailHost(0, "b.test"),), secure=True)
-    assert await asking.locate_addresses("mx.test") == Located(("127.0.0.9",), secure=True)
-    assert await asking.locate_mail_hosts("sink.test") == Located((MailHost(0, "sink.test"),))
-    assert await asking.locate_addresses("sink.test") == Located(("127.0.0.7",))
-    assert await asking.locate_addresses("127.0.0.6") == Located(("127.0.0.6",))
+    assert await asking.resolve_mx_with_dnssec("a.test") == Resolved((MxHost(5, "mx.test"),), secure=True)
+    assert await asking.resolve_mx_with_dnssec("b.test") == Resolved((MxHost(0, "b.test"),), secure=True)
+    assert await asking.addresses_with_dnssec("mx.test") == Resolved(("127.0.0.9",), secure=True)
+    assert await asking.resolve_mx_with_dnssec("sink.test") == Resolved((MxHost(0, "sink.test"),))
+    assert await asking.addresses_with_dnssec("sink.test") == Resolved(("127.0.0.7",))
+    assert await asking.addresses_with_dnssec("127.0.0.6") == Resolved(("127.0.0.6",))
     server.zones["c.test"] = {"A": ["127.0.0.5"], "AAAA": "SERVFAIL"}
     server.secure.add("c.test")
-    assert await asking.locate_addresses("c.test") == Located(("127.0.0.5",))
+    assert await asking.addresses_with_dnssec("c.test") == Resolved(("127.0.0.5",))
 
 
 # Numbers.
@@ -544,11 +553,11 @@ async def test_questions_are_counted(server: DnsServer) -> None:
     clock = Clock()
     asking = resolver(server, clock)
     for name in ("a.test", "A.test.", "b.test", "c.test"):
-        await asking.ask(Question(name, "A"))
+        await asking.lookup(DnsQuery(name, "A"))
     server.truncated.clear()
     server.zones["a.test"] = "SERVFAIL"
     clock.now += 300
-    await asking.ask(Question("a.test", "A"))
+    await asking.lookup(DnsQuery("a.test", "A"))
     counted = {name: value - before[name] for name, value in numbers().items()}
     assert counted == {"hits": 1, "stale": 1, "truncated": 1, "in flight": 0, "records": 1, "failed": 2, "no_name": 1}
 
@@ -572,7 +581,7 @@ async def test_cache_is_bounded(server: DnsServer, monkeypatch: pytest.MonkeyPat
     asking = resolver(server, min_ttl_s=60)
     for name in ("a.test", "b.test", "a.test", "c.test", "a.test", "b.test"):
         with pytest.raises(NoSuchDomain):
-            await asking.mail_hosts(name)
+            await asking.resolve_mx(name)
     assert [query.name for query in server.queries] == ["a.test", "b.test", "c.test", "b.test"]
 
 
@@ -612,23 +621,23 @@ async def test_a_question_waits_for_a_descriptor(server: DnsServer) -> None:
     server.zones["a.test"] = {"A": ["127.0.0.9"]}
     asking = Resolver(ResolverOptions(nameservers=(server.address,)))
     with no_descriptors():
-        answer = asyncio.create_task(asking.ask(Question("a.test", "A")))
+        answer = asyncio.create_task(asking.lookup(DnsQuery("a.test", "A")))
         await asyncio.sleep(0.01)
     assert (await answer).records == ("127.0.0.9",)
 
 
 async def test_a_question_that_was_never_asked_says_so(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """It must not count as silence of the name server."""
-    monkeypatch.setattr("mtaq.dns.question.SHORTAGE_S", 0.0)
+    monkeypatch.setattr("mtaq.dns.query.OUT_OF_FILES_RETRY_S", 0.0)
     asking = Resolver(ResolverOptions(nameservers=(server.address,)))
     with no_descriptors(), pytest.raises(OutOfFiles):
-        await asking.mail_hosts("a.test")
+        await asking.resolve_mx("a.test")
     assert server.queries == []
 
 
 async def test_an_answer_that_is_there_counts_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy process hears of it late: neither making a socket slowly nor standing still loses it."""
-    make, ready = exchange._socket, exchange._ready
+    make, ready = exchange._create_socket, exchange._wait_ready
 
     def slow_socket(*about: Any) -> socket.socket:
         time.sleep(0.2)
@@ -640,11 +649,11 @@ async def test_an_answer_that_is_there_counts_when_its_time_is_over(monkeypatch:
         await asyncio.sleep(0.01)  # the timer goes first
         await ready(sock, **how)
 
-    monkeypatch.setattr(exchange, "_socket", slow_socket)
-    monkeypatch.setattr(exchange, "_ready", stands_still)
+    monkeypatch.setattr(exchange, "_create_socket", slow_socket)
+    monkeypatch.setattr(exchange, "_wait_ready", stands_still)
     with running_dns({"a.test": {"A": ["127.0.0.9"]}}) as running:
         options = ResolverOptions(nameservers=(running.address,), attempts=1, interval_s=0.1)
-        assert (await Resolver(options).ask(Question("a.test", "A"))).records == ("127.0.0.9",)
+        assert (await Resolver(options).lookup(DnsQuery("a.test", "A"))).records == ("127.0.0.9",)
 
 
 async def test_search_domains_apply_only_to_configured_hosts(server: DnsServer, tmp_path: Path) -> None:
@@ -658,6 +667,6 @@ async def test_search_domains_apply_only_to_configured_hosts(server: DnsServer, 
     assert await searching.search_addresses("hub.mail.") == ["192.0.2.2"]
     bare_first = resolver(server, search=read_search_list({"RES_OPTIONS": "ndots:1"}, path))
     assert await bare_first.search_addresses("hub.mail") == ["192.0.2.2"]
-    for look_up in (searching.mail_hosts, searching.addresses):
+    for look_up in (searching.resolve_mx, searching.addresses):
         with pytest.raises(NoSuchDomain):
             await look_up("hub")

@@ -15,7 +15,7 @@ import dns.rrset
 import pytest
 
 from mtaq.dns.resolver import Resolver, ResolverOptions
-from mtaq.model.dns import DnsAnswer, Found, Question
+from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.patience import PATIENCE_S
@@ -45,7 +45,7 @@ def resolver(server: DnsServer, **options: Any) -> Resolver:
 
 
 async def ask(server: DnsServer, name: str = "a.test", kind: Any = "A", **options: Any) -> DnsAnswer:
-    return await asyncio.wait_for(resolver(server, **options).ask(Question(name, kind)), PATIENCE_S)
+    return await asyncio.wait_for(resolver(server, **options).lookup(DnsQuery(name, kind)), PATIENCE_S)
 
 
 def header(query: bytes, answers: int = 1, *, flags: int = 0x8180, additional: int = 0) -> bytes:
@@ -68,23 +68,23 @@ ADDRESS = bytes([127, 0, 0, 9])
 async def test_aliases_in_a_circle(server: DnsServer) -> None:
     """A circle within one answer, or one that takes a question for each step, ends as a failure."""
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": {"CNAME": ["a.test"]}}
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
     server.follows_aliases = False
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
     assert len(server.queries) < 15
 
 
 async def test_an_alias_of_itself(server: DnsServer) -> None:
     """So does the shortest circle."""
     server.zones["a.test"] = {"CNAME": ["a.test"]}
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
 
 
 async def test_aliases_without_end(server: DnsServer) -> None:
     """A chain that is longer each time it is followed ends as a failure, after a few questions."""
     server.follows_aliases = False
     server.zones |= {f"a{number}.test": {"CNAME": [f"a{number + 1}.test"]} for number in range(100)}
-    assert (await ask(server, "a0.test")).found is Found.FAILED
+    assert (await ask(server, "a0.test")).status is DnsStatus.FAILED
     assert len(server.queries) < 15
 
 
@@ -100,8 +100,8 @@ async def test_a_chain_that_takes_a_question_for_each_step(server: DnsServer) ->
 async def test_an_alias_that_leads_nowhere(server: DnsServer, word: str) -> None:
     """What is said of the end of a chain is said of its beginning."""
     server.zones |= {"a.test": {"CNAME": ["b.test"]}, "b.test": word}
-    expected = {"NXDOMAIN": Found.NO_NAME, "NODATA": Found.NO_DATA, "SERVFAIL": Found.FAILED}[word]
-    assert (await ask(server)).found is expected
+    expected = {"NXDOMAIN": DnsStatus.NO_NAME, "NODATA": DnsStatus.NO_DATA, "SERVFAIL": DnsStatus.FAILED}[word]
+    assert (await ask(server)).status is expected
 
 
 # Answers that are not for us.
@@ -142,8 +142,8 @@ async def test_records_of_other_names_are_not_taken(server: DnsServer) -> None:
     ]
     server.zones["other.test"] = {"A": ["127.0.0.1"]}
     asking = resolver(server)
-    assert (await asking.ask(Question("a.test", "A"))).records == ()
-    assert (await asking.ask(Question("other.test", "A"))).records == ("127.0.0.1",)
+    assert (await asking.lookup(DnsQuery("a.test", "A"))).records == ()
+    assert (await asking.lookup(DnsQuery("other.test", "A"))).records == ("127.0.0.1",)
 
 
 async def test_records_of_another_class_are_not_taken(server: DnsServer) -> None:
@@ -156,7 +156,7 @@ async def test_records_of_another_class_are_not_taken(server: DnsServer) -> None
 async def test_no_such_name_beside_records(server: DnsServer) -> None:
     """An answer that says that the name does not exist, and what it has, says nothing."""
     server.wire["a.test"] = lambda query: [header(query, flags=0x8183) + record(POINTER, A, ADDRESS)]
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
 
 
 # Large answers.
@@ -177,10 +177,10 @@ async def test_large_answers_do_not_fill_memory(server: DnsServer, monkeypatch: 
     asking = resolver(server, min_ttl_s=60)
     for number in range(5):
         server.zones[f"a{number}.test"] = {"TXT": [["x" * 255] * 250]}
-        await asking.ask(Question(f"a{number}.test", "TXT"))
+        await asking.lookup(DnsQuery(f"a{number}.test", "TXT"))
     server.queries.clear()
     for number in (4, 3, 0):
-        await asking.ask(Question(f"a{number}.test", "TXT"))
+        await asking.lookup(DnsQuery(f"a{number}.test", "TXT"))
     assert {query.name for query in server.queries} == {"a0.test"}
 
 
@@ -188,11 +188,11 @@ async def test_thousands_of_records(server: DnsServer) -> None:
     """An answer of very many records is refused before they are read, over either transport."""
     records = b"".join(record(POINTER, A, bytes([127, 0, number // 250, number % 250])) for number in range(4000))
     server.wire["a.test"] = lambda query: [header(query, 4000) + records]
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
     server.truncated.add("b.test")
     server.zones["b.test"] = {"A": [f"127.0.{number // 250}.{number % 250}" for number in range(4000)]}
     answer = await ask(server, "b.test")
-    assert answer.found is Found.FAILED
+    assert answer.status is DnsStatus.FAILED
     assert "too many records" in answer.reason
 
 
@@ -201,7 +201,7 @@ async def test_a_count_that_lies(server: DnsServer) -> None:
     server.wire["more.test"] = lambda query: [header(query, 400) + record(POINTER, A, ADDRESS)]
     server.wire["fewer.test"] = lambda query: [header(query, 0) + record(POINTER, A, ADDRESS)]
     for name in ("more.test", "fewer.test"):
-        assert (await ask(server, name, interval_s=0.1)).found is Found.FAILED
+        assert (await ask(server, name, interval_s=0.1)).status is DnsStatus.FAILED
 
 
 # TCP.
@@ -212,7 +212,7 @@ async def test_tcp_refused(server: DnsServer) -> None:
     server.zones["a.test"] = ANSWER
     server.truncated.add("a.test")
     server.refuse_tcp()
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
 
 
 @pytest.mark.parametrize("manner", ["stalls", "cut"])
@@ -221,7 +221,7 @@ async def test_tcp_without_a_whole_answer(server: DnsServer, manner: str) -> Non
     server.zones["a.test"] = ANSWER
     server.truncated.add("a.test")
     server.tcp = manner
-    assert (await ask(server, interval_s=0.2)).found is Found.FAILED
+    assert (await ask(server, interval_s=0.2)).status is DnsStatus.FAILED
 
 
 async def test_another_server_is_asked_after_broken_tcp(server: DnsServer) -> None:
@@ -232,7 +232,7 @@ async def test_another_server_is_asked_after_broken_tcp(server: DnsServer) -> No
         broken.tcp = "cut"
         servers = (broken.address, server.address)
         asking = Resolver(ResolverOptions(nameservers=servers, rotate=False, hosts=Path("/nonexistent")))
-        assert (await asking.ask(Question("a.test", "A"))).records == ("127.0.0.9",)
+        assert (await asking.lookup(DnsQuery("a.test", "A"))).records == ("127.0.0.9",)
 
 
 @pytest.mark.parametrize(
@@ -255,7 +255,7 @@ async def test_tcp_with_a_wrong_answer(server: DnsServer, spoil: Callable[[bytes
         return [spoil(header(query) + record(POINTER, A, ADDRESS))]
 
     server.wire["a.test"] = truncated_then_spoilt
-    assert (await ask(server)).found is Found.FAILED
+    assert (await ask(server)).status is DnsStatus.FAILED
     assert server.queries[-1].transport == "tcp"
 
 
@@ -306,12 +306,12 @@ async def test_any_octets_are_survived(busy_server: DnsServer) -> None:
 
     asking = resolver(busy_server)
     kinds = ("A", "MX", "TXT", "TLSA", "CNAME", "PTR", "AAAA")
-    questions = [Question(f"a{number}.test", kinds[number % 7]) for number in range(350)]
+    questions = [DnsQuery(f"a{number}.test", kinds[number % 7]) for number in range(350)]
     for question in questions:
         busy_server.wire[question.name] = mutated
-    answers = await asyncio.gather(*map(asking.ask, questions))
+    answers = await asyncio.gather(*map(asking.lookup, questions))
     assert all(isinstance(answer, DnsAnswer) for answer in answers)
-    assert {answer.found for answer in answers} >= {Found.RECORDS, Found.FAILED}
+    assert {answer.status for answer in answers} >= {DnsStatus.RECORDS, DnsStatus.FAILED}
 
 
 def _full_answer(query: bytes) -> dns.message.Message:
@@ -330,14 +330,14 @@ def _full_answer(query: bytes) -> dns.message.Message:
 
 async def test_silent_names_do_not_keep_others_out(busy_server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """While many times the capacity of silent names is asked for, others are answered before any of those fails."""
-    monkeypatch.setattr("mtaq.dns.resolver.PATIENCE_S", 0.05)
+    monkeypatch.setattr("mtaq.dns.resolver.CONTENDED_TIMEOUT_S", 0.05)
     busy_server.zones["a.test"] = ANSWER
     for number in range(200):
         busy_server.zones[f"silent{number}.test"] = "SILENT"
     asking = resolver(busy_server, capacity=50, attempts=100, interval_s=600, timeout_s=600)
-    silent = [asyncio.create_task(asking.ask(Question(f"silent{number}.test", "TXT"))) for number in range(200)]
+    silent = [asyncio.create_task(asking.lookup(DnsQuery(f"silent{number}.test", "TXT"))) for number in range(200)]
     await asyncio.sleep(0)
-    assert (await asyncio.wait_for(asking.ask(Question("a.test", "A")), PATIENCE_S)).records == ("127.0.0.9",)
+    assert (await asyncio.wait_for(asking.lookup(DnsQuery("a.test", "A")), PATIENCE_S)).records == ("127.0.0.9",)
     assert not any(task.done() for task in silent)
     for task in silent:
         task.cancel()
@@ -347,9 +347,9 @@ async def test_a_check_gets_no_more_than_its_time(server: DnsServer) -> None:
     """What is silent fails when the time of the check is over, though others may still wait for it."""
     server.zones |= {"silent.test": "SILENT", "a.test": ANSWER}
     asking = resolver(server)
-    check = asking.inquiry(timeout_s=3)
-    answers = await asyncio.gather(*(check(Question(name, "A")) for name in ("silent.test", "a.test")))
-    assert [answer.found for answer in answers] == [Found.FAILED, Found.RECORDS]
+    check = asking.bounded_lookup(timeout_s=3)
+    answers = await asyncio.gather(*(check(DnsQuery(name, "A")) for name in ("silent.test", "a.test")))
+    assert [answer.status for answer in answers] == [DnsStatus.FAILED, DnsStatus.RECORDS]
 
 
 async def test_nobody_is_there(server: DnsServer) -> None:
@@ -359,18 +359,18 @@ async def test_nobody_is_there(server: DnsServer) -> None:
         pass
     for servers in ((gone.address,), (gone.address, server.address)):
         options = ResolverOptions(nameservers=servers, rotate=False, attempts=2, interval_s=0.1)
-        answer = await Resolver(options).ask(Question("a.test", "A"))
-        assert answer.found is (Found.RECORDS if server.address in servers else Found.FAILED)
+        answer = await Resolver(options).lookup(DnsQuery("a.test", "A"))
+        assert answer.status is (DnsStatus.RECORDS if server.address in servers else DnsStatus.FAILED)
 
 
 async def test_too_many_open_questions(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond a number that honest mail never reaches, questions fail at once and take no memory."""
-    monkeypatch.setattr("mtaq.dns.answers.MAX_OPEN", 3)
+    monkeypatch.setattr("mtaq.dns.answers.MAX_PENDING", 3)
     server.gate.clear()
     asking = resolver(server)
-    waiting = [asyncio.create_task(asking.ask(Question(f"a{number}.test", "A"))) for number in range(3)]
+    waiting = [asyncio.create_task(asking.lookup(DnsQuery(f"a{number}.test", "A"))) for number in range(3)]
     await asyncio.sleep(0)
-    assert (await asking.ask(Question("b.test", "A"))).found is Found.FAILED
+    assert (await asking.lookup(DnsQuery("b.test", "A"))).status is DnsStatus.FAILED
     server.gate.set()
-    assert [answer.found for answer in await asyncio.gather(*waiting)] == [Found.NO_NAME] * 3
-    assert (await asking.ask(Question("b.test", "A"))).found is Found.NO_NAME
+    assert [answer.status for answer in await asyncio.gather(*waiting)] == [DnsStatus.NO_NAME] * 3
+    assert (await asking.lookup(DnsQuery("b.test", "A"))).status is DnsStatus.NO_NAME

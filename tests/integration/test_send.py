@@ -18,11 +18,13 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.cli import exits, send_server, send_session
 from mtaq.cli.main import main
-from mtaq.cli.send import NO_USER
+from mtaq.cli.sendmail import server as send_server
+from mtaq.cli.sendmail import session
+from mtaq.cli.sendmail.command import NO_USER
 from mtaq.net.connect import TcpStream
-from mtaq.sink.script import short_rules
+from mtaq.runtime import exits
+from mtaq.sink.script import expand_shorthand_options
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.support.front_door import messages
 from tests.support.guide import commands, section
@@ -49,7 +51,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     ) -> RunningSink:
         folder = tmp_path / str(len(started))
         folder.mkdir()
-        rules = "\n".join((script, *short_rules(replies, [], [])))
+        rules = "\n".join((script, *expand_shorthand_options(replies, [], [])))
         started.append(RunningSink(folder, certificate, percent=percent, script=rules, log_all=bool(script)))
         return started[-1]
 
@@ -86,14 +88,14 @@ def test_message_arrives(start: Start, send: Send, capsys: pytest.CaptureFixture
 def test_a_relay_that_restarts(start: Start, send: Send, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mail of this host's programs is not lost because the relay starts at that moment."""
     sink = start()
-    connect, refused = send_session.connect_by_name, [ConnectionRefusedError()]
+    connect, refused = session.connect_by_name, [ConnectionRefusedError()]
 
     async def connect_later(host: str, port: int) -> TcpStream:
         if refused:
             raise refused.pop()
         return await connect(host, port)
 
-    monkeypatch.setattr(send_session, "connect_by_name", connect_later)
+    monkeypatch.setattr(session, "connect_by_name", connect_later)
     assert send("--smtp-ip=127.0.0.1", f"--smtp-port={sink.port}", "a@x.test") == exits.OK
     assert len(sink.contents()) == 1
 
@@ -381,7 +383,7 @@ def test_relay_names_its_limit(send: Send, tmp_path: Path, monkeypatch: pytest.M
     try:
         relay.wait_ready()
         assert send("--server", f"127.0.0.1:{relay.port}", "-t", message=TO_ALL) == exits.OK
-        monkeypatch.setattr(send_session, "COPIES_BYTES", 10_000)
+        monkeypatch.setattr(session, "MAX_BATCH_BYTES", 10_000)
         assert send("--server", f"127.0.0.1:{relay.port}", "-t", message=TO_ALL + b"x\n" * 1000) == exits.OK
         taken = messages(address, "inbox")
         assert sorted(next(taken)["recipient"] for _ in PEOPLE * 2) == sorted(PEOPLE * 2)
@@ -441,11 +443,11 @@ def test_configuration_that_its_user_cannot_read(tmp_path: Path, monkeypatch: py
     if user == 0:  # who may read everything
         os.seteuid(65534)
     try:
-        server = send_server.server_of(argparse.Namespace(server=None, config=None, overrides=()))
+        server = send_server.resolve_server(argparse.Namespace(server=None, config=None, overrides=()))
     finally:
         os.seteuid(user)
     assert server[:2] == ("127.0.0.1", 25)
-    assert str(path) in server.doubt
+    assert str(path) in server.hint
 
 
 @pytest.mark.parametrize(

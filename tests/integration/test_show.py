@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from mtaq.client import connect
-from mtaq.model.parcel import RESULT_TYPE, Parcel
-from mtaq.net.control_socket import ask
+from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
+from mtaq.net.control_socket import send_control_request
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.patience import PATIENCE_S
 from tests.support.queues import fresh_name
@@ -228,7 +228,7 @@ def test_requeue_for_scripts_of_results_and_for_queues_that_are_gone(whole: Whol
         async with connect(str(whole.relay.options["rabbitmq-address"])) as queues:
             for origin in (7, "gone", inbox, None):
                 headers = {"reason": "no"} if origin is None else {"reason": "no", "queue": origin}
-                await queues.put(dead, Parcel(body=b'{"tag":"odd"}', type=RESULT_TYPE, headers=headers))
+                await queues.put(dead, QueueMessage(body=b'{"tag":"odd"}', type=RESULT_TYPE, headers=headers))
 
     asyncio.run(bury())
     whole.run("requeue", "--match", "tag=odd", status=75)
@@ -262,9 +262,9 @@ async def test_control_socket(whole: Whole) -> None:
     """The socket is its owner's alone, and whatever is asked gets an answer."""
     path = whole.relay.folder / "instance" / "run.sock"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert "error" in await ask(path, show="secrets")
-    assert "error" in await ask(path, something=1)
-    assert "error" in await ask(path, show="x" * 100_000)
+    assert "error" in await send_control_request(path, show="secrets")
+    assert "error" in await send_control_request(path, something=1)
+    assert "error" in await send_control_request(path, show="x" * 100_000)
 
 
 def test_trace(whole: Whole) -> None:

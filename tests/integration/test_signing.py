@@ -15,7 +15,7 @@ from mtaq.mailauth.arc import check_arc
 from mtaq.mailauth.arc_chain import find_chain
 from mtaq.mailauth.dkim import check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.state.kinds.dkim import DkimKey, generate, key_facts, record_of
+from mtaq.state.rules.dkim import DkimKey, build_txt_record, generate, parse_key_fields
 from tests.support import opendkim
 from tests.support.control import about
 from tests.support.delivery import START, World, options, outbox_json, set_entries
@@ -128,7 +128,7 @@ async def test_keys_of_the_operator(tmp_path: Path) -> None:
     key = DkimKey(
         domain="example.org",
         selector="s2036",
-        **key_facts(pem),
+        **parse_key_fields(pem),
         signs=(
             "*.example.com",
             "example.com",
@@ -136,7 +136,7 @@ async def test_keys_of_the_operator(tmp_path: Path) -> None:
         **about(),
     )
     content = await sent(tmp_path, signed(), state=(key,))
-    zones = ZONES | {"s2036._domainkey.example.org": {"TXT": [record_of(pem)]}}
+    zones = ZONES | {"s2036._domainkey.example.org": {"TXT": [build_txt_record(pem)]}}
     assert judged(content, zones) == {"rsa": "pass", "ed": "pass", "s2036": "pass"}
 
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.cli import exits
-from mtaq.sink.script import short_rules
+from mtaq.runtime import exits
+from mtaq.sink.script import expand_shorthand_options
 from tests.support.instance import ROOT, Sink
 from tests.support.patience import PATIENCE_S
 from tests.support.running_sink import RunningSink
@@ -51,7 +51,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     ) -> RunningSink:
         folder = tmp_path / str(len(started))
         folder.mkdir()
-        script = "\n".join(short_rules(replies or [], drops or [], delays or []))
+        script = "\n".join(expand_shorthand_options(replies or [], drops or [], delays or []))
         started.append(RunningSink(folder, certificate, percent=percent, **{"script": script, **more}))
         return started[-1]
 
@@ -293,7 +293,7 @@ def test_program(tmp_path: Path) -> None:
     [
         (["--reply", "lunch=450"], exits.USAGE, "'lunch' is neither a stage (connect, ehlo, starttls"),
         (["--reply", "mail"], exits.USAGE, "STAGE="),
-        (["--reply", "mail=99"], exits.USAGE, "three digits"),
+        (["--reply", "mail=99"], exits.USAGE, "three-digit"),
         (["--drop", "lunch"], exits.USAGE, "'lunch' is neither"),
         (["--delay", "mail=soon"], exits.USAGE, "seconds"),
         (["--delay", "mail=-1"], exits.USAGE, "seconds"),
@@ -302,7 +302,7 @@ def test_program(tmp_path: Path) -> None:
         (["--listen", "127.0.0.1:99999"], exits.USAGE, "IP:PORT"),
         (["--listen", "203.0.113.1:0"], exits.OS_ERROR, "cannot listen on 203.0.113.1"),
         (["--maxsize", "big"], exits.USAGE, ""),
-        (["--discard", "--maildir", "x"], exits.USAGE, "contradict"),
+        (["--discard", "--maildir", "x"], exits.USAGE, "cannot be combined"),
         (["--certificate", "/nonexistent.pem"], exits.CONFIG, "/nonexistent.pem"),
         (["--maildir", "/dev/null/x"], exits.CANNOT_CREATE, "/dev/null"),
     ],

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
+from mtaq.runtime import exits
 from mtaq.sink.extensions import EXTENSIONS
 from mtaq.sink.faults import GARBAGE, STAGES
 from mtaq.sink.profile import CERTIFICATES, SETTINGS
-from mtaq.sink.script import CONDITIONS, MODIFIERS, TEXTS
+from mtaq.sink.script import CONDITIONS, MODIFIERS, PROVIDER_REPLIES
 from tests.support.instance import ROOT, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 from tests.support.running_sink import RunningSink
@@ -475,5 +475,5 @@ def test_every_word_is_in_the_guide() -> None:
     text = GUIDE.read_text()
     words = {*STAGES, *GARBAGE, *SETTINGS, *CERTIFICATES, *MODIFIERS, *(f"{name}=" for name in CONDITIONS)}
     assert [word for word in words if f"`{word}" not in text] == []
-    assert [name for name in TEXTS if f"`{name}`" not in text] == []
+    assert [name for name in PROVIDER_REPLIES if f"`{name}`" not in text] == []
     assert [name for name in EXTENSIONS if name not in text] == []

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from mtaq.net.slots import MOST, Slots
+from mtaq.net.slots import MAX_SLOTS, ConnectionSlots
 from tests.support.slot_worker import SlotProcess, most_at_once
 
 Start = Callable[..., SlotProcess]
@@ -92,7 +92,7 @@ def test_claims_of_one_client_at_the_same_time(start: Start) -> None:
 
 def test_clients_are_told_apart(path: Path, start: Start) -> None:
     """IPv6 by /64, IPv4-mapped as IPv4, the others do not count; what one was refused does not count for it."""
-    slots = Slots(path, 100)
+    slots = ConnectionSlots(path, 100)
     elsewhere = start(100)
     for others, same, different in (
         ("192.0.2.1", "::ffff:192.0.2.1", "192.0.2.2"),
@@ -102,7 +102,7 @@ def test_clients_are_told_apart(path: Path, start: Start) -> None:
     ):
         assert elsewhere.do("claim", others, 3, 5) == 3
         for client, allowed in ((same, False), (same, False), (different, True)):
-            slot = slots.take()
+            slot = slots.acquire()
             assert slot is not None
             assert slots.claim(slot, client, 3) is allowed
             assert slots.claim(slot, same, 4)
@@ -111,37 +111,37 @@ def test_clients_are_told_apart(path: Path, start: Start) -> None:
 
 def test_giving_back_makes_room_for_the_client(path: Path) -> None:
     """And a slot that is taken again belongs to nobody at first."""
-    slots = Slots(path, 10)
-    first, second = slots.take(), slots.take()
+    slots = ConnectionSlots(path, 10)
+    first, second = slots.acquire(), slots.acquire()
     assert first is not None
     assert second is not None
     assert slots.claim(first, "192.0.2.1", 1)
     assert not slots.claim(second, "192.0.2.1", 1)
     slots.release(first)
     assert slots.claim(second, "192.0.2.1", 1)
-    assert slots.take() == first
+    assert slots.acquire() == first
     slots.release(second)
     assert slots.claim(first, "192.0.2.1", 1)
 
 
 def test_who_stands_still_while_it_claims_holds_up_nobody_for_long(path: Path, start: Start) -> None:
     """The lock that serializes claims is waited for some milliseconds; the count is made all the same."""
-    slots = Slots(path, 10)
+    slots = ConnectionSlots(path, 10)
     blocker = start(10)
     blocker.do("lock_all_claims")
-    held = [slots.take() for _ in range(3)]
+    held = [slots.acquire() for _ in range(3)]
     assert [slot is not None and slots.claim(slot, "192.0.2.1", 2) for slot in held] == [True, True, False]
 
 
 def test_a_full_table_costs_no_call_for_each_slot(path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """A storm on a full instance: taking asks the kernel once for each process, not once for each slot."""
     assert start(5000).do("take", 5000) == 5000
-    slots = Slots(path, 5000)
-    assert slots.take() is None
+    slots = ConnectionSlots(path, 5000)
+    assert slots.acquire() is None
     asked = Mock(wraps=fcntl.fcntl)
     monkeypatch.setattr(fcntl, "fcntl", asked)
     monkeypatch.setattr(fcntl, "lockf", lambda *_: pytest.fail("a slot was tried"))
-    assert slots.take() is None
+    assert slots.acquire() is None
     assert asked.call_count == 1
 
 
@@ -151,18 +151,18 @@ def test_more_processes_than_there_are_seats(path: Path, start: Start) -> None:
     first.do("leave_no_seat")
     crowd = start(10)
     assert crowd.do("claim", "192.0.2.1", 4, 6) == 4
-    slots = Slots(path, 10)
-    assert [slots.take() is not None for _ in range(5)] == [True, True, True, True, False]
+    slots = ConnectionSlots(path, 10)
+    assert [slots.acquire() is not None for _ in range(5)] == [True, True, True, True, False]
     crowd.kill()
-    regained = [slots.take() for _ in range(7)]
+    regained = [slots.acquire() for _ in range(7)]
     assert [slot is not None for slot in regained] == [True] * 6 + [False]
     assert [slot is not None and slots.claim(slot, "192.0.2.1", 2) for slot in regained[:3]] == [True, True, False]
 
 
 def test_the_file_is_private_and_takes_little_room(path: Path) -> None:
     """Its size is for the largest caps, its blocks are for those in force."""
-    Slots(path, 1000, cap=10).close()
-    assert path.stat().st_size > MOST
+    ConnectionSlots(path, 1000, limit=10).close()
+    assert path.stat().st_size > MAX_SLOTS
     assert path.stat().st_blocks * 512 < 200_000
     assert path.stat().st_mode & 0o777 == 0o600
 
@@ -170,17 +170,17 @@ def test_the_file_is_private_and_takes_little_room(path: Path) -> None:
 def test_a_file_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     """The error says which it is."""
     with pytest.raises(OSError, match=str(tmp_path)):
-        Slots(tmp_path, 10)
+        ConnectionSlots(tmp_path, 10)
     with pytest.raises(OSError, match="/dev/full"):
-        Slots(Path("/dev/full"), 10)
+        ConnectionSlots(Path("/dev/full"), 10)
 
 
 def test_a_slot_may_count_for_something_else_than_a_client(path: Path, start: Start) -> None:
     """Over processes, and told apart from clients."""
     elsewhere = start(8)
     assert elsewhere.do("claim_for", "site mx.example.com", 3, 2) == 2
-    slots = Slots(path, 8)
-    first, second = slots.take(), slots.take()
+    slots = ConnectionSlots(path, 8)
+    first, second = slots.acquire(), slots.acquire()
     assert first is not None
     assert second is not None
     assert slots.claim_for(first, b"site mx.example.com", 3)

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import trustme
 
-from mtaq.config.logins import logins
-from mtaq.model.login import LoginVerdict
+from mtaq.config.logins import auth_backends
+from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.authenticator import Authenticator
-from mtaq.smtpauth.build import authenticator_for
+from mtaq.smtpauth.build import build_authenticator
 from tests.support.login_servers import (
     BASE_DN,
     FREERADIUS,
@@ -33,7 +33,7 @@ from tests.support.login_servers import (
 
 ODD_NAME = '# "lead", <x>;=+\\é '
 SECRET = "shared-secret"
-ACCEPTED, REFUSED, UNAVAILABLE = LoginVerdict.ACCEPTED, LoginVerdict.REFUSED, LoginVerdict.UNAVAILABLE
+ACCEPTED, REFUSED, UNAVAILABLE = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED, AuthVerdict.UNAVAILABLE
 
 
 @pytest.fixture(scope="module")
@@ -61,11 +61,11 @@ async def ask(reasons: list[str], trusting: ssl.SSLContext) -> AsyncIterator[Ask
     """Ask a ``smtp-auth`` for a login."""
     made: list[Authenticator] = []
 
-    async def check(forms: str, user: str, password: str = PASSWORD, *, timeout_s: float = 10.0) -> LoginVerdict:
-        authenticator = authenticator_for(
-            logins(forms), clock=lambda: 0.0,
+    async def check(forms: str, user: str, password: str = PASSWORD, *, timeout_s: float = 10.0) -> AuthVerdict:
+        authenticator = build_authenticator(
+            auth_backends(forms), clock=lambda: 0.0,
             on_unavailable=lambda form, reason: reasons.append(f"{form}: {reason}"), scram_secret=b"",
-            timeout_s=timeout_s, trust=trusting,
+            timeout_s=timeout_s, verify=trusting,
         )  # fmt: skip
         made.append(authenticator)
         return await authenticator.check(user, password, client_ip="192.0.2.1")
@@ -75,7 +75,7 @@ async def ask(reasons: list[str], trusting: ssl.SSLContext) -> AsyncIterator[Ask
         await authenticator.close()
 
 
-Ask = Callable[..., "asyncio.Future[LoginVerdict]"]
+Ask = Callable[..., "asyncio.Future[AuthVerdict]"]
 
 
 @pytest.fixture(scope="module")
@@ -162,7 +162,7 @@ class TestRadius:
         ],
     )
     async def test_the_server_decides(
-        self, freeradius: int, ask: Ask, user: str, password: str, verdict: LoginVerdict
+        self, freeradius: int, ask: Ask, user: str, password: str, verdict: AuthVerdict
     ) -> None:
         """It accepts who has the right password and nobody else."""
         assert await ask(f"radius://mtaq:{SECRET}@127.0.0.1:{freeradius}", user, password) is verdict
@@ -240,7 +240,7 @@ class TestHttp:
             (500, UNAVAILABLE),
         ],
     )
-    async def test_other_answers(self, web: WebServer, ask: Ask, status: int, verdict: LoginVerdict) -> None:
+    async def test_other_answers(self, web: WebServer, ask: Ask, status: int, verdict: AuthVerdict) -> None:
         """Only 2xx, 401 and 403 are answers; redirects are not followed."""
         web.status = status
         assert await ask(f"http://127.0.0.1:{web.port}/", "ada") is verdict

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.mailauth.spam import SpamResult
-from mtaq.spam.filter import Engine, SpamFilter
+from mtaq.spam.filter import SpamEngine, SpamFilter
 from mtaq.spam.rspamd import Rspamd
 from mtaq.spam.spamassassin import SpamAssassin
 from tests.support.patience import PATIENCE_S
@@ -48,10 +48,10 @@ def rspamd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-async def judged(engine: Engine, content: bytes, *, timeout_s: float = PATIENCE_S) -> tuple[SpamResult, list[str]]:
+async def judged(engine: SpamEngine, content: bytes, *, timeout_s: float = PATIENCE_S) -> tuple[SpamResult, list[str]]:
     told: list[str] = []
     spam = SpamFilter(engine, on_unavailable=lambda name, reason: told.append(reason), timeout_s=timeout_s)
-    return await spam.judge(content, GLOBAL), told
+    return await spam.scan(content, GLOBAL), told
 
 
 def spamassassin(port: int) -> SpamAssassin:
@@ -61,7 +61,7 @@ def spamassassin(port: int) -> SpamAssassin:
 async def test_spamd_on_gtube(spamd: int) -> None:
     """The test string is spam, by its rule."""
     result, _ = await judged(spamassassin(spamd), SPAM)
-    assert (result.word, result.threshold) == ("spam", 5.0)
+    assert (result.result, result.threshold) == ("spam", 5.0)
     assert result.score is not None
     assert result.score > 900
     assert "GTUBE" in result.rules
@@ -70,7 +70,7 @@ async def test_spamd_on_gtube(spamd: int) -> None:
 async def test_spamd_on_ham(spamd: int) -> None:
     """An honest message is none, and spamd has understood who sent it."""
     result, _ = await judged(spamassassin(spamd), HAM)
-    assert result.word == "ham"
+    assert result.result == "ham"
     assert result.score is not None
     assert result.score < 5
     assert not {"NO_RELAYS", "NO_RECEIVED", "UNPARSEABLE_RELAY"} & set(result.rules)
@@ -81,25 +81,25 @@ async def test_spamd_at_the_largest(spamd: int) -> None:
     engine = spamassassin(spamd)
     content = (SPAM + b"padding, line after line\r\n" * 30_000)[: engine.max_bytes]
     result, told = await judged(engine, content)
-    assert (result.word, told) == ("spam", [])
+    assert (result.result, told) == ("spam", [])
 
 
 async def test_many_at_once(spamd: int) -> None:
     """More messages than spamd has children are all judged."""
     results = await asyncio.gather(*(judged(spamassassin(spamd), content) for content in (HAM, SPAM) * 10))
-    assert [result.word for result, _ in results] == ["ham", "spam"] * 10
+    assert [result.result for result, _ in results] == ["ham", "spam"] * 10
 
 
 async def test_rspamd_on_gtube(rspamd: int) -> None:
     """The test string is spam there too."""
     result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}"), SPAM)
-    assert (result.word, result.action, result.rules) == ("spam", "reject", ("GTUBE",))
+    assert (result.result, result.action, result.rules) == ("spam", "reject", ("GTUBE",))
 
 
 async def test_rspamd_knows_the_envelope(rspamd: int) -> None:
     """Client, HELO, reverse-path, every recipient, login and id reach its rules."""
     result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}/"), HAM)
-    assert (result.word, result.action, result.threshold) == ("ham", "no action", 15.0)
+    assert (result.result, result.action, result.threshold) == ("ham", "no action", 15.0)
     asked = "ASKED_grace@example.com+joan@example.com|ada@example.org|193.0.6.139|client.test||srv.id"
     assert asked in result.rules
 
@@ -107,7 +107,7 @@ async def test_rspamd_knows_the_envelope(rspamd: int) -> None:
 async def test_rspamd_marks(rspamd: int) -> None:
     """Probable spam is let through, its action told."""
     result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}"), HAM + b"bargain\r\n")
-    assert (result.word, result.action, result.score) == ("ham", "add header", 7.5)
+    assert (result.result, result.action, result.score) == ("ham", "add header", 7.5)
 
 
 async def served(answer: bytes) -> asyncio.Server:
@@ -141,7 +141,7 @@ async def test_servers_that_are_no_rspamd(answer: bytes, word: str) -> None:
     async with await served(answer) as server:
         port = server.sockets[0].getsockname()[1]
         result, told = await judged(Rspamd(f"http://127.0.0.1:{port}"), HAM, timeout_s=0.5)
-    assert result.word == word
+    assert result.result == word
     assert bool(told) == (word == "temperror")
 
 
@@ -151,14 +151,14 @@ async def test_servers_that_are_no_spamd(answer: bytes) -> None:
     async with await served(answer) as server:
         port = server.sockets[0].getsockname()[1]
         result, told = await judged(spamassassin(port), HAM, timeout_s=0.5)
-    assert (result.word, len(told)) == ("temperror", 1)
+    assert (result.result, len(told)) == ("temperror", 1)
 
 
 @pytest.mark.parametrize("kind", ["spamd", "rspamd"])
 async def test_nobody_there(kind: str) -> None:
     """A filter that is not running is `temperror` at once."""
     port = free_port()
-    engine: Engine = spamassassin(port) if kind == "spamd" else Rspamd(f"http://127.0.0.1:{port}")
+    engine: SpamEngine = spamassassin(port) if kind == "spamd" else Rspamd(f"http://127.0.0.1:{port}")
     result, told = await judged(engine, HAM)
-    assert result.word == "temperror"
+    assert result.result == "temperror"
     assert "no answer in time" not in told

@@ -45,7 +45,7 @@ def spooling(tmp_path: Path) -> Iterator[Spooling]:
 
 def test_the_example_of_the_guide(spooling: Spooling) -> None:
     """The message of the guide goes to its three recipients, without its Bcc, and the file is gone."""
-    [message] = blocks(section("submitting-mail.md", "The spool directory"), "mail")
+    [message] = blocks(section("submitting-mail.md", "Spool directory"), "mail")
     spooling.relay.start()
     spooling.relay.wait_ready()
     write(spooling.spool / "order-1.eml", message)

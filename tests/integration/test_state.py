@@ -23,11 +23,11 @@ from mtaq.broker.address import parse_addresses
 from mtaq.model.address import Address
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.state.database import Database, StateUnavailable
-from mtaq.state.kinds.block import Block
-from mtaq.state.kinds.local import LocalAddress
-from mtaq.state.kinds.source import Source
+from mtaq.state.rules.block import Block
+from mtaq.state.rules.local import LocalAddress
+from mtaq.state.rules.source import Source
 from mtaq.state.state import State
-from mtaq.state.store import MOST_AUTOMATIC
+from mtaq.state.store import MAX_AUTOMATIC_RULES
 from mtaq.state.tables import MIGRATIONS
 from mtaq.state.values import parse_pattern
 from mtaq.telemetry.events import EventLog, Record
@@ -146,18 +146,18 @@ def test_what_is_written_is_read(database):
     addresses = [local("ann@example.com", "the first"), local("*@bücher.example")]
     blocks = [block("192.0.2.0/24", reason="größer"), block("2001:db8::/64", duration_s=60, automatic=True)]
     database.put([*addresses, *blocks, source("192.0.2.1", "mail.example.com")], now=START)
-    assert sorted(database.entries("local_addresses"), key=lambda entry: entry.kind) == addresses
-    assert sorted(database.entries("blocks"), key=lambda entry: entry.network) == blocks
-    assert database.entries("sources") == [source("192.0.2.1", "mail.example.com")]
+    assert sorted(database.list_rules("local_addresses"), key=lambda entry: entry.kind) == addresses
+    assert sorted(database.list_rules("blocks"), key=lambda entry: entry.network) == blocks
+    assert database.list_rules("sources") == [source("192.0.2.1", "mail.example.com")]
 
 
 def test_only_what_changed_is_read(database):
     """A table whose counter is known is not read again."""
     before, _ = database.read()
     database.put([source("192.0.2.1", "mail.example.com")], now=START)
-    versions, contents = database.read(known=before)
+    versions, contents = database.read(known_versions=before)
     assert contents == {"sources": [source("192.0.2.1", "mail.example.com")]}
-    assert database.read(known=versions) == (versions, {})
+    assert database.read(known_versions=versions) == (versions, {})
 
 
 def test_local_addresses(database):
@@ -167,16 +167,16 @@ def test_local_addresses(database):
     assert database.put(changed, now=START) == [local("b@example.com")]
     ids = ["exact b@example.com", "wildcard ann@example.com"]
     assert database.remove("local_addresses", ids, now=START) == ids[:1]
-    assert database.entries("local_addresses") == [local("ann@example.com", "new")]
+    assert database.list_rules("local_addresses") == [local("ann@example.com", "new")]
 
 
 def test_sources(database):
     """An address has one name, the last one given."""
     for name in ("a.example", "b.example"):
         database.put([source("192.0.2.1", name)], now=START)
-    assert database.entries("sources") == [source("192.0.2.1", "b.example")]
+    assert database.list_rules("sources") == [source("192.0.2.1", "b.example")]
     assert database.remove("sources", ["192.0.2.1", "192.0.2.2"], now=START) == ["192.0.2.1"]
-    assert database.entries("sources") == []
+    assert database.list_rules("sources") == []
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_an_automatic_entry_only_prolongs(database, there, new, kept):
     """An operator's entry replaces any other; an automatic one never shortens what is there."""
     database.put([there], now=START)
     database.put([new], now=START)
-    assert database.entries("blocks") == [new if kept == "new" else there]
+    assert database.list_rules("blocks") == [new if kept == "new" else there]
 
 
 def test_ended_entries_are_cleared_away(database):
@@ -205,7 +205,7 @@ def test_ended_entries_are_cleared_away(database):
     later = START + timedelta(seconds=60)
     assert database.remove("blocks", ["192.0.2.1/32"], now=later) == []
     assert database.remove("blocks", ["192.0.2.2/32"], now=later) == ["192.0.2.2/32"]
-    assert database.entries("blocks") == []
+    assert database.list_rules("blocks") == []
 
 
 def test_automatic_entries_are_bounded(database):
@@ -213,11 +213,11 @@ def test_automatic_entries_are_bounded(database):
     ours = [block(f"192.0.2.{number}/32", duration_s=1) for number in range(3)]
     many = [
         block(f"10.{number // 65536}.{number // 256 % 256}.{number % 256}/32", duration_s=600 + number, automatic=True)
-        for number in range(MOST_AUTOMATIC + 5)
+        for number in range(MAX_AUTOMATIC_RULES + 5)
     ]
     database.put([*ours, *many], now=START)
-    blocks = database.entries("blocks")
-    assert len(blocks) == MOST_AUTOMATIC + 3
+    blocks = database.list_rules("blocks")
+    assert len(blocks) == MAX_AUTOMATIC_RULES + 3
     assert {entry.network for entry in (*ours, *many[5:])} == {entry.network for entry in blocks}
 
 
@@ -240,7 +240,7 @@ async def test_a_notice_is_quicker(build, database):
     state = build(poll_s=1000)
     await state.start()
     database.put([local("ann@example.com")], now=START)
-    state.notice(b"")
+    state.on_change_notification(b"")
     await wait_until(lambda: state.is_local(ANN))
 
 
@@ -263,7 +263,7 @@ async def test_others_are_told(build, database):
     announced: list[list[Block]] = []
 
     async def announce(body: bytes) -> None:
-        announced.append(list(await asyncio.to_thread(lambda: database.entries("blocks"))))
+        announced.append(list(await asyncio.to_thread(lambda: database.list_rules("blocks"))))
         raise BrokerUnavailable("away")
 
     state = build(announce=announce)
@@ -279,7 +279,7 @@ async def test_everything_is_read_again(build, database):
     """A change that did not touch the counters is found when the time to live is over."""
     state = build(ttl_s=0.5)
     await state.start()
-    with database.connected(writes=True) as hand:
+    with database.transaction(writes=True) as hand:
         hand.execute(text("INSERT INTO mtaq_sources VALUES ('192.0.2.1', 'a.example', '2026-03-01 12:00:00')"))
     await wait_until(lambda: state.ehlo_name("192.0.2.1") == "a.example")
 
@@ -300,7 +300,7 @@ async def test_the_file_is_taken_away(state, database, lines, tmp_path, clock):
     (tmp_path / "away.db").rename(path)
     await wait_until(lambda: bool(lines.named("state.restored")))
     assert len(lines.named("state.lost")) == 1
-    assert [entry.network for entry in database.entries("blocks")] == ["192.0.2.1/32"]
+    assert [entry.network for entry in database.list_rules("blocks")] == ["192.0.2.1/32"]
     assert lines.named("bug") == []
 
 
@@ -319,7 +319,7 @@ async def test_what_is_not_written_at_the_end(state, database):
     """An entry made a moment before the end is written."""
     await state.add_block("192.0.2.1", reason="x", duration_s=600)
     await state.stop()
-    assert [entry.network for entry in database.entries("blocks")] == ["192.0.2.1/32"]
+    assert [entry.network for entry in database.list_rules("blocks")] == ["192.0.2.1/32"]
 
 
 def test_older_formats_are_migrated(address):
@@ -332,7 +332,7 @@ def test_older_formats_are_migrated(address):
     for _ in range(2):
         new = Database(address, migrations=newer)
         new.open()
-        assert new.entries("sources") == [source("192.0.2.1", "a.example")]
+        assert new.list_rules("sources") == [source("192.0.2.1", "a.example")]
         new.close()
     with pytest.raises(ConfigError, match="newer mtaq"):
         Database(address).open()
@@ -354,7 +354,7 @@ async def test_many_start_at_once(address):
     databases = [Database(address) for _ in range(8)]
     await asyncio.gather(*(asyncio.to_thread(each.open) for each in databases))
     for each in databases:
-        assert each.entries("sources") == []
+        assert each.list_rules("sources") == []
         each.close()
 
 
@@ -443,7 +443,7 @@ async def test_rubbish_in_its_place(state, database, lines, tmp_path):
 @on_sqlite
 async def test_a_database_that_hangs(state, database, lines, monkeypatch):
     """Work that does not come back is left alone, and a new connection takes its place."""
-    monkeypatch.setattr("mtaq.state.state.ANSWER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("mtaq.state.state.CALL_TIMEOUT_S", 0.2)
     released = threading.Event()
     read = Database.read
     hanging = iter([True])
@@ -487,7 +487,7 @@ async def test_the_server_goes_and_comes(own_server, build, lines):
     await asyncio.to_thread(own_server.start)
     await wait_until(lambda: bool(lines.named("state.restored")))
     assert len(lines.named("state.lost")) == 1
-    assert [entry.network for entry in operator.entries("blocks")] == ["192.0.2.1/32"]
+    assert [entry.network for entry in operator.list_rules("blocks")] == ["192.0.2.1/32"]
     operator.close()
 
 
@@ -592,7 +592,7 @@ async def test_other_processes_see_it(address, database):
         if watcher.returncode is None:
             watcher.kill()
             await watcher.wait()
-    assert [entry.reason for entry in database.entries("blocks") if entry.automatic] == ["seen"]
+    assert [entry.reason for entry in database.list_rules("blocks") if entry.automatic] == ["seen"]
 
 
 @pytest.mark.rabbitmq
@@ -609,7 +609,7 @@ async def test_told_by_the_exchange(rabbitmq, build, database):
 
     def notice(body: bytes) -> None:
         listening.set()
-        reader.notice(body)
+        reader.on_change_notification(body)
 
     brokers[1].subscribe(exchange, notice)
     await writer.start()

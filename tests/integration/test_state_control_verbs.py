@@ -18,13 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
+from mtaq.runtime import exits
 from mtaq.state import store
 from mtaq.state.database import Database, StateUnavailable
-from mtaq.state.kinds.dkim import generate
+from mtaq.state.rules.dkim import generate
 from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.values import parse_end
+from mtaq.state.values import parse_future_time
 
 Mtaq = Callable[..., tuple[int, str, str]]
 
@@ -166,13 +166,13 @@ def test_mistakes(mtaq, arguments):
 def test_ends():
     """An end is a duration or a time of day in UTC."""
     later = (datetime.now(UTC) + timedelta(days=2)).replace(microsecond=0)
-    assert timedelta(hours=1) < parse_end("2h") - datetime.now(UTC) < timedelta(hours=3)
-    assert parse_end(f"{later:%Y-%m-%d %H:%M:%S}") == later
+    assert timedelta(hours=1) < parse_future_time("2h") - datetime.now(UTC) < timedelta(hours=3)
+    assert parse_future_time(f"{later:%Y-%m-%d %H:%M:%S}") == later
 
 
 def test_there_is_an_end(mtaq, monkeypatch):
     """Too many entries are told as such."""
-    monkeypatch.setattr(store, "MOST_ENTRIES", 1)
+    monkeypatch.setattr(store, "MAX_RULES", 1)
     assert mtaq("pause", "add", "--tag", "a")[0] == exits.OK
     status, _, err = mtaq("pause", "add", "--tag", "b")
     assert (status, err) == (exits.CANNOT_CREATE, "mtaq: more than 1 pauses; remove some, or use wildcards\n")

@@ -13,8 +13,8 @@ import pytest
 
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
-from mtaq.cli import exits
 from mtaq.cli.main import main
+from mtaq.runtime import exits
 from mtaq.state.database import Database
 from tests.integration.test_ports_and_users import python_for_everybody
 from tests.support.queues import PATIENCE_S, fresh_name
@@ -216,7 +216,7 @@ async def test_running_processes_are_told(settings, rabbitmq, tmp_path):
     assert await asyncio.to_thread(main, ["source", "set", "192.0.2.2", "b.example.com", *arguments]) == exits.OK
     database = Database(f"sqlite://{tmp_path}/data/mtaq.db")
     database.open()
-    assert len(database.entries("sources")) == 2
+    assert len(database.list_rules("sources")) == 2
     database.close()
 
 

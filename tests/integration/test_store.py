@@ -17,7 +17,7 @@ from mtaq.config.storage import storage_address
 from mtaq.model.errors import ContentLost, StoreUnavailable
 from mtaq.model.stored_key import StoredKey, origin_store_id
 from mtaq.store.content import MessageStore
-from mtaq.store.folder import prepare_folder
+from mtaq.store.directory import prepare_directory
 from mtaq.store.lifetime import group_entries, marker_name
 from tests.support.s3_server import CannotInstall, S3Server
 
@@ -47,7 +47,7 @@ def webdav(s3: S3Server) -> Iterator[str]:
 async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[MessageStore]:
     """Each kind of store, empty."""
     if request.param == "folder":
-        prepare_folder(tmp_path, tmp_path / "note")
+        prepare_directory(tmp_path, tmp_path / "note")
         address = f"dir://{tmp_path}"
     elif request.param == "webdav":
         address = f"{request.getfixturevalue('webdav')}/{uuid4().hex}"
@@ -64,7 +64,7 @@ async def read(store: MessageStore, key: StoredKey) -> bytes:
 
 async def test_what_is_written_is_read(store: MessageStore):
     """Byte for byte, without the header section where that is elsewhere."""
-    incoming = store.begin()
+    incoming = store.open_writer()
     for start in range(0, len(CONTENT), 999_983):
         await incoming.write(CONTENT[start : start + 999_983])
     key = (await incoming.finish())._replace(header_bytes=18)
@@ -108,17 +108,17 @@ async def test_content_that_is_gone_is_told_from_a_store_that_is(store: MessageS
 
 async def test_nobody_sees_half_a_content(store: MessageStore):
     """What a client broke off leaves nothing."""
-    incoming = store.begin()
+    incoming = store.open_writer()
     await incoming.write(CONTENT)
-    assert list(store.objects.listed()) == []
+    assert list(store.backend.list_objects()) == []
     await incoming.abort()
-    assert list(store.objects.listed()) == []
+    assert list(store.backend.list_objects()) == []
 
 
 async def test_content_of_a_script_has_its_header_found(store: MessageStore):
     """Scripts put whole messages there, under names of their own."""
     await store.put(CONTENT, name="letters/spring.eml")
-    header, key = await store.header_of(StoredKey("letters/spring.eml"))
+    header, key = await store.read_header(StoredKey("letters/spring.eml"))
     assert header == CONTENT[:18]
     assert await read(store, key) == CONTENT[18:]
 
@@ -127,13 +127,13 @@ async def test_a_listing_has_our_objects_and_markers_only(store: MessageStore):
     await store.put(b"theirs", name="letters/0123456789abcdef0123456789abcdef")
     await store.put(b"theirs", name="price list")
     key = await store.put(b"one")
-    [content] = store.objects.listed()
+    [content] = store.backend.list_objects()
     later = content.modified_at.replace(microsecond=0) + timedelta(days=5)
     store.write(marker_name(key.name, later), b"")
-    [entry] = group_entries(store.objects.listed())
+    [entry] = group_entries(store.backend.list_objects())
     assert (entry.name, entry.size_bytes, entry.unused_since) == (key.name, 3, later)
-    store.objects.delete([entry.name, *entry.markers])
-    assert list(store.objects.listed()) == []
+    store.backend.delete([entry.name, *entry.markers])
+    assert list(store.backend.list_objects()) == []
 
 
 async def test_a_server_that_died_is_unavailable(s3: S3Server):
@@ -162,11 +162,11 @@ async def test_a_wrong_bucket_or_password_loses_nothing(s3: S3Server):
 async def test_a_folder_that_is_not_there_is_unavailable(is_mount_point: bool, tmp_path: Path):
     """Its disk may not be mounted: a start must not put an empty store in its place."""
     folder, note = tmp_path / "disk", tmp_path / "note"
-    prepare_folder(folder, note)
+    prepare_directory(folder, note)
     folder.rename(tmp_path / "away")
     if is_mount_point:
         folder.mkdir()
-    prepare_folder(folder, note)
+    prepare_directory(folder, note)
     store = MessageStore(storage_address(f"dir://{folder}"), timeout_s=60, threads=2)
     with pytest.raises(StoreUnavailable):
         await store.check(StoredKey(uuid4().hex))
@@ -181,7 +181,7 @@ async def test_a_full_disk_is_unavailable(tmp_path: Path):
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", str(tmp_path)], capture_output=True)
     if mounted.returncode:
         pytest.skip(f"no small disk here: {mounted.stderr.decode().strip()}")
-    prepare_folder(tmp_path, tmp_path / "note")
+    prepare_directory(tmp_path, tmp_path / "note")
     store = MessageStore(storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=2)
     try:
         with pytest.raises(StoreUnavailable, match="No space"):
@@ -218,15 +218,15 @@ async def test_cloud_variables_do_not_override_the_address(s3: S3Server, monkeyp
 
 @pytest.mark.parametrize("depth", [0, 1, 2])
 async def test_a_scripts_file_with_a_hex_name_is_found_and_never_listed(depth: int, tmp_path: Path):
-    prepare_folder(tmp_path, tmp_path / "note")
+    prepare_directory(tmp_path, tmp_path / "note")
     store = MessageStore(storage_address(f"dir://{tmp_path}?depth={depth}"), timeout_s=60, threads=1)
     name = "0123456789abcdef" * 2
     (tmp_path / "en").mkdir()
     for path in (name, f"en/{name}", "nl"):
         (tmp_path / path).write_bytes(b"theirs")
     ours = await store.put(b"ours")
-    assert b"".join(store.blocks(StoredKey(name))) == b"theirs"
-    assert [each.name for each in store.objects.listed()] == [ours.name]
+    assert b"".join(store.iter_blocks(StoredKey(name))) == b"theirs"
+    assert [each.name for each in store.backend.list_objects()] == [ours.name]
 
 
 async def test_a_store_with_an_empty_marker_has_a_stable_id(tmp_path: Path):
@@ -234,5 +234,5 @@ async def test_a_store_with_an_empty_marker_has_a_stable_id(tmp_path: Path):
     (tmp_path / ".mtaq-store").touch()
     store = MessageStore(storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)
     before = await store.store_id()
-    prepare_folder(tmp_path, tmp_path / "note")
+    prepare_directory(tmp_path, tmp_path / "note")
     assert origin_store_id((await store.put(b"hello")).name) == before

@@ -14,14 +14,14 @@ from typing import Any
 import aio_pika
 import pytest
 
-from mtaq.broker.setup import broker_for, topology
+from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config.loading import load
 from mtaq.deliver.store_sweep import sweep
 from mtaq.model.errors import BrokerError
-from mtaq.model.parcel import OUTBOX_TYPE, Parcel, QueueSpec
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec
 from mtaq.model.times import format_time, utc_now
-from mtaq.store.content import store_for
-from mtaq.store.folder import prepare_folder
+from mtaq.store.content import open_message_store
+from mtaq.store.directory import prepare_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.queues import Inbox
 from tests.support.verbs import run_verb
@@ -43,10 +43,10 @@ class Host:
             f"--storage-queues={self.prefix}review",
             *(f"--rabbitmq-{role}={self.prefix}{role}" for role in ("inbox", "outbox", "dead")),
         ]
-        prepare_folder(self.directory, directory / "note")
+        prepare_directory(self.directory, directory / "note")
         self.settings = load(path=None, environ={}, overrides=self.options)
-        self.broker = broker_for(self.settings, "test")
-        self.store: Any = store_for(self.settings.storage)
+        self.broker = create_broker(self.settings, "test")
+        self.store: Any = open_message_store(self.settings.storage)
 
     async def key(self) -> str:
         """Store new content and return its key."""
@@ -54,7 +54,7 @@ class Host:
 
     async def publish(self, queue: str, *, days: int = 0, **properties: Any) -> None:
         """Publish a message, delayed by *days*."""
-        parcel = Parcel(body=json.dumps(properties).encode(), type=OUTBOX_TYPE)
+        parcel = QueueMessage(body=json.dumps(properties).encode(), type=OUTBOX_TYPE)
         await self.broker.publish(self.prefix + queue, parcel, timeout_s=PATIENCE_S, delay_s=days * 86400)
 
     async def sweep(self, *days: int) -> int:
@@ -73,7 +73,7 @@ async def host(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     embedded = getattr(request, "param", "embedded") == "embedded"
     host = Host(tmp_path, f"embedded://{tmp_path}/queue" if embedded else request.getfixturevalue("rabbitmq").address)
     await host.broker.start()
-    await host.broker.declare([*topology(host.settings), QueueSpec(name=f"{host.prefix}review")])
+    await host.broker.declare([*required_queues(host.settings), QueueSpec(name=f"{host.prefix}review")])
     yield host
     await host.broker.close()
     await host.store.close()
@@ -86,11 +86,11 @@ async def test_only_old_unreferenced_content_is_deleted(host: Host):
         await host.publish(queue, key=await host.key())
     await host.publish("outbox", days=90, key=await host.key())
     await host.publish("outbox", days=90, mime={"attachments": [{"key": await host.key()}]})
-    needed = list(host.store.objects.listed())
+    needed = list(host.store.backend.list_objects())
     await host.key()
     assert await host.sweep(2, 6, 11) == 0
     assert await host.sweep(14) == 1
-    assert list(host.store.objects.listed()) == needed
+    assert list(host.store.backend.list_objects()) == needed
 
 
 async def test_the_embedded_queue_shows_unacknowledged_messages(host: Host):
@@ -111,7 +111,7 @@ async def test_messages_that_rabbitmq_hides_are_protected(host: Host):
     assert await host.sweep(40, 41) == 0
     await host.publish("dead", key=key)
     assert await host.sweep(50) == 0
-    assert len(list(host.store.objects.listed())) == 1  # the marker is gone
+    assert len(list(host.store.backend.list_objects())) == 1  # the marker is gone
     await host.publish("inbox", received=format_time(utc_now() + timedelta(days=60)))
     await host.publish("inbox", received=format_time(utc_now()))
     with pytest.raises(BrokerError, match="consumer"):
@@ -131,7 +131,7 @@ async def test_sweeps_do_not_exhaust_a_delivery_limit(host: Host):
 
 async def test_missing_content_fails_export_and_import_but_not_the_other_messages(host: Host):
     lost = await host.key()
-    host.store.objects.delete([lost[:32]])
+    host.store.backend.delete([lost[:32]])
     await host.publish("inbox", key=lost)
     (host.directory / "a.pdf").write_bytes(b"%PDF")
     await host.publish("inbox", mime={"attachments": [{"key": "a.pdf"}]})

@@ -17,7 +17,7 @@ import trustme
 import uvloop
 
 from mtaq.net.http import BadResponse, request
-from mtaq.net.streams import connected, exchange
+from mtaq.net.streams import open_stream, udp_exchange
 from tests.support.login_servers import free_port
 
 
@@ -65,7 +65,7 @@ class TestConnected:
     @on_both_loops
     async def test_in_clear(self) -> None:
         """What is written arrives, and so does what comes back."""
-        async with server(echo) as port, connected("localhost", port, tls=False, timeout_s=10) as (reader, writer):
+        async with server(echo) as port, open_stream("localhost", port, tls=False, timeout_s=10) as (reader, writer):
             writer.write(b"hello\n")
             assert await reader.read() == b"hello\n"
 
@@ -77,12 +77,12 @@ class TestConnected:
         authority.configure_trust(ours)
         authority.issue_cert("localhost").configure_cert(theirs)
         async with server(echo, ssl=theirs) as port:
-            async with connected("localhost", port, tls=ours, timeout_s=10) as (reader, writer):
+            async with open_stream("localhost", port, tls=ours, timeout_s=10) as (reader, writer):
                 writer.write(b"hello\n")
                 assert await reader.read() == b"hello\n"
             for host, trust in [("127.0.0.1", ours), ("localhost", True)]:
                 with pytest.raises(ssl.SSLCertVerificationError):
-                    async with connected(host, port, tls=trust, timeout_s=10):
+                    async with open_stream(host, port, tls=trust, timeout_s=10):
                         pass
 
     @on_both_loops
@@ -90,10 +90,10 @@ class TestConnected:
         """A server that is silent, in the handshake or behind it, is left in time."""
         async with server(hang) as port:
             with pytest.raises(TimeoutError):
-                async with connected("127.0.0.1", port, tls=False, timeout_s=0.05) as (reader, _):
+                async with open_stream("127.0.0.1", port, tls=False, timeout_s=0.05) as (reader, _):
                     await reader.read()
             with pytest.raises(TimeoutError):
-                async with connected("127.0.0.1", port, tls=True, timeout_s=0.3):
+                async with open_stream("127.0.0.1", port, tls=True, timeout_s=0.3):
                     pass
 
     @pytest.mark.parametrize("host", ["127.0.0.1", "x" * 300, "a\0b", "ü" * 70])
@@ -101,7 +101,7 @@ class TestConnected:
     async def test_no_connection(self, host: str) -> None:
         """Nobody there, and what is no host's name at all, are an ``OSError``."""
         with pytest.raises(OSError):  # noqa: PT011 - that it is nothing else is the point
-            async with connected(host, free_port(), tls=False, timeout_s=10):
+            async with open_stream(host, free_port(), tls=False, timeout_s=10):
                 pass
 
 
@@ -130,8 +130,8 @@ class TestExchange:
         loop = asyncio.get_running_loop()
         transport, protocol = await loop.create_datagram_endpoint(Lossy, ("127.0.0.1", 0))
         port = transport.get_extra_info("sockname")[1]
-        answer = await exchange(
-            "127.0.0.1", port, b"?", is_answer=lambda data: data == b"yes", again_after_s=0.02, timeout_s=10
+        answer = await udp_exchange(
+            "127.0.0.1", port, b"?", is_response=lambda data: data == b"yes", retransmit_s=0.02, timeout_s=10
         )
         assert answer == b"yes"
         assert set(protocol.seen) == {b"?"}
@@ -141,7 +141,7 @@ class TestExchange:
     async def test_nobody_there(self) -> None:
         """A port where nobody listens is told at once."""
         with pytest.raises(ConnectionRefusedError):
-            await exchange("127.0.0.1", free_port(), b"?", is_answer=bool, again_after_s=30, timeout_s=30)
+            await udp_exchange("127.0.0.1", free_port(), b"?", is_response=bool, retransmit_s=30, timeout_s=30)
 
     @on_both_loops
     async def test_time_is_bounded(self) -> None:
@@ -150,14 +150,14 @@ class TestExchange:
         transport, _ = await loop.create_datagram_endpoint(asyncio.DatagramProtocol, ("127.0.0.1", 0))
         port = transport.get_extra_info("sockname")[1]
         with pytest.raises(TimeoutError):
-            await exchange("127.0.0.1", port, b"?", is_answer=bool, again_after_s=0.02, timeout_s=0.1)
+            await udp_exchange("127.0.0.1", port, b"?", is_response=bool, retransmit_s=0.02, timeout_s=0.1)
         transport.close()
 
     @on_both_loops
     async def test_no_host(self) -> None:
         """What is no host's name is an ``OSError`` too."""
         with pytest.raises(OSError):  # noqa: PT011 - that it is nothing else is the point
-            await exchange("x" * 300, 1812, b"?", is_answer=bool, again_after_s=1, timeout_s=10)
+            await udp_exchange("x" * 300, 1812, b"?", is_response=bool, retransmit_s=1, timeout_s=10)
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ import pytest
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import BrokerAddress, EmbeddedAddress, parse_addresses
-from mtaq.broker.rabbitmq import sweep
+from mtaq.broker.rabbitmq import scan
 from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
-from mtaq.model.parcel import OUTBOX_TYPE, Parcel, QueueSpec, Waiting
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec, ScannedMessage
 from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
 from tests.support.rabbitmq import RabbitNode
 
@@ -49,13 +49,13 @@ async def broker(connect: Connect) -> Broker:
     return await connect()
 
 
-def forwards(wanted: Callable[[Waiting], bool]) -> Callable[[Waiting], Parcel | None]:
+def forwards(wanted: Callable[[ScannedMessage], bool]) -> Callable[[ScannedMessage], QueueMessage | None]:
     """Have what is *wanted* published as it is, marked."""
 
-    def choose(waiting: Waiting) -> Parcel | None:
+    def choose(waiting: ScannedMessage) -> QueueMessage | None:
         if not wanted(waiting):
             return None
-        return Parcel(
+        return QueueMessage(
             body=waiting.body,
             type=waiting.type,
             correlation_id=waiting.correlation_id,
@@ -67,7 +67,7 @@ def forwards(wanted: Callable[[Waiting], bool]) -> Callable[[Waiting], Parcel | 
     return choose
 
 
-def starts(letter: bytes) -> Callable[[Waiting], Parcel | None]:
+def starts(letter: bytes) -> Callable[[ScannedMessage], QueueMessage | None]:
     """Have messages published whose body begins with *letter*."""
     return forwards(lambda waiting: waiting.body.startswith(letter))
 
@@ -91,7 +91,7 @@ async def test_forward_from_the_ladder(broker: Broker) -> None:
         await broker.publish(queue, sent, timeout_s=PATIENCE_S, delay_s=delay_s)
         await broker.publish(queue, parcel(b"b%d" % number), timeout_s=PATIENCE_S, delay_s=delay_s)
     scanned = await broker.scan(queue, starts(b"a"), delayed=True)
-    assert (scanned.seen, scanned.moved, scanned.refused) == (8, 4, 0)
+    assert (scanned.seen, scanned.moved, scanned.rejected) == (8, 4, 0)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     found = sorted(await inbox.wait(4), key=lambda message: message.body)
@@ -154,10 +154,10 @@ async def test_due_while_it_is_held(broker: Broker, monkeypatch: pytest.MonkeyPa
     broker.consume(queue, prefetch=10, on_message=inbox)
     seen: list[bytes] = []
     # The queue says that there is one more than it has, so looking through it lasts until it is believed to be empty.
-    monkeypatch.setattr(sweep, "IDLE_S", 60.0)
-    monkeypatch.setattr(sweep, "LONGEST_IDLE_S", 60.0)
+    monkeypatch.setattr(scan, "IDLE_S", 60.0)
+    monkeypatch.setattr(scan, "MAX_IDLE_S", 60.0)
 
-    def choose(waiting: Waiting) -> Parcel | None:
+    def choose(waiting: ScannedMessage) -> QueueMessage | None:
         seen.append(waiting.body)
         return None
 
@@ -173,7 +173,7 @@ async def test_move_between_queues(broker: Broker) -> None:
     """What is chosen goes to the other queue in its old order; what is not stays in its old order."""
     source, target = await fresh_queue(broker), await fresh_queue(broker)
     await publish_all(broker, source, [b"%c%02d" % (b"ab"[number % 2], number) for number in range(40)])
-    assert (await broker.scan(source, starts(b"a"), to=target)).moved == 20
+    assert (await broker.scan(source, starts(b"a"), destination=target)).moved == 20
     there, left = Inbox(ack=True), Inbox(ack=True)
     broker.consume(target, prefetch=50, on_message=there)
     broker.consume(source, prefetch=50, on_message=left)
@@ -189,11 +189,11 @@ async def test_most(broker: Broker) -> None:
     await publish_all(broker, queue, [b"%02d" % number for number in range(30)])
     seen: list[bytes] = []
 
-    def choose(waiting: Waiting) -> Parcel | None:
+    def choose(waiting: ScannedMessage) -> QueueMessage | None:
         seen.append(waiting.body)
         return None
 
-    scanned = await broker.scan(queue, choose, most=7)
+    scanned = await broker.scan(queue, choose, limit=7)
     assert (scanned.seen, scanned.moved) == (7, 0)
     assert seen == [b"%02d" % number for number in range(7)]
     depth = (await broker.depths([queue]))[queue]
@@ -217,8 +217,8 @@ async def test_refused(broker: Broker) -> None:
     queue = await fresh_queue(broker)
     await publish_all(broker, queue, [b"a"])
     with contextlib.suppress(UnconfirmedPublish):
-        scanned = await broker.scan(queue, starts(b"a"), to=fresh_name())
-        assert (scanned.moved, scanned.refused) == (0, 1)
+        scanned = await broker.scan(queue, starts(b"a"), destination=fresh_name())
+        assert (scanned.moved, scanned.rejected) == (0, 1)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
     await inbox.wait(1)
@@ -269,14 +269,14 @@ async def test_two_sweep_at_once(connect: Connect) -> None:
 async def test_more_than_can_be_held(rabbitmq: RabbitNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond what consumers can hold, messages that nobody chose go back with the rest of their delay, marked."""
     for name, value in (("MOST_CHANNELS", 2), ("MOST_PREFETCH", 30), ("MOST_UNTOUCHED", 30)):
-        monkeypatch.setattr(sweep, name, value)
+        monkeypatch.setattr(scan, name, value)
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
     async with _closing(broker):
         queue = await fresh_queue(broker, ladder=True)
         await delay_all(broker, queue, [b"b%03d" % number for number in range(150)], 15)
         await delay_all(broker, queue, [b"a%03d" % number for number in range(50)], 15)
-        assert (await broker.scan(queue, starts(b"a"), delayed=True, again=AGAIN)).moved == 50
+        assert (await broker.scan(queue, starts(b"a"), delayed=True, republish_headers=AGAIN)).moved == 50
         inbox = Inbox(ack=True)
         broker.consume(queue, prefetch=200, on_message=inbox)
         await inbox.wait(50)
@@ -298,7 +298,7 @@ async def _closing(broker: Broker) -> AsyncIterator[None]:
 async def test_order_of_a_long_queue(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     """Looked through by several consumers, again and again, a queue has the same order."""
     for name, value in (("MOST_PREFETCH", 100), ("MOST_UNTOUCHED", 400)):
-        monkeypatch.setattr(sweep, name, value)
+        monkeypatch.setattr(scan, name, value)
     queue = await fresh_queue(broker)
     await delay_all(broker, queue, [b"%04d" % number for number in range(2500)], 0)
     looks: list[list[bytes]] = [[], [], []]
@@ -316,7 +316,7 @@ async def test_many(broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
     await delay_all(broker, queue, [b"b%06d" % number + bytes(1500) for number in range(count // 2)], 3000)
     await delay_all(broker, queue, [b"a%06d" % number + bytes(1500) for number in range(count)], 5000)
     began = time.monotonic()
-    scanned = await broker.scan(queue, starts(b"a"), delayed=True, again=AGAIN)
+    scanned = await broker.scan(queue, starts(b"a"), delayed=True, republish_headers=AGAIN)
     took_s = time.monotonic() - began
     with capsys.disabled():
         print(f"\n{count} of {scanned.seen} messages requeued in {took_s:.1f} s")
@@ -339,7 +339,7 @@ async def test_broker_lost_while_sweeping(rabbitmq: RabbitNode) -> None:
         await delay_all(other, queue, [b"a%04d" % number for number in range(1500)], 100)
         shown = 0
 
-        def choose(waiting: Waiting) -> Parcel | None:
+        def choose(waiting: ScannedMessage) -> QueueMessage | None:
             nonlocal shown
             shown += 1
             if shown == 700:

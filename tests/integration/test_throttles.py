@@ -17,15 +17,15 @@ from typing import Any
 import pytest
 
 from mtaq.broker.setup import prepare_queues
-from mtaq.cli.logs import open_log
 from mtaq.client import connect
 from mtaq.config.loading import load
+from mtaq.runtime.logs import open_log
 from mtaq.state.database import Database
-from mtaq.state.entry import Entry
-from mtaq.state.kinds.dns_override import DnsOverride, OverrideHost
-from mtaq.state.kinds.pool import Pool, PoolMember
-from mtaq.state.kinds.source import Source
-from mtaq.state.kinds.throttle import Limits, Throttle
+from mtaq.state.rule import Rule
+from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
+from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.state.rules.source import Source
+from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
 from tests.support.delivery_worker import DeliveryProcess
 from tests.support.fake_mx import FakeMx, Mail, Script
@@ -81,7 +81,7 @@ class Instance:
         """Its file."""
         return self.folder / "mtaq.conf"
 
-    def prepare(self, number: int, entries: Sequence[Entry], sources: Iterable[Source] = ()) -> None:
+    def prepare(self, number: int, entries: Sequence[Rule], sources: Iterable[Source] = ()) -> None:
         """Write configuration and state for so many processes, and create the queues."""
         for name in ("data", "run"):
             (self.folder / name).mkdir()
@@ -128,7 +128,7 @@ class Instance:
 async def delivering(
     folder: Path,
     mx: FakeMx,
-    *entries: Entry,
+    *entries: Rule,
     processes: int = PROCESSES,
     sources: Iterable[Source] = (),
     **options: Any,

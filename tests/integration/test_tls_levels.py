@@ -17,8 +17,8 @@ import pytest
 import trustme
 
 from mtaq.client import connect
-from mtaq.state.kinds.rewrite import RewriteRule
-from mtaq.state.kinds.tls import TlsLevel
+from mtaq.state.rules.rewrite import RewriteRule
+from mtaq.state.rules.tls import TlsLevel
 from mtaq.state.scopes import Scope
 from tests.support.delivery import START, World, options, outbox_json, set_entries
 from tests.support.fake_mx import FakeMx, Script

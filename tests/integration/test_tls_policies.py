@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.deliver.dane import Tlsa
-from mtaq.deliver.mta_sts_policies import StsPolicies
-from mtaq.deliver.mta_sts_store import PolicyStore
-from mtaq.deliver.tls_policy import TlsPolicies
-from mtaq.deliver.tls_session import TlsSession
+from mtaq.deliver.tls.dane import Tlsa
+from mtaq.deliver.tls.mta_sts_policies import StsPolicyCache
+from mtaq.deliver.tls.mta_sts_store import PolicyStore
+from mtaq.deliver.tls.policy import TlsPolicies
+from mtaq.deliver.tls.session import TlsSession
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.net.tls import client_context
-from mtaq.state.kinds.tls import TlsLevel
+from mtaq.state.rules.tls import TlsLevel
 from mtaq.state.scopes import Scope
 from mtaq.telemetry.events import EventLog
 from tests.support.chains import Issued, issue
@@ -164,7 +164,7 @@ class Sender:
 
     def failures(self, domain: str) -> list[tuple[str, str | None]]:
         """By what policy each session was judged, and what was wrong."""
-        return [(session.judged.type, session.failure) for name, session in self.told if name == domain]
+        return [(session.applied_policy.type, session.failure) for name, session in self.told if name == domain]
 
 
 @contextlib.asynccontextmanager
@@ -177,8 +177,8 @@ async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **cha
     WEB.configure_trust(verified)
     domains = [f"mta-sts.{domain}" for domain in DOMAINS]
     async with PolicyServer(WEB, *domains, response=b"HTTP/1.1 404 No\r\n\r\n") as web:
-        sts = StsPolicies(
-            ask=names.ask,
+        sts = StsPolicyCache(
+            lookup=names.lookup,
             fetch=web.fetcher(),
             store=PolicyStore(folder / "mta-sts"),
             clock=clock,
@@ -186,10 +186,10 @@ async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **cha
         )
         tls = TlsPolicies(
             ("dane", "mta-sts"),
-            names=names,
+            resolver=names,
             trusts_dnssec=trust_ad,
             sts=sts,
-            tell=lambda domain, session: told.append((domain, session)),
+            on_session=lambda domain, session: told.append((domain, session)),
             clock=clock,
         )
         world = World(
@@ -197,7 +197,7 @@ async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **cha
             resolver=names,
             tls=tls,
             clock=clock,
-            surroundings=surroundings(verified=verified),
+            network=surroundings(verified=verified),
         )
         async with world:
             yield Sender(world, web, told)

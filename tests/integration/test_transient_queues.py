@@ -12,7 +12,7 @@ from mtaq.broker import BrokerOptions
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq import RabbitMQBroker
 from mtaq.model.errors import TopologyMismatch
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
 from tests.support import rabbitmq_server
 from tests.support.queues import fresh_name, publish_all
 from tests.support.rabbitmq import RabbitNode

@@ -37,7 +37,7 @@ async def test_every_verb_and_every_reply_of_a_session_has_its_dialog() -> None:
     wanted = set(re.findall(r"\bcodes\.([A-Z][A-Z_0-9]+)", sources))
     assert len(wanted) > 40
     assert [name for name in sorted(wanted) if getattr(codes, name).wire not in said] == []
-    assert server_session._VERBS.keys() - heard == set()
+    assert server_session._COMMANDS.keys() - heard == set()
 
 
 async def test_a_wrong_reply_is_reported_with_its_place(tmp_path: Path) -> None:

@@ -13,16 +13,16 @@ import pytest
 import trustme
 
 from mtaq.model.decision import Decision, accept
-from mtaq.model.login import LoginVerdict
-from mtaq.model.parcel import BrokerState, Parcel
+from mtaq.model.login import AuthVerdict
+from mtaq.model.queue_message import BrokerState, QueueMessage
 from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import listen
-from mtaq.net.slots import Slots
-from mtaq.receive.clients import Misdeeds
+from mtaq.net.slots import ConnectionSlots
+from mtaq.receive.clients import AbuseTracker
 from mtaq.receive.intake import IntakeOptions
-from mtaq.receive.logins import LoginDesk
+from mtaq.receive.logins import AuthHandler
 from mtaq.receive.policy import PortPolicy
-from mtaq.receive.service import Port, ReceptionService
+from mtaq.receive.service import ListeningPort, SmtpServer
 from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys
 from mtaq.smtp.server_options import SessionOptions
@@ -51,7 +51,7 @@ class Taker:
     def __init__(self) -> None:
         self.taken: set[str] = set()
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float) -> None:
+    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float) -> None:
         """Confirm."""
         self.taken.add(parcel.correlation_id.rpartition(".")[0])
 
@@ -84,13 +84,13 @@ class DialogHook:
 class DialogLogins:
     """The users of dialogs; ``away`` is a back end that is down."""
 
-    knows_passwords = True
+    supports_scram = True
 
-    async def check(self, user: str, password: str, *, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
         """Compare."""
         if user == "away":
-            return LoginVerdict.UNAVAILABLE
-        return LoginVerdict.ACCEPTED if USERS.get(user) == password else LoginVerdict.REFUSED
+            return AuthVerdict.UNAVAILABLE
+        return AuthVerdict.ACCEPTED if USERS.get(user) == password else AuthVerdict.REFUSED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Look up."""
@@ -107,11 +107,11 @@ class DialogPolicy(PortPolicy):
         )  # fmt: skip
         super().__init__(
             given.receive(25), port=25, hostnames=Names(), broker_max_bytes=None, starttls=dialog.options.starttls,
-            hook=DialogHook(), logins=DialogLogins(),
+            hook=DialogHook(), authenticator=DialogLogins(),
         )  # fmt: skip
         self._dialog = dialog.options
 
-    def session_options(self, local_ip: str, remote_ip: str, *, logged_in: bool) -> SessionOptions:
+    def session_options(self, local_ip: str, remote_ip: str, *, authenticated: bool) -> SessionOptions:
         """The dialog's."""
         return self._dialog
 
@@ -186,15 +186,15 @@ async def connected(
     """Run a service for one dialog, and connect to it, beginning with a PROXY header if there is one."""
     pem, trust = authority
     taker, [listener] = Taker(), listen(["127.0.0.1"], [0], implicit_tls=implicit_tls)
-    service = ReceptionService(
+    service = SmtpServer(
         IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None),
-        facilities(taker, Slots(folder / "slots", 10), event_log()[0]), slot_wait_s=1,
+        facilities(taker, ConnectionSlots(folder / "slots", 10), event_log()[0]), slot_wait_s=1,
     )  # fmt: skip
-    misdeeds = Misdeeds(counts=Counts(), state=State(), now=lambda: 0.0)
-    service.logins = LoginDesk(misdeeds=misdeeds, events=event_log()[0], failure_delay_s=0)
+    misdeeds = AbuseTracker(counts=Counts(), state=State(), now=lambda: 0.0)
+    service.logins = AuthHandler(abuse_tracker=misdeeds, events=event_log()[0], failure_delay_s=0)
     policy = DialogPolicy(dialog, "127.0.0.1" if header else "")
     tls = ServerTls(TlsOptions(certificate=pem, key=pem), events=event_log()[0])
-    service.start([Port(sock=listener.sock, number=25, policy=policy, tls=tls, implicit_tls=implicit_tls)])
+    service.start([ListeningPort(sock=listener.sock, number=25, policy=policy, tls=tls, implicit_tls=implicit_tls)])
     reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
     writer.write(header)
     if implicit_tls:

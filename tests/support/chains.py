@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import NameOID
 
-from mtaq.deliver.dane import Tlsa
+from mtaq.deliver.tls.dane import Tlsa
 
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from mtaq.state.control import LiveControl, live_of
-from mtaq.state.entry import Entry, kind_of
-from mtaq.state.scopes import Way
+from mtaq.state.rule import Rule, rule_type_of
+from mtaq.state.rule_set import LiveRules, build_live_rules
+from mtaq.state.scopes import DeliveryPath
 from mtaq.state.suppressions import Suppression
 
 START = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -29,17 +29,17 @@ def about(*, for_s: float | None = None, automatic: bool = False, reason: str = 
     return {"reason": reason, "expires_at": expires_at, "automatic": automatic, "created_at": START}
 
 
-def control(*entries: Entry, clock: Clock | None = None) -> LiveControl:
+def control(*entries: Rule, clock: Clock | None = None) -> LiveRules:
     """A process that knows *entries* and nothing else."""
-    kinds: dict[str, list[Entry]] = {}
+    kinds: dict[str, list[Rule]] = {}
     for entry in entries:
-        kinds.setdefault(kind_of(entry).name, []).append(entry)
-    return live_of(kinds, clock or Clock())
+        kinds.setdefault(rule_type_of(entry).name, []).append(entry)
+    return build_live_rules(kinds, clock or Clock())
 
 
-def place(source: str | None = "192.0.2.1", domain: str = "example.com", **more: Any) -> Way:
+def place(source: str | None = "192.0.2.1", domain: str = "example.com", **more: Any) -> DeliveryPath:
     """Where a message goes from and to, as questions ask it."""
-    return Way(**{"source": source, "domain": domain, "site": "mx.example.net"} | more)
+    return DeliveryPath(**{"source": source, "domain": domain, "site": "mx.example.net"} | more)
 
 
 def suppression(pattern: str, *, for_s: float | None = None, reason: str = "", **conditions: Any) -> Suppression:

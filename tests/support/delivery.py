@@ -19,18 +19,18 @@ import orjson
 from mtaq.broker.journal import JournalEntry
 from mtaq.config import DeliverOptions, DeliveryTimeouts
 from mtaq.config.storage import StorageOptions
-from mtaq.deliver.contents import Contents
+from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.route import Surroundings
-from mtaq.deliver.service import DeliveryService, Tools
-from mtaq.deliver.tls_policy import TlsPolicies
-from mtaq.model.dns import MailHost
+from mtaq.deliver.routing.router import NetworkContext
+from mtaq.deliver.service import DeliveryResources, DeliveryService
+from mtaq.deliver.tls.policy import TlsPolicies
+from mtaq.model.dns import MxHost
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, TooLarge, UnconfirmedPublish
 from mtaq.model.outcome import Outcome
-from mtaq.model.parcel import OUTBOX_TYPE, BrokerState, Consumed, Parcel
-from mtaq.net.addresses import is_own, is_private
+from mtaq.model.queue_message import OUTBOX_TYPE, BrokerState, QueueDelivery, QueueMessage
+from mtaq.net.addresses import is_local_ip, is_private
 from mtaq.net.tls import client_context
-from mtaq.state.control import LiveControl, prepare
+from mtaq.state.rule_set import LiveRules, build_index
 from mtaq.store.content import MessageStore
 from mtaq.telemetry.events import EventLog
 from tests.support.meters import new_meters
@@ -107,13 +107,13 @@ class FakeConsumed:
 class Stored:
     """A parcel in a queue."""
 
-    parcel: Parcel
+    queue_message: QueueMessage
     delay_s: float
 
     @property
     def json(self) -> Any:
         """The body, parsed."""
-        return orjson.loads(self.parcel.body)
+        return orjson.loads(self.queue_message.body)
 
 
 class FakeQueues:
@@ -137,9 +137,9 @@ class FakeQueues:
         self.down = False
         self.history = history
         self.consuming = False
-        self._on_message: Callable[[Consumed], None] | None = None
+        self._on_message: Callable[[QueueDelivery], None] | None = None
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Store, or fail as told."""
         assert timeout_s > 0
         await asyncio.sleep(0)
@@ -152,7 +152,7 @@ class FakeQueues:
         self.history.append(f"publish {queue}")
         self.stored[queue].append(Stored(parcel, delay_s))
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> FakeQueues:
+    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> FakeQueues:
         """Hand out from now on what ``hand_out`` is given."""
         assert (queue, prefetch) == ("outbox", 100)
         self._on_message = on_message
@@ -252,19 +252,19 @@ class FakeClaims:
         """Let go."""
         self.held.remove(key)
 
-    def expect_twin(self, key: bytes) -> None:
+    def mark_possible_duplicate(self, key: bytes) -> None:
         """Remember."""
         self.twins.add(key)
 
-    def expects_twin(self, key: bytes) -> bool:
+    def may_have_duplicate(self, key: bytes) -> bool:
         """Look up."""
         return key in self.twins
 
-    def note_sending(self, key: bytes) -> None:
+    def mark_sending(self, key: bytes) -> None:
         """Remember."""
         self.sending.add(key)
 
-    def note_sent(self, key: bytes) -> None:
+    def clear_sending(self, key: bytes) -> None:
         """Forget."""
         self.sending.discard(key)
 
@@ -272,7 +272,7 @@ class FakeClaims:
         """Look up."""
         return key in self.sending
 
-    def note_here(self, key: bytes) -> bool:
+    def mark_consumed(self, key: bytes) -> bool:
         """Remember, and tell whether it was known."""
         known = key in self.here
         self.here.add(key)
@@ -282,7 +282,7 @@ class FakeClaims:
         """Count."""
         self.equal[key] += 1
 
-    def counted(self, key: bytes) -> int:
+    def get_count(self, key: bytes) -> int:
         """Look up."""
         return self.equal[key]
 
@@ -325,34 +325,34 @@ class FakeSlots:
         return others < cap
 
 
-def live_control(clock: Callable[[], datetime]) -> LiveControl:
+def live_control(clock: Callable[[], datetime]) -> LiveRules:
     """Return the runtime state of one process, without a database; empty."""
-    return LiveControl(clock, lambda: None)
+    return LiveRules(clock, lambda: None)
 
 
-def set_entries(control: LiveControl, kind: str, *entries: Any) -> None:
+def set_entries(control: LiveRules, kind: str, *entries: Any) -> None:
     """Let *entries* be all that there are of *kind*."""
-    control.replace(kind, prepare(kind, entries))
-    control.tell([kind])
+    control.replace(kind, build_index(kind, entries))
+    control.notify_changed([kind])
 
 
 class FakeResolver:
     """DNS in memory: MX hosts by domain, addresses by host; an exception in their place is raised."""
 
     def __init__(self) -> None:
-        self.mx: dict[str, list[MailHost] | Exception] = {}
+        self.mx: dict[str, list[MxHost] | Exception] = {}
         self.ips: dict[str, list[str] | Exception] = {}
         self.asked: list[str] = []
 
     def add(self, domain: str, *hosts: tuple[int, str, str]) -> None:
         """Give *domain* MX hosts: preference, name, address."""
-        self.mx[domain] = [MailHost(preference, name) for preference, name, _ in hosts]
+        self.mx[domain] = [MxHost(preference, name) for preference, name, _ in hosts]
         self.ips |= {name: [ip] for _, name, ip in hosts}
 
-    async def mail_hosts(self, domain: str) -> Sequence[MailHost]:
+    async def resolve_mx(self, domain: str) -> Sequence[MxHost]:
         """Answer."""
         self.asked.append(domain)
-        found: Sequence[MailHost] = self._answer(self.mx, domain)
+        found: Sequence[MxHost] = self._answer(self.mx, domain)
         return found
 
     async def addresses(self, host: str) -> Sequence[str]:
@@ -396,11 +396,16 @@ def unverified_context() -> ssl.SSLContext:
     return client_context(verified=False)
 
 
-def surroundings(**changes: Any) -> Surroundings:
+def surroundings(**changes: Any) -> NetworkContext:
     """Return what net says about addresses, and TLS contexts."""
     context = unverified_context()
-    usual: dict[str, Any] = {"is_own": is_own, "is_private": is_private, "unverified": context, "verified": context}
-    return Surroundings(**{**usual, **changes})
+    usual: dict[str, Any] = {
+        "is_own": is_local_ip,
+        "is_private": is_private,
+        "unverified": context,
+        "verified": context,
+    }
+    return NetworkContext(**{**usual, **changes})
 
 
 NAMES = DeliveryNames(
@@ -421,7 +426,7 @@ class World:
 
     options: DeliverOptions = field(default_factory=options)
     names: DeliveryNames = NAMES
-    surroundings: Surroundings = field(default_factory=surroundings)
+    network: NetworkContext = field(default_factory=surroundings)
     declare: bool = False
     journal: Any = None
     claims: Any = None
@@ -431,7 +436,7 @@ class World:
     resolver: Any = None
     tls: Any = None
     keys: Any = None
-    may_be_sent: Callable[[], bool] = lambda: False
+    peer_may_have_sent: Callable[[], bool] = lambda: False
     queues: Any = None
     clock: Any = None
     sleep: Callable[[float], Awaitable[None]] | None = None
@@ -455,21 +460,21 @@ class World:
     def _service(self) -> DeliveryService:
         events = EventLog(self.lines, node="test", clock=self.clock, level="debug")
         events.history = self.kept
-        tools = Tools(
+        tools = DeliveryResources(
             broker=self.queues,
             journal=self.journal,
             claims=self.claims,
-            contents=Contents(self.store, self.storage, events=events, clock=self.clock),
-            keys=self.keys,
+            content_loader=ContentLoader(self.store, self.storage, events=events, clock=self.clock),
+            idempotency_keys=self.keys,
             slots=self.slots,
-            meters=self.meters or new_meters(),
-            control=self.control,
+            counters=self.meters or new_meters(),
+            rules=self.control,
             resolver=self.resolver,
             tls=self.tls or TlsPolicies(clock=self.clock),
-            surroundings=self.surroundings,
+            network=self.network,
             events=events,
             declare=self.queues.declare if self.declare else None,
-            may_be_sent=lambda: self.may_be_sent(),
+            peer_may_have_sent=lambda: self.peer_may_have_sent(),
             clock=self.clock,
             rng=random.Random(1),
             sleep=self.sleep or self._sleep,

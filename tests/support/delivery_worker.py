@@ -12,10 +12,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from mtaq.cli.logs import open_log
 from mtaq.config.loading import load
-from mtaq.deliver.main import Delivery
+from mtaq.deliver.main import DeliveryWorker
 from mtaq.model.times import utc_now
+from mtaq.runtime.logs import open_log
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -45,7 +45,7 @@ async def main() -> None:
     settings = load(path=sys.argv[1], environ={}, overrides=())
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    delivery = Delivery(settings, open_log(settings, clock=utc_now), number=int(sys.argv[2]))
+    delivery = DeliveryWorker(settings, open_log(settings, clock=utc_now), number=int(sys.argv[2]))
     await delivery.start()
     await delivery.queues_ready()
     await stop.wait()

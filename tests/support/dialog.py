@@ -32,12 +32,12 @@ from mtaq.smtp import codes
 from mtaq.smtp.scram import derive_keys
 from mtaq.smtp.server_events import (
     Event,
-    LoginProved,
     Mail,
     MessageComplete,
     PasswordLogin,
     Rcpt,
-    ScramKeysWanted,
+    ScramFinished,
+    ScramKeysRequest,
     StartTls,
 )
 from mtaq.smtp.server_options import SessionOptions
@@ -182,8 +182,8 @@ def _fits(text: str, pattern: str) -> bool:
 
 def respond(session: ServerSession, event: Event) -> None:
     """Answer an event as the dialogs expect; see ``decide``."""
-    if isinstance(event, ScramKeysWanted) and event.user != "away":
-        session.give_scram_keys(SCRAM_KEYS.get(event.user), nonce=SCRAM_NONCE)
+    if isinstance(event, ScramKeysRequest) and event.user != "away":
+        session.provide_scram_keys(SCRAM_KEYS.get(event.user), nonce=SCRAM_NONCE)
     else:
         session.answer(decide(event))
 
@@ -194,7 +194,7 @@ def decide(event: Event) -> Reply:
         return codes.START_TLS
     if isinstance(event, MessageComplete):
         return codes.ACCEPTED
-    if isinstance(event, PasswordLogin | ScramKeysWanted | LoginProved):
+    if isinstance(event, PasswordLogin | ScramKeysRequest | ScramFinished):
         return _decide_login(event)
     assert isinstance(event, Mail | Rcpt)
     path = event.reverse_path if isinstance(event, Mail) else event.forward_path
@@ -205,11 +205,11 @@ def decide(event: Event) -> Reply:
     return codes.SENDER_OK if isinstance(event, Mail) else codes.RECIPIENT_OK
 
 
-def _decide_login(event: PasswordLogin | ScramKeysWanted | LoginProved) -> Reply:
+def _decide_login(event: PasswordLogin | ScramKeysRequest | ScramFinished) -> Reply:
     if event.user == "away":
-        return codes.NO_LOGIN_NOW
-    right = event.ok if isinstance(event, LoginProved) else isinstance(event, PasswordLogin) and _knows(event)
-    return codes.LOGGED_IN if right else codes.LOGIN_FAILED
+        return codes.AUTH_TEMPORARY_FAILURE
+    right = event.ok if isinstance(event, ScramFinished) else isinstance(event, PasswordLogin) and _knows(event)
+    return codes.AUTH_SUCCEEDED if right else codes.LOGIN_FAILED
 
 
 def _knows(login: PasswordLogin) -> bool:

@@ -76,7 +76,7 @@ def signed(content: bytes, key: Key, tags: Mapping[str, str] | None = None) -> b
     if wanted["bh"] == "?":
         lengths = [int(wanted["l"])] if wanted["l"].isdigit() else []
         body = body_hashes(content, start, relaxed=canonical.relaxed_body, lengths=lengths)
-        digest = body.beginnings.get(lengths[0], b"?" * 32) if lengths else body.whole
+        digest = body.prefixes.get(lengths[0], b"?" * 32) if lengths else body.full
         wanted["bh"] = base64.b64encode(digest).decode()
     b = wanted.pop("b")
     wanted["b"] = ""  # now the last one
@@ -96,7 +96,7 @@ def sealed(
     algorithm = "ed25519-sha256" if isinstance(key, Ed25519PrivateKey) else "rsa-sha256"
     body = body_hashes(content, content.index(b"\r\n\r\n") + 4, relaxed=True)
     common = f"i={instance}; a={algorithm}; d={domain}; s=s1; "
-    ams = f"ARC-Message-Signature: {common}c=relaxed/relaxed; h={names}; bh={base64.b64encode(body.whole).decode()}; b="
+    ams = f"ARC-Message-Signature: {common}c=relaxed/relaxed; h={names}; bh={base64.b64encode(body.full).decode()}; b="
     covered = tuple(name.encode() for name in names.split(":"))
     digest = SignedMessage(ams.encode() + b"\r\n" + content).signed_hash(0, covered, relaxed=True)
     content = ams.encode() + sign(key, digest).encode() + b"\r\n" + content

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mtaq.mailauth.asking import Steps
-from mtaq.mailauth.dmarc import DmarcResult, find_policy, judge, nobody
+from mtaq.mailauth.dmarc import DmarcResult, evaluate_dmarc, find_policy, invalid_author_result
 from mtaq.mailauth.dmarc_walk import DmarcTree
-from mtaq.mailauth.from_field import authors
+from mtaq.mailauth.from_field import find_author_domains
+from mtaq.mailauth.lookup import DnsSteps
 
 
-def check_dmarc(content: bytes, *, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> Steps[DmarcResult]:
-    """Check *content*; the rest is as for ``judge``."""
-    claimed = authors(content)
+def check_dmarc(
+    content: bytes, *, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]
+) -> DnsSteps[DmarcResult]:
+    """Check *content*; the rest is as for ``evaluate_dmarc``."""
+    claimed = find_author_domains(content)
     if claimed.problem is not None:
-        return nobody(claimed.problem)
+        return invalid_author_result(claimed.problem)
     policies = []
     for author in claimed.domains:
         policies.append((yield from find_policy(author, DmarcTree())))
-    return (yield from judge(policies, spf=spf, dkim=dkim))
+    return (yield from evaluate_dmarc(policies, spf=spf, dkim=dkim))

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.parcel import Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
 
 
@@ -30,7 +30,7 @@ async def publish(broker: EmbeddedBroker) -> None:
     async def one_after_the_other() -> None:
         while True:
             name = f"{os.getpid()}-{next(numbers)}"
-            parcel = Parcel(body=name.encode().ljust(3000), type="test", correlation_id=name)
+            parcel = QueueMessage(body=name.encode().ljust(3000), type="test", correlation_id=name)
             await broker.publish("work", parcel, timeout_s=PATIENCE_S)
             say("confirmed", name)
 
@@ -39,7 +39,7 @@ async def publish(broker: EmbeddedBroker) -> None:
 
 async def consume(broker: EmbeddedBroker) -> None:
     """Take, ack, and tell when the ack is durable: a publish asked for later returns later."""
-    arrived: asyncio.Queue[Consumed] = asyncio.Queue()
+    arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     broker.consume("work", prefetch=50, on_message=arrived.put_nowait)
 
     async def one_after_the_other() -> None:
@@ -47,7 +47,7 @@ async def consume(broker: EmbeddedBroker) -> None:
             message = await arrived.get()
             say("took", message.correlation_id, int(message.redelivered))
             message.ack()
-            await broker.publish("done", Parcel(body=b"{}", type="test"), timeout_s=PATIENCE_S)
+            await broker.publish("done", QueueMessage(body=b"{}", type="test"), timeout_s=PATIENCE_S)
             say("acked", message.correlation_id)
 
     await asyncio.gather(*(one_after_the_other() for _ in range(10)))

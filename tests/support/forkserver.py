@@ -267,7 +267,7 @@ def _apply(request: Request) -> None:
     for name in {request.argv[0], "mtaq.__main__"} - {"mtaq"}:
         sys.modules.pop(name, None)  # runpy warns about a module that is already imported
     if not request.settle_queues:
-        setup.SETTLE_S = 0
+        setup.POST_DECLARE_DELAY_S = 0
     if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
         _share_metrics()
     if request.argv[0] == "mtaq" and _SUPERVISOR_COMMANDS.intersection(request.argv):

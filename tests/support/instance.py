@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from mtaq.telemetry.vocabulary import EVENTS
+from mtaq.telemetry.event_types import EVENTS
 from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port as free_port
 

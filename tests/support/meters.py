@@ -7,12 +7,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from mtaq.deliver.meters import Meters
+from mtaq.deliver.scheduler.counters import DeliveryCounters
 
 
-def new_meters(now: Callable[[], float] | None = None, *, processes: int = 1) -> Meters:
+def new_meters(now: Callable[[], float] | None = None, *, processes: int = 1) -> DeliveryCounters:
     """Return empty meters, by the event loop's clock unless *now* is given."""
     with tempfile.TemporaryDirectory() as folder:  # what is mapped stays
-        meters = Meters(Path(folder), Path(folder), min_processes=processes)
+        meters = DeliveryCounters(Path(folder), Path(folder), min_processes=processes)
     meters.now = now or asyncio.get_running_loop().time
     return meters

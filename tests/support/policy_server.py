@@ -9,7 +9,7 @@ from typing import Self
 
 import trustme
 
-from mtaq.deliver.mta_sts_fetch import PolicyFetcher
+from mtaq.deliver.tls.mta_sts_fetch import PolicyFetcher
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=us-ascii\r\n\r\n"
 
@@ -62,9 +62,7 @@ class PolicyServer:
         async def look_up(host: str) -> Sequence[str]:
             return [self.ip] if addresses is None else addresses
 
-        return PolicyFetcher(
-            addresses=look_up, is_allowed=lambda address: allows, context=self._trusting, port=self.port
-        )
+        return PolicyFetcher(resolve=look_up, is_allowed=lambda address: allows, context=self._trusting, port=self.port)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Iterable
 
 from mtaq.broker import Broker
-from mtaq.model.parcel import OUTBOX_TYPE, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S as PATIENCE_S
 
 
@@ -15,17 +15,17 @@ class Inbox:
     """Collects what a consumer is handed; settles nothing by itself unless *ack* is set."""
 
     def __init__(self, *, ack: bool = False) -> None:
-        self.messages: list[Consumed] = []
+        self.messages: list[QueueDelivery] = []
         self._ack = ack
         self._came = asyncio.Condition()
 
-    def __call__(self, message: Consumed) -> None:
+    def __call__(self, message: QueueDelivery) -> None:
         self.messages.append(message)
         if self._ack:
             message.ack()
         self._notifying = asyncio.ensure_future(self._notify())
 
-    async def wait(self, count: int, *, timeout_s: float = PATIENCE_S) -> list[Consumed]:
+    async def wait(self, count: int, *, timeout_s: float = PATIENCE_S) -> list[QueueDelivery]:
         """Wait until *count* messages came in all, and return everything that came."""
         async with asyncio.timeout(timeout_s), self._came:
             await self._came.wait_for(lambda: len(self.messages) >= count)
@@ -41,9 +41,9 @@ class Inbox:
         return [message.body for message in self.messages]
 
 
-def parcel(body: bytes | str = b"{}", **properties: object) -> Parcel:
+def parcel(body: bytes | str = b"{}", **properties: object) -> QueueMessage:
     """Make a parcel with *body*."""
-    return Parcel(body=body.encode() if isinstance(body, str) else body, type=OUTBOX_TYPE, **properties)  # type: ignore[arg-type]  # passed on as they are
+    return QueueMessage(body=body.encode() if isinstance(body, str) else body, type=OUTBOX_TYPE, **properties)  # type: ignore[arg-type]  # passed on as they are
 
 
 def fresh_name(prefix: str = "q") -> str:

@@ -11,20 +11,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from mtaq.mailauth.asking import Steps
-from mtaq.model.dns import DnsAnswer, Question
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.model.dns import DnsAnswer, DnsQuery
 
 T = TypeVar("T")
 
-LookUp = Callable[[Question], DnsAnswer]
-"""Returns the answer to a question that was answered before, or leaves the check with ``Unanswered``."""
+LookUp = Callable[[DnsQuery], DnsAnswer]
+"""Returns the answer to a question that was answered before, or leaves the check with ``DmarcLookupError``."""
 
 
 class Unanswered(BaseException):
     """The check must stop here. No ``Exception``, so that it passes the handlers that libraries have for those."""
 
 
-def replayed(check: Callable[[LookUp], T]) -> Steps[T]:
+def replayed(check: Callable[[LookUp], T]) -> DnsSteps[T]:
     """
     Return what *check* returns, or raise what it raises, with all it looks up answered.
 
@@ -32,7 +32,7 @@ def replayed(check: Callable[[LookUp], T]) -> Steps[T]:
         check: Given the function that it looks up names with. Where a library can only be given one by a variable of
             its module, *check* sets it and puts it back before it returns or raises.
     """
-    known: dict[Question, DnsAnswer] = {}
+    known: dict[DnsQuery, DnsAnswer] = {}
     while True:
         run = _Run(known)
         try:
@@ -49,12 +49,12 @@ def replayed(check: Callable[[LookUp], T]) -> Steps[T]:
 class _Run:
     """One run, up to the first question without an answer."""
 
-    def __init__(self, known: dict[Question, DnsAnswer]) -> None:
+    def __init__(self, known: dict[DnsQuery, DnsAnswer]) -> None:
         self._known = known
-        self.missing: Question | None = None
+        self.missing: DnsQuery | None = None
 
-    def look_up(self, question: Question) -> DnsAnswer:
-        question = Question(question.name.lower().rstrip("."), question.kind)
+    def look_up(self, question: DnsQuery) -> DnsAnswer:
+        question = DnsQuery(question.name.lower().rstrip("."), question.record_type)
         answer = self._known.get(question)
         if answer is not None and self.missing is None:
             return answer

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.net.listeners import listen
-from mtaq.sink.addresses import Place
-from mtaq.sink.certificates import Authority
+from mtaq.sink.addresses import SinkAddress
+from mtaq.sink.certificates import SinkAuthority
 from mtaq.sink.host import SinkHost
 from mtaq.sink.profile import Profile
-from mtaq.sink.record import SinkRecord
+from mtaq.sink.record import SinkRecorder
 from mtaq.sink.script import parse_script
 from mtaq.sink.server import SinkBuilder, start, stop
 
@@ -69,7 +69,7 @@ class RunningSink(Notes):
         self.authority = builder.authority
         [listener] = listen(["127.0.0.1"], [0])
         self.port: int = listener.port
-        self._sink = builder.build(Place("127.0.0.1", self.port), implicit_tls=implicit_tls)
+        self._sink = builder.build(SinkAddress("127.0.0.1", self.port), implicit_tls=implicit_tls)
         self._loop = asyncio.new_event_loop()
         self._server = self._loop.run_until_complete(start(self._sink, listener.sock))
         self._thread = threading.Thread(target=self._loop.run_forever)
@@ -104,7 +104,7 @@ class SinkHere(Notes):
         authority: Signs their certificates.
     """
 
-    def __init__(self, folder: Path, port: int, sinks: Sequence[SinkHost], authority: Authority) -> None:
+    def __init__(self, folder: Path, port: int, sinks: Sequence[SinkHost], authority: SinkAuthority) -> None:
         super().__init__(folder)
         self.port = port
         self.sinks = sinks
@@ -126,7 +126,7 @@ async def scripted(
     for ip in ips:
         [listener] = listen([ip], [port])
         port = listener.port
-        sinks.append(builder.build(Place(ip, port)))
+        sinks.append(builder.build(SinkAddress(ip, port)))
         servers.append(await start(sinks[-1], listener.sock))
     try:
         yield SinkHere(folder, port, sinks, builder.authority)
@@ -143,6 +143,6 @@ def _builder(
     percent: float,
     seed: int | None,
 ) -> SinkBuilder:
-    record = SinkRecord(maildir=folder / "mail", log=folder / "log", verbose=False, everything=log_all)
+    record = SinkRecorder(maildir=folder / "mail", log=folder / "log", verbose=False, log_all=log_all)
     profile = Profile(hostname="sink.test", max_size_bytes=1_000_000, certificate=certificate)
     return SinkBuilder(record, parse_script(text, "script"), profile, percent=percent, seed=seed)

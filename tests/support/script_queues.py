@@ -15,7 +15,7 @@ import orjson
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client.message import TRIES_HEADER
-from mtaq.model.parcel import INBOX_TYPE, Consumed, Parcel, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
 from tests.support.queues import Inbox
 
@@ -38,10 +38,10 @@ class ScriptQueues:
         """Publish *messages* to *queue*, as if a script had failed on them *tries* times."""
         headers = {TRIES_HEADER: tries} if tries else {}
         for message in messages:
-            parcel = Parcel(body=orjson.dumps(message), type=INBOX_TYPE, headers=headers)
+            parcel = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, headers=headers)
             await self.broker.publish(self.names[queue], parcel, timeout_s=PATIENCE_S)
 
-    async def take(self, queue: str, count: int) -> list[Consumed]:
+    async def take(self, queue: str, count: int) -> list[QueueDelivery]:
         """Take *count* messages out of *queue*, and make sure that there is no further one."""
         inbox = Inbox(ack=True)
         consumer = self.broker.consume(self.names[queue], prefetch=count + 1, on_message=inbox)

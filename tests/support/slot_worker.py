@@ -15,7 +15,14 @@ import time
 from pathlib import Path
 from typing import Any, cast
 
-from mtaq.net.slots import _CLAIM_LOCKS, _CLAIMS, _CROWD, _SEATS, Side, Slots
+from mtaq.net.slots import (
+    _CLAIM_LOCK_COUNT,
+    _CLAIM_LOCKS_OFFSET,
+    _OVERFLOW_OWNER,
+    _OWNER_LOCKS_OFFSET,
+    ConnectionSlots,
+    SlotDirection,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -26,7 +33,7 @@ Trace = list[tuple[float, float, int]]
 class SlotProcess:
     """The test's end of such a process."""
 
-    def __init__(self, path: Path, total: int, side: Side = "in", cap: int | None = None) -> None:
+    def __init__(self, path: Path, total: int, side: SlotDirection = "in", cap: int | None = None) -> None:
         arguments = [sys.executable, "-m", "tests.support.slot_worker", str(path), str(total), side, json.dumps(cap)]
         self.process = subprocess.Popen(
             arguments, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -57,32 +64,32 @@ class SlotProcess:
 class Worker:
     """What the process does."""
 
-    def __init__(self, slots: Slots) -> None:
+    def __init__(self, slots: ConnectionSlots) -> None:
         self.slots = slots
 
     def take(self, wanted: int) -> int:
         """Take up to *wanted* slots; return how many there were."""
-        return sum(self.slots.take() is not None for _ in range(wanted))
+        return sum(self.slots.acquire() is not None for _ in range(wanted))
 
     def claim(self, client_ip: str, cap: int, wanted: int) -> int:
         """Take and claim *wanted* slots for a client; return how many it was allowed."""
-        held = [self.slots.take() for _ in range(wanted)]
+        held = [self.slots.acquire() for _ in range(wanted)]
         return sum(slot is not None and self.slots.claim(slot, client_ip, cap) for slot in held)
 
     def claim_for(self, counter: str, cap: int, wanted: int) -> int:
         """Take and claim *wanted* slots for a counter; return how many it was allowed."""
-        held = [self.slots.take() for _ in range(wanted)]
+        held = [self.slots.acquire() for _ in range(wanted)]
         return sum(slot is not None and self.slots.claim_for(slot, counter.encode(), cap) for slot in held)
 
     def lock_all_claims(self) -> None:
         """Stand still with the locks that serialize claims."""
-        for number in range(_CLAIM_LOCKS):
-            assert self.slots._file.try_lock(_CLAIMS + number)
+        for number in range(_CLAIM_LOCK_COUNT):
+            assert self.slots._file.try_lock(_CLAIM_LOCKS_OFFSET + number)
 
     def leave_no_seat(self) -> None:
         """Take all seats."""
-        for seat in range(1, _CROWD):
-            assert self.slots._file.try_lock(_SEATS + seat)
+        for seat in range(1, _OVERFLOW_OWNER):
+            assert self.slots._file.try_lock(_OWNER_LOCKS_OFFSET + seat)
 
     def storm(self, steps: int, most: int, seed: int) -> Trace:
         """Take and give back at random, never more than *most* at once."""
@@ -94,7 +101,7 @@ class Worker:
                 since, slot = held.pop(rng.randrange(len(held)))
                 trace.append((since, time.monotonic(), slot))
                 self.slots.release(slot)
-            elif (taken := self.slots.take()) is not None:
+            elif (taken := self.slots.acquire()) is not None:
                 held.append((time.monotonic(), taken))
         return trace + [(since, time.monotonic(), slot) for since, slot in held]
 
@@ -109,7 +116,7 @@ class Worker:
                 trace.append((since, time.monotonic(), slot))
                 self.slots.release(slot)
                 continue
-            slot = cast(int, self.slots.take())
+            slot = cast(int, self.slots.acquire())
             if self.slots.claim(slot, client_ip, cap):
                 held.append((time.monotonic(), slot))
             else:
@@ -135,7 +142,7 @@ def most_at_once(*traces: Trace) -> int:
 
 if __name__ == "__main__":
     path, total, side, cap = sys.argv[1:]
-    worker = Worker(Slots(Path(path), int(total), side=cast(Side, side), cap=json.loads(cap)))
+    worker = Worker(ConnectionSlots(Path(path), int(total), direction=cast(SlotDirection, side), limit=json.loads(cap)))
     for line in sys.stdin:
         verb, *arguments = json.loads(line)
         print(json.dumps(getattr(worker, verb)(*arguments)), flush=True)

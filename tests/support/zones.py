@@ -10,8 +10,8 @@ from typing import Any
 
 import dns.name
 
-from mtaq.mailauth.asking import Steps
-from mtaq.model.dns import DnsAnswer, Found, Question
+from mtaq.mailauth.lookup import DnsSteps
+from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
 
 Zones = dict[str, Any]
 
@@ -66,20 +66,24 @@ def _split(entry: Any) -> Any:
     return entry | {"TXT": [[text[at : at + 255] for at in range(0, len(text), 255)] for text in texts]}
 
 
-def answer_from(zones: Mapping[str, Any], question: Question, aliases: int = 8) -> DnsAnswer:
+def answer_from(zones: Mapping[str, Any], question: DnsQuery, aliases: int = 8) -> DnsAnswer:
     """Return what a resolver makes of *zones* for *question*."""
     entry = zones.get(_key(question.name))
     if entry is None:
-        return DnsAnswer(Found.NO_NAME)
-    if isinstance(entry, Mapping) and "CNAME" in entry and question.kind != "CNAME":
+        return DnsAnswer(DnsStatus.NO_NAME)
+    if isinstance(entry, Mapping) and "CNAME" in entry and question.record_type != "CNAME":
         alias = str(entry["CNAME"][0]).rstrip(".")
-        return answer_from(zones, Question(alias, question.kind), aliases - 1) if aliases else _word("SERVFAIL")
-    records = entry if isinstance(entry, str) else entry.get(question.kind, "NODATA")
-    return _word(records) if isinstance(records, str) else DnsAnswer(Found.RECORDS, _plain(question.kind, records))
+        return answer_from(zones, DnsQuery(alias, question.record_type), aliases - 1) if aliases else _word("SERVFAIL")
+    records = entry if isinstance(entry, str) else entry.get(question.record_type, "NODATA")
+    return (
+        _word(records)
+        if isinstance(records, str)
+        else DnsAnswer(DnsStatus.RECORDS, _plain(question.record_type, records))
+    )
 
 
 def _word(word: str) -> DnsAnswer:
-    return DnsAnswer({"NXDOMAIN": Found.NO_NAME, "NODATA": Found.NO_DATA}.get(word, Found.FAILED))
+    return DnsAnswer({"NXDOMAIN": DnsStatus.NO_NAME, "NODATA": DnsStatus.NO_DATA}.get(word, DnsStatus.FAILED))
 
 
 def _plain(kind: str, records: list[Any]) -> tuple[Any, ...]:
@@ -91,7 +95,7 @@ def _plain(kind: str, records: list[Any]) -> tuple[Any, ...]:
     return tuple(str(record).lower().rstrip(".") for record in records)
 
 
-def driven(steps: Steps[Any], zones: Mapping[str, Any], asked: list[Question] | None = None) -> Any:
+def driven(steps: DnsSteps[Any], zones: Mapping[str, Any], asked: list[DnsQuery] | None = None) -> Any:
     """Return what *steps* comes to with the answers of *zones*; its questions are added to *asked*."""
     try:
         questions = next(steps)

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.cli.main import VERBS, build_full_parser
+from mtaq.cli.main import COMMANDS, build_full_parser
 from mtaq.config.table import OPTIONS, is_key
-from mtaq.console.monitoring import MEASURES
+from mtaq.console.health.monitoring import CONSOLE_METRICS
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
-from mtaq.telemetry.vocabulary import EVENTS, Fields
+from mtaq.telemetry.event_types import EVENTS, Fields
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted({*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")})
@@ -189,7 +189,7 @@ def test_verbs_named_exist(page: Path) -> None:
     for command in commands:
         verb = command.split()[1]
         if verb not in ("--version", "VERB", "COMMAND"):
-            assert verb in VERBS, command
+            assert verb in COMMANDS, command
 
 
 def test_configuration_verbs_exist() -> None:
@@ -223,7 +223,7 @@ def test_metrics_named_are_all_there_are() -> None:
     """The page on operating lists every metric, under the name that it is served by."""
     text = text_of(ROOT / "docs" / "guide" / "operations.md")
     listed = set(re.findall(r"^\| `(mtaq_\w+)` \|", text, flags=re.MULTILINE))
-    assert listed == {*metrics(), *MEASURES}
+    assert listed == {*metrics(), *CONSOLE_METRICS}
     assert set(re.findall(r"`(mtaq_\w+)", text)) == listed
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from mtaq.config.table import ALIASES, OPTIONS, REFUSED, replacement
+from mtaq.config.table import ALIASES, OPTIONS, REJECTED_KEYS, find_replacement
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
@@ -22,11 +22,11 @@ def rows(title: str) -> Iterator[tuple[str, str]]:
 
 def treatment(key: str) -> str:
     """Say what the reader of the configuration does with *key*."""
-    if key in REFUSED:
+    if key in REJECTED_KEYS:
         return "refused"
     row = OPTIONS.get(ALIASES.get(key, key))
     if row is None:
-        return "unknown" if replacement(key) is None else "nothing"
+        return "unknown" if find_replacement(key) is None else "nothing"
     return "nothing" if row.obsolete else "works"
 
 
@@ -43,7 +43,7 @@ def test_properties() -> None:
     """Properties that work are in a schema, and the others are in none."""
     schemas = [json.loads(path.read_text(encoding="utf-8")) for path in (DOCS / "schema").glob("*.json")]
     known = {name for schema in schemas for name in schema["properties"]}
-    said = dict(rows("Properties of messages"))
+    said = dict(rows("Message properties"))
     assert len(said) > 30
     assert {name for name, words in said.items() if words != "nothing"} <= known
     assert not {name for name, words in said.items() if words == "nothing"} & known
@@ -53,6 +53,6 @@ def test_items_of_results() -> None:
     """Likewise for what a script finds in each item of `results`."""
     schema = json.loads((DOCS / "schema" / "result.json").read_text(encoding="utf-8"))
     known = schema["properties"]["results"]["items"]["properties"]
-    said = dict(rows("Items of results"))
+    said = dict(rows("Result properties"))
     assert {name for name, words in said.items() if words != "nothing"} <= known.keys()
     assert not {name for name, words in said.items() if words == "nothing"} & known.keys()

@@ -19,27 +19,35 @@ import orjson
 
 from mtaq.broker.embedded.clock import QueueClock, uptime_s
 from mtaq.broker.embedded.operations import (
-    Answer,
     BodyPage,
-    Consume,
-    Count,
+    CountMessages,
     Declare,
-    Leave,
-    Operation,
+    OperationResult,
     Publish,
+    QueueOperation,
     QueueRow,
     ReadBodies,
+    ReleaseAll,
     Settle,
-    Stop,
+    StartConsuming,
+    StopConsuming,
     Subscription,
 )
 from mtaq.broker.embedded.properties import encode_properties
-from mtaq.broker.embedded.store import QueueStore, Taken
-from mtaq.broker.embedded.sweep import PAGE, scan
+from mtaq.broker.embedded.scan import PAGE_SIZE, scan
+from mtaq.broker.embedded.store import FetchedMessages, QueueStore
 from mtaq.broker.group_commit import GroupCommit, OnState
-from mtaq.broker.port import NO_HEADERS, Choose
+from mtaq.broker.port import NO_HEADERS, ScanSelector
 from mtaq.model.errors import TooLarge
-from mtaq.model.parcel import URGENT, BrokerState, Consumed, Depth, Parcel, QueueSpec, Scanned
+from mtaq.model.queue_message import (
+    URGENT_PRIORITY,
+    BrokerState,
+    QueueDelivery,
+    QueueDepth,
+    QueueMessage,
+    QueueSpec,
+    ScanCounts,
+)
 
 #: Timeout for operations that do not take one.
 _TIMEOUT_S = 30.0
@@ -71,20 +79,22 @@ class EmbeddedBroker:
         """
         self._path = path
         self._max_size_bytes = max_size_bytes
-        self._max_priority = _MAX_PRIORITY if max_priority is None else min(max(max_priority, URGENT), _MAX_PRIORITY)
+        self._max_priority = (
+            _MAX_PRIORITY if max_priority is None else min(max(max_priority, URGENT_PRIORITY), _MAX_PRIORITY)
+        )
         self._declare = declare
-        store = QueueStore(path, QueueClock(uptime), self._taken)
-        self._engine: GroupCommit[Operation, Answer] = GroupCommit(
+        store = QueueStore(path, QueueClock(uptime), self._on_fetched)
+        self._committer: GroupCommit[QueueOperation, OperationResult] = GroupCommit(
             store, name=f"embedded queue {path}", on_state=on_state
         )
 
     @property
     def state(self) -> BrokerState:
         """UP while the broker is open and the disk is writable, otherwise DOWN."""
-        return self._engine.state
+        return self._committer.state
 
     @property
-    def answered_at(self) -> float:
+    def last_confirm_at(self) -> float:
         """Always infinity, because ``state`` already reflects write failures."""
         return math.inf
 
@@ -94,7 +104,7 @@ class EmbeddedBroker:
         return f"embedded://{self._path}"
 
     @property
-    def trouble(self) -> str:
+    def failure_reason(self) -> str:
         """A description of the current failure, or an empty string."""
         return "" if self.state is BrokerState.UP else "cannot write to the queue directory; retrying"
 
@@ -106,7 +116,7 @@ class EmbeddedBroker:
             ConfigError: The queue was written by a newer version.
         """
         self._loop = asyncio.get_running_loop()
-        await self._engine.start()
+        await self._committer.start()
 
     async def declare(self, queues: Sequence[QueueSpec]) -> bool:
         """Create missing queues and enable delays where requested; return whether a queue was created.
@@ -115,43 +125,45 @@ class EmbeddedBroker:
             TopologyMismatch: A queue is missing and declaring is disabled.
             BrokerUnavailable: The write failed or timed out.
         """
-        return bool(await self._engine.ask(Declare(tuple(queues), self._declare), timeout_s=_TIMEOUT_S))
+        return bool(await self._committer.execute(Declare(tuple(queues), self._declare), timeout_s=_TIMEOUT_S))
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Store a message in *queue*, returning once it is synced to disk.
 
         Raises:
             BrokerUnavailable: The write failed or timed out; the message may still have been stored.
             UnconfirmedPublish: The queue is missing or has no delays, or the message is too large.
         """
-        size_bytes = len(parcel.body)
+        size_bytes = len(message.body)
         if size_bytes > self._max_size_bytes:
             raise TooLarge(f"message of {size_bytes} bytes exceeds the queue's limit of {self._max_size_bytes}")
-        priority = min(max(parcel.priority, 0), self._max_priority)
-        publish = Publish(queue, priority, delay_s, encode_properties(parcel), parcel.body)
-        await self._engine.ask(publish, timeout_s=timeout_s, size_bytes=size_bytes)
+        priority = min(max(message.priority, 0), self._max_priority)
+        publish = Publish(queue, priority, delay_s, encode_properties(message), message.body)
+        await self._committer.execute(publish, timeout_s=timeout_s, size_bytes=size_bytes)
 
-    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[Consumed], None]) -> EmbeddedConsumer:
+    def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> EmbeddedConsumer:
         """Call *on_message* for each message, with at most *prefetch* unacknowledged.
 
         If the queue does not exist yet, consumption starts once it is declared.
         """
-        consumer = EmbeddedConsumer(self._engine, queue, prefetch, on_message)
-        self._engine.post(Consume(consumer.subscription))
+        consumer = EmbeddedConsumer(self._committer, queue, prefetch, on_message)
+        self._committer.post(StartConsuming(consumer.subscription))
         return consumer
 
     async def scan(
         self,
         queue: str,
-        choose: Choose,
+        select: ScanSelector,
         *,
-        to: str | None = None,
+        destination: str | None = None,
         delayed: bool = False,
-        most: int | None = None,
-        again: Mapping[str, bool] = NO_HEADERS,
-    ) -> Scanned:
+        limit: int | None = None,
+        republish_headers: Mapping[str, bool] = NO_HEADERS,
+    ) -> ScanCounts:
         """See ``Broker.scan``. Moves are atomic, so they never create duplicates."""
-        return await scan(self._engine, queue, choose, to=to or queue, delayed=delayed, most=most)
+        return await scan(
+            self._committer, queue, select, destination=destination or queue, delayed=delayed, limit=limit
+        )
 
     async def read_all(self, visit: Callable[[bytes], None]) -> None:
         """Call *visit* with the body of every message in every queue, including delayed and unacknowledged ones.
@@ -160,19 +172,19 @@ class EmbeddedBroker:
         """
         after: int | None = 0
         while after is not None:
-            page = await self._engine.ask(ReadBodies(after, PAGE), timeout_s=_TIMEOUT_S)
+            page = await self._committer.execute(ReadBodies(after, PAGE_SIZE), timeout_s=_TIMEOUT_S)
             assert isinstance(page, BodyPage)
             for body in page.bodies:
                 visit(body)
             after = page.next_after
 
-    async def depths(self, queues: Sequence[str]) -> Mapping[str, Depth | None]:
+    async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, or ``None`` for missing queues."""
-        found: dict[str, Depth | None] = {}
+        depths: dict[str, QueueDepth | None] = {}
         for queue in queues:
-            depth = await self._engine.ask(Count(queue), timeout_s=_TIMEOUT_S)
-            found[queue] = depth if isinstance(depth, Depth) else None
-        return found
+            depth = await self._committer.execute(CountMessages(queue), timeout_s=_TIMEOUT_S)
+            depths[queue] = depth if isinstance(depth, QueueDepth) else None
+        return depths
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return no members, since there is no cluster."""
@@ -181,19 +193,19 @@ class EmbeddedBroker:
     async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:
         """Do nothing; processes on one host detect changes by polling."""
 
-    def subscribe(self, exchange: str, on_notice: Callable[[bytes], None]) -> Silence:
+    def subscribe(self, exchange: str, on_broadcast: Callable[[bytes], None]) -> NullSubscription:
         """Return a subscription that never receives anything."""
-        return Silence()
+        return NullSubscription()
 
-    def _taken(self, taken: Taken) -> None:
+    def _on_fetched(self, fetched: FetchedMessages) -> None:
         """Pass fetched messages from the store thread to the event loop."""
         with contextlib.suppress(RuntimeError):  # loop closed; the messages are requeued when the process exits
-            self._loop.call_soon_threadsafe(_deliver, taken)
+            self._loop.call_soon_threadsafe(_dispatch_fetched, fetched)
 
     async def close(self) -> None:
         """Flush pending acks, requeue unacknowledged messages, and close the queue."""
-        self._engine.post(Leave())
-        await self._engine.close()
+        self._committer.post(ReleaseAll())
+        await self._committer.close()
 
 
 class EmbeddedConsumer:
@@ -201,13 +213,13 @@ class EmbeddedConsumer:
 
     def __init__(
         self,
-        engine: GroupCommit[Operation, Answer],
+        committer: GroupCommit[QueueOperation, OperationResult],
         queue: str,
         prefetch: int,
-        on_message: Callable[[Consumed], None],
+        on_message: Callable[[QueueDelivery], None],
     ) -> None:
         self.subscription = Subscription(queue, prefetch, self._deliver)
-        self._engine = engine
+        self._committer = committer
         self._on_message = on_message
         self._stopped = False
 
@@ -218,18 +230,18 @@ class EmbeddedConsumer:
 
     def _deliver_one(self, row: QueueRow) -> None:
         if self._stopped:
-            self._engine.post(Settle(row.id, requeue=True))
+            self._committer.post(Settle(row.id, requeue=True))
         else:
-            self._on_message(EmbeddedMessage(self._engine, self.subscription.queue, row))
+            self._on_message(EmbeddedMessage(self._committer, self.subscription.queue, row))
 
     async def stop(self) -> None:
         """Stop consuming. Delivered messages can be acknowledged until the broker is closed."""
         if not self._stopped:
             self._stopped = True
-            self._engine.post(Stop(self.subscription))
+            self._committer.post(StopConsuming(self.subscription))
 
 
-class Silence:
+class NullSubscription:
     """A broadcast subscription that never receives anything."""
 
     async def stop(self) -> None:
@@ -240,7 +252,7 @@ class EmbeddedMessage:
     """A ``QueueDelivery`` from the embedded queue. It never goes stale, because there is no connection to lose."""
 
     __slots__ = (
-        "_engine",
+        "_committer",
         "_id",
         "_settled",
         "body",
@@ -254,8 +266,8 @@ class EmbeddedMessage:
         "type",
     )  # fmt: skip
 
-    def __init__(self, engine: GroupCommit[Operation, Answer], queue: str, row: QueueRow) -> None:
-        self._engine = engine
+    def __init__(self, committer: GroupCommit[QueueOperation, OperationResult], queue: str, row: QueueRow) -> None:
+        self._committer = committer
         self._id = row.id
         self._settled = False
         self.is_stale = False
@@ -273,15 +285,15 @@ class EmbeddedMessage:
         """Delete the message with the next write batch."""
         if not self._settled:
             self._settled = True
-            self._engine.post(Settle(self._id, requeue=False))
+            self._committer.post(Settle(self._id, requeue=False))
 
     def requeue(self) -> None:
         """Return the message to its original position, marked as redelivered."""
         if not self._settled:
             self._settled = True
-            self._engine.post(Settle(self._id, requeue=True))
+            self._committer.post(Settle(self._id, requeue=True))
 
 
-def _deliver(taken: Taken) -> None:
-    for subscription, rows in taken:
+def _dispatch_fetched(fetched: FetchedMessages) -> None:
+    for subscription, rows in fetched:
         subscription.deliver(rows)

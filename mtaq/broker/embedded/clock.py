@@ -29,7 +29,7 @@ class QueueClock:
         self._uptime = uptime
         self._wall_minus_uptime = 0.0
 
-    def set_by(self, connection: sqlite3.Connection) -> None:
+    def synchronize(self, connection: sqlite3.Connection) -> None:
         """Load the shared clock offset, or set it if this is the first call since boot. Requires a transaction."""
         boot = boot_id()
         row = connection.execute("SELECT wall_minus_uptime FROM clock WHERE boot = ?", (boot,)).fetchone()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from mtaq.model.parcel import Depth, QueueSpec
+from mtaq.model.queue_message import QueueDepth, QueueSpec
 
 
 class QueueRow(NamedTuple):
@@ -37,9 +37,9 @@ class Subscription:
     prefetch: int
     deliver: Callable[[Sequence[QueueRow]], None]
     unsettled: int = 0
-    look: bool = True
+    needs_poll: bool = True
     active: bool = True
-    passed: int = 0
+    urgent_streak: int = 0
 
     @property
     def credit(self) -> int:
@@ -68,27 +68,27 @@ class Declare(NamedTuple):
     """Create or verify queues; the result is whether any was created."""
 
     queues: Sequence[QueueSpec]
-    make: bool
+    create: bool
 
 
-class Consume(NamedTuple):
+class StartConsuming(NamedTuple):
     """Start a subscription."""
 
     subscription: Subscription
 
 
-class Stop(NamedTuple):
+class StopConsuming(NamedTuple):
     """Stop a subscription."""
 
     subscription: Subscription
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
+class ReleaseAll:
     """Requeue all of this process's unacknowledged messages."""
 
 
-class WaitingRow(NamedTuple):
+class ScannedRow(NamedTuple):
     """A ready or delayed message that no consumer holds."""
 
     id: int
@@ -98,13 +98,13 @@ class WaitingRow(NamedTuple):
     body: bytes
 
 
-class Look(NamedTuple):
+class ListMessages(NamedTuple):
     """List a queue's delayed or ready messages with IDs above ``after``."""
 
     queue: str
     delayed: bool
     after: int
-    most: int
+    limit: int
 
 
 class ReadBodies(NamedTuple):
@@ -121,7 +121,7 @@ class BodyPage(NamedTuple):
     next_after: int | None
 
 
-class Change(NamedTuple):
+class MessageUpdate(NamedTuple):
     """New values for a moved message; a ``body`` of ``None`` is left unchanged."""
 
     id: int
@@ -130,45 +130,68 @@ class Change(NamedTuple):
     body: bytes | None
 
 
-class Move(NamedTuple):
+class MoveMessages(NamedTuple):
     """Move unconsumed messages to a queue and make them ready; the result is the number moved."""
 
-    changes: Sequence[Change]
+    changes: Sequence[MessageUpdate]
     delayed: bool
-    to: str
+    destination: str
 
 
-class Remove(NamedTuple):
+class RemoveMessages(NamedTuple):
     """Delete unconsumed messages by ID; the result is the number deleted."""
 
     ids: Sequence[int]
     delayed: bool
 
 
-class Count(NamedTuple):
+class CountMessages(NamedTuple):
     """Count a queue's messages; the result is a ``QueueDepth``, or ``None`` if the queue is missing."""
 
     queue: str
 
 
-Answer = bool | int | Sequence[WaitingRow] | BodyPage | Depth | None
+OperationResult = bool | int | Sequence[ScannedRow] | BodyPage | QueueDepth | None
 
-Operation = Look | ReadBodies | Move | Remove | Count | Publish | Settle | Declare | Consume | Stop | Leave
+QueueOperation = (
+    ListMessages
+    | ReadBodies
+    | MoveMessages
+    | RemoveMessages
+    | CountMessages
+    | Publish
+    | Settle
+    | Declare
+    | StartConsuming
+    | StopConsuming
+    | ReleaseAll
+)
 
 
 @dataclass(slots=True)
-class Batch:
+class OperationBatch:
     """The operations of one transaction, grouped by type, with their indexes in the result list."""
 
     size: int
     publishes: list[tuple[int, Publish]] = field(default_factory=list)
     settled: list[Settle] = field(default_factory=list)
-    others: list[tuple[int, Declare | Consume | Stop | Leave | Look | ReadBodies | Move | Remove | Count]] = field(
-        default_factory=list
-    )
+    others: list[
+        tuple[
+            int,
+            Declare
+            | StartConsuming
+            | StopConsuming
+            | ReleaseAll
+            | ListMessages
+            | ReadBodies
+            | MoveMessages
+            | RemoveMessages
+            | CountMessages,
+        ]
+    ] = field(default_factory=list)
 
     @classmethod
-    def sort(cls, operations: Sequence[Operation]) -> Batch:
+    def group(cls, operations: Sequence[QueueOperation]) -> OperationBatch:
         """Group *operations* by type, preserving their order within each group."""
         batch = cls(len(operations))
         for index, operation in enumerate(operations):

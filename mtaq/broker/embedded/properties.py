@@ -10,7 +10,7 @@ from typing import NamedTuple
 import orjson
 
 from mtaq.model.errors import UnconfirmedPublish
-from mtaq.model.parcel import Parcel
+from mtaq.model.queue_message import QueueMessage
 
 
 class StoredProperties(NamedTuple):
@@ -20,24 +20,24 @@ class StoredProperties(NamedTuple):
     correlation_id: str
     type: str
     headers: Mapping[str, str | int | bool]
-    others: bytes
+    extra_properties: bytes
 
 
-def encode_properties(parcel: Parcel) -> bytes:
+def encode_properties(message: QueueMessage) -> bytes:
     """Serialize everything but the body and priority.
 
     Raises:
         UnconfirmedPublish: The properties cannot be serialized.
     """
-    publish_id = parcel.publish_id or str(uuid.uuid4())
-    others = (base64.b64encode(parcel.others).decode(),) if parcel.others else ()
+    publish_id = message.publish_id or str(uuid.uuid4())
+    extra = (base64.b64encode(message.extra_properties).decode(),) if message.extra_properties else ()
     try:
-        return orjson.dumps((publish_id, parcel.correlation_id, parcel.type, dict(parcel.headers), *others))
+        return orjson.dumps((publish_id, message.correlation_id, message.type, dict(message.headers), *extra))
     except orjson.JSONEncodeError as error:
         raise UnconfirmedPublish(f"cannot encode the message properties: {error}") from error
 
 
-def read_properties(stored: bytes) -> StoredProperties:
+def decode_properties(stored: bytes) -> StoredProperties:
     """Parse the output of ``encode_properties``."""
-    publish_id, correlation_id, kind, headers, *others = orjson.loads(stored)
-    return StoredProperties(publish_id, correlation_id, kind, headers, base64.b64decode("".join(others)))
+    publish_id, correlation_id, message_type, headers, *extra = orjson.loads(stored)
+    return StoredProperties(publish_id, correlation_id, message_type, headers, base64.b64decode("".join(extra)))

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 import orjson
 
-from mtaq.broker.embedded.operations import BodyPage, Change, Publish, QueueRow, WaitingRow
-from mtaq.model.parcel import URGENT, URGENT_TURNS, Depth, QueueSpec
+from mtaq.broker.embedded.operations import BodyPage, MessageUpdate, Publish, QueueRow, ScannedRow
+from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, QueueDepth, QueueSpec
 
 FORMAT_VERSION = 1
 
@@ -46,45 +46,45 @@ _LIST_NOT_URGENT = """
 _COUNT_READY = """
     SELECT count(*) FROM (SELECT 1 FROM messages WHERE queue = ? AND owner IS NULL AND due_at IS NULL LIMIT ?)"""
 # IDs are passed as a JSON array, so one statement handles any number of them.
-_TAKE = "UPDATE messages SET owner = ? WHERE id IN (SELECT value FROM json_each(?))"
-_FORGET_CONTENTS = """
+_ASSIGN_OWNER = "UPDATE messages SET owner = ? WHERE id IN (SELECT value FROM json_each(?))"
+_DELETE_OWNED_CONTENTS = """
     DELETE FROM contents WHERE id IN (
         SELECT id FROM messages WHERE owner = ? AND id IN (SELECT value FROM json_each(?)))"""
-_FORGET = "DELETE FROM messages WHERE owner = ? AND id IN (SELECT value FROM json_each(?))"
-_GIVE_BACK = """
+_DELETE_OWNED = "DELETE FROM messages WHERE owner = ? AND id IN (SELECT value FROM json_each(?))"
+_REQUEUE = """
     UPDATE messages SET owner = NULL, redelivered = 1
     WHERE owner = ? AND id IN (SELECT value FROM json_each(?))"""
-_GIVE_BACK_ALL_BUT = """
+_REQUEUE_ALL_EXCEPT = """
     UPDATE messages SET owner = NULL, redelivered = 1
     WHERE owner = ? AND id NOT IN (SELECT value FROM json_each(?))"""
-_LYING = "owner IS NULL AND due_at IS NOT NULL", "owner IS NULL AND due_at IS NULL"
+_DELAYED_AND_READY_CONDITIONS = "owner IS NULL AND due_at IS NOT NULL", "owner IS NULL AND due_at IS NULL"
 # Scan in rowid order; using the queue index would sort the whole queue for every page.
-_LIST_LYING, _LIST_READY_BY_ID = (
+_LIST_DELAYED, _LIST_READY_BY_ID = (
     f"""SELECT id, priority, size_bytes, due_at FROM messages NOT INDEXED
     WHERE queue = ? AND {which} AND id > ? ORDER BY id LIMIT ?"""  # noqa: S608 - constants only
-    for which in _LYING
+    for which in _DELAYED_AND_READY_CONDITIONS
 )
-_MOVE_LYING, _MOVE_READY = (
+_MOVE_DELAYED, _MOVE_READY = (
     # Constants only.
     f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {which}"  # noqa: S608
-    for which in _LYING
+    for which in _DELAYED_AND_READY_CONDITIONS
 )
-_REMOVE_LYING, _REMOVE_READY = (
+_REMOVE_DELAYED, _REMOVE_READY = (
     # Constants only.
     f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {which} RETURNING id"  # noqa: S608
-    for which in _LYING
+    for which in _DELAYED_AND_READY_CONDITIONS
 )
 _RUNGS = 23
-_RUNG_OF = " ".join(f"WHEN left_s < {2 ** (rung + 1)} THEN {rung}" for rung in range(_RUNGS - 1))
+_RUNG_CASES = " ".join(f"WHEN left_s < {2 ** (rung + 1)} THEN {rung}" for rung in range(_RUNGS - 1))
 _COUNT_DELAYED = f"""
-    SELECT CASE {_RUNG_OF} ELSE {_RUNGS - 1} END AS rung, count(*)
+    SELECT CASE {_RUNG_CASES} ELSE {_RUNGS - 1} END AS rung, count(*)
     FROM (SELECT due_at - ? AS left_s FROM messages WHERE queue = ? AND due_at IS NOT NULL) GROUP BY rung"""  # noqa: S608 - numbers
 
 #: Bodies of this size or more use blob I/O, which avoids two extra copies in memory.
 _STREAM_BYTES = 1 << 20
 
 
-def prove_writable(connection: sqlite3.Connection) -> None:
+def check_writable(connection: sqlite3.Connection) -> None:
     """Write 64 KiB to detect a full disk early."""
     connection.execute("UPDATE probe SET content = randomblob(65536)")
 
@@ -98,30 +98,30 @@ def queue_ids(connection: sqlite3.Connection) -> dict[str, tuple[int, bool]]:
 
 def declare(connection: sqlite3.Connection, spec: QueueSpec) -> bool:
     """Create a queue or enable delays on an existing one; return whether it was created."""
-    made = connection.execute("INSERT OR IGNORE INTO queues (name, ladder) VALUES (?, ?)", (spec.name, spec.ladder))
+    cursor = connection.execute("INSERT OR IGNORE INTO queues (name, ladder) VALUES (?, ?)", (spec.name, spec.ladder))
     if spec.ladder:
         connection.execute("UPDATE queues SET ladder = 1 WHERE name = ?", (spec.name,))
-    return made.rowcount > 0
+    return cursor.rowcount > 0
 
 
 def insert(connection: sqlite3.Connection, publishes: Sequence[tuple[int, Publish]], now: float) -> None:
     """Insert messages given as ``(queue ID, publish)`` pairs."""
-    first = connection.execute("SELECT coalesce(max(id), 0) + 1 FROM messages").fetchone()[0]
+    first_id = connection.execute("SELECT coalesce(max(id), 0) + 1 FROM messages").fetchone()[0]
     connection.executemany(
         "INSERT INTO messages (id, queue, priority, size_bytes, due_at) VALUES (?, ?, ?, ?, ?)",
         (
-            (id_, queue, one.priority, len(one.body), now + one.delay_s if one.delay_s > 0 else None)
-            for id_, (queue, one) in enumerate(publishes, first)
+            (id_, queue, publish.priority, len(publish.body), now + publish.delay_s if publish.delay_s > 0 else None)
+            for id_, (queue, publish) in enumerate(publishes, first_id)
         ),
     )
-    numbered = list(enumerate((one for _, one in publishes), first))
+    numbered = list(enumerate((publish for _, publish in publishes), first_id))
     connection.executemany(
         "INSERT INTO contents VALUES (?, ?, ?)",
-        ((id_, one.properties, one.body) for id_, one in numbered if len(one.body) < _STREAM_BYTES),
+        ((id_, publish.properties, publish.body) for id_, publish in numbered if len(publish.body) < _STREAM_BYTES),
     )
-    for id_, one in numbered:
-        if len(one.body) >= _STREAM_BYTES:
-            _insert_large(connection, id_, one)
+    for id_, publish in numbered:
+        if len(publish.body) >= _STREAM_BYTES:
+            _insert_large(connection, id_, publish)
 
 
 def _insert_large(connection: sqlite3.Connection, id_: int, publish: Publish) -> None:
@@ -132,13 +132,13 @@ def _insert_large(connection: sqlite3.Connection, id_: int, publish: Publish) ->
             blob.write(body[start : start + _STREAM_BYTES])
 
 
-def count_ready(connection: sqlite3.Connection, queue: int, most: int) -> int:
+def count_ready(connection: sqlite3.Connection, queue: int, limit: int) -> int:
     """Count the ready messages, up to *limit*."""
-    return _number(connection.execute(_COUNT_READY, (queue, most)))
+    return _fetch_int(connection.execute(_COUNT_READY, (queue, limit)))
 
 
-def take(
-    connection: sqlite3.Connection, queue: int, owner: int, *, most: int, max_bytes: int, passed: int = 0
+def fetch(
+    connection: sqlite3.Connection, queue: int, owner: int, *, limit: int, max_bytes: int, urgent_streak: int = 0
 ) -> tuple[list[QueueRow], bool]:
     """Assign up to *limit* messages to *owner*, within *max_bytes* except for the first.
 
@@ -148,23 +148,23 @@ def take(
     Returns:
         The messages, and whether there may be more.
     """
-    found = connection.execute(_LIST_READY, (queue, most)).fetchall()
-    if found and found[-1][2] >= URGENT:
-        share = (passed + len(found)) // (URGENT_TURNS + 1)
-        others = connection.execute(_LIST_NOT_URGENT, (queue, URGENT, share)).fetchall()
-        found[len(found) - len(others) :] = others
+    candidates = connection.execute(_LIST_READY, (queue, limit)).fetchall()
+    if candidates and candidates[-1][2] >= URGENT_PRIORITY:
+        share = (urgent_streak + len(candidates)) // (MAX_URGENT_STREAK + 1)
+        non_urgent = connection.execute(_LIST_NOT_URGENT, (queue, URGENT_PRIORITY, share)).fetchall()
+        candidates[len(candidates) - len(non_urgent) :] = non_urgent
     rows: list[QueueRow] = []
     size_bytes = 0
-    for id_, redelivered, priority, size in found:
+    for id_, redelivered, priority, size in candidates:
         size_bytes += size
         if rows and size_bytes > max_bytes:
             break
-        rows.append(QueueRow(id_, redelivered, priority, *_content(connection, id_, size)))
-    connection.execute(_TAKE, (owner, _listed(row.id for row in rows)))
-    return rows, len(rows) == most or len(rows) < len(found)
+        rows.append(QueueRow(id_, redelivered, priority, *_read_content(connection, id_, size)))
+    connection.execute(_ASSIGN_OWNER, (owner, _json_array(row.id for row in rows)))
+    return rows, len(rows) == limit or len(rows) < len(candidates)
 
 
-def _content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> tuple[bytes, bytes]:
+def _read_content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> tuple[bytes, bytes]:
     if size_bytes < _STREAM_BYTES:
         row: tuple[bytes, bytes] = connection.execute(
             "SELECT properties, body FROM contents WHERE id = ?", (id_,)
@@ -175,19 +175,19 @@ def _content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> tuple
         return properties, blob.read()
 
 
-def waiting(
-    connection: sqlite3.Connection, queue: int, now: float, *, delayed: bool, after: int, most: int, max_bytes: int
-) -> list[WaitingRow]:
+def list_unconsumed(
+    connection: sqlite3.Connection, queue: int, now: float, *, delayed: bool, after: int, limit: int, max_bytes: int
+) -> list[ScannedRow]:
     """List unconsumed messages in ID order, up to *limit* and roughly *max_bytes*."""
-    listing = _LIST_LYING if delayed else _LIST_READY_BY_ID
-    found: list[WaitingRow] = []
-    for id_, priority, size, due_at in connection.execute(listing, (queue, after, most)).fetchall():
-        if found and size > max_bytes:
+    statement = _LIST_DELAYED if delayed else _LIST_READY_BY_ID
+    rows: list[ScannedRow] = []
+    for id_, priority, size, due_at in connection.execute(statement, (queue, after, limit)).fetchall():
+        if rows and size > max_bytes:
             break
         max_bytes -= size
         delay_s = 0.0 if due_at is None else max(0.0, due_at - now)
-        found.append(WaitingRow(id_, priority, delay_s, *_content(connection, id_, size)))
-    return found
+        rows.append(ScannedRow(id_, priority, delay_s, *_read_content(connection, id_, size)))
+    return rows
 
 
 def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_bytes: int) -> BodyPage:
@@ -195,18 +195,22 @@ def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_b
     rows = connection.execute("SELECT id, size_bytes FROM messages WHERE id > ? ORDER BY id LIMIT ?", (after, limit))
     bodies = []
     for id_, size in rows.fetchall():
-        bodies.append(_content(connection, id_, size)[1])
+        bodies.append(_read_content(connection, id_, size)[1])
         max_bytes -= size
         if max_bytes <= 0 or len(bodies) == limit:
             return BodyPage(bodies, id_)
     return BodyPage(bodies, None)
 
 
-def move(connection: sqlite3.Connection, changes: Iterable[Change], to: int, *, delayed: bool) -> int:
+def move(
+    connection: sqlite3.Connection, changes: Iterable[MessageUpdate], destination_id: int, *, delayed: bool
+) -> int:
     """Move messages that are still unconsumed to another queue and make them ready; return the number moved."""
     moved = 0
     for change in changes:
-        if not connection.execute(_MOVE_LYING if delayed else _MOVE_READY, (to, change.priority, change.id)).rowcount:
+        if not connection.execute(
+            _MOVE_DELAYED if delayed else _MOVE_READY, (destination_id, change.priority, change.id)
+        ).rowcount:
             continue
         moved += 1
         connection.execute("UPDATE contents SET properties = ? WHERE id = ?", (change.properties, change.id))
@@ -218,38 +222,38 @@ def move(connection: sqlite3.Connection, changes: Iterable[Change], to: int, *, 
 
 def remove(connection: sqlite3.Connection, ids: Iterable[int], *, delayed: bool) -> int:
     """Delete messages that are still waiting; return the number deleted."""
-    removed = connection.execute(_REMOVE_LYING if delayed else _REMOVE_READY, (_listed(ids),)).fetchall()
+    removed = connection.execute(_REMOVE_DELAYED if delayed else _REMOVE_READY, (_json_array(ids),)).fetchall()
     connection.executemany("DELETE FROM contents WHERE id = ?", removed)
     return len(removed)
 
 
-def depth(connection: sqlite3.Connection, name: str, now: float) -> Depth | None:
+def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth | None:
     """Return a queue's depth, or ``None`` if it does not exist."""
     row = connection.execute("SELECT id FROM queues WHERE name = ?", (name,)).fetchone()
     if row is None:
         return None
-    ready = _number(
+    ready = _fetch_int(
         connection.execute("SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL AND due_at IS NULL", row)
     )
-    consumers = _number(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
-    return Depth(ready, consumers, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
+    consumers = _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
+    return QueueDepth(ready, consumers, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
 
 
-def forget(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
+def delete_owned(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
     """Delete the given messages if *owner* holds them."""
-    listed = _listed(ids)
-    connection.execute(_FORGET_CONTENTS, (owner, listed))
-    connection.execute(_FORGET, (owner, listed))
+    ids_json = _json_array(ids)
+    connection.execute(_DELETE_OWNED_CONTENTS, (owner, ids_json))
+    connection.execute(_DELETE_OWNED, (owner, ids_json))
 
 
-def give_back(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
+def requeue(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
     """Requeue the given messages if *owner* holds them."""
-    connection.execute(_GIVE_BACK, (owner, _listed(ids)))
+    connection.execute(_REQUEUE, (owner, _json_array(ids)))
 
 
-def give_back_all_but(connection: sqlite3.Connection, kept: Iterable[int], owner: int) -> None:
+def requeue_all_except(connection: sqlite3.Connection, excluded_ids: Iterable[int], owner: int) -> None:
     """Requeue all of *owner*'s messages except *excluded_ids*."""
-    connection.execute(_GIVE_BACK_ALL_BUT, (owner, _listed(kept)))
+    connection.execute(_REQUEUE_ALL_EXCEPT, (owner, _json_array(excluded_ids)))
 
 
 def release_due(connection: sqlite3.Connection, now: float) -> bool:
@@ -263,19 +267,19 @@ def next_due_at(connection: sqlite3.Connection) -> float | None:
     return due_at
 
 
-def register(connection: sqlite3.Connection, owner: int, queues: Iterable[str]) -> None:
+def register_consumer(connection: sqlite3.Connection, owner: int, queues: Iterable[str]) -> None:
     """Record the queues that *owner* consumes."""
     connection.execute("DELETE FROM consumers WHERE owner = ?", (owner,))
     rows = [(owner, None), *((owner, queue) for queue in queues)]  # the NULL row outlives the subscriptions
     connection.executemany("INSERT INTO consumers VALUES (?, ?)", rows)
 
 
-def consumers_of(connection: sqlite3.Connection, queue: str) -> int:
+def count_consumers(connection: sqlite3.Connection, queue: str) -> int:
     """Return how many processes consume *queue*."""
-    return _number(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (queue,)))
+    return _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (queue,)))
 
 
-def owners(connection: sqlite3.Connection) -> list[int]:
+def list_owners(connection: sqlite3.Connection) -> list[int]:
     """Return every process that may hold messages."""
     return [owner for (owner,) in connection.execute("SELECT DISTINCT owner FROM consumers")]
 
@@ -288,27 +292,27 @@ def release_owner(connection: sqlite3.Connection, owner: int) -> None:
 
 def is_mostly_empty(connection: sqlite3.Connection) -> bool:
     """Return whether free pages exceed both 8 MB and a quarter of the file."""
-    unused = _number(connection.execute("PRAGMA freelist_count"))
-    return unused > 2048 and unused * 4 > _number(connection.execute("PRAGMA page_count"))
+    free_pages = _fetch_int(connection.execute("PRAGMA freelist_count"))
+    return free_pages > 2048 and free_pages * 4 > _fetch_int(connection.execute("PRAGMA page_count"))
 
 
 def used_bytes(connection: sqlite3.Connection) -> int:
     """Return how large the file would be without its unused pages."""
-    pages, unused, page_bytes = (
-        _number(connection.execute(f"PRAGMA {name}")) for name in ("page_count", "freelist_count", "page_size")
+    pages, free_pages, page_bytes = (
+        _fetch_int(connection.execute(f"PRAGMA {name}")) for name in ("page_count", "freelist_count", "page_size")
     )
-    return (pages - unused) * page_bytes
+    return (pages - free_pages) * page_bytes
 
 
-def shrink(connection: sqlite3.Connection, *, most_bytes: int = 8 << 20) -> None:
+def vacuum(connection: sqlite3.Connection, *, max_bytes: int = 8 << 20) -> None:
     """Free up to *max_bytes*; the file shrinks at the next checkpoint."""
-    connection.execute(f"PRAGMA incremental_vacuum({max(1, most_bytes // 4096)})").fetchall()
+    connection.execute(f"PRAGMA incremental_vacuum({max(1, max_bytes // 4096)})").fetchall()
 
 
-def _listed(ids: Iterable[int]) -> str:
+def _json_array(ids: Iterable[int]) -> str:
     return orjson.dumps(list(ids)).decode()
 
 
-def _number(cursor: sqlite3.Cursor) -> int:
+def _fetch_int(cursor: sqlite3.Cursor) -> int:
     number: int = cursor.fetchone()[0]
     return number

@@ -9,9 +9,9 @@ import struct
 from typing import Any
 
 #: Size of a frame header (§2.3.1).
-HEADER = 8
+HEADER_BYTES = 8
 
-_WORDS: dict[int, Any] = {0x40: None, 0x41: True, 0x42: False, 0x45: []}
+_CONSTANTS: dict[int, Any] = {0x40: None, 0x41: True, 0x42: False, 0x45: []}
 
 
 class BadFrame(Exception):
@@ -22,7 +22,7 @@ class Symbol(str):
     """The AMQP symbol type, as distinct from a string."""
 
 
-class Octet(int):
+class UnsignedByte(int):
     """The AMQP unsigned byte type."""
 
 
@@ -30,37 +30,37 @@ class Described(bytes):
     """An encoded described type (§1.2)."""
 
 
-def described(descriptor: int, value: object) -> Described:
+def encode_described(descriptor: int, value: object) -> Described:
     """Encode *value* as a performative, section or link terminus."""
     return Described(bytes((0x00, 0x53, descriptor)) + _encode(value))
 
 
-def frame(body: bytes, *, sasl: bool = False) -> bytes:
+def encode_frame(body: bytes, *, sasl: bool = False) -> bytes:
     """Wrap *body* in a frame on channel 0."""
-    return struct.pack(">IBBH", HEADER + len(body), 2, int(sasl), 0) + body
+    return struct.pack(">IBBH", HEADER_BYTES + len(body), 2, int(sasl), 0) + body
 
 
-def body_size(header: bytes, *, most: int) -> int:
+def body_size(header: bytes, *, max_bytes: int) -> int:
     """Return the body size from a frame header, rejecting frames over *max_bytes*."""
     size, offset = struct.unpack(">IB", header[:5])
-    if offset != 2 or not HEADER <= size <= most:
+    if offset != 2 or not HEADER_BYTES <= size <= max_bytes:
         raise BadFrame("unexpected header")
-    return int(size) - HEADER
+    return int(size) - HEADER_BYTES
 
 
 def decode(body: bytes) -> dict[int, Any]:
     """Return the values in a frame's *body* by their descriptors."""
-    found: dict[int, Any] = {}
-    at = 0
+    values: dict[int, Any] = {}
+    offset = 0
     try:
-        while at < len(body):
-            if body[at] != 0:
+        while offset < len(body):
+            if body[offset] != 0:
                 raise BadFrame("expected a described type")
-            descriptor, at = _decode(body, at + 1)
-            found[descriptor], at = _decode(body, at)
+            descriptor, offset = _decode(body, offset + 1)
+            values[descriptor], offset = _decode(body, offset)
     except (ValueError, LookupError, TypeError, RecursionError) as error:
         raise BadFrame(str(error)) from error
-    return found
+    return values
 
 
 def _encode(value: object) -> bytes:
@@ -69,7 +69,7 @@ def _encode(value: object) -> bytes:
             return b"\x40"
         case bool():
             return b"\x41" if value else b"\x42"
-        case Octet():
+        case UnsignedByte():
             return bytes((0x50, value))
         case int():
             return struct.pack(">BI", 0x70, value)
@@ -89,34 +89,34 @@ def _encode(value: object) -> bytes:
     raise TypeError(f"cannot encode as AMQP: {value!r}")
 
 
-def _decode(data: bytes, at: int, code: int | None = None) -> tuple[Any, int]:
+def _decode(data: bytes, offset: int, code: int | None = None) -> tuple[Any, int]:
     """Decode one value. The code's high nibble gives its width and the low nibble its type (§1.2)."""
     if code is None:
-        code, at = data[at], at + 1
+        code, offset = data[offset], offset + 1
     if code == 0:
-        _, at = _decode(data, at)
-        return _decode(data, at)
-    size_class, kind = divmod(code, 16)
+        _, offset = _decode(data, offset)
+        return _decode(data, offset)
+    size_class, subtype = divmod(code, 16)
     if size_class < 0xA:
-        end = at + (0, 1, 2, 4, 8, 16)[size_class - 4]
+        end = offset + (0, 1, 2, 4, 8, 16)[size_class - 4]
         # Integers are the only fixed-width types we need, so decode all of them as integers.
-        return (_WORDS[code] if code in _WORDS else int.from_bytes(data[at:end], "big")), end
+        return (_CONSTANTS[code] if code in _CONSTANTS else int.from_bytes(data[offset:end], "big")), end
     width = 4 if size_class % 2 else 1
-    end = at + width + int.from_bytes(data[at : at + width], "big")
-    at += width
+    end = offset + width + int.from_bytes(data[offset : offset + width], "big")
+    offset += width
     if end > len(data):
         raise ValueError("value extends past the end of the frame")
     if size_class < 0xC:
-        return (data[at:end] if kind == 0 else data[at:end].decode()), end
-    count, at = int.from_bytes(data[at : at + width], "big"), at + width
+        return (data[offset:end] if subtype == 0 else data[offset:end].decode()), end
+    count, offset = int.from_bytes(data[offset : offset + width], "big"), offset + width
     if count > len(data):
         raise ValueError("item count exceeds the frame size")
-    of_items = None
+    item_code = None
     if size_class >= 0xE:
-        of_items, at = data[at], at + 1
+        item_code, offset = data[offset], offset + 1
     items = []
     for _ in range(count):
-        item, at = _decode(data, at, of_items)
+        item, offset = _decode(data, offset, item_code)
         items.append(item)
-    is_map = size_class < 0xE and kind == 1
+    is_map = size_class < 0xE and subtype == 1
     return (dict(zip(items[::2], items[1::2], strict=True)) if is_map else items), end

@@ -23,13 +23,13 @@ from mtaq.broker.rabbitmq.frames import (
     read_properties,
 )
 from mtaq.broker.rabbitmq.wire import Wire
-from mtaq.net.alarm import Alarm
+from mtaq.net.alarm import DeadlineTimer
 
 #: The result of a publish: acked, nacked, or returned as unroutable.
 Confirm = Literal["stored", "refused", "returned"]
 
 
-class _Publish:
+class _PendingPublish:
     def __init__(self, message_id: str, confirm: asyncio.Future[Confirm], deadline: float) -> None:
         self.message_id = message_id
         self.confirm = confirm
@@ -42,16 +42,16 @@ class ConfirmChannel:
     def __init__(self, channel: Channel, wire: Wire) -> None:
         """Take over *channel*, which must not have published anything yet."""
         self._channel = channel
-        self._wire = wire.of(channel)
+        self._wire = wire.for_channel(channel)
         self._loop = asyncio.get_running_loop()
-        self._published = 0
-        self._unconfirmed: dict[int, _Publish] = {}
+        self._last_tag = 0
+        self._unconfirmed: dict[int, _PendingPublish] = {}
         self._tags: dict[str, int] = {}
-        self._alarm = Alarm(self._end_overdue)
-        self._returning = False
-        self._returning_bytes = 0
-        wire.tap(channel.number, self._hear)
-        channel.closing.add_done_callback(self._ended)
+        self._timer = DeadlineTimer(self._expire_overdue)
+        self._is_reading_return = False
+        self._return_bytes_left = 0
+        wire.set_handler(channel.number, self._handle_frame)
+        channel.closing.add_done_callback(self._on_closed)
 
     @property
     def is_closed(self) -> bool:
@@ -72,62 +72,62 @@ class ConfirmChannel:
         Returns:
             A future for the confirm, which raises if the channel closes first.
         """
-        self._published += 1
-        tag = self._published
-        publish = self._unconfirmed[tag] = _Publish(message_id, self._loop.create_future(), deadline)
-        self._alarm.set(deadline)
+        self._last_tag += 1
+        tag = self._last_tag
+        publish = self._unconfirmed[tag] = _PendingPublish(message_id, self._loop.create_future(), deadline)
+        self._timer.set(deadline)
         self._tags[message_id] = tag
         channel = self._channel
-        self._wire.write(*publish_frames(channel.number, method, header, body, piece_bytes=channel.max_content_size))
+        self._wire.write(*publish_frames(channel.number, method, header, body, chunk_bytes=channel.max_content_size))
         return publish.confirm
 
-    def _hear(self, kind: int, payload: bytes) -> bool:
-        if kind != METHOD:
-            return self._hear_content(kind, payload)
+    def _handle_frame(self, frame_type: int, payload: bytes) -> bool:
+        if frame_type != METHOD:
+            return self._handle_content_frame(frame_type, payload)
         method = payload[:4]
         if method == ACK:
-            self._confirmed(payload, "stored")
+            self._handle_confirm(payload, "stored")
         elif method == NACK:
-            self._confirmed(payload, "refused")
+            self._handle_confirm(payload, "refused")
         elif method == RETURN:
-            self._returning = True
+            self._is_reading_return = True
         else:
             return False
         return True
 
-    def _hear_content(self, kind: int, payload: bytes) -> bool:
+    def _handle_content_frame(self, frame_type: int, payload: bytes) -> bool:
         """Consume a returned message, resolving its future before the ack that follows can mark it as stored."""
-        if not self._returning:
+        if not self._is_reading_return:
             return False
-        if kind == HEADER:
+        if frame_type == HEADER:
             properties = read_properties(payload)
-            self._returning_bytes = properties.size_bytes
+            self._return_bytes_left = properties.size_bytes
             tag = self._tags.get(properties.message_id)
             if tag is not None:
-                _tell(self._unconfirmed[tag], "returned")
+                _resolve(self._unconfirmed[tag], "returned")
         else:
-            self._returning_bytes -= len(payload)
-        self._returning = self._returning_bytes > 0
+            self._return_bytes_left -= len(payload)
+        self._is_reading_return = self._return_bytes_left > 0
         return True
 
-    def _confirmed(self, payload: bytes, confirm: Confirm) -> None:
+    def _handle_confirm(self, payload: bytes, confirm: Confirm) -> None:
         tag, multiple = read_confirm(payload)
-        for each in [known for known in self._unconfirmed if known <= tag] if multiple else (tag,):
-            publish = self._unconfirmed.pop(each, None)
+        for confirmed_tag in [pending for pending in self._unconfirmed if pending <= tag] if multiple else (tag,):
+            publish = self._unconfirmed.pop(confirmed_tag, None)
             if publish is not None:
-                if self._tags.get(publish.message_id) == each:
+                if self._tags.get(publish.message_id) == confirmed_tag:
                     del self._tags[publish.message_id]
-                _tell(publish, confirm)
+                _resolve(publish, confirm)
 
-    def _end_overdue(self, now: float) -> None:
+    def _expire_overdue(self, now: float) -> None:
         for publish in self._unconfirmed.values():
             if publish.deadline > now:
-                self._alarm.set(publish.deadline)
+                self._timer.set(publish.deadline)
             elif not publish.confirm.done():
                 publish.confirm.set_exception(TimeoutError())
 
-    def _ended(self, closing: asyncio.Future[object]) -> None:
-        self._alarm.cancel()
+    def _on_closed(self, closing: asyncio.Future[object]) -> None:
+        self._timer.cancel()
         error = None if closing.cancelled() else closing.exception()
         if not isinstance(error, Exception):
             error = ConnectionError("connection lost")
@@ -137,6 +137,6 @@ class ConfirmChannel:
                 publish.confirm.set_exception(error)
 
 
-def _tell(publish: _Publish, confirm: Confirm) -> None:
+def _resolve(publish: _PendingPublish, confirm: Confirm) -> None:
     if not publish.confirm.done():  # otherwise abandoned or already returned
         publish.confirm.set_result(confirm)

@@ -19,35 +19,35 @@ from aiormq.abc import DeliveredMessage
 from aiormq.channel import Channel
 from aiormq.exceptions import ChannelClosed
 
-from mtaq.broker.rabbitmq.content import GZIP, headers_of, inflate
-from mtaq.broker.rabbitmq.deliveries import Deliveries
-from mtaq.broker.rabbitmq.frames import Properties, ack_frame, requeue_frame
-from mtaq.broker.rabbitmq.ledger import Ledger
-from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, Link, translated
+from mtaq.broker.rabbitmq.content import GZIP, application_headers, inflate
+from mtaq.broker.rabbitmq.deliveries import DeliveryAssembler
+from mtaq.broker.rabbitmq.frames import ContentProperties, ack_frame, requeue_frame
+from mtaq.broker.rabbitmq.ledger import AckLedger
+from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.parcel import Consumed
+from mtaq.model.queue_message import QueueDelivery
 
 _LOG = logging.getLogger(__name__)
 
 #: The cap that quorum queues apply to an unlimited prefetch.
-_MOST_PREFETCH = 2000
+_MAX_PREFETCH = 2000
 
 _BACKOFF_S = (0.1, 0.5, 1.0, 2.0, 5.0)
 _CLOSE_TIMEOUT_S = 5.0
 
 #: Larger bodies are decompressed in a thread, to avoid blocking the event loop.
-_INFLATE_ASIDE_BYTES = 256 * 1024
+_MAX_INLINE_INFLATE_BYTES = 256 * 1024
 
-OnMessage = Callable[[Consumed], None]
+OnMessage = Callable[[QueueDelivery], None]
 
 
 class RabbitMQMessage:
     """A ``QueueDelivery`` from RabbitMQ, bound to the channel that it arrived on."""
 
     __slots__ = (
+        "_acks",
         "_delivery_tag",
-        "_settlements",
         "body",
         "correlation_id",
         "headers",
@@ -60,11 +60,11 @@ class RabbitMQMessage:
 
     def __init__(
         self,
-        settlements: Settlements,
+        acks: AckBatcher,
         queue: str,
         delivery_tag: int,
         redelivered: bool,
-        properties: Properties,
+        properties: ContentProperties,
         body: bytes,
     ) -> None:
         self.queue = queue
@@ -74,25 +74,25 @@ class RabbitMQMessage:
         self.correlation_id = properties.correlation_id
         self.publish_id = properties.message_id
         self.priority = properties.priority
-        self.headers = headers_of(properties.headers)
+        self.headers = application_headers(properties.headers)
         self._delivery_tag = delivery_tag
-        self._settlements = settlements
+        self._acks = acks
 
     @property
     def is_stale(self) -> bool:
         """Whether its channel has closed."""
-        return self._settlements.is_closed
+        return self._acks.is_closed
 
     def ack(self) -> None:
         """Acknowledge the message."""
-        self._settlements.settle(self._delivery_tag, requeue=False)
+        self._acks.settle(self._delivery_tag, requeue=False)
 
     def requeue(self) -> None:
         """Return the message to its queue."""
-        self._settlements.settle(self._delivery_tag, requeue=True)
+        self._acks.settle(self._delivery_tag, requeue=True)
 
 
-class Settlements:
+class AckBatcher:
     """Batches the acks and nacks of one channel.
 
     Each frame costs an entry in the queue's Raft log, so fewer is better. A batch is sent well before the prefetch is
@@ -102,15 +102,15 @@ class Settlements:
     def __init__(self, channel: Channel, wire: Wire, *, prefetch: int, settle_within_s: float) -> None:
         self.channel = channel
         self._settle_within_s = settle_within_s
-        self._wire = wire.of(channel)
+        self._wire = wire.for_channel(channel)
         self._loop = asyncio.get_running_loop()
-        self._ledger = Ledger()
-        self._most_untold = prefetch // 4 if settle_within_s else 0
-        self._untold = 0
-        self._telling: asyncio.TimerHandle | None = None
-        self._open = 0
+        self._ledger = AckLedger()
+        self._max_pending = prefetch // 4 if settle_within_s else 0
+        self._pending_count = 0
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._unacked_count = 0
         self._draining = False
-        self._leaving = False
+        self._closing = False
         self._changed = asyncio.Event()
         channel.closing.add_done_callback(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
@@ -120,58 +120,60 @@ class Settlements:
         """Whether the channel has closed, so that its unacknowledged messages will be redelivered."""
         return self._wire.is_closed
 
-    def asking(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
+    def rpc_timeout(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
         """See ``ChannelWire.rpc_timeout``."""
-        return self._wire.asking(timeout_s)
+        return self._wire.rpc_timeout(timeout_s)
 
-    def hand_out(self) -> None:
+    def track_delivery(self) -> None:
         """Count a new unacknowledged delivery."""
-        self._open += 1
+        self._unacked_count += 1
 
     def settle(self, delivery_tag: int, *, requeue: bool) -> None:
         """Queue an ack or requeue for the next batch."""
         if self._ledger.settle(delivery_tag, requeue=requeue):
-            self._open -= 1
-            self._untold += 1
-            if self._untold > self._most_untold or self._draining:
+            self._unacked_count -= 1
+            self._pending_count += 1
+            if self._pending_count > self._max_pending or self._draining:
                 self._changed.set()
-            elif self._telling is None:
-                self._telling = self._loop.call_later(self._settle_within_s, self._changed.set)
+            elif self._flush_timer is None:
+                self._flush_timer = self._loop.call_later(self._settle_within_s, self._changed.set)
 
     def drain(self) -> None:
         """Close the channel once all deliveries are settled."""
         self._draining = True
         self._changed.set()
 
-    async def leave(self) -> None:
+    async def close(self) -> None:
         """Flush pending acks and close the channel, which requeues the remaining deliveries."""
-        self._leaving = True
+        self._closing = True
         self._changed.set()
         _, unfinished = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
         for task in unfinished:
             task.cancel()
 
-    def _is_over(self) -> bool:
-        return self._leaving or self.is_closed or (self._draining and not self._open)
+    def _is_done(self) -> bool:
+        return self._closing or self.is_closed or (self._draining and not self._unacked_count)
 
     async def _run(self) -> None:
-        with contextlib.suppress(BrokerUnavailable), translated("settling"):  # the broker will redeliver
-            while not self._is_over():
+        with contextlib.suppress(BrokerUnavailable), translate_errors("settling"):  # the broker will redeliver
+            while not self._is_done():
                 await self._changed.wait()
                 self._changed.clear()
                 self._flush()
         # Close even after a failure, or the channel would hold its messages forever.
-        with contextlib.suppress(BrokerUnavailable), translated("closing a channel"):
+        with contextlib.suppress(BrokerUnavailable), translate_errors("closing a channel"):
             await self._wire.close()
 
     def _flush(self) -> None:
-        if self._telling is not None:
-            self._telling.cancel()
-            self._telling = None
-        self._untold = 0
-        number = self.channel.number
-        for tag, requeue, multiple in self._ledger.take():
-            self._wire.write(requeue_frame(number, tag) if requeue else ack_frame(number, tag, multiple=multiple))
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+        self._pending_count = 0
+        channel_number = self.channel.number
+        for tag, requeue, multiple in self._ledger.drain():
+            self._wire.write(
+                requeue_frame(channel_number, tag) if requeue else ack_frame(channel_number, tag, multiple=multiple)
+            )
         self._wire.flush()  # before the channel may be closed
 
 
@@ -180,7 +182,7 @@ class RabbitMQConsumer:
 
     def __init__(
         self,
-        link: Link,
+        link: AmqpLink,
         queue: str,
         *,
         prefetch: int,
@@ -190,43 +192,43 @@ class RabbitMQConsumer:
     ) -> None:
         self._link = link
         self._queue = queue
-        self._prefetch = min(prefetch, _MOST_PREFETCH)
+        self._prefetch = min(prefetch, _MAX_PREFETCH)
         self._on_message = on_message
         self._limit_bytes = limit_bytes
         self._settle_within_s = settle_within_s
-        self._tag = f"mtaq.{uuid.uuid4()}"
-        self._settlements: Settlements | None = None
-        self._inflating: set[asyncio.Task[None]] = set()
+        self._consumer_tag = f"mtaq.{uuid.uuid4()}"
+        self._acks: AckBatcher | None = None
+        self._inflate_tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
-        self._told = ""
-        self._nudge = asyncio.Event()  # set on stop, broker cancellation or channel close
+        self._last_logged_error = ""
+        self._wakeup = asyncio.Event()  # set on stop, broker cancellation or channel close
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
         """Stop consuming; delivered messages can still be acknowledged."""
-        await self._end()
-        if self._settlements is not None and not self._settlements.is_closed:
-            with contextlib.suppress(BrokerUnavailable), translated("cancelling a consumer"):
-                async with self._settlements.asking(_CLOSE_TIMEOUT_S):
-                    await self._settlements.channel.basic_cancel(self._tag)
-            self._settlements.drain()
+        await self._stop_task()
+        if self._acks is not None and not self._acks.is_closed:
+            with contextlib.suppress(BrokerUnavailable), translate_errors("cancelling a consumer"):
+                async with self._acks.rpc_timeout(_CLOSE_TIMEOUT_S):
+                    await self._acks.channel.basic_cancel(self._consumer_tag)
+            self._acks.drain()
 
     async def close(self) -> None:
         """Stop immediately, requeuing unacknowledged messages."""
-        await self._end()
-        for task in self._inflating:
+        await self._stop_task()
+        for task in self._inflate_tasks:
             task.cancel()
-        await asyncio.gather(*self._inflating, return_exceptions=True)
-        if self._settlements is not None:
-            await self._settlements.leave()
+        await asyncio.gather(*self._inflate_tasks, return_exceptions=True)
+        if self._acks is not None:
+            await self._acks.close()
 
-    def refuse(self) -> None:
+    def stop_dispatching(self) -> None:
         """Stop dispatching deliveries immediately; ``stop`` or ``close`` must follow."""
         self._stopping = True
-        self._nudge.set()
+        self._wakeup.set()
 
-    async def _end(self) -> None:
-        self.refuse()
+    async def _stop_task(self) -> None:
+        self.stop_dispatching()
         # Let the task finish, because aiormq closes the channel if a pending RPC is cancelled.
         _, unfinished = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
         if unfinished:
@@ -237,105 +239,103 @@ class RabbitMQConsumer:
         failures = 0
         while not self._stopping:
             try:
-                await self._begin()
-                failures, self._told = 0, ""
+                await self._start_consuming()
+                failures, self._last_logged_error = 0, ""
                 await self._wait()
-                self._tell_end(self._settlements)
+                self._log_cancellation(self._acks)
             except BrokerUnavailable as error:
                 failures += 1
-                if self._link.is_up and str(error) != self._told:  # outages are logged elsewhere
-                    self._told = str(error)
+                if self._link.is_up and str(error) != self._last_logged_error:  # outages are logged elsewhere
+                    self._last_logged_error = str(error)
                     _LOG.warning("%s; retrying", error)
             except Exception as error:  # the consumer must not die silently
                 failures += 1
-                report(f"error while consuming {self._queue}", error)
+                report_error(f"error while consuming {self._queue}", error)
             if not self._stopping:
-                await self._abandon()
+                await self._close_channel()
                 await self._wait(_BACKOFF_S[min(failures, len(_BACKOFF_S) - 1)])
 
-    async def _begin(self) -> None:
+    async def _start_consuming(self) -> None:
         """Start consuming on a new channel; ``_wakeup`` is set when that ends."""
         await self._link.open()
         while not self._link.is_up and not self._stopping:
             await self._wait(_BACKOFF_S[0])
-        channel, wire = await self._link.wired_channel(confirms=False)
-        settlements = self._settlements = Settlements(
-            channel, wire, prefetch=self._prefetch, settle_within_s=self._settle_within_s
-        )
-        ended = self._nudge = asyncio.Event()
+        channel, wire = await self._link.channel_with_wire(confirms=False)
+        acks = self._acks = AckBatcher(channel, wire, prefetch=self._prefetch, settle_within_s=self._settle_within_s)
+        ended = self._wakeup = asyncio.Event()
 
         channel.closing.add_done_callback(lambda _: ended.set())
         channel.on_consumer_cancel_callbacks.add(lambda _: ended.set())
-        with translated(f"cannot consume {self._queue}"):
-            async with settlements.asking(RPC_TIMEOUT_S):
+        with translate_errors(f"cannot consume {self._queue}"):
+            async with acks.rpc_timeout(RPC_TIMEOUT_S):
                 await channel.basic_qos(prefetch_count=self._prefetch)
-                wire.tap(channel.number, Deliveries(functools.partial(self._receive, settlements)).hear)
-                await channel.basic_consume(self._queue, _receive_nothing, consumer_tag=self._tag)
+                wire.set_handler(channel.number, DeliveryAssembler(functools.partial(self._receive, acks)).handle_frame)
+                await channel.basic_consume(self._queue, _ignore_delivery, consumer_tag=self._consumer_tag)
 
-    def _tell_end(self, settlements: Settlements | None) -> None:
+    def _log_cancellation(self, acks: AckBatcher | None) -> None:
         """Log why the broker cancelled the consumer, unless we stopped or the connection was lost."""
-        if self._stopping or settlements is None:
+        if self._stopping or acks is None:
             return
-        why = "the queue was deleted, its node is stopping, or a message was held for longer than consumer_timeout"
-        if settlements.channel.is_closed:
-            closing = settlements.channel.closing
+        reason = "the queue was deleted, its node is stopping, or a message was held for longer than consumer_timeout"
+        if acks.channel.is_closed:
+            closing = acks.channel.closing
             error = None if closing.cancelled() else closing.exception()
             if not isinstance(error, ChannelClosed) or type(error) is ChannelClosed:
                 return
-            why = str(error)
+            reason = str(error)
         _LOG.warning(
             "consuming %s was cancelled by the broker: %s. Resuming; unacknowledged messages will be redelivered",
             self._queue,
-            why,
+            reason,
         )
 
-    async def _abandon(self) -> None:
-        settlements, self._settlements = self._settlements, None
-        if settlements is not None:
-            await settlements.leave()
+    async def _close_channel(self) -> None:
+        acks, self._acks = self._acks, None
+        if acks is not None:
+            await acks.close()
 
-    async def _wait(self, most_s: float | None = None) -> None:
+    async def _wait(self, timeout_s: float | None = None) -> None:
         """Wait until consumption ends or, if *timeout_s* is given, until the timeout or a stop."""
-        if most_s is not None:
-            self._nudge = asyncio.Event()
+        if timeout_s is not None:
+            self._wakeup = asyncio.Event()
         if not self._stopping:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(most_s):
-                    await self._nudge.wait()
+                async with asyncio.timeout(timeout_s):
+                    await self._wakeup.wait()
 
     def _receive(
-        self, settlements: Settlements, delivery_tag: int, redelivered: bool, properties: Properties, body: bytes
+        self, acks: AckBatcher, delivery_tag: int, redelivered: bool, properties: ContentProperties, body: bytes
     ) -> None:
-        settlements.hand_out()
-        message = RabbitMQMessage(settlements, self._queue, delivery_tag, redelivered, properties, body)
+        acks.track_delivery()
+        message = RabbitMQMessage(acks, self._queue, delivery_tag, redelivered, properties, body)
         if properties.content_encoding != GZIP:
-            self._hand_on(message)
-        elif len(body) <= _INFLATE_ASIDE_BYTES:
+            self._dispatch(message)
+        elif len(body) <= _MAX_INLINE_INFLATE_BYTES:
             message.body = inflate(body, limit_bytes=self._limit_bytes)
-            self._hand_on(message)
+            self._dispatch(message)
         else:
-            task = asyncio.create_task(self._inflate_aside(message))
-            self._inflating.add(task)
-            task.add_done_callback(self._inflating.discard)
+            task = asyncio.create_task(self._inflate_in_thread(message))
+            self._inflate_tasks.add(task)
+            task.add_done_callback(self._inflate_tasks.discard)
 
-    async def _inflate_aside(self, message: RabbitMQMessage) -> None:
+    async def _inflate_in_thread(self, message: RabbitMQMessage) -> None:
         message.body = await asyncio.to_thread(inflate, message.body, limit_bytes=self._limit_bytes)
-        self._hand_on(message)
+        self._dispatch(message)
 
-    def _hand_on(self, message: RabbitMQMessage) -> None:
+    def _dispatch(self, message: RabbitMQMessage) -> None:
         if self._stopping:
             message.requeue()
             return
         try:
             self._on_message(message)
         except Exception as error:  # a callback bug must not stop the consumer
-            report(f"error while handling a message from {self._queue}", error)
+            report_error(f"error while handling a message from {self._queue}", error)
 
 
-async def _receive_nothing(_delivered: DeliveredMessage) -> None:
+async def _ignore_delivery(_delivered: DeliveredMessage) -> None:
     """Placeholder callback; deliveries are intercepted before they reach aiormq."""
 
 
-def report(what: str, error: Exception) -> None:
+def report_error(message: str, error: Exception) -> None:
     """Log an unexpected error through the event loop's exception handler."""
-    asyncio.get_running_loop().call_exception_handler({"message": what, "exception": error})
+    asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})

@@ -19,12 +19,12 @@ from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER
 GZIP: Final = "gzip"
 
 #: A body may decompress to this multiple of the message size limit.
-INFLATION: Final = 4
+MAX_INFLATION_RATIO: Final = 4
 
 #: Identifies the scan that republished a message. Hidden from readers, like the headers below.
 RENEWED_BY_HEADER: Final = "x-mtaq-renewed-by"
 #: Headers that the broker adds when dead-lettering or redelivering.
-BROKERS_OWN: Final = (
+BROKER_HEADER_PREFIXES: Final = (
     "x-death",
     "x-first-death-",
     "x-last-death-",
@@ -36,7 +36,7 @@ BROKERS_OWN: Final = (
 _HeaderValue = str | int | bool
 
 
-def fresh_ids() -> Iterator[str]:
+def generate_message_ids() -> Iterator[str]:
     """Yield UUIDs in version 4 format cheaply, by counting up from a random start."""
     start = uuid.uuid4().int
     prefix = str(uuid.UUID(int=start, version=4))[:-12]
@@ -44,12 +44,14 @@ def fresh_ids() -> Iterator[str]:
         yield prefix + hex(count)[-12:]
 
 
-def headers_of(table: Mapping[str, object]) -> Mapping[str, _HeaderValue]:
+def application_headers(table: Mapping[str, object]) -> Mapping[str, _HeaderValue]:
     """Return the scalar headers in *table*, excluding the broker's and the priority header."""
     return {
         name: value
         for name, value in table.items()
-        if isinstance(value, str | int | bool) and not name.startswith(BROKERS_OWN) and name != PRIORITY_HEADER
+        if isinstance(value, str | int | bool)
+        and not name.startswith(BROKER_HEADER_PREFIXES)
+        and name != PRIORITY_HEADER
     }
 
 

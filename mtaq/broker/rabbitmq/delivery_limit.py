@@ -22,13 +22,13 @@ from dataclasses import replace
 from mtaq.broker.address import RabbitMQAddress
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.content import RENEWED_BY_HEADER
-from mtaq.broker.rabbitmq.frames import Properties
-from mtaq.broker.rabbitmq.link import Link
+from mtaq.broker.rabbitmq.frames import ContentProperties
+from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.management import ManagementApi, effective_delivery_limit
 from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerError, BrokerUnavailable
-from mtaq.model.parcel import Waiting, copied
+from mtaq.model.queue_message import ScannedMessage, copy_for_republish
 
 _LOG = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ _SUSPEND_S = 3600.0
 _is_delay_queue = re.compile(r".*\.delay\.\d+").fullmatch
 
 
-def delivery_count(properties: Properties) -> int:
+def delivery_count(properties: ContentProperties) -> int:
     """Return how often a message has been requeued. Classic queues do not count, and have no limit."""
     count = properties.headers.get("x-delivery-count")
     return count if isinstance(count, int) else 0
@@ -51,7 +51,7 @@ def delivery_count(properties: Properties) -> int:
 class DeliveryLimitGuard:
     """Decides when scanned messages need renewing, and publishes the copies."""
 
-    def __init__(self, link: Link, topology: Topology, address: RabbitMQAddress, options: BrokerOptions) -> None:
+    def __init__(self, link: AmqpLink, topology: Topology, address: RabbitMQAddress, options: BrokerOptions) -> None:
         self._api = ManagementApi.locate(address, options.management_url, verify=options.verify)
         # Only the default exchange is certain to route a copy to the same queue and to no other.
         self._publisher = Publisher(link, topology, replace(options, exchange=""), unit_s=1.0)
@@ -81,12 +81,12 @@ class DeliveryLimitGuard:
         self._next_lookup_at = time.monotonic() + _LOOKUP_RETRY_S
         return DEFAULT_RENEWAL_COUNT
 
-    async def renew(self, message: Waiting, scan_id: str) -> bool:
+    async def renew(self, message: ScannedMessage, scan_id: str) -> bool:
         """Publish a copy of *message* to its queue, and return whether it was confirmed.
 
         A failure does not abort the scan: exporting or purging must still work on a broker that is full.
         """
-        copy = copied(message, {**message.headers, "redelivered": True, RENEWED_BY_HEADER: scan_id})
+        copy = copy_for_republish(message, {**message.headers, "redelivered": True, RENEWED_BY_HEADER: scan_id})
         try:
             await self._publisher.publish(message.queue, copy, timeout_s=_PUBLISH_TIMEOUT_S)
         except BrokerError as error:

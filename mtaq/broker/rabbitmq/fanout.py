@@ -15,56 +15,56 @@ from aiormq.abc import DeliveredMessage
 from aiormq.channel import Channel
 
 from mtaq.broker.options import BrokerOptions
-from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, Link, translated
+from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.model.errors import BrokerUnavailable
 
 _LOG = logging.getLogger(__name__)
 
 #: Retry delays while disconnected, and while the broker rejects the subscription.
-_RETRY_S, _RETRY_REFUSED_S = 0.2, 5.0
+_RETRY_S, _RETRY_REJECTED_S = 0.2, 5.0
 _CLOSE_TIMEOUT_S = 5.0
 
 #: Queue length limit for a stalled subscriber; only the newest broadcasts matter.
-_LONGEST_QUEUE = 100
+_MAX_QUEUE_LENGTH = 100
 
-OnNotice = Callable[[bytes], None]
+OnBroadcast = Callable[[bytes], None]
 
 
-async def broadcast(link: Link, options: BrokerOptions, exchange: str, body: bytes, *, timeout_s: float) -> None:
+async def broadcast(link: AmqpLink, options: BrokerOptions, exchange: str, body: bytes, *, timeout_s: float) -> None:
     """Publish *body* to a fanout exchange; see ``Broker.broadcast``."""
-    doing = f"broadcasting to {exchange}"
-    with translated(doing):
+    action = f"broadcasting to {exchange}"
+    with translate_errors(action):
         try:
             async with asyncio.timeout(timeout_s):
                 channel = await link.channel(confirms=True)
                 try:
-                    await _have_exchange(channel, options, exchange)
+                    await _declare_exchange(channel, options, exchange)
                     await channel.basic_publish(body, exchange=exchange)
                 finally:
-                    await _close(channel)
+                    await _close_channel(channel)
         except TimeoutError as error:
-            raise BrokerUnavailable(f"{doing}: timed out after {timeout_s:g} s") from error
+            raise BrokerUnavailable(f"{action}: timed out after {timeout_s:g} s") from error
 
 
-async def _have_exchange(channel: Channel, options: BrokerOptions, exchange: str) -> None:
+async def _declare_exchange(channel: Channel, options: BrokerOptions, exchange: str) -> None:
     await channel.exchange_declare(exchange, exchange_type="fanout", durable=True, passive=not options.declare)
 
 
-async def _close(channel: Channel) -> None:
-    with contextlib.suppress(BrokerUnavailable, TimeoutError), translated("closing a channel"):
+async def _close_channel(channel: Channel) -> None:
+    with contextlib.suppress(BrokerUnavailable, TimeoutError), translate_errors("closing a channel"):
         async with asyncio.timeout(_CLOSE_TIMEOUT_S):
             await channel.close()
 
 
-class Listening:
+class FanoutSubscription:
     """Receives an exchange's broadcasts until stopped, resuming after connection failures."""
 
-    def __init__(self, link: Link, options: BrokerOptions, exchange: str, on_notice: OnNotice) -> None:
+    def __init__(self, link: AmqpLink, options: BrokerOptions, exchange: str, on_broadcast: OnBroadcast) -> None:
         self._link = link
         self._options = options
         self._exchange = exchange
-        self._on_notice = on_notice
-        self._told = ""
+        self._on_broadcast = on_broadcast
+        self._last_logged_error = ""
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -74,17 +74,17 @@ class Listening:
 
     async def _run(self) -> None:
         while True:
-            pause_s = _RETRY_S
+            delay_s = _RETRY_S
             try:
                 await self._listen()
             except BrokerUnavailable as error:
                 if self._link.is_up:
-                    pause_s = _RETRY_REFUSED_S
-                    self._tell(error)
+                    delay_s = _RETRY_REJECTED_S
+                    self._log_error(error)
             except Exception as error:  # the subscription must not die silently
-                pause_s = _RETRY_REFUSED_S
-                self._report(f"error while listening to {self._exchange}", error)
-            await asyncio.sleep(pause_s)
+                delay_s = _RETRY_REJECTED_S
+                self._report_error(f"error while listening to {self._exchange}", error)
+            await asyncio.sleep(delay_s)
 
     async def _listen(self) -> None:
         """Receive broadcasts until the channel closes."""
@@ -93,21 +93,21 @@ class Listening:
             ended = asyncio.Event()
             channel.closing.add_done_callback(lambda _: ended.set())
             channel.on_consumer_cancel_callbacks.add(lambda _: ended.set())
-            with translated(f"cannot listen to {self._exchange}"):
+            with translate_errors(f"cannot listen to {self._exchange}"):
                 async with asyncio.timeout(RPC_TIMEOUT_S):
-                    await self._begin(channel)
-            self._told = ""
-            self._hand_over(b"")
+                    await self._subscribe(channel)
+            self._last_logged_error = ""
+            self._dispatch(b"")
             await ended.wait()
         finally:
-            await _close(channel)
+            await _close_channel(channel)
 
-    async def _begin(self, channel: Channel) -> None:
-        await _have_exchange(channel, self._options, self._exchange)
+    async def _subscribe(self, channel: Channel) -> None:
+        await _declare_exchange(channel, self._options, self._exchange)
         declared = await channel.queue_declare(
             exclusive=True,
             auto_delete=True,
-            arguments={"x-queue-type": "classic", "x-max-length": _LONGEST_QUEUE},
+            arguments={"x-queue-type": "classic", "x-max-length": _MAX_QUEUE_LENGTH},
         )
         assert declared is not None
         assert declared.queue is not None
@@ -115,24 +115,24 @@ class Listening:
         await channel.basic_consume(declared.queue, self._receive, no_ack=True)
 
     async def _receive(self, delivered: DeliveredMessage) -> None:
-        self._hand_over(delivered.body)
+        self._dispatch(delivered.body)
 
-    def _hand_over(self, body: bytes) -> None:
+    def _dispatch(self, body: bytes) -> None:
         try:
-            self._on_notice(body)
+            self._on_broadcast(body)
         except Exception as error:  # a callback bug must not end the subscription
-            self._report(f"error while handling a broadcast from {self._exchange}", error)
+            self._report_error(f"error while handling a broadcast from {self._exchange}", error)
 
-    def _tell(self, error: BrokerUnavailable) -> None:
+    def _log_error(self, error: BrokerUnavailable) -> None:
         """Log each distinct subscription error once. Outages are logged elsewhere."""
-        if str(error) != self._told:
-            self._told = str(error)
+        if str(error) != self._last_logged_error:
+            self._last_logged_error = str(error)
             _LOG.warning(
                 "%s. Changes from other processes will be detected by polling, a second or two later; retrying "
                 "every %d s",
                 error,
-                _RETRY_REFUSED_S,
+                _RETRY_REJECTED_S,
             )
 
-    def _report(self, what: str, error: Exception) -> None:
-        asyncio.get_running_loop().call_exception_handler({"message": what, "exception": error})
+    def _report_error(self, message: str, error: Exception) -> None:
+        asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})

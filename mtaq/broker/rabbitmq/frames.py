@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from pamqp.encode import field_table as write_table
 
-from mtaq.model.parcel import Parcel
+from mtaq.model.queue_message import QueueMessage
 
 METHOD: Final = 1
 HEADER: Final = 2
@@ -45,7 +45,7 @@ _MULTIPLE: Final = 0b01
 _REQUEUE: Final = 0b10
 _LONGLONG: Final = struct.Struct(">Q")
 _LONG: Final = struct.Struct(">I")
-_CONTENT: Final = struct.Struct(">HHQH")  # class, weight, size of the body, flags
+_CONTENT_HEADER: Final = struct.Struct(">HHQH")  # class, weight, size of the body, flags
 
 # Content header flags, in wire order.
 _CONTENT_TYPE: Final = 1 << 15
@@ -60,7 +60,7 @@ _MESSAGE_ID: Final = 1 << 7
 _TIMESTAMP: Final = 1 << 6
 _TYPE: Final = 1 << 5
 _APP_ID: Final = 1 << 3
-_ALWAYS: Final = _CONTENT_TYPE | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP | _TYPE | _APP_ID
+_DEFAULT_FLAGS: Final = _CONTENT_TYPE | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP | _TYPE | _APP_ID
 
 
 #: Carries the original priority when the AMQP priority has to differ from it.
@@ -68,7 +68,7 @@ PRIORITY_HEADER: Final = "priority"
 _PRIORITY_FIELD: Final = bytes((len(PRIORITY_HEADER),)) + PRIORITY_HEADER.encode()
 
 
-class Properties(NamedTuple):
+class ContentProperties(NamedTuple):
     """The content header fields that mtaq uses.
 
     Attributes:
@@ -82,11 +82,11 @@ class Properties(NamedTuple):
     size_bytes: int
     content_encoding: str = ""
     table: bytes = b""
-    ordered_by: int = 0
+    amqp_priority: int = 0
     correlation_id: str = ""
     message_id: str = ""
     type: str = ""
-    time_s: int = 0
+    timestamp: int = 0
     payload: bytes = b""
 
     @property
@@ -95,36 +95,36 @@ class Properties(NamedTuple):
         if not self.table:
             return {}
         try:
-            found = {name.decode(errors="replace"): plain_value(value) for name, value in read_table(self.table)}
+            decoded = {name.decode(errors="replace"): decode_scalar(value) for name, value in read_table(self.table)}
         except ValueError:
             return {}
-        return {name: value for name, value in found.items() if value is not None}
+        return {name: value for name, value in decoded.items() if value is not None}
 
     @property
     def priority(self) -> int:
         """The publisher's original priority, which may differ from the AMQP priority."""
         if self.table.find(_PRIORITY_FIELD) >= 0:
-            own = self.headers.get(PRIORITY_HEADER)
-            if isinstance(own, int) and 0 <= own <= 255:
-                return own
-        return self.ordered_by
+            original = self.headers.get(PRIORITY_HEADER)
+            if isinstance(original, int) and 0 <= original <= 255:
+                return original
+        return self.amqp_priority
 
 
 @lru_cache(maxsize=1024)  # there are few distinct queues
-def publish_method(exchange: str, key: str) -> bytes:
+def publish_method(exchange: str, routing_key: str) -> bytes:
     """Encode ``basic.publish`` with the mandatory flag."""
-    return b"".join((_PUBLISH, _short(exchange), _short(key), _MANDATORY))
+    return b"".join((_PUBLISH, _short_string(exchange), _short_string(routing_key), _MANDATORY))
 
 
 def content_header(
-    parcel: Parcel,
+    message: QueueMessage,
     size_bytes: int,
     *,
     message_id: str,
-    time_s: int,
+    timestamp: int,
     persistent: bool,
     encoding: str | None,
-    ordered_by: int | None = None,
+    amqp_priority: int | None = None,
 ) -> bytes:
     """Encode a message's content header, without any broker headers from earlier deliveries.
 
@@ -135,39 +135,39 @@ def content_header(
         amqp_priority: Overrides the message's priority, which then moves to a header. 0 is omitted, because RabbitMQ
             4.3 ranks it below no priority.
     """
-    flags = _ALWAYS
-    parts = [_JSON]
+    flags = _DEFAULT_FLAGS
+    parts = [_JSON_CONTENT_TYPE]
     if encoding is not None:
         flags |= _CONTENT_ENCODING
-        parts.append(_short(encoding))
-    headers, priority = parcel.headers, parcel.priority if ordered_by is None else ordered_by
-    if priority != parcel.priority:
-        headers = {**headers, PRIORITY_HEADER: parcel.priority}
+        parts.append(_short_string(encoding))
+    headers, priority = message.headers, message.priority if amqp_priority is None else amqp_priority
+    if priority != message.priority:
+        headers = {**headers, PRIORITY_HEADER: message.priority}
     if headers:
         flags |= _HEADERS
-        parts.append(write_headers(headers))
+        parts.append(encode_headers(headers))
     parts.append(b"\x02" if persistent else b"\x01")
     if priority:
         flags |= _PRIORITY
         parts.append(bytes((priority,)))
-    if parcel.correlation_id:
+    if message.correlation_id:
         flags |= _CORRELATION_ID
-        parts.append(_short(parcel.correlation_id))
-    parts += (_short(message_id), _LONGLONG.pack(time_s), _short(parcel.type), _APP)
-    return _CONTENT.pack(60, 0, size_bytes, flags) + b"".join(parts)
+        parts.append(_short_string(message.correlation_id))
+    parts += (_short_string(message_id), _LONGLONG.pack(timestamp), _short_string(message.type), _ENCODED_APP_ID)
+    return _CONTENT_HEADER.pack(60, 0, size_bytes, flags) + b"".join(parts)
 
 
 def publish_frames(
-    channel: int, method: bytes, header: bytes, body: bytes, *, piece_bytes: int
+    channel: int, method: bytes, header: bytes, body: bytes, *, chunk_bytes: int
 ) -> list[bytes | memoryview]:
     """Return the frames of a publish as buffers, with at most *chunk_bytes* per body frame."""
-    begin = FRAME.pack(METHOD, channel, len(method)) + method + END + FRAME.pack(HEADER, channel, len(header)) + header
-    if 0 < len(body) <= piece_bytes:
-        return [begin + END + FRAME.pack(BODY, channel, len(body)), body, END]
-    parts: list[bytes | memoryview] = [begin]
-    for at in range(0, len(body), piece_bytes):
-        piece = memoryview(body)[at : at + piece_bytes]
-        parts += (END + FRAME.pack(BODY, channel, len(piece)), piece)
+    prefix = FRAME.pack(METHOD, channel, len(method)) + method + END + FRAME.pack(HEADER, channel, len(header)) + header
+    if 0 < len(body) <= chunk_bytes:
+        return [prefix + END + FRAME.pack(BODY, channel, len(body)), body, END]
+    parts: list[bytes | memoryview] = [prefix]
+    for offset in range(0, len(body), chunk_bytes):
+        chunk = memoryview(body)[offset : offset + chunk_bytes]
+        parts += (END + FRAME.pack(BODY, channel, len(chunk)), chunk)
     return [*parts, END]
 
 
@@ -188,57 +188,57 @@ def read_confirm(payload: bytes) -> tuple[int, bool]:
 
 def read_deliver(payload: bytes) -> tuple[int, bool]:
     """Return the delivery tag and ``redelivered`` flag of a ``basic.deliver``."""
-    at = 5 + payload[4]  # skip the consumer tag
-    return _LONGLONG.unpack_from(payload, at)[0], bool(payload[at + 8] & 1)
+    offset = 5 + payload[4]  # skip the consumer tag
+    return _LONGLONG.unpack_from(payload, offset)[0], bool(payload[offset + 8] & 1)
 
 
 def read_routing_key(payload: bytes) -> str:
     """Return the routing key of a ``basic.deliver``."""
-    at = 5 + payload[4] + 9  # skip the consumer tag, delivery tag and flags
-    at += 1 + payload[at]  # skip the exchange
-    return payload[at + 1 : at + 1 + payload[at]].decode(errors="replace")
+    offset = 5 + payload[4] + 9  # skip the consumer tag, delivery tag and flags
+    offset += 1 + payload[offset]  # skip the exchange
+    return payload[offset + 1 : offset + 1 + payload[offset]].decode(errors="replace")
 
 
-def read_properties(payload: bytes) -> Properties:
+def read_properties(payload: bytes) -> ContentProperties:
     """Decode a content header."""
-    _, _, size_bytes, flags = _CONTENT.unpack_from(payload)
-    at = _CONTENT.size
-    texts: dict[int, str] = {}
-    table, priority, time_s = b"", 0, 0
-    for flag in _READ:
+    _, _, size_bytes, flags = _CONTENT_HEADER.unpack_from(payload)
+    offset = _CONTENT_HEADER.size
+    strings: dict[int, str] = {}
+    table, priority, timestamp = b"", 0, 0
+    for flag in _PARSED_FLAGS:
         if not flags & flag:
             continue
         if flag == _HEADERS:
-            end = at + _LONG.size + _LONG.unpack_from(payload, at)[0]
-            table = payload[at:end]
+            end = offset + _LONG.size + _LONG.unpack_from(payload, offset)[0]
+            table = payload[offset:end]
         elif flag == _DELIVERY_MODE:
-            end = at + 1
+            end = offset + 1
         elif flag == _PRIORITY:
-            end = at + 1
-            priority = payload[at]
+            end = offset + 1
+            priority = payload[offset]
         elif flag == _TIMESTAMP:
-            end = at + _LONGLONG.size
-            time_s = _LONGLONG.unpack_from(payload, at)[0]
+            end = offset + _LONGLONG.size
+            timestamp = _LONGLONG.unpack_from(payload, offset)[0]
         else:
-            end = at + 1 + payload[at]
-            texts[flag] = payload[at + 1 : end].decode(errors="replace")
-        at = end
-    text = texts.get
-    return Properties(
+            end = offset + 1 + payload[offset]
+            strings[flag] = payload[offset + 1 : end].decode(errors="replace")
+        offset = end
+    get_string = strings.get
+    return ContentProperties(
         size_bytes=size_bytes,
-        content_encoding=text(_CONTENT_ENCODING, ""),
+        content_encoding=get_string(_CONTENT_ENCODING, ""),
         table=table,
-        ordered_by=priority,
-        correlation_id=text(_CORRELATION_ID, ""),
-        message_id=text(_MESSAGE_ID, ""),
-        type=text(_TYPE, ""),
-        time_s=time_s,
+        amqp_priority=priority,
+        correlation_id=get_string(_CORRELATION_ID, ""),
+        message_id=get_string(_MESSAGE_ID, ""),
+        type=get_string(_TYPE, ""),
+        timestamp=timestamp,
         payload=payload,
     )
 
 
 #: The properties we need, plus the earlier ones that must be skipped.
-_READ: Final = (
+_PARSED_FLAGS: Final = (
     _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY, _CORRELATION_ID, _REPLY_TO, _EXPIRATION,
     _MESSAGE_ID, _TIMESTAMP, _TYPE,
 )  # fmt: skip
@@ -250,65 +250,67 @@ def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:
     Raises:
         ValueError: The table is malformed.
     """
-    at = _LONG.size
-    while at < len(table):
-        name = table[at + 1 : at + 1 + table[at]]
-        at += 1 + table[at]
-        kind = table[at : at + 1]
-        size = _VALUE_SIZES.get(kind)
+    offset = _LONG.size
+    while offset < len(table):
+        name = table[offset + 1 : offset + 1 + table[offset]]
+        offset += 1 + table[offset]
+        type_code = table[offset : offset + 1]
+        size = _VALUE_SIZES.get(type_code)
         if size is None:
-            if kind not in _WITH_LENGTH or at + 5 > len(table):
-                raise ValueError(f"not an AMQP table: unknown type {kind!r}")
-            size = _LONG.size + _LONG.unpack_from(table, at + 1)[0]
-        if at + 1 + size > len(table):
+            if type_code not in _LENGTH_PREFIXED_TYPES or offset + 5 > len(table):
+                raise ValueError(f"not an AMQP table: unknown type {type_code!r}")
+            size = _LONG.size + _LONG.unpack_from(table, offset + 1)[0]
+        if offset + 1 + size > len(table):
             raise ValueError("not an AMQP table: truncated")
-        yield name, table[at : at + 1 + size]
-        at += 1 + size
+        yield name, table[offset : offset + 1 + size]
+        offset += 1 + size
 
 
-def plain_value(value: bytes) -> str | int | bool | None:
+def decode_scalar(value: bytes) -> str | int | bool | None:
     """Decode a string, integer or boolean from ``read_table``; return ``None`` for other types."""
     if value[:1] == b"S":
         try:
             return value[1 + _LONG.size :].decode()
         except UnicodeDecodeError:
             return None
-    number = _NUMBERS.get(value[:1])
-    found: int | bool | None = None if number is None else number.unpack_from(value, 1)[0]
-    return found
+    number_format = _NUMBER_FORMATS.get(value[:1])
+    decoded: int | bool | None = None if number_format is None else number_format.unpack_from(value, 1)[0]
+    return decoded
 
 
-def write_headers(headers: Mapping[str, Any]) -> bytes:
+def encode_headers(headers: Mapping[str, Any]) -> bytes:
     """Encode *headers* as a table. Values are ``Any`` because mypyc would turn an ``int``-typed ``True`` into 1."""
     fields = b"".join(
-        _short(name) + b"S" + _long(value) if isinstance(value, str) else write_table({name: value})[_LONG.size :]
+        _short_string(name) + b"S" + _long_string(value)
+        if isinstance(value, str)
+        else write_table({name: value})[_LONG.size :]
         for name, value in sorted(headers.items())
     )
     return _LONG.pack(len(fields)) + fields
 
 
-def _long(text: str) -> bytes:
+def _long_string(text: str) -> bytes:
     encoded = text.encode()
     return _LONG.pack(len(encoded)) + encoded
 
 
-def _short(text: str) -> bytes:
+def _short_string(text: str) -> bytes:
     encoded = text.encode()
     if len(encoded) > 255:
         raise ValueError(f"name or ID of {len(encoded)} bytes exceeds the AMQP limit of 255")
-    return _OCTETS[len(encoded)] + encoded
+    return _SINGLE_BYTES[len(encoded)] + encoded
 
 
 #: Formats of integer and boolean table values in RabbitMQ's dialect, then the sizes of the other types.
-_NUMBERS: Final = {
-    kind.encode(): struct.Struct(f">{form}")
-    for kind, form in zip("tbBsuIilL", "?bBhHiIqq", strict=True)
+_NUMBER_FORMATS: Final = {
+    type_code.encode(): struct.Struct(f">{form}")
+    for type_code, form in zip("tbBsuIilL", "?bBhHiIqq", strict=True)
 }  # fmt: skip
-_VALUE_SIZES: Final = {kind: number.size for kind, number in _NUMBERS.items()} | {
+_VALUE_SIZES: Final = {type_code: number.size for type_code, number in _NUMBER_FORMATS.items()} | {
     b"V": 0, b"f": 4, b"D": 5, b"d": 8, b"T": 8,
 }  # fmt: skip
-_WITH_LENGTH: Final = frozenset((b"S", b"x", b"A", b"F"))
+_LENGTH_PREFIXED_TYPES: Final = frozenset((b"S", b"x", b"A", b"F"))
 
-_OCTETS: Final = [bytes((number,)) for number in range(256)]
-_JSON: Final = _short("application/json")
-_APP: Final = _short("mtaq")
+_SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
+_JSON_CONTENT_TYPE: Final = _short_string("application/json")
+_ENCODED_APP_ID: Final = _short_string("mtaq")

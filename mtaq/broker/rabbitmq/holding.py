@@ -11,32 +11,32 @@ from typing import NamedTuple
 from aiormq.abc import DeliveredMessage
 from aiormq.channel import Channel
 
-from mtaq.broker.rabbitmq.deliveries import Deliveries
-from mtaq.broker.rabbitmq.frames import DELIVER, METHOD, Properties, ack_frame, read_routing_key, requeue_frame
-from mtaq.broker.rabbitmq.ledger import Ledger, Settlement
+from mtaq.broker.rabbitmq.deliveries import DeliveryAssembler
+from mtaq.broker.rabbitmq.frames import DELIVER, METHOD, ContentProperties, ack_frame, read_routing_key, requeue_frame
+from mtaq.broker.rabbitmq.ledger import AckLedger, Settlement
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S
 from mtaq.broker.rabbitmq.wire import Wire
 
 #: Maximum wait for deliveries that are already in transit.
-LONGEST_IDLE_S = 60.0
+MAX_IDLE_S = 60.0
 #: Publish times have one-second resolution, and a message that was requeued too early waits before the next try.
-_LATE_S, _AGAIN_S = 1.2, 0.5
+_EXPIRY_MARGIN_S, _REQUEUE_RETRY_S = 1.2, 0.5
 
-Leaves = tuple[float, float]
+DelaySchedule = tuple[float, float]
 """The Unix times at which a message leaves its current delay queue and reaches its target."""
 
 
-class HandedOut(NamedTuple):
+class RawDelivery(NamedTuple):
     """A raw delivery received during a scan."""
 
     tag: int
     redelivered: bool
-    key: str
-    properties: Properties
+    routing_key: str
+    properties: ContentProperties
     body: bytes
 
 
-class Holder:
+class ScanChannel:
     """A channel with one consumer and the messages that it holds."""
 
     def __init__(
@@ -44,25 +44,25 @@ class Holder:
         channel: Channel,
         wire: Wire,
         prefetch: int,
-        receive: Callable[[Holder, HandedOut], None],
-        on_end: Callable[[], None],
+        on_delivery: Callable[[ScanChannel, RawDelivery], None],
+        on_close: Callable[[], None],
         *,
         is_last: bool,
     ) -> None:
         self._channel = channel
         self._is_last = is_last
-        self._wire = wire.of(channel)
+        self._wire = wire.for_channel(channel)
         self._prefetch = prefetch
-        self._receive_one = receive
-        self._deliveries = Deliveries(self._receive)
-        self._key = ""
-        self._tag = f"mtaq.scan.{uuid.uuid4()}"
+        self._on_delivery = on_delivery
+        self._assembler = DeliveryAssembler(self._receive)
+        self._routing_key = ""
+        self._consumer_tag = f"mtaq.scan.{uuid.uuid4()}"
         self._is_stopped = False
         self._held_count = 0
-        self._held = _Held()
-        self._acks = _Acks()
-        wire.tap(channel.number, self._hear)
-        channel.closing.add_done_callback(lambda _: on_end())
+        self._held = _HeldTags()
+        self._acks = _PendingAcks()
+        wire.set_handler(channel.number, self._handle_frame)
+        channel.closing.add_done_callback(lambda _: on_close())
 
     @property
     def is_closed(self) -> bool:
@@ -81,26 +81,26 @@ class Holder:
         RabbitMQ reorders deliveries in transit to a cancelled consumer, so a channel without acks fills its whole
         prefetch first. The last channel keeps spare capacity for the remaining messages.
         """
-        is_whole = self._acks.are_none and not self._is_last
-        return self._held_count >= (self._prefetch if is_whole else 0.75 * self._prefetch)
+        use_full_prefetch = self._acks.is_unused and not self._is_last
+        return self._held_count >= (self._prefetch if use_full_prefetch else 0.75 * self._prefetch)
 
     async def start(self, queue: str) -> None:
         """Start consuming *queue*."""
-        async with self._wire.asking(RPC_TIMEOUT_S):
+        async with self._wire.rpc_timeout(RPC_TIMEOUT_S):
             await self._channel.basic_qos(prefetch_count=self._prefetch)
-            await self._channel.basic_consume(queue, _receive_nothing, consumer_tag=self._tag)
+            await self._channel.basic_consume(queue, _ignore_delivery, consumer_tag=self._consumer_tag)
 
     async def stop(self) -> None:
         """Cancel the consumer but keep the held messages."""
         if self._is_stopped:
             return
         self._is_stopped = True
-        async with self._wire.asking(RPC_TIMEOUT_S):
-            await self._channel.basic_cancel(self._tag)
+        async with self._wire.rpc_timeout(RPC_TIMEOUT_S):
+            await self._channel.basic_cancel(self._consumer_tag)
 
-    async def wait_for_answer(self) -> None:
+    async def round_trip(self) -> None:
         """Make a round trip to the broker, so that all deliveries in transit have arrived."""
-        async with self._wire.asking(LONGEST_IDLE_S):
+        async with self._wire.rpc_timeout(MAX_IDLE_S):
             await self._channel.basic_qos(prefetch_count=1)
 
     async def close(self) -> None:
@@ -113,16 +113,16 @@ class Holder:
         self._wire.flush()
         if not self.is_closed:
             await self.stop()
-            await self.wait_for_answer()
+            await self.round_trip()
         await self._wire.close()
 
-    def hold(self, delivery: HandedOut, leaves: Leaves | None) -> None:
+    def hold(self, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
         """Hold a message until the scan ends or its delay queue's TTL expires."""
         self._held_count += 1
-        self._acks.leave_some_out()
-        if leaves is not None:
-            earliest = time.time() + _AGAIN_S if delivery.redelivered else 0.0
-            self._held.add(delivery.tag, max(leaves[0] + _LATE_S, earliest))
+        self._acks.disable_multiple()
+        if schedule is not None:
+            earliest = time.time() + _REQUEUE_RETRY_S if delivery.redelivered else 0.0
+            self._held.add(delivery.tag, max(schedule[0] + _EXPIRY_MARGIN_S, earliest))
 
     def ack(self, tag: int) -> None:
         """Acknowledge a message that has been safely moved."""
@@ -134,21 +134,21 @@ class Holder:
 
         Acks are batched because each frame costs an entry in the queue's Raft log.
         """
-        number, due, acks = self._channel.number, self._held.take_due(time.time()), self._acks.take()
+        channel_number, due, acks = self._channel.number, self._held.pop_due(time.time()), self._acks.drain()
         self._held_count -= len(due)
-        self._wire.write(*(ack_frame(number, ack.delivery_tag, multiple=ack.multiple) for ack in acks))
-        self._wire.write(*(requeue_frame(number, tag) for tag in due))
+        self._wire.write(*(ack_frame(channel_number, ack.delivery_tag, multiple=ack.multiple) for ack in acks))
+        self._wire.write(*(requeue_frame(channel_number, tag) for tag in due))
 
-    def _hear(self, kind: int, payload: bytes) -> bool:
-        if kind == METHOD and payload[:4] == DELIVER:
-            self._key = read_routing_key(payload)
-        return self._deliveries.hear(kind, payload)
+    def _handle_frame(self, frame_type: int, payload: bytes) -> bool:
+        if frame_type == METHOD and payload[:4] == DELIVER:
+            self._routing_key = read_routing_key(payload)
+        return self._assembler.handle_frame(frame_type, payload)
 
-    def _receive(self, tag: int, redelivered: bool, properties: Properties, body: bytes) -> None:
-        self._receive_one(self, HandedOut(tag, redelivered, self._key, properties, body))
+    def _receive(self, tag: int, redelivered: bool, properties: ContentProperties, body: bytes) -> None:
+        self._on_delivery(self, RawDelivery(tag, redelivered, self._routing_key, properties, body))
 
 
-class _Held:
+class _HeldTags:
     """Held delivery tags and their requeue times, at 16 bytes per message."""
 
     def __init__(self) -> None:
@@ -156,27 +156,27 @@ class _Held:
         self._times = array("d")
         self._first = 0
 
-    def add(self, tag: int, until: float) -> None:
+    def add(self, tag: int, requeue_at: float) -> None:
         """Add a tag. Times arrive in roughly ascending order."""
         self._tags.append(tag)
-        self._times.append(until)
+        self._times.append(requeue_at)
 
-    def take_due(self, now: float) -> list[int]:
+    def pop_due(self, now: float) -> list[int]:
         """Remove and return the tags that are due."""
-        begin = self._first
+        start = self._first
         while self._first < len(self._times) and self._times[self._first] <= now:
             self._first += 1
-        return list(self._tags[begin : self._first])
+        return list(self._tags[start : self._first])
 
 
-class _Acks:
+class _PendingAcks:
     """Pending acks, combined with ``multiple`` as long as no message is held."""
 
     def __init__(self) -> None:
-        self._ledger: Ledger | None = Ledger()
+        self._ledger: AckLedger | None = AckLedger()
         self._pending: list[Settlement] = []
         self._count = 0
-        self.are_none = True  #: no ack has ever been added
+        self.is_unused = True  #: no ack has ever been added
 
     def add(self, tag: int) -> int:
         """Queue an ack and return the number pending."""
@@ -185,22 +185,22 @@ class _Acks:
         else:
             self._ledger.settle(tag, requeue=False)
         self._count += 1
-        self.are_none = False
+        self.is_unused = False
         return self._count
 
-    def leave_some_out(self) -> None:
+    def disable_multiple(self) -> None:
         """Stop using ``multiple``, which would also acknowledge held messages."""
         if self._ledger is not None:
-            self._pending = self._ledger.take()
+            self._pending = self._ledger.drain()
             self._ledger = None
 
-    def take(self) -> list[Settlement]:
+    def drain(self) -> list[Settlement]:
         """Remove and return the pending acks."""
         if self._ledger is not None:
-            self._pending = self._ledger.take()
+            self._pending = self._ledger.drain()
         pending, self._pending, self._count = self._pending, [], 0
         return pending
 
 
-async def _receive_nothing(_delivered: DeliveredMessage) -> None:
+async def _ignore_delivery(_delivered: DeliveredMessage) -> None:
     """Placeholder callback; deliveries are intercepted before they reach aiormq."""

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 RUNGS = 23
 
 #: The maximum delay. Messages with longer delays return early and are parked again.
-LONGEST = 2**RUNGS - 1
+MAX_DELAY_UNITS = 2**RUNGS - 1
 
 _URGENT = "urgent"
 
@@ -39,20 +39,20 @@ class Rung:
 
     name: str
     ttl_ms: int
-    one: str
-    zero: str
-    below: str | None
+    wait_key: str
+    skip_key: str
+    next_exchange: str | None
 
 
-def rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
+def build_rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
     """Return the ladder that leads to *queue*, lowest rung first; *unit_s* is the wait on rung 0."""
     return [
         Rung(
             name=rung_name(queue, number),
             ttl_ms=math.ceil(2**number * unit_s * 1000),
-            one=_binding_key(number, "1"),
-            zero=_binding_key(number, "0"),
-            below=rung_name(queue, number - 1) if number else None,
+            wait_key=_binding_key(number, "1"),
+            skip_key=_binding_key(number, "0"),
+            next_exchange=rung_name(queue, number - 1) if number else None,
         )
         for number in range(RUNGS)
     ]
@@ -63,27 +63,27 @@ def rung_name(queue: str, number: int) -> str:
     return f"{queue}.delay.{number}"
 
 
-def trip(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool = False) -> tuple[str, str]:
+def delay_route(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool = False) -> tuple[str, str]:
     """Return the exchange and routing key for a positive delay.
 
     The delay is rounded up to whole units and capped at ``MAX_DELAY_UNITS``. The message enters at the rung of its
     highest set bit.
     """
-    units = min(max(math.ceil(delay_s / unit_s), 1), LONGEST)
+    units = min(max(math.ceil(delay_s / unit_s), 1), MAX_DELAY_UNITS)
     if urgent:
-        units = min(units + units % 2, LONGEST - 1)
-    words = list(f"{units:0{RUNGS}b}")
+        units = min(units + units % 2, MAX_DELAY_UNITS - 1)
+    segments = list(f"{units:0{RUNGS}b}")
     if urgent:
-        words[-1] = _URGENT
-    return rung_name(queue, units.bit_length() - 1), ".".join(words)
+        segments[-1] = _URGENT
+    return rung_name(queue, units.bit_length() - 1), ".".join(segments)
 
 
-def urgent_key() -> str:
+def urgent_binding_key() -> str:
     """Return the binding key from exchange 0 to the urgent queue."""
     return ".".join(["*"] * (RUNGS - 1) + [_URGENT])
 
 
-def leaves_at(rung: int, key: str, sent_at_s: float, unit_s: float = 1.0) -> tuple[float, float] | None:
+def delay_schedule(rung: int, routing_key: str, sent_at_s: float, unit_s: float = 1.0) -> tuple[float, float] | None:
     """Compute the schedule of a message found on a rung.
 
     Args:
@@ -94,9 +94,9 @@ def leaves_at(rung: int, key: str, sent_at_s: float, unit_s: float = 1.0) -> tup
     Returns:
         When it leaves this rung and when it reaches the target, or ``None`` if *routing_key* is not a delay key.
     """
-    key = key.removesuffix(_URGENT) + "0" if key.endswith(_URGENT) else key
-    bits = key.replace(".", "")
-    if len(bits) != RUNGS or key.count(".") != RUNGS - 1 or not set(bits) <= {"0", "1"}:
+    routing_key = routing_key.removesuffix(_URGENT) + "0" if routing_key.endswith(_URGENT) else routing_key
+    bits = routing_key.replace(".", "")
+    if len(bits) != RUNGS or routing_key.count(".") != RUNGS - 1 or not set(bits) <= {"0", "1"}:
         return None
     units = int(bits, 2)
     return sent_at_s + (units >> rung << rung) * unit_s, sent_at_s + units * unit_s

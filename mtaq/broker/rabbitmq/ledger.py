@@ -24,7 +24,7 @@ class Settlement(NamedTuple):
     multiple: bool = False
 
 
-class Ledger:
+class AckLedger:
     """The settlement state of one channel, whose delivery tags are consecutive from 1."""
 
     def __init__(self) -> None:
@@ -44,17 +44,17 @@ class Ledger:
             self._to_ack.add(delivery_tag)
         return True
 
-    def take(self) -> list[Settlement]:
+    def drain(self) -> list[Settlement]:
         """Return the frames for deliveries settled since the last call."""
         while self._settled_up_to + 1 in self._settled_above:
             self._settled_up_to += 1
             self._settled_above.remove(self._settled_up_to)
-        together = [tag for tag in self._to_ack if tag <= self._settled_up_to]
-        alone = sorted(tag for tag in self._to_ack if tag > self._settled_up_to)
+        contiguous = [tag for tag in self._to_ack if tag <= self._settled_up_to]
+        out_of_order = sorted(tag for tag in self._to_ack if tag > self._settled_up_to)
         frames = [Settlement(tag, requeue=True) for tag in self._to_requeue]
-        if together:
-            frames.append(Settlement(max(together), multiple=len(together) > 1))
-        frames += [Settlement(tag) for tag in alone]
+        if contiguous:
+            frames.append(Settlement(max(contiguous), multiple=len(contiguous) > 1))
+        frames += [Settlement(tag) for tag in out_of_order]
         self._to_ack.clear()
         self._to_requeue.clear()
         return frames

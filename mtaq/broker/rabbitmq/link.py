@@ -29,7 +29,7 @@ from yarl import URL
 
 from mtaq.broker.address import RabbitMQAddress
 from mtaq.broker.options import BrokerOptions
-from mtaq.broker.rabbitmq.quiet import short_url
+from mtaq.broker.rabbitmq.log_filter import short_url
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.version import __version__
@@ -40,34 +40,34 @@ _LOG = logging.getLogger(__name__)
 RPC_TIMEOUT_S = 20.0
 
 _RECONNECT_S = 1
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _CLOSE_TIMEOUT_S = 5.0
 
 
 @contextlib.contextmanager
-def translated(doing: str) -> Iterator[None]:
+def translate_errors(action: str) -> Iterator[None]:
     """Convert client library exceptions to ``BrokerUnavailable``, prefixed with *action*."""
     try:
         yield
     except TimeoutError as error:
-        raise BrokerUnavailable(f"{doing}: {str(error) or 'the broker does not answer'}") from error
+        raise BrokerUnavailable(f"{action}: {str(error) or 'the broker does not answer'}") from error
     except CONNECTION_EXCEPTIONS as error:
-        raise BrokerUnavailable(f"{doing}: {str(error) or type(error).__name__}") from error
+        raise BrokerUnavailable(f"{action}: {str(error) or type(error).__name__}") from error
     except asyncio.CancelledError as error:
         # aiormq raises CancelledError in waiters when the connection drops, so check for a real cancellation.
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
-        raise BrokerUnavailable(f"{doing}: connection lost") from error
+        raise BrokerUnavailable(f"{action}: connection lost") from error
 
 
-class Link:
+class AmqpLink:
     """A publishing or consuming connection, opened on first use."""
 
     def __init__(self, address: RabbitMQAddress, options: BrokerOptions, purpose: str) -> None:
         self._address = address
         self._url = connection_url(address, options)
-        self._nodes = _Nodes(address, options.connect_timeout_s)
+        self._nodes = _NodeRotation(address, options.connect_timeout_s)
         self._timeout_s = options.connect_timeout_s
         self._properties = {
             "connection_name": f"{options.name} {purpose}",
@@ -76,7 +76,7 @@ class Link:
             "information": "",
         }
         self._connection: RobustConnection | None = None
-        self._opening = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
 
     @property
     def is_open(self) -> bool:
@@ -86,7 +86,7 @@ class Link:
     @property
     def is_up(self) -> bool:
         """Whether the link is currently connected."""
-        return self._underlying() is not None
+        return self._active_connection() is not None
 
     @property
     def is_blocked(self) -> bool:
@@ -95,10 +95,10 @@ class Link:
         return wire is not None and wire.is_blocked
 
     @property
-    def blocked_for(self) -> str:
+    def blocked_reason(self) -> str:
         """The broker's reason for blocking the connection."""
         wire = self._nodes.wire
-        return wire.reason if wire is not None else ""
+        return wire.blocked_reason if wire is not None else ""
 
     @property
     def nodes(self) -> tuple[tuple[str, int], ...]:
@@ -108,7 +108,7 @@ class Link:
     @property
     def server_version(self) -> tuple[int, ...]:
         """The broker's version, ``(3, 10, 8)``; empty when unknown."""
-        connection = self._underlying()
+        connection = self._active_connection()
         text = str(connection.server_properties.get("version", "")) if connection is not None else ""
         return tuple(int(part) for part in text.split(".") if part.isdigit())
 
@@ -118,14 +118,14 @@ class Link:
         Raises:
             BrokerUnavailable: No node responded in time, or authentication failed.
         """
-        async with self._opening:
+        async with self._open_lock:
             if self._connection is None:
                 self._connection = await self._connect()
 
     async def wait_until_up(self) -> None:
         """Wait indefinitely for a connection."""
         while not self.is_up:  # noqa: ASYNC110  # aio_pika's event stays set briefly after a disconnect
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def channel(self, *, confirms: bool) -> Channel:
         """Open a channel on the current connection.
@@ -133,27 +133,29 @@ class Link:
         Raises:
             BrokerUnavailable: The connection is down or unresponsive.
         """
-        channel, _ = await self.wired_channel(confirms=confirms)
+        channel, _ = await self.channel_with_wire(confirms=confirms)
         return channel
 
-    async def wired_channel(self, *, confirms: bool) -> tuple[Channel, Wire]:
+    async def channel_with_wire(self, *, confirms: bool) -> tuple[Channel, Wire]:
         """Open a channel and return it with its connection's ``Wire``."""
-        connection, wire = self._underlying(), self._nodes.wire
+        connection, wire = self._active_connection(), self._nodes.wire
         if connection is None or wire is None:
             raise BrokerUnavailable(f"not connected to {self._address}")
-        with translated("cannot open a channel"):
+        with translate_errors("cannot open a channel"):
             # Avoid aiormq's timeout: it uses wait_for, which can swallow a cancellation before Python 3.12.
             async with asyncio.timeout(RPC_TIMEOUT_S):
                 channel = await connection.channel(publisher_confirms=confirms, on_return_raises=False)
         assert isinstance(channel, Channel)
         return channel, wire
 
-    async def bare_stream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def open_raw_stream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open a raw TCP or TLS stream to a node, for AMQP 1.0. The caller must close it."""
-        named = SSLContextProvider(
+        context_provider = SSLContextProvider(
             ssl_context=None, ssl_certs=Connection(self._url).ssl_certs, loop=asyncio.get_running_loop()
         )
-        return await _Nodes(self._address, self._timeout_s).create(self._url, ssl_context_provider=named)
+        return await _NodeRotation(self._address, self._timeout_s).create(
+            self._url, ssl_context_provider=context_provider
+        )
 
     async def close(self) -> None:
         """Close the connection within a few seconds. Never raises."""
@@ -163,7 +165,7 @@ class Link:
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     await connection.close()
 
-    def _underlying(self) -> AbstractConnection | None:
+    def _active_connection(self) -> AbstractConnection | None:
         robust = self._connection
         if robust is None or robust.transport is None or not robust.connected.is_set():
             return None
@@ -172,7 +174,7 @@ class Link:
 
     async def _connect(self) -> RobustConnection:
         connection = _Connection(self._url, self._nodes, self._properties)
-        with translated(f"cannot connect to {self._address}"):
+        with translate_errors(f"cannot connect to {self._address}"):
             try:
                 await connection.connect(timeout=self._timeout_s)
             except BaseException as error:
@@ -191,7 +193,7 @@ class Link:
 class _Connection(RobustConnection):
     """Makes the library log the node in use rather than the first configured one."""
 
-    def __init__(self, url: URL, nodes: _Nodes, properties: Mapping[str, Any]) -> None:
+    def __init__(self, url: URL, nodes: _NodeRotation, properties: Mapping[str, Any]) -> None:
         super().__init__(url, client_properties=dict(properties), reconnect_interval=_RECONNECT_S)
         self.kwargs["transport_factory"] = self._nodes = nodes
         self._was_connected = False
@@ -207,7 +209,7 @@ class _Connection(RobustConnection):
         await super()._on_connected()
 
 
-class _Nodes(TransportFactory):
+class _NodeRotation(TransportFactory):
     """Connects to cluster nodes in round-robin order.
 
     Attributes:
@@ -221,13 +223,13 @@ class _Nodes(TransportFactory):
         self._nodes = address.nodes
         self._factory = TLSTransportFactory() if address.tls else TCPTransportFactory()
         self._timeout_s = timeout_s / len(address.nodes)
-        self._tried = 0
+        self._attempts = 0
 
     async def create(self, url: URL, **kwargs: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         failures: dict[str, Exception] = {}
         for _ in self._nodes:
-            host, port = self._nodes[self._tried % len(self._nodes)]
-            self._tried += 1
+            host, port = self._nodes[self._attempts % len(self._nodes)]
+            self._attempts += 1
             try:
                 async with asyncio.timeout(self._timeout_s):
                     reader, writer = await self._factory.create(url.with_host(host).with_port(port), **kwargs)
@@ -238,16 +240,16 @@ class _Nodes(TransportFactory):
                 failures[f"{host}:{port}"] = error
         if len(failures) == 1:
             raise next(iter(failures.values()))
-        told = "; ".join(f"{node}: {error or type(error).__name__}" for node, error in failures.items())
-        raise ConnectionError(told) from next(iter(failures.values()))
+        summary = "; ".join(f"{node}: {error or type(error).__name__}" for node, error in failures.items())
+        raise ConnectionError(summary) from next(iter(failures.values()))
 
 
 def connection_url(address: RabbitMQAddress, options: BrokerOptions) -> URL:
     """Return the ``aio_pika`` URL for the first node."""
     host, port = address.nodes[0]
-    login = f"{quote(address.user, safe='')}:{quote(address.password, safe='')}"
+    credentials = f"{quote(address.user, safe='')}:{quote(address.password, safe='')}"
     url = URL(
-        f"{'amqps' if address.tls else 'amqp'}://{login}@{f'[{host}]' if ':' in host else host}:{port}"
+        f"{'amqps' if address.tls else 'amqp'}://{credentials}@{f'[{host}]' if ':' in host else host}:{port}"
         f"/{quote(address.vhost, safe='')}",
         encoded=True,
     )

@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode, urlsplit
 import orjson
 
 from mtaq.broker.address import RabbitMQAddress
-from mtaq.net.http import basic, request
+from mtaq.net.http import basic_auth_header, request
 
 #: RabbitMQ 4 applies this to a quorum queue when neither an argument nor a policy sets a delivery limit.
 DEFAULT_DELIVERY_LIMIT = 20
@@ -65,7 +65,7 @@ class ManagementApi:
         """
         address = self.address
         pattern = rf"^({'|'.join(map(re.escape, names))})(\.urgent|\.delay\..*)?$"
-        headers = {} if "@" in self.url else {"Authorization": basic(address.user, address.password)}
+        headers = {} if "@" in self.url else {"Authorization": basic_auth_header(address.user, address.password)}
         cafile = dict(address.parameters).get("cafile")
         verify: bool | ssl.SSLContext = self.verify
         if verify and cafile and self.url.startswith("https:"):

@@ -13,105 +13,116 @@ from typing import Any
 from urllib.parse import quote
 
 from mtaq.broker.address import RabbitMQAddress
-from mtaq.broker.rabbitmq.amqp1 import HEADER, BadFrame, Octet, Symbol, body_size, decode, described, frame
-from mtaq.broker.rabbitmq.link import Link
+from mtaq.broker.rabbitmq.amqp1 import (
+    HEADER_BYTES,
+    BadFrame,
+    Symbol,
+    UnsignedByte,
+    body_size,
+    decode,
+    encode_described,
+    encode_frame,
+)
+from mtaq.broker.rabbitmq.link import AmqpLink
 
 _TIMEOUT_S = 10.0
-_LARGEST_FRAME = 65_536
-_PLENTY = 100_000  # more than any realistic number of queues
+_MAX_FRAME_BYTES = 65_536
+_LINK_CREDIT = 100_000  # more than any realistic number of queues
 
 # Performatives and sections by descriptor (AMQP 1.0 §2.7, §3.2, §3.5, §5.3.3).
 _OPEN, _BEGIN, _ATTACH, _FLOW, _TRANSFER, _DETACH, _END, _CLOSE = 0x10, 0x11, 0x12, 0x13, 0x14, 0x16, 0x17, 0x18
 _SOURCE, _TARGET, _SASL_INIT, _SASL_OUTCOME, _PROPERTIES, _VALUE = 0x28, 0x29, 0x41, 0x44, 0x73, 0x77
 
 
-async def queue_members(link: Link, address: RabbitMQAddress, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
+async def queue_members(
+    link: AmqpLink, address: RabbitMQAddress, queues: Sequence[str]
+) -> Mapping[str, frozenset[str]]:
     """Return the nodes that replicate each quorum queue, omitting any not known within the timeout."""
-    found: dict[str, frozenset[str]] = {}
+    members: dict[str, frozenset[str]] = {}
     with contextlib.suppress(BadFrame, OSError, EOFError, LookupError, ValueError):  # TimeoutError is an OSError
         async with asyncio.timeout(_TIMEOUT_S):
-            reader, writer = await link.bare_stream()
+            reader, writer = await link.open_raw_stream()
             try:
-                asking = _Asking(reader, writer)
-                await asking.begin(address)
+                session = _ManagementSession(reader, writer)
+                await session.open(address)
                 for queue in queues:
-                    told = await asking.get(f"/queues/{quote(queue, safe='')}")
-                    if isinstance(told, dict) and told["type"] == "quorum":
-                        found[queue] = frozenset(told["replicas"])
-                await asking.end()
+                    info = await session.get(f"/queues/{quote(queue, safe='')}")
+                    if isinstance(info, dict) and info["type"] == "quorum":
+                        members[queue] = frozenset(info["replicas"])
+                await session.close()
             finally:
                 writer.transport.abort()
-    return found
+    return members
 
 
-class _Asking:
+class _ManagementSession:
     """A connection with one session and one pair of links."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self._asked = 0
+        self._request_count = 0
 
-    async def begin(self, address: RabbitMQAddress) -> None:
+    async def open(self, address: RabbitMQAddress) -> None:
         """Authenticate and attach the links."""
-        await self._agree(3)  # SASL
-        login = f"\0{address.user}\0{address.password}".encode()
-        self._writer.write(frame(described(_SASL_INIT, [Symbol("PLAIN"), login]), sasl=True))
-        if (await self._next(_SASL_OUTCOME))[_SASL_OUTCOME][0] != 0:
+        await self._exchange_protocol_header(3)  # SASL
+        credentials = f"\0{address.user}\0{address.password}".encode()
+        self._writer.write(encode_frame(encode_described(_SASL_INIT, [Symbol("PLAIN"), credentials]), sasl=True))
+        if (await self._read_until(_SASL_OUTCOME))[_SASL_OUTCOME][0] != 0:
             raise BadFrame("authentication failed")
-        await self._agree(0)
-        self._send(_OPEN, "mtaq", f"vhost:{address.vhost}", _LARGEST_FRAME)
-        self._send(_BEGIN, None, 0, _PLENTY, _PLENTY)
+        await self._exchange_protocol_header(0)
+        self._send(_OPEN, "mtaq", f"vhost:{address.vhost}", _MAX_FRAME_BYTES)
+        self._send(_BEGIN, None, 0, _LINK_CREDIT, _LINK_CREDIT)
         paired = {Symbol("paired"): True}
         for handle, source, target in ((0, "mtaq", "/management"), (1, "/management", "mtaq")):
-            ends = described(_SOURCE, [source]), described(_TARGET, [target])
-            first = 0 if handle == 0 else None  # the sender counts deliveries
+            termini = encode_described(_SOURCE, [source]), encode_described(_TARGET, [target])
+            initial_count = 0 if handle == 0 else None  # the sender counts deliveries
             self._send(
                 _ATTACH,
                 "mtaq",
                 handle,
                 handle == 1,
-                Octet(1),
-                Octet(0),
-                *ends,
+                UnsignedByte(1),
+                UnsignedByte(0),
+                *termini,
                 None,
                 None,
-                first,
+                initial_count,
                 None,
                 None,
                 None,
                 paired,
             )
-        self._send(_FLOW, None, _PLENTY, 0, _PLENTY, 1, None, _PLENTY)
-        await self._next(_FLOW)  # wait for link credit
+        self._send(_FLOW, None, _LINK_CREDIT, 0, _LINK_CREDIT, 1, None, _LINK_CREDIT)
+        await self._read_until(_FLOW)  # wait for link credit
 
     async def get(self, path: str) -> Any:
         """Return the resource at *path*, or an error string."""
-        number, self._asked = self._asked, self._asked + 1
-        request = described(_PROPERTIES, [number, None, path, "GET", "$me"]) + described(_VALUE, None)
-        self._send(_TRANSFER, 0, number, b"%d" % number, 0, True, payload=request)
-        return (await self._next(_TRANSFER))[_VALUE]
+        request_id, self._request_count = self._request_count, self._request_count + 1
+        request = encode_described(_PROPERTIES, [request_id, None, path, "GET", "$me"]) + encode_described(_VALUE, None)
+        self._send(_TRANSFER, 0, request_id, b"%d" % request_id, 0, True, payload=request)
+        return (await self._read_until(_TRANSFER))[_VALUE]
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         """Close cleanly, to avoid a warning in RabbitMQ's log."""
         self._send(_CLOSE)
-        await self._next(_CLOSE)
+        await self._read_until(_CLOSE)
 
-    async def _agree(self, protocol: int) -> None:
+    async def _exchange_protocol_header(self, protocol: int) -> None:
         header = b"AMQP" + bytes((protocol, 1, 0, 0))
         self._writer.write(header)
         if await self._reader.readexactly(len(header)) != header:
             raise BadFrame("unexpected protocol header")
 
     def _send(self, performative: int, *fields: object, payload: bytes = b"") -> None:
-        self._writer.write(frame(described(performative, list(fields)) + payload))
+        self._writer.write(encode_frame(encode_described(performative, list(fields)) + payload))
 
-    async def _next(self, wanted: int) -> dict[int, Any]:
+    async def _read_until(self, performative: int) -> dict[int, Any]:
         """Read frames until *performative* arrives; return its fields and sections by descriptor."""
         while True:
-            size = body_size(await self._reader.readexactly(HEADER), most=_LARGEST_FRAME)
+            size = body_size(await self._reader.readexactly(HEADER_BYTES), max_bytes=_MAX_FRAME_BYTES)
             parts = decode(await self._reader.readexactly(size))
-            if wanted in parts:
+            if performative in parts:
                 return parts
             if parts.keys() & {_DETACH, _END, _CLOSE}:
                 raise BadFrame("the broker closed the session")

@@ -21,29 +21,29 @@ from aiormq.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
 
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.confirms import Confirm, ConfirmChannel
-from mtaq.broker.rabbitmq.content import GZIP, INFLATION, deflate, fresh_ids
+from mtaq.broker.rabbitmq.content import GZIP, MAX_INFLATION_RATIO, deflate, generate_message_ids
+from mtaq.broker.rabbitmq.extra_properties import merge_extra_properties
 from mtaq.broker.rabbitmq.frames import content_header, publish_method
-from mtaq.broker.rabbitmq.ladder import trip
-from mtaq.broker.rabbitmq.link import Link, translated
-from mtaq.broker.rabbitmq.others import with_others
+from mtaq.broker.rabbitmq.ladder import delay_route
+from mtaq.broker.rabbitmq.link import AmqpLink, translate_errors
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.urgent import UrgentQueues
 from mtaq.model.errors import BrokerUnavailable, TooLarge, UnconfirmedPublish
-from mtaq.model.parcel import URGENT, Parcel, urgent_queue
+from mtaq.model.queue_message import URGENT_PRIORITY, QueueMessage, urgent_queue
 
 T = TypeVar("T")
 
-_LANES: Final = 3
+_CHANNEL_COUNT: Final = 3
 _LARGE_BYTES: Final = 1024 * 1024
 
 #: Kept small because each large body stays in memory until it is confirmed.
 _LARGE_WINDOW: Final = 4
 
 #: Larger bodies are compressed in a thread, to avoid blocking the event loop.
-_COMPRESS_ASIDE_BYTES: Final = 256 * 1024
+_MAX_INLINE_COMPRESS_BYTES: Final = 256 * 1024
 
 #: Since this version, quorum queues use strict priorities and give messages without one this default.
-_NONE_IS_SINCE, _NONE_IS = (4, 3), 4
+_STRICT_PRIORITY_VERSION, _DEFAULT_PRIORITY = (4, 3), 4
 
 
 class _Unroutable(UnconfirmedPublish):
@@ -57,165 +57,178 @@ class Publisher:
         last_confirm_at: Event loop time of the last confirm or nack.
     """
 
-    def __init__(self, link: Link, topology: Topology, options: BrokerOptions, *, unit_s: float) -> None:
+    def __init__(self, link: AmqpLink, topology: Topology, options: BrokerOptions, *, unit_s: float) -> None:
         self._link = link
         self._topology = topology
         self._options = options
         self._unit_s = unit_s
-        self._lanes = [_Lane(link, options.throttle) for _ in range(_LANES)]
-        self._large = _Lane(link, min(_LARGE_WINDOW, options.throttle))
-        self._urgent = UrgentQueues(topology)
-        self._fresh_ids = fresh_ids()
-        self._seen_exchanges = {""}
-        self._looking: dict[str, asyncio.Task[bool]] = {}
-        self._under_way: dict[str, asyncio.Event] = {}
-        self.answered_at = -math.inf
+        self._channels = [_WindowedChannel(link, options.throttle) for _ in range(_CHANNEL_COUNT)]
+        self._large_channel = _WindowedChannel(link, min(_LARGE_WINDOW, options.throttle))
+        self._urgent_queues = UrgentQueues(topology)
+        self._message_ids = generate_message_ids()
+        self._known_exchanges = {""}
+        self._exchange_checks: dict[str, asyncio.Task[bool]] = {}
+        self._in_flight: dict[str, asyncio.Event] = {}
+        self.last_confirm_at = -math.inf
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """See ``Broker.publish``. Fails immediately while the broker is down or blocked."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         try:
-            if parcel.priority >= URGENT and await _by(deadline, self._has_urgent_queue(queue)):
+            if message.priority >= URGENT_PRIORITY and await _await_until(deadline, self._has_urgent_queue(queue)):
                 try:
-                    await self._put(queue, parcel, delay_s, deadline, urgent=True)
+                    await self._route_and_send(queue, message, delay_s, deadline, urgent=True)
                     return
                 except _Unroutable:  # the urgent queue was deleted
-                    self._urgent.forget(queue)
-            await self._put(queue, parcel, delay_s, deadline, urgent=False)
+                    self._urgent_queues.mark_missing(queue)
+            await self._route_and_send(queue, message, delay_s, deadline, urgent=False)
         except TimeoutError as error:
             raise BrokerUnavailable(f"publishing to {queue}: not confirmed within {timeout_s:g} s") from error
         except (Exception, asyncio.CancelledError):
-            with translated(f"publishing to {queue}"):
+            with translate_errors(f"publishing to {queue}"):
                 raise
 
     async def close(self) -> None:
         """Cancel background checks left by abandoned publishes."""
-        looking = list(self._looking.values())
-        for task in looking:
+        checks = list(self._exchange_checks.values())
+        for task in checks:
             task.cancel()
-        await asyncio.gather(*looking, return_exceptions=True)
+        await asyncio.gather(*checks, return_exceptions=True)
 
     async def _has_urgent_queue(self, queue: str) -> bool:
-        return not self._link.is_blocked and bool(await self._urgent.has(queue))
+        return not self._link.is_blocked and bool(await self._urgent_queues.exists_for(queue))
 
-    async def _put(self, queue: str, parcel: Parcel, delay_s: float, deadline: float, *, urgent: bool) -> None:
+    async def _route_and_send(
+        self, queue: str, message: QueueMessage, delay_s: float, deadline: float, *, urgent: bool
+    ) -> None:
         if delay_s > 0:
-            exchange, key = trip(queue, delay_s, self._unit_s, urgent=urgent)
-            ordered_by = 0  # only the head of a queue expires, so delay queues must stay FIFO
+            exchange, routing_key = delay_route(queue, delay_s, self._unit_s, urgent=urgent)
+            amqp_priority = 0  # only the head of a queue expires, so delay queues must stay FIFO
         else:
-            exchange, key = self._options.exchange, urgent_queue(queue) if urgent else queue
-            ordered_by = self._ordered_by(parcel.priority)
-        if exchange not in self._seen_exchanges:
-            await _by(deadline, self._look_for(exchange))
-        body, most = parcel.body, self._options.max_size_bytes
+            exchange, routing_key = self._options.exchange, urgent_queue(queue) if urgent else queue
+            amqp_priority = self._amqp_priority(message.priority)
+        if exchange not in self._known_exchanges:
+            await _await_until(deadline, self._require_exchange(exchange))
+        body, max_bytes = message.body, self._options.max_size_bytes
         if self._options.encoding == GZIP:
-            body = await _compressed(body, INFLATION * most, deadline)
-        if len(body) > most:
-            raise TooLarge(f"message of {len(body)} bytes exceeds the broker's limit of {most}")
-        message_id = parcel.publish_id
+            body = await _compress(body, MAX_INFLATION_RATIO * max_bytes, deadline)
+        if len(body) > max_bytes:
+            raise TooLarge(f"message of {len(body)} bytes exceeds the broker's limit of {max_bytes}")
+        message_id = message.publish_id
         if message_id is None:
-            await self._send(exchange, key, body, parcel, next(self._fresh_ids), ordered_by, deadline)
+            await self._send(exchange, routing_key, body, message, next(self._message_ids), amqp_priority, deadline)
             return
         # Returns are matched by message_id, so publishes with the same ID must not overlap.
-        while (other := self._under_way.get(message_id)) is not None:
-            await _by(deadline, other.wait())
-        self._under_way[message_id] = asyncio.Event()
+        while (in_flight := self._in_flight.get(message_id)) is not None:
+            await _await_until(deadline, in_flight.wait())
+        self._in_flight[message_id] = asyncio.Event()
         try:
-            await self._send(exchange, key, body, parcel, message_id, ordered_by, deadline)
+            await self._send(exchange, routing_key, body, message, message_id, amqp_priority, deadline)
         finally:
-            self._under_way.pop(message_id).set()
+            self._in_flight.pop(message_id).set()
 
-    def _ordered_by(self, priority: int) -> int:
+    def _amqp_priority(self, priority: int) -> int:
         """Map a priority to AMQP so that it never ranks below a message without one."""
-        if 0 < priority < _NONE_IS and self._options.type == "quorum" and self._link.server_version >= _NONE_IS_SINCE:
-            return _NONE_IS
+        if (
+            0 < priority < _DEFAULT_PRIORITY
+            and self._options.type == "quorum"
+            and self._link.server_version >= _STRICT_PRIORITY_VERSION
+        ):
+            return _DEFAULT_PRIORITY
         return priority
 
     async def _send(
-        self, exchange: str, key: str, body: bytes, parcel: Parcel, message_id: str, ordered_by: int, deadline: float
+        self,
+        exchange: str,
+        routing_key: str,
+        body: bytes,
+        message: QueueMessage,
+        message_id: str,
+        amqp_priority: int,
+        deadline: float,
     ) -> None:
         self._raise_if_blocked()
-        lane = self._large if len(body) > _LARGE_BYTES else self._lanes[0]
-        if lane.full_windows() and lane is not self._large:
-            lane = min(self._lanes, key=_Lane.full_windows)
+        channel = self._large_channel if len(body) > _LARGE_BYTES else self._channels[0]
+        if channel.full_windows() and channel is not self._large_channel:
+            channel = min(self._channels, key=_WindowedChannel.full_windows)
         options = self._options
         try:
-            method = publish_method(exchange, key)
+            method = publish_method(exchange, routing_key)
             header = content_header(
-                parcel, len(body), message_id=message_id, time_s=int(time.time()),
-                persistent=options.persistent, encoding=options.encoding, ordered_by=ordered_by,
+                message, len(body), message_id=message_id, timestamp=int(time.time()),
+                persistent=options.persistent, encoding=options.encoding, amqp_priority=amqp_priority,
             )  # fmt: skip
-            if parcel.others:
-                header = with_others(header, parcel.others, delayed=exchange != options.exchange)
+            if message.extra_properties:
+                header = merge_extra_properties(header, message.extra_properties, delayed=exchange != options.exchange)
         except (ValueError, TypeError, struct.error) as error:  # for example, an ID over 255 bytes
-            raise UnconfirmedPublish(f"cannot encode a message for {key}: {error}") from error
+            raise UnconfirmedPublish(f"cannot encode a message for {routing_key}: {error}") from error
         try:
-            confirm = await lane.send(method, header, body, message_id, deadline)
+            confirm = await channel.send(method, header, body, message_id, deadline)
         except ChannelNotFoundEntity:
-            self._seen_exchanges = {""}  # an exchange was deleted
+            self._known_exchanges = {""}  # an exchange was deleted
             raise
-        except ChannelPreconditionFailed as refusal:
-            _raise_if_too_large(len(body), refusal)
+        except ChannelPreconditionFailed as rejection:
+            _raise_if_too_large(len(body), rejection)
             raise
-        self.answered_at = asyncio.get_running_loop().time()
+        self.last_confirm_at = asyncio.get_running_loop().time()
         if confirm == "refused":
-            raise UnconfirmedPublish(f"the broker rejected a message for {key}")
+            raise UnconfirmedPublish(f"the broker rejected a message for {routing_key}")
         if confirm == "returned":
-            raise _Unroutable(f"queue {key} does not exist")
+            raise _Unroutable(f"queue {routing_key} does not exist")
 
     def _raise_if_blocked(self) -> None:
         if self._link.is_blocked:
             raise BrokerUnavailable("the broker is blocked: it is low on memory or disk space")
 
-    async def _look_for(self, exchange: str) -> None:
+    async def _require_exchange(self, exchange: str) -> None:
         # Publishing to a missing exchange would close the channel and fail other publishes.
         self._raise_if_blocked()
-        looking = self._looking.get(exchange)
-        if looking is None:  # share one check, which outlives a cancelled caller
-            looking = self._looking[exchange] = asyncio.create_task(self._is_there(exchange))
-            looking.add_done_callback(lambda _: self._looking.pop(exchange))
-        await asyncio.wait([looking])
-        if looking.cancelled():
+        check = self._exchange_checks.get(exchange)
+        if check is None:  # share one check, which outlives a cancelled caller
+            check = self._exchange_checks[exchange] = asyncio.create_task(self._exchange_exists(exchange))
+            check.add_done_callback(lambda _: self._exchange_checks.pop(exchange))
+        await asyncio.wait([check])
+        if check.cancelled():
             raise BrokerUnavailable("closed")
-        if (failure := looking.exception()) is not None:
+        if (failure := check.exception()) is not None:
             raise BrokerUnavailable(str(failure)) from failure
-        if not looking.result():
+        if not check.result():
             raise UnconfirmedPublish(f"exchange {exchange} does not exist")
 
-    async def _is_there(self, exchange: str) -> bool:
+    async def _exchange_exists(self, exchange: str) -> bool:
         while True:
-            declared = self._topology.times_declared
+            declare_count = self._topology.declare_count
             if await self._topology.has_exchange(exchange):
-                self._seen_exchanges.add(exchange)
+                self._known_exchanges.add(exchange)
                 return True
-            if declared == self._topology.times_declared:  # otherwise it may have just been declared
+            if declare_count == self._topology.declare_count:  # otherwise it may have just been declared
                 return False
 
 
-async def _by(deadline: float, work: Awaitable[T]) -> T:
+async def _await_until(deadline: float, awaitable: Awaitable[T]) -> T:
     """Await *awaitable* until *deadline*. Used for rare waits; confirms share a single timer."""
     async with asyncio.timeout_at(deadline):
-        return await work
+        return await awaitable
 
 
-async def _compressed(body: bytes, most_bytes: int, deadline: float) -> bytes:
-    if len(body) > most_bytes:
-        raise TooLarge(f"message of {len(body)} bytes exceeds the uncompressed size limit of {most_bytes}")
-    if len(body) > _COMPRESS_ASIDE_BYTES:
-        return await _by(deadline, asyncio.to_thread(deflate, body))
+async def _compress(body: bytes, max_bytes: int, deadline: float) -> bytes:
+    if len(body) > max_bytes:
+        raise TooLarge(f"message of {len(body)} bytes exceeds the uncompressed size limit of {max_bytes}")
+    if len(body) > _MAX_INLINE_COMPRESS_BYTES:
+        return await _await_until(deadline, asyncio.to_thread(deflate, body))
     return deflate(body)
 
 
-class _Lane:
+class _WindowedChannel:
     """A confirm channel with a publish window, opened and reopened on demand."""
 
-    def __init__(self, link: Link, window: int) -> None:
+    def __init__(self, link: AmqpLink, window: int) -> None:
         self._link = link
         self._window = window
-        self._opening = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
         self._channel: ConfirmChannel | None = None
-        self._sending = 0
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._in_flight = 0
+        self._waiters: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
         """Return the channel's load, in whole windows.
@@ -223,44 +236,44 @@ class _Lane:
         All channels with spare capacity return 0, so one fills before the next is used. A busy channel gets more
         confirms per frame.
         """
-        return 0 if self._sending < self._window else 1 + len(self._waiting) // self._window
+        return 0 if self._in_flight < self._window else 1 + len(self._waiters) // self._window
 
     async def send(self, method: bytes, header: bytes, body: bytes, message_id: str, deadline: float) -> Confirm:
         """Publish and return the confirm. Raises aiormq's exceptions, or ``TimeoutError`` at *deadline*."""
-        if self._sending < self._window:
-            self._sending += 1
+        if self._in_flight < self._window:
+            self._in_flight += 1
         else:
-            await self._wait_for_place(deadline)
+            await self._wait_for_slot(deadline)
         try:
             channel = self._channel
             if channel is None or channel.is_closed:
-                channel = await _by(deadline, self._open())
+                channel = await _await_until(deadline, self._open())
             return await channel.publish(method, header, body, message_id, deadline)
         finally:
-            self._pass_place_on()
+            self._release_slot()
 
-    async def _wait_for_place(self, deadline: float) -> None:
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
+    async def _wait_for_slot(self, deadline: float) -> None:
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
         try:
-            await _by(deadline, turn)
+            await _await_until(deadline, waiter)
         except BaseException:
-            if not turn.cancelled():  # the slot was granted just as the wait ended
-                self._pass_place_on()
+            if not waiter.cancelled():  # the slot was granted just as the wait ended
+                self._release_slot()
             raise
 
-    def _pass_place_on(self) -> None:
-        while self._waiting:
-            turn = self._waiting.popleft()
-            if not turn.cancelled():
-                turn.set_result(None)
+    def _release_slot(self) -> None:
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)
                 return
-        self._sending -= 1
+        self._in_flight -= 1
 
     async def _open(self) -> ConfirmChannel:
-        async with self._opening:
+        async with self._open_lock:
             if self._channel is None or self._channel.is_closed:
-                self._channel = ConfirmChannel(*await self._link.wired_channel(confirms=True))
+                self._channel = ConfirmChannel(*await self._link.channel_with_wire(confirms=True))
             return self._channel
 
 
@@ -269,6 +282,6 @@ _TOO_LARGE: Final = re.compile(r"message size \d+ is larger than configured max 
 
 def _raise_if_too_large(size_bytes: int, error: ChannelPreconditionFailed) -> None:
     """Raise ``TooLarge`` if this message, rather than another on its channel, exceeded the limit."""
-    found = _TOO_LARGE.search(str(error))
-    if found and size_bytes > int(found[1]):
-        raise TooLarge(f"message of {size_bytes} bytes exceeds the broker's limit of {found[1]}") from error
+    match = _TOO_LARGE.search(str(error))
+    if match and size_bytes > int(match[1]):
+        raise TooLarge(f"message of {size_bytes} bytes exceeds the broker's limit of {match[1]}") from error

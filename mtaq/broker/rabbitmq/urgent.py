@@ -12,14 +12,14 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from mtaq.broker.rabbitmq.consume import RabbitMQConsumer, RabbitMQMessage, report
-from mtaq.broker.rabbitmq.link import Link
+from mtaq.broker.rabbitmq.consume import RabbitMQConsumer, RabbitMQMessage, report_error
+from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.parcel import URGENT, Consumed, urgent_queue
+from mtaq.model.queue_message import URGENT_PRIORITY, QueueDelivery, urgent_queue
 
 #: How often to check whether a missing urgent queue has been created.
-AGAIN_S = 60.0
+RECHECK_INTERVAL_S = 60.0
 _RETRY_S = 1.0
 
 
@@ -28,103 +28,107 @@ class UrgentQueues:
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
-        self._found: dict[str, tuple[bool | None, float]] = {}
-        self._asking = asyncio.Lock()
+        self._cache: dict[str, tuple[bool | None, float]] = {}
+        self._lookup_lock = asyncio.Lock()
 
-    async def has(self, queue: str) -> bool | None:
+    async def exists_for(self, queue: str) -> bool | None:
         """Return whether *queue* has an urgent queue, or ``None`` if it is not an outbox.
 
         Raises:
             BrokerUnavailable: The broker did not respond.
         """
-        found = self._known(queue)
-        if found is None:
-            async with self._asking:  # coalesce concurrent cache misses
-                found = self._known(queue)
-                if found is None:
-                    found = await self._topology.has_urgent(queue), time.monotonic() + AGAIN_S
-                    self._found[queue] = found
-        return found[0]
+        cached = self._get_cached(queue)
+        if cached is None:
+            async with self._lookup_lock:  # coalesce concurrent cache misses
+                cached = self._get_cached(queue)
+                if cached is None:
+                    cached = await self._topology.has_urgent_queue(queue), time.monotonic() + RECHECK_INTERVAL_S
+                    self._cache[queue] = cached
+        return cached[0]
 
-    def forget(self, queue: str) -> None:
+    def mark_missing(self, queue: str) -> None:
         """Treat the urgent queue as missing until the next recheck."""
-        self._found[queue] = False, time.monotonic() + AGAIN_S
+        self._cache[queue] = False, time.monotonic() + RECHECK_INTERVAL_S
 
-    def _known(self, queue: str) -> tuple[bool | None, float] | None:
-        found = self._found.get(queue)
-        return found if found is not None and (found[0] or time.monotonic() < found[1]) else None
+    def _get_cached(self, queue: str) -> tuple[bool | None, float] | None:
+        cached = self._cache.get(queue)
+        return cached if cached is not None and (cached[0] or time.monotonic() < cached[1]) else None
 
 
-class Begin(Protocol):
+class ConsumerFactory(Protocol):
     """Creates a consumer for a single queue."""
 
-    def __call__(self, queue: str, prefetch: int, on_message: Callable[[Consumed], None]) -> RabbitMQConsumer:
+    def __call__(self, queue: str, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> RabbitMQConsumer:
         """Start consuming; see ``Broker.consume``."""
 
 
-class UrgentFirst:
+class UrgentFirstConsumer:
     """Consumes a queue and, once it exists, its urgent queue."""
 
     def __init__(
         self,
-        link: Link,
-        urgent: UrgentQueues,
-        begin: Begin,
+        link: AmqpLink,
+        urgent_queues: UrgentQueues,
+        create_consumer: ConsumerFactory,
         queue: str,
         *,
         prefetch: int,
-        on_message: Callable[[Consumed], None],
+        on_message: Callable[[QueueDelivery], None],
     ) -> None:
         self._link = link
-        self._urgent = urgent
-        self._begin = begin
+        self._urgent_queues = urgent_queues
+        self._create_consumer = create_consumer
         self._queue = queue
         self._prefetch = prefetch
         self._on_message = on_message
-        self._running: list[RabbitMQConsumer] = []
+        self._consumers: list[RabbitMQConsumer] = []
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
         """Stop consuming; delivered messages can still be acknowledged."""
-        await self._end()
-        await asyncio.gather(*(one.stop() for one in self._running))
+        await self._stop_dispatching()
+        await asyncio.gather(*(consumer.stop() for consumer in self._consumers))
 
     async def close(self) -> None:
         """Stop immediately, requeuing unacknowledged messages."""
-        await self._end()
-        await asyncio.gather(*(one.close() for one in self._running))
+        await self._stop_dispatching()
+        await asyncio.gather(*(consumer.close() for consumer in self._consumers))
 
-    async def _end(self) -> None:
-        for one in self._running:
-            one.refuse()
+    async def _stop_dispatching(self) -> None:
+        for consumer in self._consumers:
+            consumer.stop_dispatching()
         self._task.cancel()
         await asyncio.wait([self._task])
 
     async def _run(self) -> None:
-        part = max(1, self._prefetch // 4)
-        found = await self._look()
-        if found:
-            self._running.append(self._begin(urgent_queue(self._queue), part, self._receive_urgent))
-        rest = max(1, self._prefetch - part) if found else self._prefetch
-        self._running.append(self._begin(self._queue, rest, self._on_message))
-        while found is False:
-            await asyncio.sleep(AGAIN_S)
-            found = await self._look()
-            if found:
-                self._running.append(self._begin(urgent_queue(self._queue), part, self._receive_urgent))
+        urgent_prefetch = max(1, self._prefetch // 4)
+        has_urgent = await self._check_urgent_queue()
+        if has_urgent:
+            self._consumers.append(
+                self._create_consumer(urgent_queue(self._queue), urgent_prefetch, self._receive_urgent)
+            )
+        normal_prefetch = max(1, self._prefetch - urgent_prefetch) if has_urgent else self._prefetch
+        self._consumers.append(self._create_consumer(self._queue, normal_prefetch, self._on_message))
+        while has_urgent is False:
+            await asyncio.sleep(RECHECK_INTERVAL_S)
+            has_urgent = await self._check_urgent_queue()
+            if has_urgent:
+                self._consumers.append(
+                    self._create_consumer(urgent_queue(self._queue), urgent_prefetch, self._receive_urgent)
+                )
 
-    async def _look(self) -> bool | None:
+    async def _check_urgent_queue(self) -> bool | None:
         while True:
             try:
                 await self._link.open()
-                return await self._urgent.has(self._queue)
+                return await self._urgent_queues.exists_for(self._queue)
             except BrokerUnavailable:
                 pass
             except Exception as error:  # the consumer must not die silently
-                report(f"error while checking the urgent queue of {self._queue}", error)
+                report_error(f"error while checking the urgent queue of {self._queue}", error)
             await asyncio.sleep(_RETRY_S)
 
-    def _receive_urgent(self, consumed: Consumed) -> None:
-        assert isinstance(consumed, RabbitMQMessage)
-        consumed.priority = max(consumed.priority, URGENT)
-        self._on_message(consumed)
+    def _receive_urgent(self, delivery: QueueDelivery) -> None:
+        assert isinstance(delivery, RabbitMQMessage)
+        delivery.priority = max(delivery.priority, URGENT_PRIORITY)
+        self._on_message(delivery)

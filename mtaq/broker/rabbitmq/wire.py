@@ -30,10 +30,10 @@ from mtaq.broker.rabbitmq.frames import (
 )
 
 #: aiormq drops a connection that seems silent, so it gets synthetic heartbeats while frames are intercepted.
-_TELL_ALIVE_S: Final = 1.0
+_HEARTBEAT_INTERVAL_S: Final = 1.0
 
 #: Receives a frame's type and payload; returns ``False`` to forward the frame to aiormq.
-Tap = Callable[[int, bytes], bool]
+FrameHandler = Callable[[int, bytes], bool]
 
 
 class Wire(asyncio.Protocol):
@@ -46,23 +46,23 @@ class Wire(asyncio.Protocol):
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
         self._transport = transport
-        self._library = cast(asyncio.Protocol, transport.get_protocol())
+        self._aiormq_protocol = cast(asyncio.Protocol, transport.get_protocol())
         self._loop = asyncio.get_running_loop()
         self.is_blocked = False
-        self.reason = ""
-        self._taps: dict[int, Tap] = {0: self._hear_connection}
+        self.blocked_reason = ""
+        self._handlers: dict[int, FrameHandler] = {0: self._handle_connection_frame}
         self._channels: dict[int, ChannelWire] = {}
-        self._rest = b""
+        self._partial_frame = b""
         self._is_amqp = True
-        self._told_at = self._loop.time()
+        self._forwarded_at = self._loop.time()
         self._unsent: list[bytes | memoryview] = []
         transport.set_protocol(self)
 
-    def tap(self, channel: int, tap: Tap) -> None:
+    def set_handler(self, channel: int, handler: FrameHandler) -> None:
         """Offer the frames of *channel* to *handler* until the channel closes."""
-        self._taps[channel] = tap
+        self._handlers[channel] = handler
 
-    def of(self, channel: Channel) -> ChannelWire:
+    def for_channel(self, channel: Channel) -> ChannelWire:
         """Return the writer for a newly opened *channel*."""
         wire = self._channels[channel.number] = ChannelWire(self, channel)
         return wire
@@ -86,80 +86,80 @@ class Wire(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Split *data* into frames and dispatch them."""
-        data = self._rest + data if self._rest else data
-        others: list[bytes] = []
-        at = 0
-        while self._is_amqp and len(data) - at >= FRAME.size:
-            kind, channel, size = FRAME.unpack_from(data, at)
-            payload_at = at + FRAME.size
-            end = payload_at + size
-            if kind not in FRAME_TYPES or data[end : end + 1] not in (END, b""):
+        data = self._partial_frame + data if self._partial_frame else data
+        unhandled: list[bytes] = []
+        offset = 0
+        while self._is_amqp and len(data) - offset >= FRAME.size:
+            frame_type, channel, size = FRAME.unpack_from(data, offset)
+            payload_start = offset + FRAME.size
+            end = payload_start + size
+            if frame_type not in FRAME_TYPES or data[end : end + 1] not in (END, b""):
                 self._is_amqp = False  # let aiormq report the protocol error
             elif end >= len(data):
                 break
             else:
-                tap = self._taps.get(channel)
-                if tap is None or not tap(kind, data[payload_at:end]):
-                    others.append(data[at : end + 1])
-                    if kind == METHOD:
-                        self._note(channel, data[payload_at : payload_at + 4])
-                at = end + 1
-        self._rest = data[at:] if self._is_amqp else b""
-        self._hand_on(others if self._is_amqp else [*others, data[at:]])
+                handler = self._handlers.get(channel)
+                if handler is None or not handler(frame_type, data[payload_start:end]):
+                    unhandled.append(data[offset : end + 1])
+                    if frame_type == METHOD:
+                        self._track_channel_state(channel, data[payload_start : payload_start + 4])
+                offset = end + 1
+        self._partial_frame = data[offset:] if self._is_amqp else b""
+        self._forward(unhandled if self._is_amqp else [*unhandled, data[offset:]])
 
-    def _hand_on(self, others: list[bytes]) -> None:
+    def _forward(self, unhandled: list[bytes]) -> None:
         now = self._loop.time()
-        if not others and now - self._told_at >= _TELL_ALIVE_S:
-            others.append(HEARTBEAT_FRAME)
-        if others:
-            self._told_at = now
-            self._library.data_received(b"".join(others))
+        if not unhandled and now - self._forwarded_at >= _HEARTBEAT_INTERVAL_S:
+            unhandled.append(HEARTBEAT_FRAME)
+        if unhandled:
+            self._forwarded_at = now
+            self._aiormq_protocol.data_received(b"".join(unhandled))
 
-    def _hear_connection(self, kind: int, payload: bytes) -> bool:
+    def _handle_connection_frame(self, frame_type: int, payload: bytes) -> bool:
         """Track the blocked state; the frame is still forwarded to aiormq."""
-        if kind == METHOD and payload[:4] in (BLOCKED, UNBLOCKED):
+        if frame_type == METHOD and payload[:4] in (BLOCKED, UNBLOCKED):
             self.is_blocked = payload[:4] == BLOCKED
-            self.reason = payload[5 : 5 + payload[4]].decode(errors="replace") if self.is_blocked else ""
+            self.blocked_reason = payload[5 : 5 + payload[4]].decode(errors="replace") if self.is_blocked else ""
         return False
 
-    def _note(self, channel: int, method: bytes) -> None:
+    def _track_channel_state(self, channel: int, method: bytes) -> None:
         """Track channel opens and closes, because channel numbers are reused quickly."""
         if method == CHANNEL_CLOSE:
-            self._end(channel)
-            self._taps[channel] = _hear_open  # frames in transit may still arrive
+            self._mark_channel_closed(channel)
+            self._handlers[channel] = _discard_until_reopened  # frames in transit may still arrive
         elif method == CHANNEL_CLOSE_OK:
-            self._end(channel)
+            self._mark_channel_closed(channel)
         elif method == CHANNEL_OPEN_OK:
-            self._taps.pop(channel, None)
+            self._handlers.pop(channel, None)
 
-    def _end(self, channel: int) -> None:
-        self._taps.pop(channel, None)
+    def _mark_channel_closed(self, channel: int) -> None:
+        self._handlers.pop(channel, None)
         if (wire := self._channels.pop(channel, None)) is not None:
-            wire.broker_closed()
+            wire.mark_closed_by_broker()
 
     def eof_received(self) -> bool | None:
         """Forward EOF to aiormq."""
-        return self._library.eof_received()
+        return self._aiormq_protocol.eof_received()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Mark all channels as closed and notify aiormq."""
         self.is_blocked = False
         for channel in tuple(self._channels):
-            self._end(channel)
-        self._library.connection_lost(exc)
+            self._mark_channel_closed(channel)
+        self._aiormq_protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
         """Forward backpressure to aiormq."""
-        self._library.pause_writing()
+        self._aiormq_protocol.pause_writing()
 
     def resume_writing(self) -> None:
         """Tell aiormq that it can write again."""
-        self._library.resume_writing()
+        self._aiormq_protocol.resume_writing()
 
 
-def _hear_open(kind: int, payload: bytes) -> bool:
+def _discard_until_reopened(frame_type: int, payload: bytes) -> bool:
     """Discard a closed channel's frames until its number is reopened."""
-    return kind != METHOD or payload[:4] != CHANNEL_OPEN_OK
+    return frame_type != METHOD or payload[:4] != CHANNEL_OPEN_OK
 
 
 class ChannelWire:
@@ -172,13 +172,13 @@ class ChannelWire:
     def __init__(self, wire: Wire, channel: Channel) -> None:
         self._wire = wire
         self._channel = channel
-        self._is_over = False
-        self._by_broker = False
+        self._closed = False
+        self._closed_by_broker = False
 
     @property
     def is_closed(self) -> bool:
         """Whether the channel has closed, so that its deliveries can no longer be acknowledged."""
-        return self._is_over or self._channel.is_closed
+        return self._closed or self._channel.is_closed
 
     def write(self, *frames: bytes | memoryview) -> None:
         """Buffer frames, or drop them if the channel is closed."""
@@ -189,22 +189,22 @@ class ChannelWire:
         """Send the buffered frames."""
         self._wire.flush()
 
-    def broker_closed(self) -> None:
+    def mark_closed_by_broker(self) -> None:
         """Record that the broker closed the channel; aiormq sends the reply."""
-        self._is_over = self._by_broker = True
+        self._closed = self._closed_by_broker = True
 
-    def asking(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
+    def rpc_timeout(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
         """Return a timeout for RPCs that marks the channel closed on any error, since aiormq then abandons it."""
-        return _Asking(self, timeout_s)
+        return _RpcTimeout(self, timeout_s)
 
     async def close(self) -> None:
         """Close the channel. Raises aiormq's exceptions."""
-        self._is_over = True
-        if not self._by_broker:  # otherwise aiormq would send a second close
+        self._closed = True
+        if not self._closed_by_broker:  # otherwise aiormq would send a second close
             await self._channel.close()
 
 
-class _Asking:
+class _RpcTimeout:
     """Implements ``ChannelWire.rpc_timeout`` as a class, because mypyc cannot compile async generators."""
 
     def __init__(self, wire: ChannelWire, timeout_s: float) -> None:
@@ -215,8 +215,8 @@ class _Asking:
         await self._timeout.__aenter__()
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if error is not None:
-            self._wire._is_over = True
-        await self._timeout.__aexit__(kind, error, traceback)
+            self._wire._closed = True
+        await self._timeout.__aexit__(exc_type, error, traceback)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from fastapi import APIRouter
 
-from mtaq.console.api import acting, identity, mail, reading, suppressions
+from mtaq.console.api import actions, identity, mail, queries, suppressions
 
 router = APIRouter()
-router.include_router(reading.router)
-router.include_router(acting.mailing)
-router.include_router(acting.router)
+router.include_router(queries.router)
+router.include_router(actions.inject_router)
+router.include_router(actions.router)
 router.include_router(mail.router)
-router.include_router(suppressions.once)
+router.include_router(suppressions.idempotent_router)
 router.include_router(suppressions.router)
 router.include_router(identity.router)

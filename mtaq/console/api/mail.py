@@ -5,13 +5,13 @@ from __future__ import annotations
 from fastapi import APIRouter
 from pydantic import BaseModel, ConfigDict, Field
 
-from mtaq.console.answers import Effect
-from mtaq.console.api.acting import DryRun
-from mtaq.console.api.once import Key, OnceRoute
-from mtaq.console.api.reading import Asked, Outcome
-from mtaq.console.chosen import MOST_CHOSEN, Chosen
+from mtaq.console.api.actions import DryRun
+from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute
+from mtaq.console.api.queries import ConsoleDep, Outcome
+from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
+from mtaq.console.schemas import Effect
 
-router = APIRouter(route_class=OnceRoute)
+router = APIRouter(route_class=IdempotentRoute)
 
 
 class ChosenMessages(BaseModel):
@@ -19,13 +19,13 @@ class ChosenMessages(BaseModel):
 
     model_config = ConfigDict(extra="forbid")
 
-    ids: list[str] = Field([], max_length=MOST_CHOSEN, description="Message IDs.")
+    ids: list[str] = Field([], max_length=MAX_SELECTED_MESSAGES, description="Message IDs.")
     query: str = Field("", max_length=1000, description="A search query, as for `GET messages`.")
     outcome: Outcome = Field("all", description="Restricts the query to messages with this outcome.")
 
-    def chosen(self) -> Chosen:
+    def to_selection(self) -> MessageSelection:
         """Convert the request to a ``MessageSelection``."""
-        return Chosen(self.ids, self.query, self.outcome)
+        return MessageSelection(self.ids, self.query, self.outcome)
 
 
 class ChosenRecipients(ChosenMessages):
@@ -36,14 +36,18 @@ class ChosenRecipients(ChosenMessages):
 
 
 @router.post("/messages/again")
-async def again(console: Asked, chosen: ChosenMessages, key: Key = "", dry_run: DryRun = False) -> Effect:
+async def again(
+    console: ConsoleDep, chosen: ChosenMessages, key: IdempotencyKey = "", dry_run: DryRun = False
+) -> Effect:
     """Resend delivered or failed messages whose content was retained. Returns 409 if none can be resent."""
-    return await console.mail.again(chosen.chosen(), dry_run=dry_run)
+    return await console.mail.resend(chosen.to_selection(), dry_run=dry_run)
 
 
 @router.post("/messages/suppress")
-async def suppress(console: Asked, chosen: ChosenRecipients, key: Key = "", dry_run: DryRun = False) -> Effect:
+async def suppress(
+    console: ConsoleDep, chosen: ChosenRecipients, key: IdempotencyKey = "", dry_run: DryRun = False
+) -> Effect:
     """Add the recipients of the selected messages to the suppression list."""
     texts = {"reason": chosen.reason, "expires_at": chosen.expires_at}
-    effect, _ = await console.mail.suppress(chosen.chosen(), texts, dry_run=dry_run)
+    effect, _ = await console.mail.suppress(chosen.to_selection(), texts, dry_run=dry_run)
     return effect

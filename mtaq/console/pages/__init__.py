@@ -5,27 +5,40 @@ from __future__ import annotations
 from fastapi import APIRouter
 
 from mtaq.console.pages import (
-    beside,
-    entries,
     mail,
     mail_actions,
+    preferences,
     queue_actions,
-    reader,
     reference,
     reports,
+    rules,
     secrets,
     settings,
-    story,
-    suppressed,
+    side_panels,
+    suppressions,
     tail,
+    trace,
     traffic,
     undo,
 )
 
 router = APIRouter()
-_PARTS = (
-    beside, traffic, queue_actions, mail, mail_actions, story, tail, suppressed, secrets, entries, reports, settings,
-    reader, reference, undo,
-)  # fmt: skip
-for _part in _PARTS:
-    router.include_router(_part.router)
+_MODULES = (
+    side_panels,
+    traffic,
+    queue_actions,
+    mail,
+    mail_actions,
+    trace,
+    tail,
+    suppressions,
+    secrets,
+    rules,
+    reports,
+    settings,
+    preferences,
+    reference,
+    undo,
+)
+for _module in _MODULES:
+    router.include_router(_module.router)

@@ -13,15 +13,15 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import NamedTuple
 
-from mtaq.console.answers import DueBucket, Rates
-from mtaq.console.words import clock, duration, short_number
+from mtaq.console.formatting import format_duration, format_short_number, format_time
+from mtaq.console.schemas import DueBucket, Rates
 
 #: Chart dimensions in viewBox units.
 RATES_HEIGHT, SHARES_HEIGHT, SPARK_WIDTH, SPARK_HEIGHT = 172, 48, 120, 20
 
 
 #: The minimum length of the time axis.
-LEAST_STEPS = 15
+MIN_STEPS = 15
 
 
 class Tick(NamedTuple):
@@ -73,7 +73,7 @@ class Chart:
     step: timedelta
     rates: Sequence[Series]
     shares: Sequence[Series] = ()
-    happened: Sequence[tuple[datetime, str]] = ()
+    events: Sequence[tuple[datetime, str]] = ()
     top: float = field(init=False)
     share_top: float = field(init=False)
 
@@ -92,81 +92,81 @@ class Chart:
     def period(self) -> str:
         """A label for the period covered."""
         seconds = self.steps * self.step.total_seconds()
-        return {3600: "Last hour", 86_400: "Last day"}.get(int(seconds), f"Last {duration(seconds)}")
+        return {3600: "Last hour", 86_400: "Last day"}.get(int(seconds), f"Last {format_duration(seconds)}")
 
     def line(self, series: Series) -> str:
         """Return the path of a line, over a width of 100."""
-        return line_of(series.values, self.top, width=100, height=RATES_HEIGHT)
+        return line_path(series.values, self.top, width=100, height=RATES_HEIGHT)
 
     def area(self, series: Series) -> str:
         """Return the path of the area below a line."""
-        return area_of(series.values, self.top, width=100, height=RATES_HEIGHT)
+        return area_path(series.values, self.top, width=100, height=RATES_HEIGHT)
 
     def rules(self) -> list[Tick]:
         """Return the horizontal grid lines."""
-        return [Tick(RATES_HEIGHT * (1 - part), short_number(self.top * part)) for part in (1, 0.5, 0)]
+        return [Tick(RATES_HEIGHT * (1 - part), format_short_number(self.top * part)) for part in (1, 0.5, 0)]
 
     def columns(self) -> list[tuple[str, float, float, float, float]]:
         """Return the stacked bars as (state, left, top, width, height)."""
         width = 100 / max(self.steps, 1)
-        found = []
+        bars = []
         for index in range(self.steps):
             below = 0.0
             for each in reversed(self.shares):
                 height = (each.values[index] or 0) / self.share_top * SHARES_HEIGHT
                 if height > 0:
                     top = SHARES_HEIGHT - below - height
-                    found.append((each.state, index * width + width * 0.08, max(top, 0), width * 0.84, height))
+                    bars.append((each.state, index * width + width * 0.08, max(top, 0), width * 0.84, height))
                     below += height
-        return found
+        return bars
 
     def times(self) -> list[Tick]:
         """Return the labels of the time axis, at round intervals."""
-        whole = self.step * self.steps
-        every = next((each for each in _EVERY if whole / each <= 6), _EVERY[-1])
-        start_s, every_s = self.first.timestamp(), every.total_seconds()
+        total = self.step * self.steps
+        interval = next((each for each in _TICK_INTERVALS if total / each <= 6), _TICK_INTERVALS[-1])
+        start_s, interval_s = self.first.timestamp(), interval.total_seconds()
         ticks = []
-        moment_s = math.ceil(start_s / every_s) * every_s
-        while moment_s <= start_s + whole.total_seconds():
-            at = (moment_s - start_s) / max(whole.total_seconds(), 1) * 100
+        moment_s = math.ceil(start_s / interval_s) * interval_s
+        while moment_s <= start_s + total.total_seconds():
+            at = (moment_s - start_s) / max(total.total_seconds(), 1) * 100
             if 4 <= at <= 97:
-                text = clock(datetime.fromtimestamp(moment_s, tz=self.first.tzinfo))
-                ticks.append(Tick(at, text, round(moment_s / every_s) % 2 == 1))
-            moment_s += every_s
+                text = format_time(datetime.fromtimestamp(moment_s, tz=self.first.tzinfo))
+                ticks.append(Tick(at, text, round(moment_s / interval_s) % 2 == 1))
+            moment_s += interval_s
         return ticks
 
     def marks(self) -> list[MarkedLine]:
         """Return the annotations within the chart's period. If labels would overlap, the newest wins."""
-        whole = self.step * self.steps
-        found: list[MarkedLine] = []
-        taken: list[tuple[float, float]] = []
-        for moment, text in reversed(self.happened):
-            at = (moment - self.first) / whole * 100 if whole else -1
+        total = self.step * self.steps
+        marks: list[MarkedLine] = []
+        occupied: list[tuple[float, float]] = []
+        for moment, text in reversed(self.events):
+            at = (moment - self.first) / total * 100 if total else -1
             if 0 <= at <= 100:
-                said, is_left = f"{clock(moment)} {text}", at < 55
-                width = len(said) * _LETTER
-                begin, end = (at, at + width) if is_left else (at - width, at)
-                if any(begin < other_end and other_begin < end for other_begin, other_end in taken):
-                    said = ""  # still listed in the table
+                label, is_left = f"{format_time(moment)} {text}", at < 55
+                width = len(label) * _CHAR_WIDTH
+                start, end = (at, at + width) if is_left else (at - width, at)
+                if any(start < other_end and other_start < end for other_start, other_end in occupied):
+                    label = ""  # still listed in the table
                 else:
-                    taken.append((begin, end))
-                found.append(MarkedLine(at, said, "start" if is_left else "end"))
-        return found[::-1]
+                    occupied.append((start, end))
+                marks.append(MarkedLine(at, label, "start" if is_left else "end"))
+        return marks[::-1]
 
     def changes(self) -> list[str]:
         """Return the annotation text for each step, or an empty list if there are no annotations."""
-        found: list[list[str]] = [[] for _ in range(self.steps)]
-        for moment, text in self.happened:
-            place = int((moment - self.first) / self.step)
-            if 0 <= place < self.steps:
-                found[place].append(f"{clock(moment)} {text}")
-        return [", ".join(texts) for texts in found] if any(found) else []
+        labels: list[list[str]] = [[] for _ in range(self.steps)]
+        for moment, text in self.events:
+            index = int((moment - self.first) / self.step)
+            if 0 <= index < self.steps:
+                labels[index].append(f"{format_time(moment)} {text}")
+        return [", ".join(texts) for texts in labels] if any(labels) else []
 
     def rows(self) -> list[tuple[str, list[float | None], list[float | None]]]:
         """Return the chart as a table: a time, the rates and the shares of each step."""
         return [
             (
-                clock(self.first + index * self.step),
+                format_time(self.first + index * self.step),
                 [each.values[index] for each in self.rates],
                 [each.values[index] for each in self.shares],
             )
@@ -175,41 +175,41 @@ class Chart:
 
 
 #: The approximate width of a character, as a percentage of the chart width.
-_LETTER = 1.1
+_CHAR_WIDTH = 1.1
 
 
-def _known(rates: Rates) -> Rates:
+def _trim_leading_gap(rates: Rates) -> Rates:
     """Drop leading steps that have no data, but keep at least ``MIN_STEPS``."""
     steps = max(map(len, rates.series.values()), default=0)
-    first = min((_leading(values) for values in rates.series.values()), default=0)
-    cut = max(min(first, steps - LEAST_STEPS), 0)
-    begin = rates.starts_at + timedelta(seconds=cut * rates.step_s)
+    first = min((_count_leading_gaps(values) for values in rates.series.values()), default=0)
+    skipped = max(min(first, steps - MIN_STEPS), 0)
+    start = rates.starts_at + timedelta(seconds=skipped * rates.step_s)
     return rates.model_copy(
-        update={"starts_at": begin, "series": {name: values[cut:] for name, values in rates.series.items()}}
+        update={"starts_at": start, "series": {name: values[skipped:] for name, values in rates.series.items()}}
     )
 
 
-def _leading(values: Sequence[int | None]) -> int:
+def _count_leading_gaps(values: Sequence[int | None]) -> int:
     return next((index for index, value in enumerate(values) if value is not None), len(values))
 
 
-def traffic(rates: Rates) -> Chart:
+def traffic_chart(rates: Rates) -> Chart:
     """Chart messages received and delivered per minute, with deferral and failure rates."""
-    rates = _known(rates)
+    rates = _trim_leading_gap(rates)
     received, delivered = _per_minute(rates, "received"), _per_minute(rates, "delivered")
     lines = [Series("Delivered", "gone", delivered), Series("Received", "plain", received, is_dashed=True)]
-    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _happened(rates))
+    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _annotations(rates))
 
 
-def site_traffic(rates: Rates) -> Chart:
+def site_traffic_chart(rates: Rates) -> Chart:
     """Chart a site's deliveries per minute, with held messages stacked on top."""
-    rates = _known(rates)
+    rates = _trim_leading_gap(rates)
     delivered, held = _per_minute(rates, "delivered"), _per_minute(rates, "held")
     lines = [Series("Delivered", "gone", delivered)]
     if any(held):
-        both = [None if one is None else one + (other or 0) for one, other in zip(delivered, held, strict=True)]
-        lines.append(Series("Held", "held", both, is_dashed=True))
-    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _happened(rates))
+        stacked = [None if one is None else one + (other or 0) for one, other in zip(delivered, held, strict=True)]
+        lines.append(Series("Held", "held", stacked, is_dashed=True))
+    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _annotations(rates))
 
 
 def _per_minute(rates: Rates, name: str) -> list[float | None]:
@@ -226,12 +226,12 @@ def _shares(rates: Rates) -> list[Series]:
         return []
     sums = [sum(values) for values in zip(*attempts, strict=True)]
     return [
-        Series(name, tone, [value / whole if whole else None for value, whole in zip(values, sums, strict=True)])
+        Series(name, tone, [value / total if total else None for value, total in zip(values, sums, strict=True)])
         for name, tone, values in (("deferred", "later", attempts[1]), ("failed", "lost", attempts[2]))
     ]
 
 
-def _happened(rates: Rates) -> list[tuple[datetime, str]]:
+def _annotations(rates: Rates) -> list[tuple[datetime, str]]:
     return [(mark.at, mark.text) for mark in rates.marks]
 
 
@@ -247,7 +247,7 @@ def due_columns(buckets: Sequence[DueBucket]) -> list[WaitingColumn]:
     """Return the retry schedule's columns, split into deferred, held and scheduled messages."""
     return [
         WaitingColumn(
-            "later" if each.within_s is None else " ".join(duration(each.within_s).split()[:2]),
+            "later" if each.within_s is None else " ".join(format_duration(each.within_s).split()[:2]),
             each.later + each.held + each.scheduled,
             [("later", each.later), ("held", each.held), ("plain", each.scheduled)],
         )
@@ -255,7 +255,7 @@ def due_columns(buckets: Sequence[DueBucket]) -> list[WaitingColumn]:
     ]
 
 
-_EVERY = tuple(timedelta(minutes=minutes) for minutes in (1, 2, 5, 15, 30, 60, 240, 1440))
+_TICK_INTERVALS = tuple(timedelta(minutes=minutes) for minutes in (1, 2, 5, 15, 30, 60, 240, 1440))
 
 
 def round_up(value: float) -> float:
@@ -266,19 +266,19 @@ def round_up(value: float) -> float:
     return next(step * size for step in (1, 2, 3, 4, 5, 6, 8, 10) if step * size >= value)
 
 
-def line_of(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
+def line_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the SVG path of a line through *values*, with gaps for ``None``."""
-    parts, is_down, points = [], False, _points(values, top, width, height)
-    for (x, y), (_, following) in pairwise([*points, (width, None)]):
+    parts, is_drawing, points = [], False, _points(values, top, width, height)
+    for (x, y), (_, next_y) in pairwise([*points, (width, None)]):
         if y is not None:
-            parts.append(f"{'L' if is_down else 'M'}{x:.4g} {y:.4g}")
-            if not is_down and following is None:  # draw an isolated point as a dash
+            parts.append(f"{'L' if is_drawing else 'M'}{x:.4g} {y:.4g}")
+            if not is_drawing and next_y is None:  # draw an isolated point as a dash
                 parts.append(f"h{'-' if x >= width else ''}{width / len(points):.4g}")
-        is_down = y is not None
+        is_drawing = y is not None
     return "".join(parts)
 
 
-def area_of(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
+def area_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the path of the area between the line and 0."""
     parts, last = [], None
     for x, y in [*_points(values, top, width, height), (width, None)]:
@@ -303,29 +303,29 @@ def _points(
     ]
 
 
-class Spark(NamedTuple):
+class Sparkline(NamedTuple):
     """The SVG paths of a sparkline."""
 
     line: str
     area: str
 
 
-def spark(values: Sequence[float | None]) -> Spark:
+def build_sparkline(values: Sequence[float | None]) -> Sparkline:
     """Draw a sparkline scaled to the largest of *values*."""
-    if len(values) > _MOST_POINTS:  # downsample
-        values = [_mean(values[place : place + 2]) for place in range(0, len(values), 2)]
+    if len(values) > _MAX_POINTS:  # downsample
+        values = [_mean(values[index : index + 2]) for index in range(0, len(values), 2)]
     top = max((value for value in values if value is not None), default=0) or 1
     top *= 1.15  # headroom, so the line is not clipped
     size = {"width": SPARK_WIDTH, "height": SPARK_HEIGHT}
-    line = line_of(values, top, **size)
+    line = line_path(values, top, **size)
     if line.count("M") == 1 and None not in values:  # without gaps, the area can reuse the line's path
-        return Spark(line, f"{line}V{SPARK_HEIGHT}H0Z")
-    return Spark(line, area_of(values, top, **size))
+        return Sparkline(line, f"{line}V{SPARK_HEIGHT}H0Z")
+    return Sparkline(line, area_path(values, top, **size))
 
 
-_MOST_POINTS = 40
+_MAX_POINTS = 40
 
 
 def _mean(values: Sequence[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return sum(known) / len(known) if known else None
+    present = [value for value in values if value is not None]
+    return sum(present) / len(present) if present else None

@@ -8,9 +8,9 @@ from typing import NamedTuple
 from fastapi import APIRouter, Request
 from fastapi.responses import Response
 
-from mtaq.console import words
-from mtaq.console.answers import Frame, Headline
-from mtaq.console.pages.view import back_to, link, page
+from mtaq.console import formatting
+from mtaq.console.pages.view import link, redirect_to, render_page
+from mtaq.console.schemas import Frame, Headline
 from mtaq.model.times import utc_now
 from mtaq.telemetry.query import QueryError, parse_query
 
@@ -42,48 +42,48 @@ async def messages(
 ) -> Response:
     """Show search results and the customer reply for the selected message."""
     if kept:  # merge the existing terms with the new input
-        return back_to(request, "messages", {"query": f"{kept} {query}".strip()})
+        return redirect_to(request, "messages", {"query": f"{kept} {query}".strip()})
     console = request.app.state.console
     frame, now = await console.frame(), utc_now()
     try:
         answer = await console.messages(query, outcome=outcome, cursor=cursor or None)
     except QueryError as error:
-        return meaningless(request, frame, "messages", query, error)
-    days = [(day, list(rows)) for day, rows in groupby(answer.rows, lambda row: words.day(row.at, now=now))]
+        return render_query_error(request, frame, "messages", query, error)
+    days = [(day, list(rows)) for day, rows in groupby(answer.rows, lambda row: formatting.format_day(row.at, now=now))]
     first = next((row for row in answer.rows if row.id == chosen), answer.rows[0] if answer.rows else None)
 
     def link_to(**changes: str) -> str:
-        there = {"query": query, "outcome": "" if outcome == "all" else outcome, "cursor": cursor}
-        return link(request, "messages", there | changes)
+        params = {"query": query, "outcome": "" if outcome == "all" else outcome, "cursor": cursor}
+        return link(request, "messages", params | changes)
 
-    return page(
+    return render_page(
         request, "messages.html", frame, "messages",
         answer=answer, days=days, chosen=first, outcome=outcome, outcomes=OUTCOMES, link_to=link_to,
         is_one_recipient=len({row.recipient for row in answer.rows}) == 1,
-        query=query, tokens=tokens(request, query), is_first=not cursor, is_chosen=bool(chosen),
+        query=query, tokens=build_token_links(request, query), is_first=not cursor, is_chosen=bool(chosen),
     )  # fmt: skip
 
 
-def meaningless(request: Request, frame: Frame, here: str, query: str, error: QueryError) -> Response:
+def render_query_error(request: Request, frame: Frame, menu_key: str, query: str, error: QueryError) -> Response:
     """Show a query error, keeping the query in the search field."""
-    return page(
-        request, "meaningless.html", frame, here, 422,
-        headline=headline_of(error), searched=query, search_at=link(request, here),
+    return render_page(
+        request, "meaningless.html", frame, menu_key, 422,
+        headline=headline_from_error(error), searched=query, search_at=link(request, menu_key),
     )  # fmt: skip
 
 
-def headline_of(problem: Exception) -> Headline:
+def headline_from_error(error: Exception) -> Headline:
     """Use an error's first sentence as the headline and the rest as its detail."""
-    what, _, instead = str(problem).removesuffix(".").partition(". ")
-    return Headline(text=f"{what}.", more=f"{instead}." if instead else "", tone="lost")
+    summary, _, advice = str(error).removesuffix(".").partition(". ")
+    return Headline(text=f"{summary}.", more=f"{advice}." if advice else "", tone="lost")
 
 
-def tokens(request: Request, query: str, route: str = "messages") -> list[TokenLink]:
+def build_token_links(request: Request, query: str, route: str = "messages") -> list[TokenLink]:
     """Return the parsed terms of *query*, each with a link that removes it."""
     terms = parse_query(query, now=utc_now()).terms
     return [
         TokenLink(
-            f"{'not ' if term.hides else ''}{_KINDS.get(term.kind, term.kind)}",
+            f"{'not ' if term.negated else ''}{_TERM_LABELS.get(term.kind, term.kind)}",
             term.value,
             link(request, route, {"query": " ".join(str(other) for other in terms if other is not term)}),
         )
@@ -91,4 +91,4 @@ def tokens(request: Request, query: str, route: str = "messages") -> list[TokenL
     ]
 
 
-_KINDS = {"address": "to or from", "text": "with", "ip": "address"}
+_TERM_LABELS = {"address": "to or from", "text": "with", "ip": "address"}

@@ -9,12 +9,12 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from mtaq.console.answers import Headline
-from mtaq.console.pages.sentences import sentence
-from mtaq.console.pages.traffic import said
-from mtaq.console.pages.undo import remember
-from mtaq.console.pages.view import link, page
+from mtaq.console.pages.forms import format_error
+from mtaq.console.pages.traffic import join_sentences
+from mtaq.console.pages.undo import redirect_with_flash
+from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
+from mtaq.console.schemas import Headline
 
 router = APIRouter()
 
@@ -23,7 +23,7 @@ router = APIRouter()
 async def requeue(request: Request, reason: Annotated[str, Form()] = "") -> Response:
     """Return dead letters to their original queue."""
     effect = await request.app.state.console.requeue(reason)
-    return remember(request, said(effect), None, link(request, "queues"))
+    return redirect_with_flash(request, join_sentences(effect), None, link(request, "queues"))
 
 
 @router.get("/queues/{name:path}", name="page:queue")
@@ -32,15 +32,15 @@ async def read(request: Request, name: str, delayed: bool = False) -> Response:
     console = request.app.state.console
     answer = await console.queue(name, delayed=delayed)
     if answer is None:
-        what = f"Queue {name} is not configured."
-        return page(request, "nothing.html", await console.frame(), "queues", 404, what=what)
-    return page(request, "queue.html", await console.frame(), "queues", answer=answer)
+        error_text = f"Queue {name} is not configured."
+        return render_page(request, "nothing.html", await console.frame(), "queues", 404, what=error_text)
+    return render_page(request, "queue.html", await console.frame(), "queues", answer=answer)
 
 
 @router.get("/inject", name="page:inject")
 async def write(request: Request) -> Response:
     """Show the form for composing a message."""
-    return await _form(request, {}, {})
+    return await _render_compose_form(request, {}, {})
 
 
 @router.post("/inject", name="page:send")
@@ -52,9 +52,11 @@ async def send(
     text: Annotated[str, Form(max_length=100_000)] = "",
 ) -> Response:
     """Put a message into the outbox."""
-    typed = {"sender": sender, "recipient": recipient, "subject": subject, "text": text}
+    values = {"sender": sender, "recipient": recipient, "subject": subject, "text": text}
     if not recipient.strip():
-        return await _form(request, typed, {"recipient": "Enter one recipient address, like ann@example.com."})
+        return await _render_compose_form(
+            request, values, {"recipient": "Enter one recipient address, like ann@example.com."}
+        )
     mail = EmailMessage(policy=SMTP)
     try:
         mail["Subject"], mail["From"], mail["To"] = subject, sender, recipient
@@ -63,15 +65,17 @@ async def send(
         effect = await request.app.state.console.inject(message)
     except FieldError as error:
         field = {"envelope": "sender", "recipient": "recipient"}.get(error.field, "")
-        instead = " Enter an address like ann@example.com." if field else ""
-        return await _form(request, typed, {field: f"{sentence(error)}{instead}"})
+        hint = " Enter an address like ann@example.com." if field else ""
+        return await _render_compose_form(request, values, {field: f"{format_error(error)}{hint}"})
     except ValueError as error:
-        return await _form(request, typed, {"": str(error)})
-    return remember(request, said(effect), None, link(request, "queues"))
+        return await _render_compose_form(request, values, {"": str(error)})
+    return redirect_with_flash(request, join_sentences(effect), None, link(request, "queues"))
 
 
-async def _form(request: Request, typed: dict[str, str], mistakes: dict[str, str]) -> Response:
+async def _render_compose_form(request: Request, values: dict[str, str], errors: dict[str, str]) -> Response:
     headline = Headline(text="Send a message.", more=("It goes directly to the outbox, bypassing your script."))
     frame = await request.app.state.console.frame()
-    status = 422 if mistakes else 200
-    return page(request, "inject.html", frame, "queues", status, headline=headline, typed=typed, mistakes=mistakes)
+    status = 422 if errors else 200
+    return render_page(
+        request, "inject.html", frame, "queues", status, headline=headline, typed=values, mistakes=errors
+    )

@@ -9,21 +9,23 @@ from fastapi import APIRouter, Request
 from fastapi.responses import Response
 
 from mtaq.admin.csv_export import escape_formula
-from mtaq.console.pages.view import link, page
-from mtaq.console.reports import REPORTS
+from mtaq.console.pages.view import link, render_page
+from mtaq.console.stats.reports import REPORTS
 
 router = APIRouter()
 
-NAMES = {"failures": "Failures", "sites": "Sites", "dmarc": "DMARC", "tls": "TLS"}
+REPORT_LABELS = {"failures": "Failures", "sites": "Sites", "dmarc": "DMARC", "tls": "TLS"}
 
 
 @router.get("/reports", name="page:reports")
 async def reports(request: Request, kind: str = "failures") -> Response:
     """Show one report."""
     console = request.app.state.console
-    answer = await console.report(kind if kind in REPORTS else "failures")
-    kinds = [(name, link(request, "reports", {"kind": each}), each == answer.kind) for each, name in NAMES.items()]
-    return page(request, "reports.html", await console.frame(), "reports", answer=answer, kinds=kinds)
+    report = await console.report(kind if kind in REPORTS else "failures")
+    kinds = [
+        (name, link(request, "reports", {"kind": each}), each == report.kind) for each, name in REPORT_LABELS.items()
+    ]
+    return render_page(request, "reports.html", await console.frame(), "reports", answer=report, kinds=kinds)
 
 
 @router.get("/reports/{kind}.csv", name="page:report_file")
@@ -31,10 +33,10 @@ async def file(request: Request, kind: str) -> Response:
     """Return a report as CSV."""
     if kind not in REPORTS:
         return Response(status_code=404)
-    answer = await request.app.state.console.report(kind)
+    report = await request.app.state.console.report(kind)
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(answer.columns)
-    writer.writerows([escape_formula(cell) if isinstance(cell, str) else cell for cell in row] for row in answer.rows)
+    writer.writerow(report.columns)
+    writer.writerows([escape_formula(cell) if isinstance(cell, str) else cell for cell in row] for row in report.rows)
     disposition = f'attachment; filename="{kind}.csv"'
     return Response(text.getvalue(), media_type="text/csv", headers={"Content-Disposition": disposition})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse
 
-from mtaq.console.pages.view import page
+from mtaq.console.pages.view import render_page
 
 router = APIRouter()
 
@@ -14,7 +14,9 @@ router = APIRouter()
 async def changes(request: Request, cursor: str = "") -> HTMLResponse:
     """Show the audit log."""
     console = request.app.state.console
-    return page(request, "changes.html", await console.frame(), "settings", answer=await console.changes.list(cursor))
+    return render_page(
+        request, "changes.html", await console.frame(), "settings", answer=await console.changes.list(cursor)
+    )
 
 
 @router.get("/settings", name="page:settings")
@@ -22,14 +24,14 @@ async def settings(request: Request, find: str = "", changed: str = "") -> HTMLR
     """List the settings, optionally only those that match *find* or differ from their defaults."""
     console = request.app.state.console
     answer = console.settings()
-    wanted = find.lower().split()
+    search_terms = find.lower().split()
     rows = [
         row
         for row in answer.rows
-        if all(word in f"{row.key} {row.value} {row.help}".lower() for word in wanted)
+        if all(word in f"{row.key} {row.value} {row.help}".lower() for word in search_terms)
         and (not changed or row.origin != "default")
     ]
-    return page(
+    return render_page(
         request, "settings.html", await console.frame(), "settings",
         answer=answer, rows=rows, find=find, changed=changed,
     )  # fmt: skip

@@ -8,20 +8,20 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import HTMLResponse, Response
 
-from mtaq.console import words
-from mtaq.console.answers import Effect, EntryRow
-from mtaq.console.entries import make_entry
+from mtaq.console import formatting
 from mtaq.console.pages import charts
-from mtaq.console.pages.sentences import read
-from mtaq.console.pages.undo import change, remember
-from mtaq.console.pages.view import link, page
+from mtaq.console.pages.forms import parse_rule_form
+from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
+from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
-from mtaq.console.rates import Span
-from mtaq.state.kinds import KINDS
+from mtaq.console.rules.editing import build_rule
+from mtaq.console.schemas import Effect, EntryRow
+from mtaq.console.stats.rates import Span
+from mtaq.state.rules import RULE_TYPES
 
 router = APIRouter()
 
-STATIONS = {
+STAGE_LABELS = {
     "received": "Received",
     "inbox": "Inbox",
     "script": "Your script",
@@ -34,18 +34,24 @@ STATIONS = {
 async def now(request: Request, span: Span = "hour") -> HTMLResponse:
     """Show the dashboard."""
     console = request.app.state.console
-    answer = await console.now(span)
-    return page(
-        request, "now.html", await console.frame(), "now",
-        now=answer, chart=charts.traffic(answer.rates), stations=STATIONS, spans=_spans(request, span, "now"),
-    )  # fmt: skip
+    answer = await console.dashboard(span)
+    return render_page(
+        request,
+        "now.html",
+        await console.frame(),
+        "now",
+        now=answer,
+        chart=charts.traffic_chart(answer.rates),
+        stations=STAGE_LABELS,
+        spans=_period_links(request, span, "now"),
+    )
 
 
-def _spans(request: Request, chosen: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
+def _period_links(request: Request, selected: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
     """Return the chart's period selector as (label, URL, is selected) tuples."""
     names: dict[Span, str] = {"hour": "Hour", "day": "Day"}
     return [
-        (name, link(request, route, {} if each == "hour" else {"span": each}, **parts), each == chosen)
+        (name, link(request, route, {} if each == "hour" else {"span": each}, **parts), each == selected)
         for each, name in names.items()
     ]
 
@@ -55,7 +61,7 @@ async def sites(request: Request, cursor: str = "") -> HTMLResponse:
     """List sites, ordered by the number of waiting messages."""
     console = request.app.state.console
     answer = await console.sites(cursor or None)
-    return page(request, "sites.html", await console.frame(), "sites", answer=answer)
+    return render_page(request, "sites.html", await console.frame(), "sites", answer=answer)
 
 
 @router.get("/queues", name="page:queues")
@@ -64,14 +70,14 @@ async def queues(request: Request) -> HTMLResponse:
     console = request.app.state.console
     answer = await console.queues()
     names = {queue.role: queue.name for queue in answer.queues}
-    return page(
+    return render_page(
         request, "queues.html", await console.frame(), "queues",
         answer=answer, due=charts.due_columns(answer.due),
         dead_queue=names.get("dead", ""), waits_for=names.get("outbox", ""),
     )  # fmt: skip
 
 
-LENGTHS = (
+PAUSE_DURATIONS = (
     ("10 minutes", "10m"),
     ("1 hour", "1h"),
     ("4 hours", "4h"),
@@ -88,20 +94,31 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
     answer = await console.site(site, span)
     frame = await console.frame()
     if answer is None:
-        return page(request, "nothing.html", frame, "sites", 404, what=f"No mail went to {site} in the last hour.")
+        return render_page(
+            request, "nothing.html", frame, "sites", 404, what=f"No mail went to {site} in the last hour."
+        )
     limit = {"new": "1", "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
-    own = next((each.throttle for each in answer.limits if each.throttle and each.set_for != "everything"), None)
-    return page(
-        request, "site.html", frame, "sites",
-        answer=answer, chart=charts.site_traffic(answer.rates), spans=_spans(request, span, "site", site=site),
-        hour=_hour(answer.hour), lengths=LENGTHS, pauses=[_said(row) for row in answer.pauses],
-        limit_href=link(request, "limits", limit if own is None else {"edit": own}),
-    )  # fmt: skip
+    throttle_id = next(
+        (each.throttle for each in answer.limits if each.throttle and each.set_for != "everything"), None
+    )
+    return render_page(
+        request,
+        "site.html",
+        frame,
+        "sites",
+        answer=answer,
+        chart=charts.site_traffic_chart(answer.rates),
+        spans=_period_links(request, span, "site", site=site),
+        hour=_format_hour_figures(answer.hour),
+        lengths=PAUSE_DURATIONS,
+        pauses=[_describe_pause(row) for row in answer.pauses],
+        limit_href=link(request, "limits", limit if throttle_id is None else {"edit": throttle_id}),
+    )
 
 
-def _said(pause: EntryRow) -> dict[str, str]:
+def _describe_pause(pause: EntryRow) -> dict[str, str]:
     """Describe a pause's expiry and reason."""
-    end = "until resumed" if pause.expires_at is None else f"until {words.clock(pause.expires_at)} UTC"
+    end = "until resumed" if pause.expires_at is None else f"until {formatting.format_time(pause.expires_at)} UTC"
     return {"id": pause.id, "title": f"Paused {end}", "text": pause.reason or "No reason was given."}
 
 
@@ -115,48 +132,54 @@ async def pause_site(
 ) -> Response:
     """Pause delivery to a site."""
     form = {"from": source, "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
-    kind = KINDS["pauses"]
-    typed = read(kind, form | {"expires_at": length, "reason": reason})
-    if typed.mistakes:
-        raise FieldError(*next(iter(typed.mistakes.items())))
-    text, back = "Paused delivery to this site.", link(request, "site", site=site)
-    return await change(request, kind.name, text, back, [make_entry(kind, typed.values)])
+    rule_type = RULE_TYPES["pauses"]
+    parsed = parse_rule_form(rule_type, form | {"expires_at": length, "reason": reason})
+    if parsed.errors:
+        raise FieldError(*next(iter(parsed.errors.items())))
+    text, return_url = "Paused delivery to this site.", link(request, "site", site=site)
+    return await change_rules_with_undo(
+        request, rule_type.name, text, return_url, [build_rule(rule_type, parsed.values)]
+    )
 
 
 @router.post("/sites/{site:path}/resume", name="page:resume_site")
 async def resume_site(request: Request, site: str, id: Annotated[str, Form()]) -> Response:
     """Resume delivery to a site."""
-    back = link(request, "site", site=site)
-    return await change(request, "pauses", "Resumed. Queued messages will be delivered.", back, remove=[id])
+    return_url = link(request, "site", site=site)
+    return await change_rules_with_undo(
+        request, "pauses", "Resumed. Queued messages will be delivered.", return_url, remove=[id]
+    )
 
 
 @router.post("/sites/{site:path}/flush", name="page:flush_site")
 async def flush_site(request: Request, site: str) -> Response:
     """Retry a site's deferred messages now."""
     effect = await request.app.state.console.flush(site=site)
-    return remember(request, said(effect), None, link(request, "site", site=site))
+    return redirect_with_flash(request, join_sentences(effect), None, link(request, "site", site=site))
 
 
-def said(effect: Effect) -> str:
+def join_sentences(effect: Effect) -> str:
     """Join the sentences of *effect* into one message."""
     return " ".join(sentence.text for sentence in effect.sentences)
 
 
-def _hour(found: dict[str, float | None]) -> list[tuple[str, str]]:
+def _format_hour_figures(figures: dict[str, float | None]) -> list[tuple[str, str]]:
     """Format the last hour's figures, omitting unknown ones."""
-    return [(name, write(found[key])) for key, name, write in _FIGURES if found.get(key) is not None]
+    return [(name, formatter(figures[key])) for key, name, formatter in _FIGURES if figures.get(key) is not None]
 
 
 _FIGURES: tuple[tuple[str, str, Callable[[float | None], str]], ...] = (
-    ("delivered", "Delivered", words.number),
-    ("first_try", "Delivered on first attempt", words.percent),
-    ("deferred", "Deferred", words.number),
-    ("failed", "Failed", words.number),
+    ("delivered", "Delivered", formatting.format_number),
+    ("first_try", "Delivered on first attempt", formatting.format_percent),
+    ("deferred", "Deferred", formatting.format_number),
+    ("failed", "Failed", formatting.format_number),
 )
 
 
 @router.post("/resume/{id}", name="page:resume")
 async def resume(request: Request, id: str) -> Response:
     """Remove a pause from a dashboard alert."""
-    back = link(request, "now")
-    return await change(request, "pauses", "Resumed. Queued messages will be delivered.", back, remove=[id])
+    return_url = link(request, "now")
+    return await change_rules_with_undo(
+        request, "pauses", "Resumed. Queued messages will be delivered.", return_url, remove=[id]
+    )

@@ -11,20 +11,20 @@ from typing import Any, NamedTuple
 from fastapi import APIRouter, Request
 from fastapi.responses import RedirectResponse
 
-from mtaq.state.entry import Entry
+from mtaq.state.rule import Rule
 
 router = APIRouter()
 
 #: JavaScript hides the button after ten seconds; without it, users may take longer.
-LASTS_S = 60.0
+UNDO_TTL_S = 60.0
 #: The oldest actions are evicted beyond this number.
-MOST = 1000
+MAX_ACTIONS = 1000
 
 
 Undo = Callable[[], Awaitable[object]]
 
 
-class Done(NamedTuple):
+class CompletedAction(NamedTuple):
     """A completed action that may be undone.
 
     Attributes:
@@ -36,53 +36,53 @@ class Done(NamedTuple):
 
     text: str
     undo: Undo | None
-    back: str
-    until_s: float
+    return_url: str
+    deadline_s: float
 
 
-def _known(request: Request) -> dict[str, Done]:
+def _recent_actions(request: Request) -> dict[str, CompletedAction]:
     state = request.app.state
     if not hasattr(state, "done"):
         state.done = {}
-    found: dict[str, Done] = state.done
-    return found
+    actions: dict[str, CompletedAction] = state.done
+    return actions
 
 
-def remember(request: Request, text: str, undo: Undo | None, back: str) -> RedirectResponse:
+def redirect_with_flash(request: Request, text: str, undo: Undo | None, return_url: str) -> RedirectResponse:
     """Redirect to *return_url*, where *text* is shown with an optional undo button."""
-    known = _known(request)
-    while len(known) >= MOST:
-        known.pop(next(iter(known)))
+    actions = _recent_actions(request)
+    while len(actions) >= MAX_ACTIONS:
+        actions.pop(next(iter(actions)))
     token = secrets.token_urlsafe(12)
-    known[token] = Done(text, undo, back, time.monotonic() + LASTS_S)
-    return RedirectResponse(f"{back}{'&' if '?' in back else '?'}done={token}", status_code=303)
+    actions[token] = CompletedAction(text, undo, return_url, time.monotonic() + UNDO_TTL_S)
+    return RedirectResponse(f"{return_url}{'&' if '?' in return_url else '?'}done={token}", status_code=303)
 
 
-async def change(
-    request: Request, kind: str, text: str, back: str, put: Sequence[Entry] = (), remove: Sequence[str] = ()
+async def change_rules_with_undo(
+    request: Request, type_name: str, text: str, return_url: str, put: Sequence[Rule] = (), remove: Sequence[str] = ()
 ) -> RedirectResponse:
-    """Change rules of type *kind* and redirect to a page that offers an undo."""
+    """Change rules of type *type_name* and redirect to a page that offers an undo."""
     console = request.app.state.console
-    undo = await console.change_entries(kind, put, remove)
-    return remember(request, text, partial(console.change_entries, *undo), back)
+    undo = await console.change_rules(type_name, put, remove)
+    return redirect_with_flash(request, text, partial(console.change_rules, *undo), return_url)
 
 
-def done_on(request: Request) -> dict[str, Any] | None:
+def get_flash(request: Request) -> dict[str, Any] | None:
     """Return the flash message for this request, or ``None`` if there is none or it has expired."""
     token = request.query_params.get("done", "")
-    done = _known(request).get(token)
-    if done is None or done.until_s < time.monotonic():
+    action = _recent_actions(request).get(token)
+    if action is None or action.deadline_s < time.monotonic():
         return None
-    undo = None if done.undo is None else str(request.app.url_path_for("page:undo", token=token))
-    return {"text": done.text, "undo": undo}
+    undo = None if action.undo is None else str(request.app.url_path_for("page:undo", token=token))
+    return {"text": action.text, "undo": undo}
 
 
 @router.post("/undo/{token}", name="page:undo")
 async def undo(request: Request, token: str) -> RedirectResponse:
     """Revert a recent action."""
-    done = _known(request).pop(token, None)
-    if done is None or done.undo is None:
+    action = _recent_actions(request).pop(token, None)
+    if action is None or action.undo is None:
         return RedirectResponse("/", status_code=303)
-    if done.until_s >= time.monotonic():
-        await done.undo()
-    return RedirectResponse(done.back, status_code=303)
+    if action.deadline_s >= time.monotonic():
+        await action.undo()
+    return RedirectResponse(action.return_url, status_code=303)

@@ -19,13 +19,13 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 from starlette.routing import NoMatchFound
 
-from mtaq.console import words
-from mtaq.console.answers import Frame
-from mtaq.console.pages.charts import spark
-from mtaq.console.pages.undo import done_on
-from mtaq.console.rights import is_for_domains
+from mtaq.console import formatting
+from mtaq.console.auth.permissions import allows_domain_users
+from mtaq.console.pages.charts import build_sparkline
+from mtaq.console.pages.undo import get_flash
+from mtaq.console.schemas import Frame
 
-STATIC = Path(__file__).parents[1] / "static"
+STATIC_DIRECTORY = Path(__file__).parents[1] / "static"
 
 TEMPLATES = Environment(
     loader=PackageLoader("mtaq.console"),
@@ -35,18 +35,18 @@ TEMPLATES = Environment(
     lstrip_blocks=True,
 )
 TEMPLATES.filters |= {
-    "number": words.number,
-    "percent": words.percent,
-    "duration": words.duration,
-    "size": words.size,
-    "plain": words.plain,
+    "number": formatting.format_number,
+    "percent": formatting.format_percent,
+    "duration": formatting.format_duration,
+    "size": formatting.format_size,
+    "plain": formatting.sanitize_text,
     "marked": lambda text: Markup("").join(  # render text between backticks as code
         Markup("<code>{}</code>").format(part) if index % 2 else escape(part)
         for index, part in enumerate(text.split("`"))
     ),
     "json": lambda value: json.dumps(value, indent=2, ensure_ascii=False),
-    "clock": words.clock,
-    "day": words.day,
+    "clock": formatting.format_time,
+    "day": formatting.format_day,
     "tenths": lambda moment: f"{moment:%H:%M:%S}.{moment.microsecond // 100_000}",
 }
 
@@ -104,9 +104,9 @@ _TABS = {"now": "Dashboard", "sites": "Sites", "messages": "Search", "tail": "Ta
 
 
 @cache
-def static(name: str) -> str:
+def static_url(name: str) -> str:
     """Return the URL of a static file, with a content hash for cache busting."""
-    digest = hashlib.blake2b((STATIC / name).read_bytes(), digest_size=6).hexdigest()
+    digest = hashlib.blake2b((STATIC_DIRECTORY / name).read_bytes(), digest_size=6).hexdigest()
     return f"/static/{name}?{digest}"
 
 
@@ -119,32 +119,39 @@ def _path(app: FastAPI, route: str, parts: tuple[tuple[str, str], ...]) -> str:
 def link(request: Request, route: str, /, query: Mapping[str, object] | None = None, **parts: str) -> str:
     """Return the URL of a page."""
     path = _path(request.app, route, tuple(parts.items()))
-    asked = urlencode({name: value for name, value in (query or {}).items() if value not in (None, "")})
-    return f"{path}?{asked}" if asked else path
+    query_string = urlencode({name: value for name, value in (query or {}).items() if value not in (None, "")})
+    return f"{path}?{query_string}" if query_string else path
 
 
-def back_to(
+def redirect_to(
     request: Request, route: str, /, query: Mapping[str, object] | None = None, **parts: str
 ) -> RedirectResponse:
     """Redirect with 303, so that reloading the page does not repeat the change."""
     return RedirectResponse(link(request, route, query, **parts), status_code=303)
 
 
-def around(request: Request, frame: Frame, here: str) -> dict[str, Any]:
+def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, Any]:
     """Return the layout's template context: menu, search box and current user."""
     menu = [
-        (group, [_entry(request, place, frame, here) for place in places if _is_open(request, place, frame)])
-        for group, places in MENU
+        (
+            group,
+            [
+                _menu_item_context(request, item, frame, menu_key)
+                for item in items
+                if _is_accessible(request, item, frame)
+            ],
+        )
+        for group, items in MENU
     ]
     theme = request.cookies.get("theme", "")
     return {
-        "search_at": link(request, "messages") if _exists(request, "messages") else "",
+        "search_at": link(request, "messages") if _route_exists(request, "messages") else "",
         "live_at": "/api/v1/live" if frame.domains is None else "",
         "name": frame.node,
         "hosts": frame.summary,
         "menu": [(group, entries) for group, entries in menu if entries],
         "tabs": [entry | {"name": _TABS[entry["key"]]} for entry in menu[0][1] if entry["key"] in _TABS],
-        "user": f"{frame.user or 'Authentication disabled'} ({_MAY[frame.role]}{_where(frame)})",
+        "user": f"{frame.user or 'Authentication disabled'} ({_ROLE_LABELS[frame.role]}{_format_domains(frame)})",
         "role": frame.role,
         "login": frame.user,
         "now": frame.at,
@@ -155,7 +162,7 @@ def around(request: Request, frame: Frame, here: str) -> dict[str, Any]:
     }
 
 
-def _exists(request: Request, route: str, **parts: str) -> bool:
+def _route_exists(request: Request, route: str, **parts: str) -> bool:
     """Return whether a route with this name is registered."""
     try:
         _path(request.app, route, tuple(parts.items()))
@@ -164,32 +171,36 @@ def _exists(request: Request, route: str, **parts: str) -> bool:
     return True
 
 
-def _is_open(request: Request, place: MenuEntry, frame: Frame) -> bool:
+def _is_accessible(request: Request, item: MenuEntry, frame: Frame) -> bool:
     """Return whether a menu item's page exists and the current user can access it."""
-    return _exists(request, place.route) and (frame.domains is None or is_for_domains(link(request, place.route)))
+    return _route_exists(request, item.route) and (
+        frame.domains is None or allows_domain_users(link(request, item.route))
+    )
 
 
-def _where(frame: Frame) -> str:
+def _format_domains(frame: Frame) -> str:
     return "" if frame.domains is None else f" for {', '.join(frame.domains)}"
 
 
-_MAY = {"view": "read-only", "operate": "operator", "admin": "full access"}
+_ROLE_LABELS = {"view": "read-only", "operate": "operator", "admin": "full access"}
 
 
-def _entry(request: Request, place: MenuEntry, frame: Frame, here: str) -> dict[str, Any]:
+def _menu_item_context(request: Request, item: MenuEntry, frame: Frame, menu_key: str) -> dict[str, Any]:
     return {
-        "key": place.key,
-        "name": place.name,
-        "letter": place.letter,
-        "href": link(request, place.route),
-        "is_here": place.key == here,
-        "looks": frame.badges.get(place.key),
+        "key": item.key,
+        "name": item.name,
+        "letter": item.letter,
+        "href": link(request, item.route),
+        "is_here": item.key == menu_key,
+        "looks": frame.badges.get(item.key),
     }
 
 
-def page(request: Request, template: str, frame: Frame, here: str, /, status: int = 200, **values: Any) -> HTMLResponse:
+def render_page(
+    request: Request, template: str, frame: Frame, menu_key: str, /, status: int = 200, **values: Any
+) -> HTMLResponse:
     """Render a page. *menu_key* selects the highlighted menu item."""
-    shell = around(request, frame, here)
+    shell = layout_context(request, frame, menu_key)
 
     def url(route: str, /, **parts: str) -> str:
         return link(request, route, None, **parts)
@@ -203,11 +214,11 @@ def page(request: Request, template: str, frame: Frame, here: str, /, status: in
         "shell": shell,
         "url": url,
         "may": may,
-        "done": done_on(request),
-        "exists": lambda route, **parts: _exists(request, route, **parts),
-        "static": static,
+        "done": get_flash(request),
+        "exists": lambda route, **parts: _route_exists(request, route, **parts),
+        "static": static_url,
         "csrf": lambda: "",
-        "draw_spark": spark,
+        "draw_spark": build_sparkline,
         "tokens": (),
         "query": "",
         "searched": "",

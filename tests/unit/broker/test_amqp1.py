@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.broker.rabbitmq.amqp1 import BadFrame, Octet, Symbol, body_size, decode, described, frame
+from mtaq.broker.rabbitmq.amqp1 import BadFrame, Symbol, UnsignedByte, body_size, decode, encode_described, encode_frame
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(0, 2**32 - 1) | st.text() | st.binary(),
@@ -20,7 +20,7 @@ VALUES = st.recursive(
 @given(VALUES)
 def test_what_is_written_is_read_back(value: object) -> None:
     """Every type that requests are made of."""
-    assert decode(described(0x77, value)) == {0x77: value}
+    assert decode(encode_described(0x77, value)) == {0x77: value}
 
 
 @given(st.binary(max_size=200))
@@ -38,13 +38,13 @@ def test_short_forms_and_arrays_are_read() -> None:
     assert decode(b"\0\x53\x77" + replicas) == {0x77: ["r1", "r22"]}
     assert decode(b"\0\x53\x44\xc0\x03\x01\x50\x00") == {0x44: [0]}
     assert decode(b"\0\x53\x10\x45") == {0x10: []}
-    assert decode(described(0x10, [Symbol("s"), Octet(7)])) == {0x10: ["s", 7]}
+    assert decode(encode_described(0x10, [Symbol("s"), UnsignedByte(7)])) == {0x10: ["s", 7]}
 
 
 def test_a_frame_says_its_size() -> None:
     """Too large a frame, and something that is none, are refused."""
-    whole = frame(b"abc", sasl=True)
-    assert body_size(whole[:8], most=100) == 3
+    whole = encode_frame(b"abc", sasl=True)
+    assert body_size(whole[:8], max_bytes=100) == 3
     for header, most in ((whole[:8], 10), (b"HTTP/1.1", 2**32), (b"\0\0\0\x07\x02\0\0\0", 100)):
         with pytest.raises(BadFrame):
-            body_size(header, most=most)
+            body_size(header, max_bytes=most)

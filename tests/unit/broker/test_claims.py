@@ -31,37 +31,37 @@ def claims(path: Path) -> Iterator[Claims]:
 
 def test_a_key_is_taken_once(claims: Claims) -> None:
     """Not even its holder gets it again before it is released; other keys are free."""
-    assert claims.take(ONE)
-    assert not claims.take(ONE)
-    assert claims.take(OTHER)
+    assert claims.try_claim(ONE)
+    assert not claims.try_claim(ONE)
+    assert claims.try_claim(OTHER)
     claims.release(ONE)
-    assert claims.take(ONE)
+    assert claims.try_claim(ONE)
 
 
 def test_equal_messages_are_counted(claims: Claims, path: Path) -> None:
     """For all processes; a place is given to whoever came last."""
     same_place = ONE[:24] + b"\2\2\2\2" + ONE[28:]
     for _ in range(2):
-        claims.count(ONE)
-    claims.count(OTHER)
+        claims.increment_count(ONE)
+    claims.increment_count(OTHER)
     other = Claims(path)
-    assert [other.counted(key) for key in (ONE, OTHER, same_place)] == [2, 1, 0]
-    other.count(same_place)
-    assert [claims.counted(key) for key in (ONE, OTHER, same_place)] == [0, 1, 1]
+    assert [other.get_count(key) for key in (ONE, OTHER, same_place)] == [2, 1, 0]
+    other.increment_count(same_place)
+    assert [claims.get_count(key) for key in (ONE, OTHER, same_place)] == [0, 1, 1]
     other.close()
 
 
 def test_two_holders_of_one_process_exclude_each_other(claims: Claims, path: Path) -> None:
     """And closing one does not free what the other holds."""
-    assert claims.take(ONE)
+    assert claims.try_claim(ONE)
     second, third = Claims(path), Claims(path)
-    assert not second.take(ONE)
+    assert not second.try_claim(ONE)
     third.close()
-    assert not second.take(ONE)
+    assert not second.try_claim(ONE)
     claims.release(ONE)
-    assert second.take(ONE)
+    assert second.try_claim(ONE)
     second.close()
-    assert claims.take(ONE)
+    assert claims.try_claim(ONE)
 
 
 def test_a_killed_process_frees_its_claims(claims: Claims, path: Path) -> None:
@@ -77,18 +77,18 @@ input()
     )
     assert holder.stdout is not None
     assert holder.stdout.readline() == "True\n"
-    assert not claims.take(ONE)
+    assert not claims.try_claim(ONE)
     holder.send_signal(signal.SIGKILL)
     holder.communicate()
-    assert claims.take(ONE)
+    assert claims.try_claim(ONE)
 
 
 def test_keys_that_meet_at_one_offset_wait_for_each_other(claims: Claims) -> None:
     """Only the first 62 bits count."""
-    assert claims.take(bytes(32))
-    assert not claims.take(bytes(31) + b"\x01")
+    assert claims.try_claim(bytes(32))
+    assert not claims.try_claim(bytes(31) + b"\x01")
     claims.release(bytes(32))
-    assert claims.take(bytes(31) + b"\x01")
+    assert claims.try_claim(bytes(31) + b"\x01")
 
 
 def test_the_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
@@ -98,7 +98,7 @@ def test_the_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
         fresh = Claims(path.with_name("fresh"))
     finally:
         os.umask(old)
-    assert fresh.take(OTHER)
+    assert fresh.try_claim(OTHER)
     fresh.close()
     assert path.with_name("fresh").stat().st_size == 0
     assert path.with_name("fresh").stat().st_mode & 0o777 == 0o600
@@ -107,33 +107,33 @@ def test_the_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
 def test_an_expected_twin_is_remembered_by_all_and_for_good(path: Path, claims: Claims) -> None:
     """Another process knows it, and so does one that comes later; other keys are not expected."""
     other = Claims(path)
-    assert not claims.expects_twin(ONE)
-    claims.expect_twin(ONE)
-    assert other.expects_twin(ONE)
-    assert not other.expects_twin(OTHER)
+    assert not claims.may_have_duplicate(ONE)
+    claims.mark_possible_duplicate(ONE)
+    assert other.may_have_duplicate(ONE)
+    assert not other.may_have_duplicate(OTHER)
     other.close()
     later = Claims(path)
-    assert later.expects_twin(ONE)
+    assert later.may_have_duplicate(ONE)
     later.close()
 
 
 def test_a_table_with_too_many_marks_is_begun_anew(claims: Claims, monkeypatch: pytest.MonkeyPatch) -> None:
     """It must not end with everything marked: every message would have the journal asked."""
-    monkeypatch.setattr("mtaq.broker.claims._MOST_TWINS", 3)
+    monkeypatch.setattr("mtaq.broker.claims._MAX_DUPLICATE_MARKS", 3)
     keys = [bytes([number]) * 32 for number in range(1, 5)]
     for key in keys:
-        claims.expect_twin(key)
-        claims.expect_twin(key)
-    assert [claims.expects_twin(key) for key in keys] == [False, False, False, True]
+        claims.mark_possible_duplicate(key)
+        claims.mark_possible_duplicate(key)
+    assert [claims.may_have_duplicate(key) for key in keys] == [False, False, False, True]
 
 
 def test_what_is_going_out_is_seen_by_others_and_after_a_crash(tmp_path: Path) -> None:
     """Until its outcome is noted."""
     claims, other = Claims(tmp_path / "claims"), Claims(tmp_path / "claims")
-    claims.note_sending(ONE)
+    claims.mark_sending(ONE)
     claims.close()
     assert (other.was_sending(ONE), other.was_sending(OTHER)) == (True, False)
-    other.note_sent(ONE)
+    other.clear_sending(ONE)
     assert not Claims(tmp_path / "claims").was_sending(ONE)
     other.close()
 

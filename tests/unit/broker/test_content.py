@@ -8,12 +8,12 @@ import uuid
 
 import pytest
 
-from mtaq.broker.rabbitmq.content import deflate, fresh_ids, headers_of, inflate
+from mtaq.broker.rabbitmq.content import application_headers, deflate, generate_message_ids, inflate
 
 
 def test_fresh_ids() -> None:
     """Ids are UUIDs, and no two are alike, from one source or from two."""
-    ids = [*itertools.islice(fresh_ids(), 1000), *itertools.islice(fresh_ids(), 1000)]
+    ids = [*itertools.islice(generate_message_ids(), 1000), *itertools.islice(generate_message_ids(), 1000)]
     assert len(set(ids)) == 2000
     assert {uuid.UUID(each).version for each in ids} == {4}
 
@@ -34,7 +34,7 @@ def test_headers_of() -> None:
         "table": {},
     }
     expected = {"traceparent": "t", "attempt": 3, "kept": True, "x-mtaq-reason": "no recipient"}
-    assert headers_of(table) == expected
+    assert application_headers(table) == expected
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"\xff" * 100_000])

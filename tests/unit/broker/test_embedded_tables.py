@@ -9,7 +9,7 @@ from mtaq.broker.embedded import tables
 from mtaq.broker.embedded.operations import Publish
 from mtaq.broker.file_locks import RangeLocks
 from mtaq.broker.sqlite_file import SqliteFile
-from mtaq.model.parcel import QueueSpec
+from mtaq.model.queue_message import QueueSpec
 
 
 def test_a_file_that_was_emptied_shrinks(tmp_path: Path) -> None:
@@ -20,14 +20,14 @@ def test_a_file_that_was_emptied_shrinks(tmp_path: Path) -> None:
     with file.transaction() as connection:
         tables.declare(connection, QueueSpec(name="q"))
         tables.insert(connection, [(1, Publish("q", 0, 0, b"[]", body))] * 1000, now=0)
-        taken, more = tables.take(connection, 1, owner=7, most=1000, max_bytes=1 << 30)
+        taken, more = tables.fetch(connection, 1, owner=7, limit=1000, max_bytes=1 << 30)
         assert (len(taken), more) == (1000, True)
     assert not tables.is_mostly_empty(file.connection)
     with file.transaction() as connection:
-        tables.forget(connection, [row.id for row in taken], owner=7)
+        tables.delete_owned(connection, [row.id for row in taken], owner=7)
     while tables.is_mostly_empty(file.connection):
         with file.transaction() as connection:
-            tables.shrink(connection)
+            tables.vacuum(connection)
     file.close()
     assert (tmp_path / "q.db").stat().st_size < 9 << 20
 
@@ -39,10 +39,10 @@ def test_only_its_owner_settles_a_message(tmp_path: Path) -> None:
     with file.transaction() as connection:
         tables.declare(connection, QueueSpec(name="q"))
         tables.insert(connection, [(1, Publish("q", 0, 0, b"[]", b"body"))], now=0)
-        ((id_, *_),) = tables.take(connection, 1, owner=7, most=10, max_bytes=100)[0]
-        tables.forget(connection, [id_], owner=8)
-        tables.give_back(connection, [id_], owner=8)
+        ((id_, *_),) = tables.fetch(connection, 1, owner=7, limit=10, max_bytes=100)[0]
+        tables.delete_owned(connection, [id_], owner=8)
+        tables.requeue(connection, [id_], owner=8)
         assert tables.count_ready(connection, 1, 10) == 0
-        tables.give_back(connection, [id_], owner=7)
-        ((_, redelivered, *_, body),) = tables.take(connection, 1, owner=8, most=10, max_bytes=100)[0]
+        tables.requeue(connection, [id_], owner=7)
+        ((_, redelivered, *_, body),) = tables.fetch(connection, 1, owner=8, limit=10, max_bytes=100)[0]
         assert (redelivered, body) == (1, b"body")

@@ -13,11 +13,12 @@ from pamqp.body import ContentBody
 from pamqp.commands import Basic
 from pamqp.header import ContentHeader
 
-from mtaq.broker.rabbitmq.content import headers_of
+from mtaq.broker.rabbitmq.content import application_headers
 from mtaq.broker.rabbitmq.frames import (
-    Properties,
+    ContentProperties,
     ack_frame,
     content_header,
+    encode_headers,
     publish_frames,
     publish_method,
     read_confirm,
@@ -25,9 +26,8 @@ from mtaq.broker.rabbitmq.frames import (
     read_properties,
     read_routing_key,
     requeue_frame,
-    write_headers,
 )
-from mtaq.model.parcel import INBOX_TYPE, Parcel
+from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
 
 TIME_S = 1_777_777_777
 CHANNEL = 7
@@ -36,7 +36,7 @@ TAGS = st.integers(0, 2**63 - 1)
 NAMES = st.text(st.characters(codec="utf-8"), max_size=30)  # of a table: pamqp cuts those off that have over 128 bytes
 TABLES = st.dictionaries(NAMES, SHORT | st.booleans() | st.integers(-(2**31), 2**31 - 1), max_size=3)
 PARCELS = st.builds(
-    Parcel,
+    QueueMessage,
     body=st.binary(max_size=40),
     type=SHORT.filter(bool),
     correlation_id=SHORT,
@@ -54,7 +54,7 @@ def marshal(*frames: Any) -> bytes:
     return b"".join(frame.marshal(each, CHANNEL) for each in frames)
 
 
-def by_pamqp(parcel: Parcel, method: Basic.Publish, message_id: str, *, persistent: bool, encoding: str | None,
+def by_pamqp(parcel: QueueMessage, method: Basic.Publish, message_id: str, *, persistent: bool, encoding: str | None,
              piece_bytes: int) -> bytes:  # fmt: skip
     body = parcel.body
     properties = Basic.Properties(
@@ -83,13 +83,19 @@ def by_pamqp(parcel: Parcel, method: Basic.Publish, message_id: str, *, persiste
     piece_bytes=st.integers(1, 50),
 )
 def test_publish(
-    parcel: Parcel, exchange: str, key: str, message_id: str, persistent: bool, encoding: str | None, piece_bytes: int
+    parcel: QueueMessage,
+    exchange: str,
+    key: str,
+    message_id: str,
+    persistent: bool,
+    encoding: str | None,
+    piece_bytes: int,
 ) -> None:
     """Whatever is published, wherever to and however it is cut."""
     header = content_header(
-        parcel, len(parcel.body), message_id=message_id, time_s=TIME_S, persistent=persistent, encoding=encoding
+        parcel, len(parcel.body), message_id=message_id, timestamp=TIME_S, persistent=persistent, encoding=encoding
     )
-    made = publish_frames(CHANNEL, publish_method(exchange, key), header, parcel.body, piece_bytes=piece_bytes)
+    made = publish_frames(CHANNEL, publish_method(exchange, key), header, parcel.body, chunk_bytes=piece_bytes)
     method = Basic.Publish(exchange=exchange, routing_key=key, mandatory=True)
     assert b"".join(made) == by_pamqp(
         parcel, method, message_id, persistent=persistent, encoding=encoding, piece_bytes=piece_bytes
@@ -99,12 +105,12 @@ def test_publish(
 @pytest.mark.parametrize("ordered_by", [0, 4])
 def test_priority_aside(ordered_by: int) -> None:
     """What the broker shall not order by its priority keeps it all the same, and nobody sees where."""
-    parcel = Parcel(body=b"", type=INBOX_TYPE, priority=9, headers={"a": "b"})
+    parcel = QueueMessage(body=b"", type=INBOX_TYPE, priority=9, headers={"a": "b"})
     header = content_header(
-        parcel, 0, message_id="m", time_s=TIME_S, persistent=True, encoding=None, ordered_by=ordered_by
+        parcel, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None, amqp_priority=ordered_by
     )
     found = read_properties(header)
-    assert (found.ordered_by, found.priority, headers_of(found.headers)) == (ordered_by, 9, {"a": "b"})
+    assert (found.amqp_priority, found.priority, application_headers(found.headers)) == (ordered_by, 9, {"a": "b"})
 
 
 @pytest.mark.parametrize(
@@ -112,9 +118,9 @@ def test_priority_aside(ordered_by: int) -> None:
 )
 def test_what_amqp_cannot_say(changes: dict[str, Any]) -> None:
     """Short strings end at 255 bytes, priorities at 255."""
-    parcel = Parcel(**{"body": b"", "type": INBOX_TYPE, "correlation_id": "c", **changes})
+    parcel = QueueMessage(**{"body": b"", "type": INBOX_TYPE, "correlation_id": "c", **changes})
     with pytest.raises(ValueError, match="256"):
-        content_header(parcel, 0, message_id="m", time_s=TIME_S, persistent=True, encoding=None)
+        content_header(parcel, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None)
 
 
 @given(tag=TAGS, multiple=st.booleans())
@@ -173,7 +179,7 @@ def test_properties(size_bytes: int, known: dict[str, Any], others: dict[str, An
         known["ordered_by"] = known.pop("priority")
     if "timestamp" in others:
         known["time_s"] = TIME_S
-    assert found._replace(table=b"", payload=b"") == Properties(size_bytes=size_bytes, **known)
+    assert found._replace(table=b"", payload=b"") == ContentProperties(size_bytes=size_bytes, **known)
 
 
 @given(consumer=SHORT, exchange=st.sampled_from(["", "outbox.delay.3"]), key=SHORT, tag=TAGS)
@@ -185,5 +191,7 @@ def test_routing_keys(consumer: str, exchange: str, key: str, tag: int) -> None:
 
 def test_booleans_stay_booleans() -> None:
     """``True == 1``, so only their types tell them apart."""
-    found = headers_of(Properties(0, table=write_headers({"no": False, "one": 1, "yes": True})).headers)
+    found = application_headers(
+        ContentProperties(0, table=encode_headers({"no": False, "one": 1, "yes": True})).headers
+    )
     assert [type(value) for value in found.values()] == [bool, int, bool]

@@ -11,14 +11,14 @@ import pytest
 from mtaq.broker import group_commit
 from mtaq.broker.group_commit import GroupCommit
 from mtaq.model.errors import BrokerUnavailable, ConfigError
-from mtaq.model.parcel import BrokerState
+from mtaq.model.queue_message import BrokerState
 from tests.support.patience import PATIENCE_S
 
 
 class MemoryStore:
     """Writes into a list; waits at a gate before each batch, and fails on request."""
 
-    patience_s = 0.001
+    idle_timeout_s = 0.001
 
     def __init__(self) -> None:
         self.batches: list[list[str]] = []
@@ -34,7 +34,7 @@ class MemoryStore:
         if self.broken is not None:
             raise self.broken
 
-    def carry_out(self, operations: Sequence[str]) -> Sequence[str | Exception]:
+    def execute_batch(self, operations: Sequence[str]) -> Sequence[str | Exception]:
         self.reached.set()
         self.gate.wait(PATIENCE_S)
         if self.broken is not None:
@@ -48,7 +48,7 @@ class MemoryStore:
     def close(self) -> None:
         self.calls.append("close")
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         self.calls.append("end")
 
 

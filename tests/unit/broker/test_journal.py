@@ -15,7 +15,7 @@ import pytest
 from mtaq.broker import journal as journal_module
 from mtaq.broker.journal import Journal, JournalEntry
 from mtaq.model.errors import BrokerUnavailable, ConfigError
-from mtaq.model.parcel import BrokerState
+from mtaq.model.queue_message import BrokerState
 
 PROJECT = Path(__file__).parents[3]
 KEY, OTHER = b"k" * 32, b"o" * 32
@@ -101,7 +101,7 @@ DAY_S = 86400
 @pytest.mark.parametrize(("settled", "days"), [(True, 7), (False, 60)])
 async def test_entries_are_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settled: bool, days: int) -> None:
     """After seven days; what is not settled, after sixty. A later record sweeps them out."""
-    monkeypatch.setattr(journal_module, "_PRUNE_FIRST_S", 0.0)
+    monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
     monkeypatch.setattr(journal_module, "_PRUNE_EVERY_S", 0.0)
     async with opened(tmp_path, now=1e9) as journal:
         await journal.record(KEY, ENTRY)
@@ -182,8 +182,8 @@ async def test_many_at_once_keep_their_order(tmp_path: Path, schema: str) -> Non
 
 async def test_forgetting_keeps_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """More old entries than go at a time do not wait for the next round."""
-    monkeypatch.setattr(journal_module, "_PRUNE_FIRST_S", 0.0)
-    monkeypatch.setattr(journal_module, "_PRUNE_MORE_S", 0.0)
+    monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
+    monkeypatch.setattr(journal_module, "_PRUNE_BACKLOG_INTERVAL_S", 0.0)
     async with opened(tmp_path, now=1e9) as journal:
         await asyncio.gather(*(journal.record(key, ENTRY, settled=True) for key in MANY_KEYS))
     async with opened(tmp_path, now=1e9 + 8 * DAY_S) as journal:

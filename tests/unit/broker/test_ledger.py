@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.broker.rabbitmq.ledger import Ledger, Settlement
+from mtaq.broker.rabbitmq.ledger import AckLedger, Settlement
 
 
 class _Channel:
@@ -28,51 +28,51 @@ def test_broker_learns_the_truth(data: st.DataObject, count: int) -> None:
     """In whatever order, with whatever pauses: acked is acked, requeued is returned, open stays open."""
     order = data.draw(st.permutations(range(1, count + 1)))
     settled = order[: data.draw(st.integers(min_value=0, max_value=count))]
-    ledger, channel = Ledger(), _Channel(count)
+    ledger, channel = AckLedger(), _Channel(count)
     expected: dict[bool, set[int]] = {False: set(), True: set()}
     for tag in settled:
         requeue = data.draw(st.booleans())
         expected[requeue].add(tag)
         assert ledger.settle(tag, requeue=requeue)
         if data.draw(st.booleans()):
-            for frame in ledger.take():
+            for frame in ledger.drain():
                 channel.receive(frame)
-    for frame in ledger.take():
+    for frame in ledger.drain():
         channel.receive(frame)
     assert (channel.acked, channel.returned) == (expected[False], expected[True])
 
 
 def test_one_frame_for_many() -> None:
     """Acks without a gap go out as one."""
-    ledger = Ledger()
+    ledger = AckLedger()
     for tag in range(1, 101):
         ledger.settle(tag, requeue=False)
-    assert ledger.take() == [Settlement(100, multiple=True)]
-    assert ledger.take() == []
+    assert ledger.drain() == [Settlement(100, multiple=True)]
+    assert ledger.drain() == []
 
 
 def test_not_over_an_open_one() -> None:
     """Acks above a delivery that is still open go out one by one."""
-    ledger = Ledger()
+    ledger = AckLedger()
     for tag in (1, 2, 4, 5):
         ledger.settle(tag, requeue=False)
-    assert ledger.take() == [Settlement(2, multiple=True), Settlement(4), Settlement(5)]
+    assert ledger.drain() == [Settlement(2, multiple=True), Settlement(4), Settlement(5)]
 
 
 def test_returned_before_acked() -> None:
     """A return goes out before an ack for many that would swallow it."""
-    ledger = Ledger()
+    ledger = AckLedger()
     ledger.settle(1, requeue=False)
     ledger.settle(2, requeue=True)
     ledger.settle(3, requeue=False)
-    assert ledger.take() == [Settlement(2, requeue=True), Settlement(3, multiple=True)]
+    assert ledger.drain() == [Settlement(2, requeue=True), Settlement(3, multiple=True)]
 
 
 def test_twice() -> None:
     """Settling twice is noticed and changes nothing, sent already or not."""
-    ledger = Ledger()
+    ledger = AckLedger()
     assert ledger.settle(1, requeue=False)
     assert not ledger.settle(1, requeue=True)
-    assert ledger.take() == [Settlement(1)]
+    assert ledger.drain() == [Settlement(1)]
     assert not ledger.settle(1, requeue=True)
-    assert ledger.take() == []
+    assert ledger.drain() == []

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.broker.rabbitmq.content import headers_of
+from mtaq.broker.rabbitmq.content import application_headers
+from mtaq.broker.rabbitmq.extra_properties import extract_extra_properties, merge_extra_properties
 from mtaq.broker.rabbitmq.frames import content_header, read_properties
-from mtaq.broker.rabbitmq.others import others_of, with_others
-from mtaq.model.parcel import Parcel
+from mtaq.model.queue_message import QueueMessage
 
 
 def long(octets: bytes) -> bytes:
@@ -46,33 +46,33 @@ def foreign(values: dict[bytes, bytes]) -> bytes:
 
 def written(others: bytes, *, delayed: bool = False, **changes: object) -> bytes:
     """What mtaq publishes of that message after reading it."""
-    headers = {**headers_of(read_properties(foreign(VALUES)).headers), **changes}
-    parcel = Parcel(body=b"abc", type="order", correlation_id="corr", priority=7, headers=headers)  # type: ignore[arg-type]  # plain values
-    header = content_header(parcel, 3, message_id="id", time_s=1, persistent=True, encoding=None)
-    return with_others(header, others, delayed=delayed)
+    headers = {**application_headers(read_properties(foreign(VALUES)).headers), **changes}
+    parcel = QueueMessage(body=b"abc", type="order", correlation_id="corr", priority=7, headers=headers)  # type: ignore[arg-type]  # plain values
+    header = content_header(parcel, 3, message_id="id", timestamp=1, persistent=True, encoding=None)
+    return merge_extra_properties(header, others, delayed=delayed)
 
 
 def test_everything_is_kept() -> None:
     """Only the name of the user is not, which RabbitMQ does not take from others."""
     came = foreign(VALUES)
-    again = written(others_of(read_properties(came)))
+    again = written(extract_extra_properties(read_properties(came)))
     assert again == struct.pack(">HHQH", 60, 0, 3, 0xFFFC - 16) + came[14:].replace(b"\x05guest", b"")
 
 
 def test_what_has_changed_since() -> None:
     """A header that was set anew stands, and the times of a delayed message begin anew."""
-    others = others_of(read_properties(foreign(VALUES)))
+    others = extract_extra_properties(read_properties(foreign(VALUES)))
     assert read_properties(written(others, int64=6)).headers["int64"] == 6
     delayed = written(others, delayed=True)
-    assert read_properties(delayed).time_s == 1
+    assert read_properties(delayed).timestamp == 1
     assert b"60000" not in delayed
 
 
 def test_nothing_is_kept_of_our_own() -> None:
     """What mtaq would write itself, and what a broker added, costs nothing."""
-    parcel = Parcel(body=b"", type="t", priority=9, headers={"a": "b", "n": 5, "x-delivery-count": 1})
-    header = content_header(parcel, 0, message_id="i", time_s=1, persistent=True, encoding="gzip", ordered_by=0)
-    assert others_of(read_properties(header)) == b""
+    parcel = QueueMessage(body=b"", type="t", priority=9, headers={"a": "b", "n": 5, "x-delivery-count": 1})
+    header = content_header(parcel, 0, message_id="i", timestamp=1, persistent=True, encoding="gzip", amqp_priority=0)
+    assert extract_extra_properties(read_properties(header)) == b""
 
 
 @given(octets=st.binary(max_size=60), at=st.integers(14, 200), cut=st.integers(14, 250))
@@ -80,7 +80,7 @@ def test_what_is_no_header(octets: bytes, at: int, cut: int) -> None:
     """Reading never fails, and writing says what is wrong."""
     came = foreign(VALUES)
     broken = (came[:at] + octets + came[at + len(octets) :])[:cut]
-    others_of(read_properties(came)._replace(payload=broken))
+    extract_extra_properties(read_properties(came)._replace(payload=broken))
     for each in (broken, octets):
         try:
             written(each)

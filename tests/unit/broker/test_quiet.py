@@ -8,7 +8,7 @@ import sys
 import pytest
 from aiormq.exceptions import AMQPConnectionError, ConnectionClosed
 
-from mtaq.broker.rabbitmq.quiet import REPEAT_S, OutageFilter
+from mtaq.broker.rabbitmq.log_filter import SUPPRESS_REPEATS_S, OutageFilter
 
 
 class Clock:
@@ -55,7 +55,7 @@ def test_an_outage_is_one_line(logger: logging.Logger, said: list[str], clock: C
     assert said == ['Connection attempt to "amqp://b" failed: refused. Reconnecting after 1 seconds.']
     attempt(logger, "login refused")
     assert len(said) == 2
-    clock.now += REPEAT_S
+    clock.now += SUPPRESS_REPEATS_S
     attempt(logger)
     assert len(said) == 3
 

@@ -16,7 +16,9 @@ SCHEMA = "CREATE TABLE t (x INTEGER)"
 
 
 def opened(folder: Path, wait_s: float = 10.0) -> SqliteFile:
-    file = SqliteFile(folder / "t.db", RangeLocks(folder / "locks"), schema=SCHEMA, format_version=1, wait_s=wait_s)
+    file = SqliteFile(
+        folder / "t.db", RangeLocks(folder / "locks"), schema=SCHEMA, format_version=1, lock_timeout_s=wait_s
+    )
     file.open()
     return file
 

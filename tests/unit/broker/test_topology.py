@@ -7,15 +7,15 @@ import pytest
 from mtaq.broker.address import RabbitMQAddress
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.ladder import RUNGS
-from mtaq.broker.rabbitmq.topology import Plan, explain, plan
-from mtaq.model.parcel import QueueSpec
+from mtaq.broker.rabbitmq.topology import TopologyPlan, describe_mismatch, plan_topology
+from mtaq.model.queue_message import QueueSpec
 
 _ADDRESS = RabbitMQAddress(nodes=(("h", 5672),), tls=False, user="u", password="p")
 _SPECS = [QueueSpec(name="outbox", ladder=True, dead_letter_to="dead"), QueueSpec(name="dead")]
 
 
-def _plan(**options: object) -> Plan:
-    return plan(_SPECS, BrokerOptions(addresses=_ADDRESS, **options))  # type: ignore[arg-type]  # passed on
+def _plan(**options: object) -> TopologyPlan:
+    return plan_topology(_SPECS, BrokerOptions(addresses=_ADDRESS, **options))  # type: ignore[arg-type]  # passed on
 
 
 def test_quorum_queues() -> None:
@@ -61,7 +61,7 @@ def test_urgent_queue(kind: str) -> None:
     made = _plan(type=kind, max_priority=9, exchange="mail")
     outbox, urgent = (queue for queue in made.queues if queue.name in ("outbox", "outbox.urgent"))
     assert (urgent.arguments, urgent.durable, urgent.optional) == (outbox.arguments, outbox.durable, True)
-    assert {one.exchange for one in made.bindings if one.to == "outbox.urgent"} == {"mail", "outbox.delay.0"}
+    assert {one.exchange for one in made.bindings if one.destination == "outbox.urgent"} == {"mail", "outbox.delay.0"}
 
 
 def test_ladder() -> None:
@@ -81,7 +81,7 @@ def test_named_exchange() -> None:
     """A named exchange is direct and leads to every queue under its own name."""
     made = _plan(exchange="mail")
     assert [(each.name, each.type) for each in made.exchanges[:1]] == [("mail", "direct")]
-    assert [(each.key, each.to) for each in made.bindings if each.exchange == "mail"] == [
+    assert [(each.routing_key, each.destination) for each in made.bindings if each.exchange == "mail"] == [
         ("outbox", "outbox"),
         ("dead", "dead"),
         ("outbox.urgent", "outbox.urgent"),
@@ -105,7 +105,7 @@ def test_named_exchange() -> None:
 )
 def test_explain(reply_text: str, told: str) -> None:
     """An explanation names queue, argument, both values and what can be done."""
-    text = explain("queue 'q'", reply_text)
+    text = describe_mismatch("queue 'q'", reply_text)
     assert text.startswith("queue 'q'")
     assert told in text
     assert "drain" in text
@@ -114,7 +114,7 @@ def test_explain(reply_text: str, told: str) -> None:
 def test_explain_an_argument_that_the_broker_does_not_know() -> None:
     """Such a refusal says nothing of a queue that exists, so nobody is told to drain one."""
     refusal = "PRECONDITION_FAILED - invalid arg 'x-max-priority' for queue 'q' in vhost '/' of queue type x"
-    text = explain("queue 'q'", refusal)
+    text = describe_mismatch("queue 'q'", refusal)
     assert "invalid arg 'x-max-priority'" in text
     assert "exists" not in text
     assert "drain" not in text

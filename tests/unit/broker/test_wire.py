@@ -17,12 +17,12 @@ from pamqp.header import ContentHeader
 from pamqp.heartbeat import Heartbeat
 
 from mtaq.broker.rabbitmq.confirms import ConfirmChannel
-from mtaq.broker.rabbitmq.consume import Settlements
-from mtaq.broker.rabbitmq.deliveries import Deliveries
-from mtaq.broker.rabbitmq.frames import HEARTBEAT_FRAME, Properties, content_header, publish_method
-from mtaq.broker.rabbitmq.holding import Holder
+from mtaq.broker.rabbitmq.consume import AckBatcher
+from mtaq.broker.rabbitmq.deliveries import DeliveryAssembler
+from mtaq.broker.rabbitmq.frames import HEARTBEAT_FRAME, ContentProperties, content_header, publish_method
+from mtaq.broker.rabbitmq.holding import ScanChannel
 from mtaq.broker.rabbitmq.wire import Wire
-from mtaq.model.parcel import INBOX_TYPE, Parcel
+from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
 
 CHANNEL = 3
 
@@ -96,8 +96,8 @@ def delivery(tag: int, *pieces: bytes, redelivered: bool = False) -> list[Any]:
 async def test_deliveries(cut: int) -> None:
     """Deliveries come out in order, without a body, with one and with a body in pieces; the library sees none."""
     wired = Wired()
-    found: list[tuple[int, bool, Properties, bytes]] = []
-    wired.wire.tap(CHANNEL, Deliveries(lambda *delivered: found.append(delivered)).hear)
+    found: list[tuple[int, bool, ContentProperties, bytes]] = []
+    wired.wire.set_handler(CHANNEL, DeliveryAssembler(lambda *delivered: found.append(delivered)).handle_frame)
     others = [Basic.ConsumeOk(consumer_tag="c"), Basic.Cancel(consumer_tag="c")]
     frames = [others[0], *delivery(1, b"one"), *delivery(2), *delivery(3, b"th", b"re", b"e", redelivered=True)]
     wired.hear(*frames, others[1], cut=cut)
@@ -111,7 +111,7 @@ async def test_deliveries(cut: int) -> None:
 async def test_other_channels(cut: int) -> None:
     """Without a tap on its channel, everything is the library's."""
     wired = Wired()
-    wired.wire.tap(CHANNEL + 1, lambda kind, payload: pytest.fail("another channel"))
+    wired.wire.set_handler(CHANNEL + 1, lambda kind, payload: pytest.fail("another channel"))
     frames: list[Frame | Heartbeat] = [*delivery(1, b"one"), Heartbeat()]
     wired.hear(*frames, cut=cut)
     assert wired.library.data == b"".join(frame.marshal(each, CHANNEL) for each in frames)
@@ -122,7 +122,7 @@ async def test_other_channels(cut: int) -> None:
 async def test_no_amqp(noise: bytes, cut: int) -> None:
     """What does not look like frames goes on as it is, with everything behind it."""
     wired = Wired()
-    wired.wire.tap(CHANNEL, lambda kind, payload: kind == 8)
+    wired.wire.set_handler(CHANNEL, lambda kind, payload: kind == 8)
     wired.hear_bytes(frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME, cut=cut)
     expected = frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME
     assert wired.library.data == expected
@@ -131,7 +131,7 @@ async def test_no_amqp(noise: bytes, cut: int) -> None:
 async def test_the_library_hears_that_a_busy_connection_is_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would end one on which nothing but tapped frames comes."""
     wired = Wired()
-    wired.wire.tap(CHANNEL, lambda kind, payload: True)
+    wired.wire.set_handler(CHANNEL, lambda kind, payload: True)
     wired.hear(*delivery(1, b"one"))
     assert wired.library.data == b""
     loop = asyncio.get_running_loop()
@@ -199,13 +199,13 @@ def acks(sent: Iterable[bytes]) -> list[int]:
 
 def consuming(wire: Wire, channel: Channel) -> Callable[[int], None]:
     """Return what acks on a channel that consumes."""
-    settlements = Settlements(channel, wire, prefetch=10, settle_within_s=0.0)
+    settlements = AckBatcher(channel, wire, prefetch=10, settle_within_s=0.0)
     return lambda tag: settlements.settle(tag, requeue=False)
 
 
 def sweeping(wire: Wire, channel: Channel) -> Callable[[int], None]:
     """Return what acks on a channel of a sweep."""
-    return Holder(channel, wire, 1, lambda *_: None, lambda: None, is_last=False).ack
+    return ScanChannel(channel, wire, 1, lambda *_: None, lambda: None, is_last=False).ack
 
 
 @pytest.mark.parametrize("writer", [consuming, sweeping])
@@ -230,7 +230,7 @@ async def test_no_ack_behind_the_end_of_a_channel(writer: Callable[[Wire, Channe
 async def test_what_comes_behind_the_end_of_a_channel(cut: int) -> None:
     """Nobody gets it: not the old tap, not the library, and not the next channel with that number."""
     wired = Wired()
-    wired.wire.tap(CHANNEL, lambda kind, payload: False)
+    wired.wire.set_handler(CHANNEL, lambda kind, payload: False)
     opened, consuming = commands.Channel.OpenOk(), Basic.ConsumeOk("c")
     wired.hear(CLOSE, *delivery(1, b"late"), commands.Channel.CloseOk(), opened, consuming, cut=cut)
     assert wired.library.data == b"".join(frame.marshal(each, CHANNEL) for each in (CLOSE, opened, consuming))
@@ -239,9 +239,9 @@ async def test_what_comes_behind_the_end_of_a_channel(cut: int) -> None:
 async def test_no_answer() -> None:
     """The library gives up a channel on which it had no answer, so nothing is written there any more."""
     wired = Wired()
-    channel = wired.wire.of(cast(Channel, LibraryChannel()))
+    channel = wired.wire.for_channel(cast(Channel, LibraryChannel()))
     with pytest.raises(TimeoutError):
-        async with channel.asking(0.0):
+        async with channel.rpc_timeout(0.0):
             await asyncio.sleep(60)
     channel.write(b"ack")
     channel.flush()
@@ -263,8 +263,8 @@ class Publishing:
 
     @staticmethod
     def _header(message_id: str) -> bytes:
-        parcel = Parcel(body=b"body", type=INBOX_TYPE, correlation_id="c")
-        return content_header(parcel, 4, message_id=message_id, time_s=0, persistent=True, encoding=None)
+        parcel = QueueMessage(body=b"body", type=INBOX_TYPE, correlation_id="c")
+        return content_header(parcel, 4, message_id=message_id, timestamp=0, persistent=True, encoding=None)
 
 
 def returned(message_id: str, *pieces: bytes) -> list[Any]:

@@ -8,7 +8,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from mtaq.cli import exits
+from mtaq.runtime import exits
 from tests.support.verbs import run_verb
 
 MESSAGE = {"envelope": "ann@example.com", "recipient": "bob@example.org", "mime": "Subject: x\r\n\r\n"}

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
 from mtaq.config.render import render_example, render_reference
+from mtaq.runtime import exits
 
 
 @pytest.fixture(autouse=True)

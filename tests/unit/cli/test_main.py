@@ -8,11 +8,12 @@ import sys
 
 import pytest
 
-from mtaq.cli import exits, main
-from mtaq.cli.main import VERBS, build_full_parser
-from mtaq.cli.state import misses_instance
+from mtaq.cli import main
+from mtaq.cli.helpers import missing_config_warning
+from mtaq.cli.main import COMMANDS, build_full_parser
 from mtaq.config import load
 from mtaq.net.run_directory import register_supervisor
+from mtaq.runtime import exits
 from mtaq.version import __version__
 
 
@@ -54,20 +55,20 @@ def test_help_exits_with_0(capsys):
     """Help is what was asked for."""
     assert main.main(["--help"]) == 0
     shown = capsys.readouterr().out
-    assert all(verb in shown for verb in VERBS)
+    assert all(verb in shown for verb in COMMANDS)
 
 
 def test_every_verb_is_where_the_table_says():
     """Each verb of the table is added by its module, and no module adds a verb that is not in the table."""
     actions = [action for action in build_full_parser()._actions if action.choices]
-    assert set(actions[0].choices) == set(VERBS)
+    assert set(actions[0].choices) == set(COMMANDS)
 
 
 def test_list_of_verbs_says_what_their_parsers_say():
     """``mtaq help``, which imports no verb, has the same line for each as its parser."""
     action = next(action for action in build_full_parser()._actions if action.choices)
     assert {choice.dest: choice.help for choice in action._choices_actions} == {
-        name: verb.words for name, verb in VERBS.items()
+        name: verb.summary for name, verb in COMMANDS.items()
     }
 
 
@@ -129,10 +130,10 @@ def test_settings_stand_before_the_verb_or_behind_it(capsys, tmp_path, typed):
 
 def test_a_change_without_configuration_names_its_folder():
     """Whoever forgets ``--config`` learns that his instance gets nothing."""
-    doubt = misses_instance(load(path=os.devnull, environ={}, overrides=()))
+    doubt = missing_config_warning(load(path=os.devnull, environ={}, overrides=()))
     assert doubt is not None
     assert "/var/lib/mtaq" in doubt
-    assert misses_instance(load(path=os.devnull, environ={"MTAQ_SMTP_PORT": "2525"}, overrides=())) is None
+    assert missing_config_warning(load(path=os.devnull, environ={"MTAQ_SMTP_PORT": "2525"}, overrides=())) is None
 
 
 def test_status_promises_no_more_than_it_knows(capsys, tmp_path):

@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from mtaq.broker.embedded.sweep import EmbeddedWaiting
-from mtaq.cli.queue import describe
+from mtaq.broker.embedded.scan import EmbeddedScannedMessage
+from mtaq.cli.queue.command import format_message
 
 
 def shown(body: object, *, whole: bool = False, delay_s: float = 0.0, **headers: str) -> str:
     octets = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return describe(EmbeddedWaiting("outbox", 0, octets, "", "", "", headers, delay_s), whole=whole)
+    return format_message(EmbeddedScannedMessage("outbox", 0, octets, "", "", "", headers, delay_s), full=whole)
 
 
 def test_decoded() -> None:

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from mtaq.cli import exits
 from mtaq.cli.main import main
+from mtaq.runtime import exits
 
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"]
 

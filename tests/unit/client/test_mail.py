@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from email.header import Header
 from email.mime.text import MIMEText
 
-from mtaq.client.mail import outbox_messages
+from mtaq.client.mail import build_outbox_messages
 
 
 def test_messages_of_pythons_older_classes() -> None:
@@ -18,7 +18,7 @@ def test_messages_of_pythons_older_classes() -> None:
     mail["From"] = "Jörg Müller <a@example.org>"
     mail["To"] = Header("Änn <b@example.net>", "utf-8")
     mail["To"] = "c@example.net"
-    found = outbox_messages(mail, None, None, {}, now=datetime(2026, 3, 1, tzinfo=UTC), random=bytes(16))
+    found = build_outbox_messages(mail, None, None, {}, now=datetime(2026, 3, 1, tzinfo=UTC), random=bytes(16))
     assert [(message["envelope"], message["recipient"]) for message in found] == [
         ("a@example.org", "b@example.net"),
         ("a@example.org", "c@example.net"),

@@ -306,7 +306,7 @@ def test_dane_without_dnssec():
 def test_somebody_learns_of_a_failure(overrides: tuple[str, ...], queue: str | None):
     """Senders do where nobody else would, unless something else is said."""
     settings = loaded(*overrides)
-    assert (settings.notice_queue, settings.warnings) == (queue, ())
+    assert (settings.dsn_queue, settings.warnings) == (queue, ())
 
 
 def test_nobody_learning_of_failures_is_warned_of():

@@ -7,20 +7,20 @@ import os
 import pytest
 
 from mtaq.config import ConfigErrors, Settings, hooks, load
-from mtaq.config.hooks import Executable, ParseFull, PythonCode, SanitizeHtml, WebService
+from mtaq.config.hooks import ExecTarget, HttpTarget, ParseFull, PythonTarget, SanitizeHtml
 from mtaq.config.render import render_effective
 
 
 @pytest.mark.parametrize(
     ("text", "value"),
     [
-        ("python://shop.mail:decide", PythonCode("shop.mail", "decide")),
-        ("python://hook:Rules.strict", PythonCode("hook", "Rules.strict")),
-        ("exec:///usr/local/bin/decide", Executable("/usr/local/bin/decide")),
-        ("exec:///opt/with%20blank%2Cand%25", Executable("/opt/with blank,and%")),
-        ("http://127.0.0.1:8080/hook", WebService("http://127.0.0.1:8080/hook")),
-        ("https://user:p%40ss@[::1]/hook?key=1", WebService("https://user:p%40ss@[::1]/hook?key=1")),
-        ("https://host", WebService("https://host")),
+        ("python://shop.mail:decide", PythonTarget("shop.mail", "decide")),
+        ("python://hook:Rules.strict", PythonTarget("hook", "Rules.strict")),
+        ("exec:///usr/local/bin/decide", ExecTarget("/usr/local/bin/decide")),
+        ("exec:///opt/with%20blank%2Cand%25", ExecTarget("/opt/with blank,and%")),
+        ("http://127.0.0.1:8080/hook", HttpTarget("http://127.0.0.1:8080/hook")),
+        ("https://user:p%40ss@[::1]/hook?key=1", HttpTarget("https://user:p%40ss@[::1]/hook?key=1")),
+        ("https://host", HttpTarget("https://host")),
     ],
 )
 def test_hooks(text, value):
@@ -36,7 +36,7 @@ def test_pipelines():
         SanitizeHtml("basic"),
         ParseFull(),
         SanitizeHtml("strict"),
-        Executable("/a"),
+        ExecTarget("/a"),
         SanitizeHtml("basic"),
     )
 
@@ -142,7 +142,7 @@ def test_a_port_of_its_own():
         "smtp-port=25,587", "smtp-hook@587=python://a:b", "smtp-pipeline=parse-full", "smtp-hook-timeout=2"
     )
     assert settings.receive(25).smtp_hook is None
-    assert settings.receive(587).smtp_hook == PythonCode("a", "b")
+    assert settings.receive(587).smtp_hook == PythonTarget("a", "b")
     assert settings.receive(587).smtp_pipeline == settings.receive(25).smtp_pipeline == (ParseFull(),)
     assert settings.receive(587).smtp_hook_timeout == 2
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from mtaq.config import ConfigErrors, Settings, load
-from mtaq.config.errors import Findings
+from mtaq.config.errors import ConfigProblems
 from mtaq.config.reader import read_environment
-from mtaq.config.table import OPTIONS, REFUSED, WITHOUT_EFFECT
+from mtaq.config.table import IGNORED_KEYS, OPTIONS, REJECTED_KEYS
 
 
 @pytest.fixture
@@ -182,7 +182,7 @@ def test_every_key_can_be_in_a_file_of_its_own(tmp_path, key):
     """Container secrets are files; a login that is ignored would leave the console open."""
     (tmp_path / "secret").write_text("x")
     variable = f"MTAQ_{key.replace('-', '_').upper()}_FILE"
-    findings = Findings()
+    findings = ConfigProblems()
     read = read_environment({variable: str(tmp_path / "secret")}, findings)
     assert [(each.key, each.text) for each in read] == [(key, "x")]
 
@@ -229,7 +229,7 @@ def test_kubernetes_service_variables_are_ignored(loaded, service):
         f"{service}_PORT_25_TCP_ADDR": "10.0.0.1",
         "OTHER": "x",
     }
-    assert loaded("", links).given == {}
+    assert loaded("", links).raw_values == {}
 
 
 def test_empty_variables_that_cannot_be_values_are_ignored(loaded, tmp_path):
@@ -276,7 +276,7 @@ def test_old_and_new_spelling_together_are_one_key_given_twice(mistakes):
     assert "given twice" in mistakes("", {"MTAQ_SMTP_DEFAULTIPS": "192.0.2.1", "MTAQ_SMTP_DEFAULT_IPS": "192.0.2.2"})[0]
 
 
-@pytest.mark.parametrize("pattern", WITHOUT_EFFECT)
+@pytest.mark.parametrize("pattern", IGNORED_KEYS)
 def test_keys_of_mailerq_without_effect_warn_once(loaded, pattern):
     """A key of MailerQ that changes nothing here is accepted with one warning."""
     warnings = loaded(f"{pattern.replace('*', 'send')}: x").warnings
@@ -284,7 +284,7 @@ def test_keys_of_mailerq_without_effect_warn_once(loaded, pattern):
     assert "no effect" in warnings[0]
 
 
-@pytest.mark.parametrize("key", REFUSED)
+@pytest.mark.parametrize("key", REJECTED_KEYS)
 def test_keys_of_mailerq_that_would_matter_are_errors(mistakes, key):
     """A key whose silent absence would change what happens to mail is never ignored; its value is not repeated."""
     (mistake,) = mistakes(f"{key}: geheim")

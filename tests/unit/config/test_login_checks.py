@@ -43,7 +43,7 @@ def test_the_user_must_be_able_to_read_them(certificate, tmp_path, monkeypatch):
     users.write_text("")
     users.chmod(0o600)
     shadow = tmp_path / "shadow"
-    monkeypatch.setattr(file_checks, "SHADOW", str(shadow))
+    monkeypatch.setattr(file_checks, "SHADOW_FILE", str(shadow))
     told = "".join(mistakes(f"smtp-auth=file://{users} users://a", "user=nobody", *certificate))
     assert f"{users} cannot be read by user nobody" in told
     assert "users:// needs" not in told  # where there is no such file, PAM asks elsewhere

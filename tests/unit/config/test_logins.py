@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from mtaq.config.logins import (
-    FileLogin,
-    HardcodedLogin,
-    HttpLogin,
-    LdapLogin,
-    ProgramLogin,
-    RadiusLogin,
-    SystemLogin,
-    logins,
-    mask_logins,
+    ExecAuthConfig,
+    FileAuthConfig,
+    HardcodedAuthConfig,
+    HttpAuthConfig,
+    LdapAuthConfig,
+    RadiusAuthConfig,
+    SystemAuthConfig,
+    auth_backends,
+    mask_auth_backends,
 )
 
 SECRETS = "hardcoded://ada:hunter2,bob:hun%40ter2 radius://mtaq:hunter2@r.example https://h.example/x?key=hunter2"
@@ -22,30 +22,34 @@ SECRETS = "hardcoded://ada:hunter2,bob:hun%40ter2 radius://mtaq:hunter2@r.exampl
 @pytest.mark.parametrize(
     ("text", "wanted"),
     [
-        ("hardcoded://ada:secret", HardcodedLogin((("ada", "secret"),))),
-        ("hardcoded://ada@a.test:x,b%2Cc:%3A%40%20%25", HardcodedLogin((("ada@a.test", "x"), ("b,c", ":@ %")))),
-        ("hardcoded://j%C3%BCrgen:p+q", HardcodedLogin((("jürgen", "p+q"),))),
-        ("ldap://dir.example/dc=x", LdapLogin("dir.example", 389, False, "dc=x")),
-        ("ldaps://[2001:db8::1]:1636/ou=a%20b,dc=x", LdapLogin("2001:db8::1", 1636, True, "ou=a b,dc=x")),
-        ("radius://mtaq:s%40c%2Fd@r.example", RadiusLogin("mtaq", "s@c/d", "r.example", 1812)),
-        ("radius://mtaq:s@192.0.2.1:1645", RadiusLogin("mtaq", "s", "192.0.2.1", 1645)),
-        ("users://root,mailerq,client*", SystemLogin(("root", "mailerq", "client*"))),
-        ("http://h.example/login?x=1", HttpLogin("http://h.example/login?x=1")),
-        ("https://h.example", HttpLogin("https://h.example")),
-        ("file:///etc/mtaq/users", FileLogin("/etc/mtaq/users")),
-        ("file:///etc/a%20b", FileLogin("/etc/a b")),
-        ("exec:///usr/local/bin/login", ProgramLogin("/usr/local/bin/login")),
+        ("hardcoded://ada:secret", HardcodedAuthConfig((("ada", "secret"),))),
+        ("hardcoded://ada@a.test:x,b%2Cc:%3A%40%20%25", HardcodedAuthConfig((("ada@a.test", "x"), ("b,c", ":@ %")))),
+        ("hardcoded://j%C3%BCrgen:p+q", HardcodedAuthConfig((("jürgen", "p+q"),))),
+        ("ldap://dir.example/dc=x", LdapAuthConfig("dir.example", 389, False, "dc=x")),
+        ("ldaps://[2001:db8::1]:1636/ou=a%20b,dc=x", LdapAuthConfig("2001:db8::1", 1636, True, "ou=a b,dc=x")),
+        ("radius://mtaq:s%40c%2Fd@r.example", RadiusAuthConfig("mtaq", "s@c/d", "r.example", 1812)),
+        ("radius://mtaq:s@192.0.2.1:1645", RadiusAuthConfig("mtaq", "s", "192.0.2.1", 1645)),
+        ("users://root,mailerq,client*", SystemAuthConfig(("root", "mailerq", "client*"))),
+        ("http://h.example/login?x=1", HttpAuthConfig("http://h.example/login?x=1")),
+        ("https://h.example", HttpAuthConfig("https://h.example")),
+        ("file:///etc/mtaq/users", FileAuthConfig("/etc/mtaq/users")),
+        ("file:///etc/a%20b", FileAuthConfig("/etc/a b")),
+        ("exec:///usr/local/bin/login", ExecAuthConfig("/usr/local/bin/login")),
     ],
 )  # fmt: skip
 def test_a_form(text, wanted):
     """Each form is parsed into a value, its escapes decoded."""
-    assert logins(text) == (wanted,)
+    assert auth_backends(text) == (wanted,)
 
 
 def test_several_forms_keep_their_order():
     """Forms are separated by blanks and asked in the order written; nothing is nobody."""
-    assert logins("file:///a  exec:///b file:///c") == (FileLogin("/a"), ProgramLogin("/b"), FileLogin("/c"))
-    assert logins("") == ()
+    assert auth_backends("file:///a  exec:///b file:///c") == (
+        FileAuthConfig("/a"),
+        ExecAuthConfig("/b"),
+        FileAuthConfig("/c"),
+    )
+    assert auth_backends("") == ()
 
 
 @pytest.mark.parametrize(
@@ -64,7 +68,7 @@ def test_several_forms_keep_their_order():
 def test_what_is_wrong(text):
     """What is no form is refused, with what is expected."""
     with pytest.raises(ValueError, match="expected"):
-        logins(text)
+        auth_backends(text)
 
 
 @pytest.mark.parametrize(
@@ -75,29 +79,31 @@ def test_what_is_wrong(text):
 def test_mistakes_do_not_repeat_the_text(text):
     """What stands on a wrong line may be a password, so the mistake does not quote it."""
     with pytest.raises(ValueError, match="expected") as caught:
-        logins(text)
+        auth_backends(text)
     assert "hunter2" not in str(caught.value)
 
 
 def test_the_wrong_one_is_named():
     """Of several forms the number of the wrong one is told, and no secret of any."""
     with pytest.raises(ValueError, match="backend 2 of 2") as caught:
-        logins("hardcoded://ada:hunter2 radius://mtaq:hunter2")
+        auth_backends("hardcoded://ada:hunter2 radius://mtaq:hunter2")
     assert "hunter2" not in str(caught.value)
 
 
 def test_secrets_are_masked():
     """What is printed keeps names and places, and no password, secret or query."""
-    assert mask_logins(SECRETS) == "hardcoded://ada:***,bob:*** radius://mtaq:***@r.example https://h.example/x?***"
-    assert mask_logins("ldap://d.example:389/dc=x file:///etc/x") == "ldap://d.example:389/dc=x file:///etc/x"
+    assert (
+        mask_auth_backends(SECRETS) == "hardcoded://ada:***,bob:*** radius://mtaq:***@r.example https://h.example/x?***"
+    )
+    assert mask_auth_backends("ldap://d.example:389/dc=x file:///etc/x") == "ldap://d.example:389/dc=x file:///etc/x"
 
 
 @pytest.mark.parametrize("text", ["hunter2", "http://ada:hunter2@h/", "radius://x:a@hunter2@h", "x://hunter2"])
 def test_what_has_no_form_is_masked(text):
     """A text that is no form shows nothing that might be a secret."""
-    assert "hunter2" not in mask_logins(text)
+    assert "hunter2" not in mask_auth_backends(text)
 
 
 def test_values_do_not_show_secrets():
     """The representation of a value, as an exception or a debugger prints it, has no secret."""
-    assert "hunter2" not in repr(logins(SECRETS.rpartition(" ")[0]))
+    assert "hunter2" not in repr(auth_backends(SECRETS.rpartition(" ")[0]))

@@ -31,10 +31,13 @@ def test_other_texts_are_no_mailboxes(text: str) -> None:
 
 def test_reverse_paths() -> None:
     """A list with ``;``, each once; the null reverse-path is a mistake, since every notice has it."""
-    assert mailboxes.reverse_paths("a@b.test; <a@b.test>;c@d.test") == (Address("a", "b.test"), Address("c", "d.test"))
-    assert mailboxes.reverse_paths("") == ()
+    assert mailboxes.envelope_senders("a@b.test; <a@b.test>;c@d.test") == (
+        Address("a", "b.test"),
+        Address("c", "d.test"),
+    )
+    assert mailboxes.envelope_senders("") == ()
     with pytest.raises(ValueError, match="<>"):
-        mailboxes.reverse_paths("a@b.test;<>")
+        mailboxes.envelope_senders("a@b.test;<>")
 
 
 def test_tags() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mtaq.config import load
-from mtaq.config.message_checks import auth_results, checks, filter_address, rejects
+from mtaq.config.message_checks import auth_results, checks, rejects, service_url
 from mtaq.config.render import render_effective
 
 
@@ -27,8 +27,8 @@ def test_other_words(parser, text):
 @pytest.mark.parametrize("text", ["http://localhost:11333", "https://[::1]:443/rspamd", "http://user:pw@host"])
 def test_addresses_of_filters(text: str) -> None:
     """A slash at the end does not matter."""
-    assert filter_address(text) == text
-    assert filter_address(text + "/") == text
+    assert service_url(text) == text
+    assert service_url(text + "/") == text
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_addresses_of_filters(text: str) -> None:
 def test_what_is_no_address(text: str) -> None:
     """It is a mistake, and never repeated."""
     with pytest.raises(ValueError, match=r"^invalid URL; expected http\(s\)://host:port$"):
-        filter_address(text)
+        service_url(text)
 
 
 def test_its_password_is_not_shown() -> None:

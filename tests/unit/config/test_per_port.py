@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from mtaq.config import ReceiveOptions
-from mtaq.config.errors import Findings
-from mtaq.config.option import options_of
+from mtaq.config.errors import ConfigProblems
+from mtaq.config.option import section_options
 from mtaq.config.reader import read_environment
-from mtaq.config.settings import Given, build
+from mtaq.config.settings import RawValue, build_settings
 from mtaq.config.table import OPTIONS
 
 #: Keys of reception that are promised to take ``@port``; those that the table does not have yet are waited for.
@@ -28,7 +28,7 @@ COMMON = """
     smtp-probe-senders smtp-proxy smtp-unmappable-ips spamassassin-host spamassassin-port
 """
 
-PER_PORT = [row for row in options_of(ReceiveOptions) if row.per_port]
+PER_PORT = [row for row in section_options(ReceiveOptions) if row.per_port]
 
 #: A value that is not the default, where the row has no example.
 VALUES = {
@@ -50,15 +50,15 @@ def test_what_is_promised_takes_a_port(key: str) -> None:
 
 def test_everything_else_of_reception_is_told_apart_on_purpose() -> None:
     """A new key of reception takes ``@port``, unless it is listed here as one that cannot."""
-    assert sorted(row.key for row in options_of(ReceiveOptions) if not row.per_port) == COMMON.split()
+    assert sorted(row.key for row in section_options(ReceiveOptions) if not row.per_port) == COMMON.split()
 
 
 @pytest.mark.parametrize("row", PER_PORT, ids=lambda row: row.key)
 def test_a_value_of_one_port_is_that_ports_alone(row: Any) -> None:
     """With ``key@587`` port 587 has the value, and all others have what they had."""
     text = row.example or VALUES[row.key]
-    settings = build({f"{row.key}@587": Given(text, "command line")})
-    plain = build({})
+    settings = build_settings({f"{row.key}@587": RawValue(text, "command line")})
+    plain = build_settings({})
     assert getattr(settings.receive(587), row.attribute) == row.parser(text)
     assert getattr(plain.reception, row.attribute) != row.parser(text)
     assert settings.receive(25) == settings.receive(465) == plain.reception
@@ -68,6 +68,6 @@ def test_a_value_of_one_port_is_that_ports_alone(row: Any) -> None:
 def test_the_environment_spells_it_with_two_underscores(row: Any) -> None:
     """``MTAQ_SMTP_RANGE__587`` is ``smtp-range@587``, for each of them."""
     text = row.example or VALUES[row.key]
-    findings = Findings()
+    findings = ConfigProblems()
     [entry] = read_environment({f"MTAQ_{row.attribute.upper()}__587": text}, findings)
     assert (entry.name, entry.text, findings.errors) == (f"{row.key}@587", text, [])

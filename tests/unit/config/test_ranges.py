@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mtaq.config.addresses import mappable_ranges, ranges
-from mtaq.config.ranges import Ranges
+from mtaq.config.ranges import IpRanges
 
 
 @pytest.mark.parametrize(
@@ -80,4 +80,4 @@ def test_equal_sets_are_equal_whatever_was_asked_before():
     assert first == second
     assert hash(first) == hash(second)
     assert first != ranges("10.0.0.0/9")
-    assert first != Ranges()
+    assert first != IpRanges()

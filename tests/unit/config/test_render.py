@@ -7,7 +7,7 @@ import re
 
 from mtaq.config import load
 from mtaq.config.render import render_effective, render_example, render_reference
-from mtaq.config.table import OPTIONS, WITHOUT_EFFECT
+from mtaq.config.table import IGNORED_KEYS, OPTIONS
 
 
 def test_example_names_every_key_that_has_an_effect():
@@ -20,7 +20,7 @@ def test_example_as_it_stands_changes_nothing(tmp_path):
     """The example file installed as it is gives the defaults."""
     path = tmp_path / "mtaq.conf"
     path.write_text(render_example())
-    assert load(path=str(path), environ={}, overrides=()).given == {}
+    assert load(path=str(path), environ={}, overrides=()).raw_values == {}
 
 
 def test_example_is_right_in_every_line(tmp_path):
@@ -43,7 +43,7 @@ def test_reference_names_every_key():
     for row in OPTIONS.values():
         assert re.search(rf"^\| (@ )?`{row.key}` \|", text, re.MULTILINE)
         assert all(f"`{alias}`" in text for alias in row.aliases)
-    assert all(f"| `{key}` |" in text for key in WITHOUT_EFFECT)
+    assert all(f"| `{key}` |" in text for key in IGNORED_KEYS)
 
 
 def test_reference_is_the_same_on_every_machine(monkeypatch):

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from mtaq.config import ConfigErrors, Settings, changed_keys, check_merged, load, merge_live, with_shared_processors
+from mtaq.config import ConfigErrors, Settings, changed_keys, check_merged, load, merge_live, split_cpus_between_roles
 from mtaq.config.table import SECTION_OPTIONS
 
 
@@ -99,8 +99,8 @@ def test_an_instance_that_does_both_shares_the_processors(monkeypatch: pytest.Mo
     """Each role has half of them, and at least one process; what somebody has said counts as it is."""
     for processors, each in ((1, 1), (2, 1), (5, 2), (16, 8)):
         monkeypatch.setattr("mtaq.config.settings.cpu_count", lambda processors=processors: processors)
-        shared = with_shared_processors(loaded())
+        shared = split_cpus_between_roles(loaded())
         assert shared.process.smtp_threads == each
         assert Settings.from_raw(shared.to_raw()).process.smtp_threads == each
         assert shared.origins["smtp-threads"] == "default"
-    assert with_shared_processors(loaded("smtp-threads=1")).origins["smtp-threads"] == "command line"
+    assert split_cpus_between_roles(loaded("smtp-threads=1")).origins["smtp-threads"] == "command line"

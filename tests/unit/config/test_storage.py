@@ -8,24 +8,32 @@ from mtaq.config.storage import StorageAddress, mask_storage, storage_address
 @pytest.mark.parametrize(
     ("text", "address"),
     [
-        ("/srv/mail", StorageAddress(kind="dir", place="/srv/mail")),
-        ("dir:///srv/mail", StorageAddress(kind="dir", place="/srv/mail")),
-        ("directory:///my%20mail/?depth=4&compression=gzip", StorageAddress(kind="dir", place="/my mail", depth=4)),
+        ("/srv/mail", StorageAddress(kind="dir", location="/srv/mail")),
+        ("dir:///srv/mail", StorageAddress(kind="dir", location="/srv/mail")),
+        ("directory:///my%20mail/?depth=4&compression=gzip", StorageAddress(kind="dir", location="/my mail", depth=4)),
         (
             "s3://AKIA:a/b+c%40d@eu-west-1/mail/relay?endpoint=https://minio.example.com:9000",
             StorageAddress(
-                kind="s3", place="mail", prefix="relay", region="eu-west-1", endpoint="https://minio.example.com:9000",
-                user="AKIA", secret="a/b+c@d",
+                kind="s3",
+                location="mail",
+                prefix="relay",
+                region="eu-west-1",
+                endpoint="https://minio.example.com:9000",
+                user="AKIA",
+                secret="a/b+c@d",
             ),
         ),
-        ("gs://mail?account=/etc/mtaq/gcs.json", StorageAddress(kind="gs", place="mail", secret="/etc/mtaq/gcs.json")),
-        ("azure://shop:a2V5==@mail", StorageAddress(kind="azure", place="mail", user="shop", secret="a2V5==")),
+        (
+            "gs://mail?account=/etc/mtaq/gcs.json",
+            StorageAddress(kind="gs", location="mail", secret="/etc/mtaq/gcs.json"),
+        ),
+        ("azure://shop:a2V5==@mail", StorageAddress(kind="azure", location="mail", user="shop", secret="a2V5==")),
         (
             "https://mtaq:secret@files.example.com/mail/",
-            StorageAddress(kind="http", place="https://files.example.com/mail", user="mtaq", secret="secret"),
+            StorageAddress(kind="http", location="https://files.example.com/mail", user="mtaq", secret="secret"),
         ),
     ],
-)  # fmt: skip
+)
 def test_addresses(text: str, address: StorageAddress):
     """MailerQ's forms, and those of the other clouds."""
     assert storage_address(text) == address

@@ -9,7 +9,7 @@ import pytest
 from starlette.testclient import TestClient
 
 from mtaq.config import load
-from mtaq.console.app import make_app
+from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from tests.unit.receive.fakes import event_log
 
@@ -20,5 +20,5 @@ def client(tmp_path: Path) -> Iterator[TestClient]:
     folders = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
     settings = load(path=None, environ={}, overrides=[*folders, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
     events, _ = event_log()
-    with TestClient(make_app(Console(settings, events), events), base_url="http://localhost") as opened:
+    with TestClient(create_app(Console(settings, events), events), base_url="http://localhost") as opened:
         yield opened

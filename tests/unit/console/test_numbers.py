@@ -5,15 +5,15 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 
-from mtaq.console.kept_rings import restore, save
-from mtaq.console.now import shared_out
-from mtaq.console.queue_watch import age_of_oldest
-from mtaq.console.rings import Counts
-from mtaq.console.site_names import name_of, short
-from mtaq.console.traffic import MOST_SITES, Traffic
+from mtaq.console.health.dashboard import scale_to_total
+from mtaq.console.queues.monitor import age_of_oldest
+from mtaq.console.stats.ring_storage import restore, save
+from mtaq.console.stats.rings import TimeSeriesCounters
+from mtaq.console.stats.site_names import abbreviate_hosts, provider_name
+from mtaq.console.stats.traffic import MAX_SITES, TrafficStats
+from mtaq.telemetry.event_types import DELIVERY_DELIVERED, DELIVERY_PARKED, JOURNAL_LOST, MESSAGE_ACCEPTED
 from mtaq.telemetry.events import EventLog, Record
-from mtaq.telemetry.tally import MOST_COUNTS, Tally
-from mtaq.telemetry.vocabulary import DELIVERY_DELIVERED, DELIVERY_PARKED, JOURNAL_LOST, MESSAGE_ACCEPTED
+from mtaq.telemetry.tally import MAX_COUNTS, Tally
 
 NOW = 1_800_000_000
 
@@ -38,7 +38,7 @@ def test_a_log_counts_whatever_its_level_is() -> None:
     events.write(DELIVERY_PARKED, site="mx.test", reason="pause")
     events.write(JOURNAL_LOST, reason="disk full")
     assert events.tally is not None
-    taken = events.tally.take()
+    taken = events.tally.drain()
     assert sorted(taken["counts"]) == [
         ["delivery.delivered", "mx.test", "192.0.2.1", "", 1],
         ["delivery.delivered", "mx.test", "192.0.2.1", "first", 2],
@@ -47,23 +47,23 @@ def test_a_log_counts_whatever_its_level_is() -> None:
     ]
     assert taken["notes"] == [{"event": "journal.lost", "reason": "disk full"}]
     assert taken["seen"] == 6
-    assert events.tally.take() == {"counts": [], "notes": [], "seen": 0}
+    assert events.tally.drain() == {"counts": [], "notes": [], "seen": 0}
 
 
 def test_a_frame_is_bounded() -> None:
     """More sites than fit are counted together, and none is missing."""
     events = log()
-    for number in range(MOST_COUNTS + 100):
+    for number in range(MAX_COUNTS + 100):
         events.write(DELIVERY_DELIVERED, site=f"{number}.test", attempt=1)
     assert events.tally is not None
-    counts = events.tally.take()["counts"]
-    assert len(counts) == MOST_COUNTS + 1
-    assert sum(each[-1] for each in counts) == MOST_COUNTS + 100
+    counts = events.tally.drain()["counts"]
+    assert len(counts) == MAX_COUNTS + 1
+    assert sum(each[-1] for each in counts) == MAX_COUNTS + 100
 
 
 def test_counts_by_second_and_by_minute_agree() -> None:
     """The long ring holds what the short one has forgotten, and what is too old is in neither."""
-    counts = Counts(("a", "b"), ((120, 1), (60, 60)))
+    counts = TimeSeriesCounters(("a", "b"), ((120, 1), (60, 60)))
     for second in range(600):
         counts.add(NOW + second, "a")
         counts.add(NOW + second, "b", 2)
@@ -84,18 +84,18 @@ def frame(at: int, *counts: list[object], process: str = "deliver 1", node: str 
 
 def test_many_sites_keep_the_busiest() -> None:
     """The memory is bounded: of more sites than are kept those go that had the least mail."""
-    traffic = Traffic()
-    traffic.take(frame(NOW, ["delivery.delivered", "busy.test", "", "first", 1000]))
-    for number in range(MOST_SITES * 2):
-        traffic.take(frame(NOW + 1, ["delivery.delivered", f"{number}.test", "", "first", 1]))
-    assert len(list(traffic.sites())) <= MOST_SITES
+    traffic = TrafficStats()
+    traffic.add_frame(frame(NOW, ["delivery.delivered", "busy.test", "", "first", 1000]))
+    for number in range(MAX_SITES * 2):
+        traffic.add_frame(frame(NOW + 1, ["delivery.delivered", f"{number}.test", "", "first", 1]))
+    assert len(list(traffic.sites())) <= MAX_SITES
     busy = traffic.site("busy.test")
     assert busy is not None
     assert busy.total("first_delivered", NOW + 60, 3600) == 1000
-    assert traffic.all.total("delivered", NOW + 2, 60) == 1000 + MOST_SITES * 2
+    assert traffic.all.total("delivered", NOW + 2, 60) == 1000 + MAX_SITES * 2
     for minute in range(1, 4):  # one of the others is busier from now on
-        traffic.take(frame(NOW + 60 * minute, ["delivery.delivered", f"{MOST_SITES * 2 - 1}.test", "", "first", 5]))
-    risen = traffic.site(f"{MOST_SITES * 2 - 1}.test")
+        traffic.add_frame(frame(NOW + 60 * minute, ["delivery.delivered", f"{MAX_SITES * 2 - 1}.test", "", "first", 5]))
+    risen = traffic.site(f"{MAX_SITES * 2 - 1}.test")
     assert risen is not None
     assert risen.total("delivered", NOW + 240, 3600) > 0
     assert traffic.site("busy.test") is busy
@@ -111,32 +111,32 @@ def test_the_oldest_message_came_when_as_many_came_since() -> None:
 def test_sites_have_the_names_that_people_use() -> None:
     """The hosts of a site are said in short."""
     google = "alt1.gmail-smtp-in.l.google.com,gmail-smtp-in.l.google.com"
-    assert (name_of(google), short(google)) == ("Google", "*.gmail-smtp-in.l.google.com")
-    assert (name_of("mx.example.com:2525"), short("mx.example.com:2525")) == ("", "mx.example.com")
-    assert short("a.example.com,b.example.net") == "a.example.com and 1 more"
+    assert (provider_name(google), abbreviate_hosts(google)) == ("Google", "*.gmail-smtp-in.l.google.com")
+    assert (provider_name("mx.example.com:2525"), abbreviate_hosts("mx.example.com:2525")) == ("", "mx.example.com")
+    assert abbreviate_hosts("a.example.com,b.example.net") == "a.example.com and 1 more"
 
 
 def test_the_parts_of_what_waits_are_as_many_as_the_whole() -> None:
     """Broker and history are read some seconds apart; what only the broker knows has a name of its own."""
-    assert shared_out({"retry": 42}, 41) == {"retry": 41}
-    assert shared_out({"retry": 700, "pause": 300}, 1001) == {"retry": 701, "pause": 300}
-    assert shared_out({"retry": 3, "pause": 1}, 0) == {}
-    assert shared_out({"retry": 60}, 100) == {"retry": 60, "other": 40}
-    assert shared_out({}, 7) == {"other": 7}
-    assert shared_out({"retry": 5}, None) == {"retry": 5}
+    assert scale_to_total({"retry": 42}, 41) == {"retry": 41}
+    assert scale_to_total({"retry": 700, "pause": 300}, 1001) == {"retry": 701, "pause": 300}
+    assert scale_to_total({"retry": 3, "pause": 1}, 0) == {}
+    assert scale_to_total({"retry": 60}, 100) == {"retry": 60, "other": 40}
+    assert scale_to_total({}, 7) == {"other": 7}
+    assert scale_to_total({"retry": 5}, None) == {"retry": 5}
     for total in range(1, 60):
-        assert sum(shared_out({"a": 17, "b": 5, "c": 9}, total).values()) == total
+        assert sum(scale_to_total({"a": 17, "b": 5, "c": 9}, total).values()) == total
 
 
 def test_charts_go_on_after_a_restart(tmp_path: Path) -> None:
     """What was counted is there, and the time in between is not known; a file of another form is no trouble."""
-    path, before, after = tmp_path / "rings", Traffic(), Traffic()
+    path, before, after = tmp_path / "rings", TrafficStats(), TrafficStats()
     counts = ["delivery.delivered", "mx.test", "", "first", 7]
-    before.take(frame(NOW, counts))
-    before.take(frame(NOW + 3600, counts))
+    before.add_frame(frame(NOW, counts))
+    before.add_frame(frame(NOW + 3600, counts))
     save(before, path, NOW + 3660)
     restore(after, path, NOW + 7200)
-    after.take(frame(NOW + 7200, counts))
+    after.add_frame(frame(NOW + 7200, counts))
     now = NOW + 7800
     site = after.site("mx.test")
     assert site is not None
@@ -147,6 +147,6 @@ def test_charts_go_on_after_a_restart(tmp_path: Path) -> None:
     ]  # fmt: skip
     for broken in (b"", b"{}\n", path.read_bytes().replace(b"rings", b"other", 1), path.read_bytes()[:500]):
         path.write_bytes(broken)
-        restore(again := Traffic(), path, NOW + 7200)
-        again.take(frame(NOW + 7200, counts))
+        restore(again := TrafficStats(), path, NOW + 7200)
+        again.add_frame(frame(NOW + 7200, counts))
         assert again.all.total("delivered", NOW + 7260, 60) == 7

@@ -12,23 +12,23 @@ import pytest
 import trustme
 
 from mtaq.config import load
-from mtaq.console.concerns import HOLDS_S, Concerns
 from mtaq.console.console import Console
-from mtaq.console.known import Known
-from mtaq.console.mail_digest import digest_of
-from mtaq.console.mail_index import MailIndex
-from mtaq.model.parcel import Depth
-from mtaq.net.slots import SLOTS
-from mtaq.state.entry import Entry
-from mtaq.state.kinds.pause import Pause
-from mtaq.state.kinds.throttle import Limits, Throttle
+from mtaq.console.health.alerts import DEBOUNCE_S, AlertTracker
+from mtaq.console.mail.digest import build_digest
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.snapshot import ConsoleState
+from mtaq.model.queue_message import QueueDepth
+from mtaq.net.slots import SLOTS_FILE
+from mtaq.state.rule import Rule
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
-from mtaq.telemetry import vocabulary
+from mtaq.telemetry import event_types
+from mtaq.telemetry.event_types import Event
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.tally import Tally
-from mtaq.telemetry.vocabulary import Event
 from tests.support.slot_worker import SlotProcess
-from tests.unit.console.test_concerns import titles
+from tests.unit.console.health.test_alerts import titles
 from tests.unit.receive.fakes import event_log
 
 NOW = int(time.time())
@@ -44,30 +44,30 @@ class Scene:
         given += [f"--rabbitmq-address=embedded://{folder}/queue", *options]
         self.folder = folder
         self.console = Console(load(path=None, environ={}, overrides=given), event_log()[0])
-        self.known: Known = self.console._known
+        self.known: ConsoleState = self.console._state
         self.log: EventLog = event_log()[0]
         self.log.tally = Tally()
-        self.known.queues.depths = {"inbox": Depth(0, 1), "outbox": Depth(0, 1), "dead": Depth(0, 0)}
+        self.known.queues.depths = {"inbox": QueueDepth(0, 1), "outbox": QueueDepth(0, 1), "dead": QueueDepth(0, 0)}
         self.tell()
 
     def tell(self, at: int = NOW) -> None:
         """Hand on what was logged, as a process does once a second."""
         assert self.log.tally is not None
         frame = {"node": "n", "process": "deliver 1", "pid": 1, "at": at, "broker": "up"}
-        self.known.traffic.take(frame | self.log.tally.take())
+        self.known.traffic.add_frame(frame | self.log.tally.drain())
 
     def say(self, event: Event, **fields: Any) -> None:
         """Log something."""
         self.log.write(event, **fields)
         self.tell()
 
-    def add(self, *entries: Entry) -> None:
+    def add(self, *entries: Rule) -> None:
         """Put entries into the database, and have the console read them."""
         kind = "pauses" if isinstance(entries[0], Pause) else "throttles"
 
         async def change() -> None:
-            await self.console.change_entries(kind, entries)
-            await self.console._read_entries()
+            await self.console.change_rules(kind, entries)
+            await self.console._reload_rules()
 
         asyncio.run(change())
 
@@ -83,8 +83,8 @@ class Scene:
         }
         ids = (f"{word}.{at:%d%H}.{each}" for each in range(number))
         index.add([about | {"message_id": id, "forward_path": "b@example.com"} for id in ids])
-        self.known.history.digest = digest_of(index, NOW)
-        self.known.history.usual_failures = index.usual_failures(NOW)
+        self.known.history.digest = build_digest(index, NOW)
+        self.known.history.baseline_failure_rates = index.baseline_failure_rates(NOW)
         index.close()
 
 
@@ -99,11 +99,11 @@ def scene(tmp_path: Path) -> Scene:
 @pytest.mark.parametrize(
     ("event", "fields", "title"),
     [
-        (vocabulary.LOGIN_BACK_END_LOST, {"reason": "no answer"}, "An authentication backend is unavailable"),
-        (vocabulary.SPAM_FILTER_LOST, {"reason": "no answer"}, "The spam filter is not responding"),
-        (vocabulary.WORKER_DIED, {"role": "deliver", "pid": 7}, "A worker crashed and was restarted"),
-        (vocabulary.CERTIFICATE_REFUSED, {"file": "a.pem", "error": "x"}, "A new certificate cannot be used"),
-        (vocabulary.SPOOL_HELD, {"file": "a", "reason": "x"}, "The spool directory cannot be processed"),
+        (event_types.LOGIN_BACK_END_LOST, {"reason": "no answer"}, "An authentication backend is unavailable"),
+        (event_types.SPAM_FILTER_LOST, {"reason": "no answer"}, "The spam filter is not responding"),
+        (event_types.WORKER_DIED, {"role": "deliver", "pid": 7}, "A worker crashed and was restarted"),
+        (event_types.CERTIFICATE_REFUSED, {"file": "a.pem", "error": "x"}, "A new certificate cannot be used"),
+        (event_types.SPOOL_HELD, {"file": "a", "reason": "x"}, "The spool directory cannot be processed"),
     ],
 )
 def test_what_the_log_says_is_told_for_a_while(scene: Scene, event: Event, fields: dict[str, Any], title: str) -> None:
@@ -115,7 +115,7 @@ def test_what_the_log_says_is_told_for_a_while(scene: Scene, event: Event, field
 
 @pytest.mark.parametrize(
     ("lost", "restored"),
-    [(vocabulary.JOURNAL_LOST, vocabulary.JOURNAL_RESTORED), (vocabulary.STATE_LOST, vocabulary.STATE_RESTORED)],
+    [(event_types.JOURNAL_LOST, event_types.JOURNAL_RESTORED), (event_types.STATE_LOST, event_types.STATE_RESTORED)],
 )
 def test_an_outage_is_told_until_its_end(scene: Scene, lost: Event, restored: Event) -> None:
     """The log says both, whatever its level is."""
@@ -129,23 +129,23 @@ def test_an_outage_is_told_until_its_end(scene: Scene, lost: Event, restored: Ev
 def test_a_script_that_takes_less_than_comes_in_falls_behind(scene: Scene) -> None:
     """By its oldest message, and only while more and more wait."""
     for second in range(120):
-        scene.log.write(vocabulary.MESSAGE_ACCEPTED, recipients=10)
+        scene.log.write(event_types.MESSAGE_ACCEPTED, recipients=10)
         scene.tell(NOW - 120 + second)
     scene.known.traffic.since = NOW - 600
-    scene.known.queues.depths = {"inbox": Depth(900, 1)}
-    scene.known.queues._past.extend([(time.time() - 60, {"inbox": 500}), (time.time(), {"inbox": 900})])
+    scene.known.queues.depths = {"inbox": QueueDepth(900, 1)}
+    scene.known.queues._samples.extend([(time.time() - 60, {"inbox": 500}), (time.time(), {"inbox": 900})])
     [title] = titles(scene.known, NOW)
     assert title.startswith("Your script is falling behind: ")
-    scene.known.queues._past.append((time.time(), {"inbox": 400}))
+    scene.known.queues._samples.append((time.time(), {"inbox": 400}))
     assert titles(scene.known, NOW) == []
 
 
 def test_a_site_that_refuses_more_than_in_its_last_week_is_named(scene: Scene) -> None:
     """Twice as much, and over two in a hundred."""
     for _ in range(92):
-        scene.log.write(vocabulary.DELIVERY_DELIVERED, site=SITE)
+        scene.log.write(event_types.DELIVERY_DELIVERED, site=SITE)
     for _ in range(8):
-        scene.log.write(vocabulary.DELIVERY_FAILED, site=SITE)
+        scene.log.write(event_types.DELIVERY_FAILED, site=SITE)
     scene.tell(NOW // 60 * 60 - 60)
     scene.history("delivered", 970, AT - timedelta(days=2))
     scene.history("failed", 30, AT - timedelta(days=2))
@@ -175,7 +175,7 @@ def test_a_flood_pattern_that_holds_much_mail_is_told(scene: Scene) -> None:
 
 def test_connections_are_told_before_they_run_out(scene: Scene) -> None:
     """From 95 of 100 on, as the processes count them."""
-    relay = SlotProcess(scene.folder / SLOTS, 100)
+    relay = SlotProcess(scene.folder / SLOTS_FILE, 100)
     try:
         assert relay.do("take", 94) == 94
         assert titles(scene.known, NOW) == []
@@ -193,16 +193,16 @@ def test_a_certificate_is_told_two_weeks_before_its_end(tmp_path: Path) -> None:
         certificate = authority.issue_cert("relay.example.com", not_after=AT + timedelta(days=days))
         path.write_bytes(certificate.cert_chain_pems[0].bytes())
         scene = Scene(tmp_path, f"--www-certificate={path}", f"--www-private-key={path}")
-        scene.known.ends.look(NOW)
+        scene.known.resources.sample(NOW)
         assert len([title for title in titles(scene.known, NOW) if title.startswith(str(path))]) == number
 
 
 def test_dead_letters_are_told_with_their_reason(scene: Scene) -> None:
     """And how many there are."""
-    scene.say(vocabulary.OUTBOX_DEAD, reason="no recipient")
-    scene.known.queues.depths = {"dead": Depth(2, 0)}
-    concerns = Concerns()
-    concerns.look(scene.known, NOW)
-    [concern] = concerns.shown(NOW + HOLDS_S)
+    scene.say(event_types.OUTBOX_DEAD, reason="no recipient")
+    scene.known.queues.depths = {"dead": QueueDepth(2, 0)}
+    concerns = AlertTracker()
+    concerns.evaluate(scene.known, NOW)
+    [concern] = concerns.visible(NOW + DEBOUNCE_S)
     assert concern.title == "Two messages could not be processed"
     assert "“no recipient”" in concern.text

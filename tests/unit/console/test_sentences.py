@@ -7,13 +7,20 @@ from dataclasses import replace
 
 import pytest
 
-from mtaq.cli.entries import made
 from mtaq.cli.main import build_full_parser
-from mtaq.console.entries import entry_row
-from mtaq.console.pages.entries import PAGES
-from mtaq.console.pages.sentences import SENTENCES, arguments, command, fields, read, texts_of
+from mtaq.cli.rules.command import build_rules
+from mtaq.console.pages.forms import (
+    FORM_LAYOUTS,
+    form_fields,
+    form_values,
+    format_command,
+    parse_rule_form,
+    rule_arguments,
+)
+from mtaq.console.pages.rules import PAGES
+from mtaq.console.rules.editing import format_rule_row
 from mtaq.model.times import utc_now
-from mtaq.state.kinds import KINDS
+from mtaq.state.rules import RULE_TYPES
 
 TYPED = {
     "throttles": [
@@ -51,24 +58,24 @@ CASES = [
 @pytest.mark.parametrize(("name", "form"), CASES)
 def test_a_form_its_command_and_the_entry_say_the_same(name: str, form: dict[str, str]) -> None:
     """From the form to the entry, from the command to the entry, and from the entry back into the form."""
-    kind, now = KINDS[name], utc_now()
-    typed = read(kind, form)
-    assert not typed.mistakes
-    entry = kind.make(typed.values, now)
-    args = build_full_parser().parse_args(shlex.split(command(kind, typed.texts))[1:])
-    assert [replace(each, created_at=now) for each in made(args, kind)] == [entry]
-    again = read(kind, texts_of(kind, entry_row(kind, entry)))
-    assert not again.mistakes
-    assert kind.make(again.values, now) == entry
+    kind, now = RULE_TYPES[name], utc_now()
+    typed = parse_rule_form(kind, form)
+    assert not typed.errors
+    entry = kind.build_rule(typed.values, now)
+    args = build_full_parser().parse_args(shlex.split(format_command(kind, typed.texts))[1:])
+    assert [replace(each, created_at=now) for each in build_rules(args, kind)] == [entry]
+    again = parse_rule_form(kind, form_values(kind, format_rule_row(kind, entry)))
+    assert not again.errors
+    assert kind.build_rule(again.values, now) == entry
 
 
-@pytest.mark.parametrize("kind", [name for name in SENTENCES if name in KINDS])
+@pytest.mark.parametrize("kind", [name for name in FORM_LAYOUTS if name in RULE_TYPES])
 def test_a_sentence_has_fields_of_its_kind_alone(kind: str) -> None:
     """Each name in a sentence is an argument, or one of the two ends of a way."""
-    known = {*arguments(KINDS[kind]), "from", "to"}
-    assert {field.name for field in fields(KINDS[kind])[0]} <= known
+    known = {*rule_arguments(RULE_TYPES[kind]), "from", "to"}
+    assert {field.name for field in form_fields(RULE_TYPES[kind])[0]} <= known
 
 
 def test_every_kind_has_a_page() -> None:
     """Keys and tokens have pages of their own, since they are secrets."""
-    assert {kind for page in PAGES.values() for kind in page.kinds} | {"dkim_keys", "tokens"} == set(KINDS)
+    assert {kind for page in PAGES.values() for kind in page.tabs} | {"dkim_keys", "tokens"} == set(RULE_TYPES)

@@ -7,15 +7,15 @@ import time
 import pytest
 from reference.schema import CATEGORIES
 
-from mtaq.deliver.category import category, category_of_reply, concern, greylisted_from
-from mtaq.deliver.ending import Ending, answered
-from mtaq.model.outcome import ResultWord, State
+from mtaq.deliver.attempt_result import AttemptResult, result_from_reply
+from mtaq.deliver.category import categorize_reply, failure_category, failure_scope, last_greylisted_ip
+from mtaq.model.outcome import ResultCode, State
 from mtaq.model.reply import Reply
-from mtaq.sink.script import TEXTS
+from mtaq.sink.script import PROVIDER_REPLIES
 
 
-def refusal(state: State, code: int, status: str | None = None, text: str = "") -> Ending:
-    return answered(state, Reply(code, status, (text,)))
+def refusal(state: State, code: int, status: str | None = None, text: str = "") -> AttemptResult:
+    return result_from_reply(state, Reply(code, status, (text,)))
 
 
 REPLIES = [
@@ -87,7 +87,7 @@ REPLIES = [
 @pytest.mark.parametrize(("code", "status", "text", "expected"), REPLIES)
 def test_refusals_have_one_word(code: int, status: str | None, text: str, expected: str) -> None:
     """From the text where it says something, else from the enhanced status code, else from the code."""
-    assert category(refusal("rcptto", code, status, text)) == expected
+    assert failure_category(refusal("rcptto", code, status, text)) == expected
 
 
 #: What the kinds of the sink's texts are called in results.
@@ -96,13 +96,13 @@ KINDS = {"unknown": "bad-mailbox", "connections": "rate"}
 BY_THEIR_PAGES = {"yahoo:spam": "policy", "gmx:spam": "policy", "outlook:greylist": "rate"}
 
 
-@pytest.mark.parametrize("name", TEXTS)
+@pytest.mark.parametrize("name", PROVIDER_REPLIES)
 def test_what_large_receivers_say_is_understood(name: str) -> None:
     """The texts of the sink, by the kind it has them under."""
     kind = name.partition(":")[2]
-    text = TEXTS[name].fault.reply
+    text = PROVIDER_REPLIES[name].fault.reply
     expected = BY_THEIR_PAGES.get(name, KINDS.get(kind, kind))
-    assert category_of_reply(text.code, text.status, text.text) == expected
+    assert categorize_reply(text.code, text.status, text.text) == expected
 
 
 def test_every_word_is_used() -> None:
@@ -125,15 +125,15 @@ def test_every_word_is_used() -> None:
         ("suppression", "error", "policy"),
     ],
 )
-def test_what_nobody_said_has_a_word_as_well(state: State, result: ResultWord, expected: str) -> None:
+def test_what_nobody_said_has_a_word_as_well(state: State, result: ResultCode, expected: str) -> None:
     """From where it happened."""
-    assert category(Ending(state=state, result=result, description="")) == expected
+    assert failure_category(AttemptResult(state=state, result=result, description="")) == expected
 
 
 def test_success_has_none() -> None:
     """Nor does it concern anybody."""
     delivered = refusal("message", 250)
-    assert (category(delivered), concern(delivered)) == (None, None)
+    assert (failure_category(delivered), failure_scope(delivered)) == (None, None)
 
 
 @pytest.mark.parametrize(
@@ -143,37 +143,37 @@ def test_success_has_none() -> None:
         (refusal("ehlo", 450, "4.7.0", "busy"), "host"),
         (refusal("mailfrom", 421, "4.3.2", "going down"), "host"),
         (refusal("mailfrom", 451, "4.3.2", ""), "host"),
-        (Ending(state="connect", result="timeout", description=""), "host"),
-        (Ending(state="data", result="lost", description=""), "host"),
+        (AttemptResult(state="connect", result="timeout", description=""), "host"),
+        (AttemptResult(state="data", result="lost", description=""), "host"),
         (refusal("intro", 421, "4.7.0", "too many connections from your IP"), "site"),
         (refusal("rcptto", 421, "4.7.28", "unusual rate of unsolicited mail"), "site"),
         (refusal("intro", 554, "5.7.1", "listed at zen.spamhaus.org"), "site"),
-        (Ending(state="dns", result="error", description=""), "site"),
+        (AttemptResult(state="dns", result="error", description=""), "site"),
         (refusal("auth", 535, "5.7.8", ""), "site"),
         (refusal("rcptto", 450, "4.2.1", "The user is receiving mail too quickly"), "recipient"),
         (refusal("rcptto", 550, "5.1.1", ""), "recipient"),
         (refusal("message", 552, "5.2.2", "over quota"), "recipient"),
         (refusal("rcptto", 450, "4.7.1", "greylisted"), "recipient"),
-        (Ending(state="suppression", result="error", code=550, description="", final=True), "recipient"),
-        (Ending(state="process", result="invalid", code=553, description="", final=True), "recipient"),
+        (AttemptResult(state="suppression", result="error", code=550, description="", final=True), "recipient"),
+        (AttemptResult(state="process", result="invalid", code=553, description="", final=True), "recipient"),
         (refusal("message", 554, "5.7.1", "looks like spam"), "message"),
         (refusal("mailfrom", 550, "5.1.8", "sender rejected"), "message"),
-        (Ending(state="bind", result="error", description="", final=True), "here"),
-        (Ending(state="process", result="timeout", code=554, description="", final=True), "here"),
+        (AttemptResult(state="bind", result="error", description="", final=True), "here"),
+        (AttemptResult(state="process", result="timeout", code=554, description="", final=True), "here"),
     ],
 )
-def test_a_failure_concerns_somebody(ending: Ending, expected: str) -> None:
+def test_a_failure_concerns_somebody(ending: AttemptResult, expected: str) -> None:
     """A message, its recipient, one host, the whole site, or only us."""
-    assert concern(ending) == expected
+    assert failure_scope(ending) == expected
 
 
 def test_the_last_greylisting_says_where_from() -> None:
     """Whatever came behind it, and however spoilt the history is."""
     greylisted = {"category": "greylist", "from": "192.0.2.1"}
-    assert greylisted_from([greylisted, {"category": "network", "from": "192.0.2.2"}]) == "192.0.2.1"
-    assert greylisted_from([greylisted, greylisted | {"from": "192.0.2.3"}]) == "192.0.2.3"
-    assert greylisted_from([{"category": "rate", "from": "192.0.2.2"}]) is None
-    assert greylisted_from(["nonsense", {"category": "greylist"}, None]) is None
+    assert last_greylisted_ip([greylisted, {"category": "network", "from": "192.0.2.2"}]) == "192.0.2.1"
+    assert last_greylisted_ip([greylisted, greylisted | {"from": "192.0.2.3"}]) == "192.0.2.3"
+    assert last_greylisted_ip([{"category": "rate", "from": "192.0.2.2"}]) is None
+    assert last_greylisted_ip(["nonsense", {"category": "greylist"}, None]) is None
 
 
 @pytest.mark.parametrize("word", ["sender ", "blocked ", "client host ", "try a", "tls ", "message too "])
@@ -181,7 +181,7 @@ def test_long_texts_take_no_time(word: str) -> None:
     """A peer cannot stop the loop by what it writes."""
     began = time.process_time()
     for _ in range(10):
-        category_of_reply(450, None, word * 100_000)
+        categorize_reply(450, None, word * 100_000)
     assert time.process_time() - began < 5
 
 
@@ -192,9 +192,9 @@ def test_long_texts_take_no_time(word: str) -> None:
         (refusal("ehlo", 550, None, "host not found"), "policy"),
         (refusal("rcptto", 550, "5.1.1", "<Ada@example.org>: user unknown"), "policy"),
         (refusal("rcptto", 550, "5.1.1", "ada@example.org to bob@example.com: user unknown"), "bad-mailbox"),
-        (Ending(state="process", result="invalid", code=553, status="5.1.7", description=""), "policy"),
+        (AttemptResult(state="process", result="invalid", code=553, status="5.1.7", description=""), "policy"),
     ],
 )
-def test_sender_errors_do_not_blame_the_recipient(ending: Ending, expected: str) -> None:
+def test_sender_errors_do_not_blame_the_recipient(ending: AttemptResult, expected: str) -> None:
     """The SMTP stage and the echoed address count, not only the wording."""
-    assert category(ending, "ada@example.org", "bob@example.com") == expected
+    assert failure_category(ending, "ada@example.org", "bob@example.com") == expected

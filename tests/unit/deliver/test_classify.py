@@ -8,9 +8,9 @@ from datetime import timedelta
 
 import pytest
 
-from mtaq.deliver.classify import conclude
-from mtaq.deliver.ending import Ending, PeerFacts, answered
-from mtaq.deliver.schedule import Schedule
+from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
+from mtaq.deliver.classify import build_outcome
+from mtaq.deliver.delays.schedule import Schedule
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
 from mtaq.model.reply import Reply
@@ -20,20 +20,20 @@ from tests.support.delivery import START, options
 MESSAGE = OutboxMessage(properties={}, message_id="", envelope="", recipient="", content=b"")
 
 
-def outcome(ending: Ending, *, number: int = 1, life_s: float = 86400, message=MESSAGE, **changes) -> Outcome:
+def outcome(ending: AttemptResult, *, number: int = 1, life_s: float = 86400, message=MESSAGE, **changes) -> Outcome:
     schedule = Schedule("attempt", START, START + timedelta(seconds=life_s))
-    return conclude(
+    return build_outcome(
         ending, replace(message, attempts=number - 1), schedule,
         duration_ms=5, now=START, options=options(**changes), rng=random.Random(1),
     )  # fmt: skip
 
 
-def word(ending: Ending, **changes) -> str:
+def word(ending: AttemptResult, **changes) -> str:
     return outcome(ending, **changes)["outcome"]
 
 
-def refusal(state, code, status=None, text="") -> Ending:
-    return answered(state, Reply(code, status, (text,)))
+def refusal(state, code, status=None, text="") -> AttemptResult:
+    return result_from_reply(state, Reply(code, status, (text,)))
 
 
 @pytest.mark.parametrize("code", [250, 251, 252])
@@ -61,7 +61,7 @@ def test_a_refusal_of_us_is_deferred(state):
 def test_without_an_answer_it_is_deferred(result):
     """Also behind the final dot, where nobody knows."""
     for state in ("connect", "starttls", "message"):
-        deferred = outcome(Ending(state=state, result=result, description=""))
+        deferred = outcome(AttemptResult(state=state, result=result, description=""))
         assert deferred["outcome"] == "deferred"
         assert deferred["next"] == format_time(START + timedelta(seconds=600))
 
@@ -82,7 +82,7 @@ def test_a_response_pattern_says_when_it_is_tried_again():
 
 def test_final_endings_fail():
     """``bind`` and what DNS says for good."""
-    assert word(Ending(state="bind", result="error", description="", final=True)) == "failed"
+    assert word(AttemptResult(state="bind", result="error", description="", final=True)) == "failed"
 
 
 def test_the_last_attempt_fails_with_both_reasons():
@@ -97,8 +97,8 @@ def test_the_last_attempt_fails_with_both_reasons():
 
 def test_the_result_has_what_is_known():
     """Facts of the connection and of the attempt."""
-    peer = PeerFacts(host="mx", mta="mx.test", source="192.0.2.1", destination="192.0.2.2", messages=3)
-    result = outcome(answered("message", Reply(250, "2.0.0", ("x" * 2000,)), peer), number=4)["result"]
+    peer = PeerInfo(host="mx", mta="mx.test", source="192.0.2.1", destination="192.0.2.2", messages=3)
+    result = outcome(result_from_reply("message", Reply(250, "2.0.0", ("x" * 2000,)), peer), number=4)["result"]
     assert (result["attempt"], result["duration"], result["mta"], result["messages"]) == (4, 5, "mx.test", 3)
     assert len(result["description"]) == 1000
     assert "category" not in result

@@ -8,29 +8,29 @@ import orjson
 import pytest
 
 from mtaq.config import DeliverOptions, Security
-from mtaq.deliver.attempt import demanded_security
-from mtaq.deliver.route import Login, Route
-from mtaq.model.dns import MailHost
+from mtaq.deliver.attempt import required_tls_level
+from mtaq.deliver.routing.router import Route, SmarthostCredentials
+from mtaq.model.dns import MxHost
 from mtaq.model.outbox import decode_outbox
-from mtaq.state.kinds.tls import DemandedSecurity, TlsLevel
+from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity
 from mtaq.state.scopes import Scope
 from tests.support.control import about
 from tests.support.delivery import outbox_json
 
 
 def demanded(
-    level: DemandedSecurity | None,
+    level: TlsRuleSecurity | None,
     *,
     at_smarthost: Security | None = None,
-    login: Login | None = None,
+    login: SmarthostCredentials | None = None,
     default: Security = "opportunistic",
     **properties: Any,
-) -> DemandedSecurity:
+) -> TlsRuleSecurity:
     """What a message with *properties* demands where an entry says *level*."""
-    route = Route("mx.test", (MailHost(0, "mx.test"),), 25, login=login, security=at_smarthost)
+    route = Route("mx.test", (MxHost(0, "mx.test"),), 25, credentials=login, security=at_smarthost)
     message = decode_outbox(orjson.dumps(outbox_json(**properties)))
     entry = None if level is None else TlsLevel(scope=Scope(domain="example.com"), level=level, **about())
-    return demanded_security(message, route, DeliverOptions(delivery_security=default), entry)
+    return required_tls_level(message, route, DeliverOptions(delivery_security=default), entry)
 
 
 @pytest.mark.parametrize("level", ["optional", "opportunistic", "required", "verified", "dane-only"])
@@ -64,7 +64,7 @@ def test_a_message_decides_about_its_own_smarthost():
 
 def test_no_password_goes_in_clear():
     """An entry cannot allow it (RFC 4954 §4)."""
-    login = Login("ada", "secret")
+    login = SmarthostCredentials("ada", "secret")
     assert demanded("optional", login=login) == "required"
     assert demanded("dane-only", login=login) == "dane-only"
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mtaq.deliver.intake import key_of, must_ask_journal
+from mtaq.deliver.intake import journal_key, needs_journal_lookup
 
 
 def consumed(body: bytes = b"{}", publish_id: str = "m1", **properties):
@@ -15,10 +15,12 @@ def consumed(body: bytes = b"{}", publish_id: str = "m1", **properties):
 
 def test_the_key_names_one_publish():
     """The same for every redelivery; another body or another publish_id is another message."""
-    assert key_of(consumed()) == key_of(consumed(redelivered=True, headers={"x-delivery-count": 1}))
-    keys = [key_of(consumed(body, name)) for body, name in [(b"{}", "m1"), (b"{}", "m2"), (b"{ }", "m1"), (b"{}", "")]]
+    assert journal_key(consumed()) == journal_key(consumed(redelivered=True, headers={"x-delivery-count": 1}))
+    keys = [
+        journal_key(consumed(body, name)) for body, name in [(b"{}", "m1"), (b"{}", "m2"), (b"{ }", "m1"), (b"{}", "")]
+    ]
     assert len(set(keys)) == 4
-    assert key_of(consumed(b"b", "a")) != key_of(consumed(b"", "a\0b"))
+    assert journal_key(consumed(b"b", "a")) != journal_key(consumed(b"", "a\0b"))
 
 
 @pytest.mark.parametrize(
@@ -36,4 +38,4 @@ def test_the_key_names_one_publish():
 )
 def test_the_journal_is_asked_when_there_may_be_an_entry(properties, attempts, contested, expected):
     """Not for fresh messages: that would cost, and equal JSON without a publish_id must not be mistaken."""
-    assert must_ask_journal(consumed(**properties), attempts=attempts, contested=contested) is expected
+    assert needs_journal_lookup(consumed(**properties), attempts=attempts, contested=contested) is expected

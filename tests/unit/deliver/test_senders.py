@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mtaq.config import load
-from mtaq.deliver.senders import is_senders_own
+from mtaq.deliver.senders import is_sender_credible
 
 CONNECTION = {"remote-ip": "192.0.2.7", "local-port": 25}
 
@@ -36,4 +36,4 @@ def test_strangers_are_not_believed(properties: dict[str, Any], expected: bool):
     """Who may relay is, and who SPF vouches for."""
     overrides = ["--smtp-port=25,2525", "--smtp-range=10.0.0.0/8", "--smtp-range@2525=0.0.0.0/0;::/0"]
     settings = load(path=os.devnull, environ={}, overrides=overrides)
-    assert is_senders_own(properties, settings) is expected
+    assert is_sender_credible(properties, settings) is expected

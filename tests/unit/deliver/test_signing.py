@@ -13,26 +13,26 @@ from typing import Any
 import pytest
 
 from mtaq.deliver import signing_keys
-from mtaq.deliver.category import category
-from mtaq.deliver.ending import HostFailure
-from mtaq.deliver.intake import paths_of, prepare
-from mtaq.deliver.signing import Signing
-from mtaq.deliver.signing_keys import KeyRing
+from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.category import failure_category
+from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.deliver.signing import SigningPlanner
+from mtaq.deliver.signing_keys import SigningKeyCache
 from mtaq.mailauth.arc import check_arc
 from mtaq.mailauth.arc_chain import find_chain
-from mtaq.mailauth.arc_seal import seal
+from mtaq.mailauth.arc_seal import build_arc_set
 from mtaq.mailauth.dkim import check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import Signer
 from mtaq.mailauth.dkim_sign_key import UnusableKey
 from mtaq.mailauth.dkim_tags import parse_tags
-from mtaq.model.dns import Ask, DnsAnswer, Question
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery
 from mtaq.model.errors import LocalProtocolError
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox, encode_outbox, encode_result
-from mtaq.smtp.client_commands import PeerExtensions, Transaction, objection
+from mtaq.smtp.client_commands import PeerExtensions, Transaction, find_incompatibility
 from mtaq.smtp.client_session import ClientSession
-from mtaq.state.kinds.dkim import DkimKey, key_facts
+from mtaq.state.rules.dkim import DkimKey, parse_key_fields
 from mtaq.telemetry.events import EventLog
 from tests.support.control import about, control
 from tests.support.delivery import NAMES, Lines, options
@@ -58,18 +58,18 @@ def outbox(**properties: Any) -> OutboxMessage:
 
 def state_key(domain: str = "example.com", selector: str = "rsa", pem: str = "", **more: Any) -> DkimKey:
     return DkimKey(
-        domain=domain, selector=selector, **key_facts(pem or rsa_pem(1024)), **({"signs": ()} | more), **about()
+        domain=domain, selector=selector, **parse_key_fields(pem or rsa_pem(1024)), **({"signs": ()} | more), **about()
     )
 
 
 class World:
     def __init__(self, *keys: DkimKey, zones: Zones = ZONES, names: Any = NAMES, resolves: bool = True) -> None:
-        self.lines, self.asked, self.threads = Lines(), list[Question](), list[threading.Thread]()
+        self.lines, self.asked, self.threads = Lines(), list[DnsQuery](), list[threading.Thread]()
         self._zones = zones
-        self.signing = Signing(
+        self.signing = SigningPlanner(
             control(*keys),
             names,
-            inquire=self._inquire if resolves else None,
+            new_dns_lookup=self._inquire if resolves else None,
             events=EventLog(self.lines, node="test", clock=lambda: NOW),
             clock=self._clock,
         )
@@ -78,20 +78,20 @@ class World:
         self.threads.append(threading.current_thread())
         return NOW
 
-    def _inquire(self) -> Ask:
-        async def ask(question: Question) -> DnsAnswer:
+    def _inquire(self) -> DnsLookup:
+        async def ask(question: DnsQuery) -> DnsAnswer:
             self.asked.append(question)
             return answer_from(self._zones, question)
 
         return ask
 
     async def plan(self, message: OutboxMessage) -> Transaction:
-        return await self.signing.plan(message, prepare(message, *paths_of(message, options())))
+        return await self.signing.plan(message, build_transaction(message, *parse_envelope(message, options())))
 
     async def sent(self, message: OutboxMessage, peer: PeerExtensions = PLAIN) -> Transaction:
         transaction = await self.plan(message)
-        assert transaction.variant_for is not None
-        return await transaction.variant_for(transaction, peer)
+        assert transaction.prepare_for_peer is not None
+        return await transaction.prepare_for_peer(transaction, peer)
 
     @property
     def unsigned(self) -> list[str]:
@@ -114,7 +114,7 @@ async def test_ordinary_mail_goes_as_it_is() -> None:
     """Nothing is done to what nobody signs, whatever keys there are for others."""
     for world in (World(), World(state_key("example.net"))):
         message = outbox()
-        transaction = prepare(message, *paths_of(message, options()))
+        transaction = build_transaction(message, *parse_envelope(message, options()))
         assert await world.signing.plan(message, transaction) is transaction
 
 
@@ -124,7 +124,7 @@ async def test_keys_of_the_message() -> None:
     transaction = await world.sent(outbox(dkim=[ED, ED | {"selector": "rsa", "key": rsa_pem(1024)}]))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
     assert transaction.content.endswith(CONTENT.encode())
-    assert transaction.variant_for is None
+    assert transaction.prepare_for_peer is None
 
 
 @pytest.mark.parametrize(
@@ -144,8 +144,8 @@ async def test_keys_of_the_operator(author: str, expected: list[str]) -> None:
     ]
     transaction = await World(*keys).plan(outbox(mime=CONTENT.replace("Ada <ada@example.com>", author)))
     if expected:
-        assert transaction.variant_for is not None
-        transaction = await transaction.variant_for(transaction, PLAIN)
+        assert transaction.prepare_for_peer is not None
+        transaction = await transaction.prepare_for_peer(transaction, PLAIN)
     assert sorted(signers(transaction.content)) == sorted(expected)
 
 
@@ -162,7 +162,7 @@ async def test_no_signature_twice() -> None:
     world = World(state_key("example.com", "ed", ed25519_pem()), state_key())
     transaction = await world.sent(outbox(dkim=ED | {"headers": ["X-More"]}, mime="X-More: 1\r\n" + CONTENT))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
-    (first, _) = SignedMessage(transaction.content).named(b"dkim-signature")
+    (first, _) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     assert "x-more" in parse_tags(first.value)["h"]
 
 
@@ -170,7 +170,7 @@ async def test_what_a_message_asks_for() -> None:
     """Fields, canonicalisation and end are in the signature."""
     asked = ED | {"oversign": ["reply-to"], "canonicalization": "simple/relaxed", "expire": 3600}
     transaction = await World().sent(outbox(dkim=asked))
-    (field,) = SignedMessage(transaction.content).named(b"dkim-signature")
+    (field,) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     tags = parse_tags(field.value)
     assert (tags["c"], int(tags["x"]) - int(tags["t"]), tags["h"]) == (
         "simple/relaxed", 3600, "from:from:reply-to:subject",
@@ -181,7 +181,7 @@ async def test_fields_of_the_operator() -> None:
     """Those that a key was given are signed as well."""
     world = World(state_key(headers=["feedback-id"]))
     transaction = await world.sent(outbox(mime="Feedback-ID: 1\r\n" + CONTENT))
-    (field,) = SignedMessage(transaction.content).named(b"dkim-signature")
+    (field,) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     assert parse_tags(field.value)["h"].endswith(":feedback-id")
 
 
@@ -198,8 +198,8 @@ async def test_what_is_signed_is_what_is_sent() -> None:
 async def failure(world: World, message: OutboxMessage) -> Any:
     with pytest.raises(HostFailure) as raised:
         await world.sent(message)
-    assert "SECRET" not in f"{raised.value!r} {raised.value.ending!r} {raised.value.__cause__!r}"
-    return raised.value.ending
+    assert "SECRET" not in f"{raised.value!r} {raised.value.result!r} {raised.value.__cause__!r}"
+    return raised.value.result
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ async def test_a_message_that_cannot_be_signed_fails(asked: Any, description: st
     """For good, with the property's name and without a word of the key."""
     ending = await failure(World(), outbox(dkim=asked))
     assert (ending.state, ending.result, ending.final, ending.description) == ("process", "invalid", True, description)
-    assert category(ending) == "other"  # the mailbox is none the worse
+    assert failure_category(ending) == "other"  # the mailbox is none the worse
 
 
 async def test_a_message_without_from_fails() -> None:
@@ -238,7 +238,7 @@ async def test_nobody_can_tell_whose_it_is() -> None:
     """Mail whose From cannot be read goes without an operator's signature, and the log says so."""
     world = World(state_key())
     transaction = await world.plan(outbox(mime="Subject: x\r\n\r\n"))
-    assert transaction.variant_for is None
+    assert transaction.prepare_for_peer is None
     assert world.unsigned == ["cannot select a DKIM key: no From field"]
 
 
@@ -252,12 +252,12 @@ def came_sealed(instances: int = 1) -> str:
     for number in range(instances):
         signer = Signer(domain="example.net", selector="ed", key=signing_key(ed25519_pem()))
         verdict: Any = "pass" if number else "none"
-        content = seal(content, signer, verdict=verdict, results=b"mx.example.net; none", now=NOW) + content
+        content = build_arc_set(content, signer, verdict=verdict, results=b"mx.example.net; none", now=NOW) + content
     return content.decode()
 
 
 def said(content: bytes, name: bytes) -> dict[str, str]:
-    return parse_tags(SignedMessage(content).named(name)[0].value)
+    return parse_tags(SignedMessage(content).get_all(name)[0].value)
 
 
 async def test_the_first_seal() -> None:
@@ -268,7 +268,7 @@ async def test_the_first_seal() -> None:
     assert judged(content) == ("pass", 1)
     assert signers(content) == ["ed.example.com"]
     assert content.index(b"ARC-Seal") < content.index(b"DKIM-Signature")
-    (results,) = SignedMessage(content).named(b"arc-authentication-results")
+    (results,) = SignedMessage(content).get_all(b"arc-authentication-results")
     assert results.value == b" i=1; mx.example.com;\r\n spf=pass smtp.mailfrom=a@example.com;\r\n arc=none"
     assert "dkim-signature" in said(content, b"arc-message-signature")["h"]
 
@@ -288,14 +288,14 @@ async def test_our_name_in_seals() -> None:
         (NAMES, {}, b"out.test"),
     ):
         content = (await World(names=names).sent(outbox(dkim=ARC, **properties))).content
-        assert SignedMessage(content).named(b"arc-authentication-results")[0].value.startswith(b" i=1; " + expected)
+        assert SignedMessage(content).get_all(b"arc-authentication-results")[0].value.startswith(b" i=1; " + expected)
 
 
 async def test_results_that_stand_above_the_message() -> None:
     """Where a message has no checks, fields with our authserv-id say what was found."""
     mime = "Authentication-Results: out.test; spf=fail\r\nAuthentication-Results: x.test; dkim=pass\r\n" + CONTENT
     content = (await World().sent(outbox(dkim=ARC, mime=mime))).content
-    (results,) = SignedMessage(content).named(b"arc-authentication-results")
+    (results,) = SignedMessage(content).get_all(b"arc-authentication-results")
     assert results.value == b" i=1; out.test; arc=none; spf=fail"
 
 
@@ -319,7 +319,7 @@ async def test_a_chain_that_nobody_judged(checks: Any) -> None:
     edits = {"replace": {"Subject": "[list] x"}}
     content = (await world.sent(outbox(dkim=ARC, mime=came_sealed(2), checks=checks, headers=edits))).content
     assert (said(content, b"arc-seal")["cv"], said(content, b"arc-seal")["i"]) == ("pass", "3")
-    assert b"arc=pass" in SignedMessage(content).named(b"arc-authentication-results")[0].value
+    assert b"arc=pass" in SignedMessage(content).get_all(b"arc-authentication-results")[0].value
     assert world.asked
 
 
@@ -380,7 +380,7 @@ async def test_binary_content_that_cannot_be_converted() -> None:
     message = replace(binary(dkim=ED), content=b"From: a@example.com\r\nContent-Type: multipart/mixed\r\n\r\n\0")
     transaction = await World().sent(message, PLAIN)
     assert transaction.body == "binarymime"
-    assert objection(transaction, PeerExtensions()) is not None
+    assert find_incompatibility(transaction, PeerExtensions()) is not None
 
 
 async def test_nothing_goes_out_before_it_is_signed() -> None:
@@ -398,8 +398,8 @@ async def test_sizes_for_rates() -> None:
     """What a signature adds counts, about, before it is made."""
     world = World()
     transaction = await world.plan(outbox(dkim=[ED, ARC]))
-    assert transaction.variant_for is not None
-    made = await transaction.variant_for(transaction, PLAIN)
+    assert transaction.prepare_for_peer is not None
+    made = await transaction.prepare_for_peer(transaction, PLAIN)
     assert made.size_bytes <= transaction.size_bytes <= made.size_bytes + 5_000
     assert made.size_bytes == len(made.content)
 
@@ -427,32 +427,32 @@ async def test_a_key_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
         return load(pem)
 
     monkeypatch.setattr(signing_keys, "load_key", counted)
-    keys = KeyRing()
-    one, *others = await asyncio.gather(*(keys.key(ed25519_pem()) for _ in range(20)))
+    keys = SigningKeyCache()
+    one, *others = await asyncio.gather(*(keys.get(ed25519_pem()) for _ in range(20)))
     assert all(other is one for other in others)
     for _ in range(2):
         with pytest.raises(UnusableKey):
-            await keys.key("none")
+            await keys.get("none")
     assert len(read) == 2
 
 
 async def test_keys_that_are_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """The one that was used longest ago goes first."""
-    monkeypatch.setattr(signing_keys, "MOST_KEYS", 2)
-    keys = KeyRing()
-    first = await keys.key(ed25519_pem())
+    monkeypatch.setattr(signing_keys, "MAX_CACHED_KEYS", 2)
+    keys = SigningKeyCache()
+    first = await keys.get(ed25519_pem())
     for pem in ("a", "b"):
         with pytest.raises(UnusableKey):
-            await keys.key(pem)
-        assert await keys.key(ed25519_pem()) is first
-    assert len(keys._known) == 2
+            await keys.get(pem)
+        assert await keys.get(ed25519_pem()) is first
+    assert len(keys._cache) == 2
 
 
 async def test_a_message_that_was_given_up_does_not_take_the_key_along() -> None:
     """Whoever else waits for it gets it."""
-    keys = KeyRing()
-    given_up = asyncio.ensure_future(keys.key(ed25519_pem()))
-    waiting = asyncio.ensure_future(keys.key(ed25519_pem()))
+    keys = SigningKeyCache()
+    given_up = asyncio.ensure_future(keys.get(ed25519_pem()))
+    waiting = asyncio.ensure_future(keys.get(ed25519_pem()))
     await asyncio.sleep(0)
     given_up.cancel()
     assert (await waiting).algorithm == "ed25519-sha256"

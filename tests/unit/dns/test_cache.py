@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.dns.cache import Cache, memory_of
+from mtaq.dns.cache import TtlCache, estimate_size
 
 
 class Clock:
@@ -21,8 +21,8 @@ def clock() -> Clock:
     return Clock()
 
 
-def cache(clock: Clock, *, size: int = 100, size_bytes: int = 10_000) -> Cache[str, str]:
-    return Cache(size, size_bytes, clock)
+def cache(clock: Clock, *, size: int = 100, size_bytes: int = 10_000) -> TtlCache[str, str]:
+    return TtlCache(size, size_bytes, clock)
 
 
 def test_what_is_over_is_still_kept_for_a_while(clock: Clock) -> None:
@@ -41,11 +41,11 @@ def test_what_is_revived_ends_no_later(clock: Clock) -> None:
     kept = cache(clock)
     kept.put("a", "answer", 10, size_bytes=1, stale_s=20)
     clock.now += 15
-    kept.revive("a", 5)
+    kept.extend_freshness("a", 5)
     assert kept.get("a") == "answer"
     clock.now += 5
     assert kept.get("a") is None
-    kept.revive("a", 3600)
+    kept.extend_freshness("a", 3600)
     clock.now += 10
     assert kept.get("a") is None
 
@@ -53,7 +53,7 @@ def test_what_is_revived_ends_no_later(clock: Clock) -> None:
 def test_nothing_to_revive(clock: Clock) -> None:
     """Reviving what is not there makes nothing."""
     kept = cache(clock)
-    kept.revive("a", 5)
+    kept.extend_freshness("a", 5)
     assert kept.get("a") is None
 
 
@@ -101,4 +101,4 @@ def test_room_of_what_is_replaced_or_over_is_free_again(clock: Clock) -> None:
 
 def test_memory_counts_what_is_inside() -> None:
     """The strings of a TXT record count, however deep they stand."""
-    assert memory_of(((b"x" * 60_000,), (b"y" * 5_000,))) > 65_000
+    assert estimate_size(((b"x" * 60_000,), (b"y" * 5_000,))) > 65_000

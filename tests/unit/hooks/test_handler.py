@@ -11,9 +11,9 @@ import pytest
 from aiosmtpd.handlers import Debugging, Message
 from aiosmtpd.smtp import MISSING
 
-from mtaq.hooks.answer import judge
 from mtaq.hooks.code import HookFailure
-from mtaq.hooks.handler import Handler, HandlerSession, answer_in
+from mtaq.hooks.handler import AiosmtpdHandler, AiosmtpdSession, parse_handler_reply
+from mtaq.hooks.response import parse_response
 from mtaq.model.decision import Decision, accept, defer, drop, reject
 
 CLIENT = {"ip": "192.0.2.1", "port": 4711, "helo": "client.example", "esmtp": True, "secure": False}
@@ -24,12 +24,12 @@ class Talk:
     """One client of a handler."""
 
     def __init__(self, handler: Any, **client: object) -> None:
-        self.code: HandlerSession = Handler("python://x:Handler", handler).for_session()
+        self.code: AiosmtpdSession = AiosmtpdHandler("python://x:Handler", handler).for_session()
         self.client = {**CLIENT, **client}
 
     async def say(self, point: str, **values: Any) -> Decision:
         data = {"hostname": "relay.example", "client": self.client, **values}
-        return judge(await self.code.ask(point, data), point, data)
+        return parse_response(await self.code.call(point, data), point, data)
 
     async def mail(self, path: str = "a@example.org", *parameters: str) -> Decision:
         return await self.say("sender", envelope=path, parameters=list(parameters))
@@ -39,7 +39,7 @@ class Talk:
 
     async def data(self, *recipients: str, envelope: str = "a@example.org") -> Decision:
         message = {"envelope": envelope, "recipients": list(recipients), "hostname": "relay.example", "mime": CONTENT}
-        return judge(await self.code.ask("message", message), "message", message)
+        return parse_response(await self.code.call("message", message), "message", message)
 
 
 class Noting:
@@ -159,7 +159,7 @@ async def test_replies(status: Any, decision: Decision) -> None:
 def test_no_reply(status: Any) -> None:
     """Anything else is no answer, and the client is to try again."""
     with pytest.raises(HookFailure, match="handle_MAIL"):
-        answer_in(status, "handle_MAIL")
+        parse_handler_reply(status, "handle_MAIL")
 
 
 async def test_exceptions() -> None:

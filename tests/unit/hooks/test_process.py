@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.hooks.code import HookFailure
-from mtaq.hooks.process import ENVIRONMENT, Ended, Program
+from mtaq.hooks.process import ENVIRONMENT, HookProcess, ProgramResult
 
 
 def program(folder: Path, script: str) -> str:
@@ -35,19 +35,21 @@ def wait_gone(pid: int) -> None:
         time.sleep(0.01)
 
 
-def run(folder: Path, script: str, given: bytes = b"", *, arguments: tuple[str, ...] = (), limit: int = 1000) -> Ended:
-    return Program((program(folder, script), *arguments), given, max_output_bytes=limit).run()
+def run(
+    folder: Path, script: str, given: bytes = b"", *, arguments: tuple[str, ...] = (), limit: int = 1000
+) -> ProgramResult:
+    return HookProcess((program(folder, script), *arguments), given, max_output_bytes=limit).run()
 
 
 def test_input_output_and_status(tmp_path):
     """What is given is read to its end, what is written comes back, and so does the status."""
     given = bytes(range(256)) * 2000
-    assert run(tmp_path, "cat; echo bad >&2; exit 77", given, limit=len(given)) == Ended(77, given, b"bad\n")
+    assert run(tmp_path, "cat; echo bad >&2; exit 77", given, limit=len(given)) == ProgramResult(77, given, b"bad\n")
 
 
 def test_input_that_nobody_reads(tmp_path):
     """A program need not read what it is given."""
-    assert run(tmp_path, "exit 0", b"x" * 1_000_000) == Ended(0, b"", b"")
+    assert run(tmp_path, "exit 0", b"x" * 1_000_000) == ProgramResult(0, b"", b"")
 
 
 def test_arguments_and_surroundings(tmp_path):
@@ -57,7 +59,7 @@ def test_arguments_and_surroundings(tmp_path):
     ended = run(tmp_path, 'echo "$1"; pwd; env -0 | tr "\\0" "\\n" | sort; ls /proc/self/fd', arguments=("message",))
     os.close(reader)
     os.close(writer)
-    lines = ended.output.decode().splitlines()
+    lines = ended.stdout.decode().splitlines()
     assert lines[:2] == ["message", "/"]
     assert {line for line in lines if "=" in line} - {"PWD=/", "OLDPWD=/", "SHLVL=0", "_=/usr/bin/env"} == {
         f"{name}={value}" for name, value in ENVIRONMENT.items()
@@ -67,7 +69,7 @@ def test_arguments_and_surroundings(tmp_path):
 
 def test_no_shell(tmp_path):
     """Arguments are arguments, whatever stands in them."""
-    assert run(tmp_path, 'echo "$1"', arguments=("$(id); `id` | id",)).output == b"$(id); `id` | id\n"
+    assert run(tmp_path, 'echo "$1"', arguments=("$(id); `id` | id",)).stdout == b"$(id); `id` | id\n"
 
 
 def test_too_much_output(tmp_path):
@@ -79,12 +81,12 @@ def test_too_much_output(tmp_path):
 def test_too_much_on_standard_error(tmp_path):
     """Of the standard error the beginning is kept, and the program is not held up."""
     ended = run(tmp_path, "head -c 1000000 /dev/zero | tr '\\0' 'e' >&2; echo done")
-    assert ended == Ended(0, b"done\n", b"e" * 500)
+    assert ended == ProgramResult(0, b"done\n", b"e" * 500)
 
 
 def test_output_without_end_on_standard_error(tmp_path):
     """A child that goes on writing when the program has ended holds nobody up."""
-    assert run(tmp_path, "yes >&2 & echo done").output == b"done\n"
+    assert run(tmp_path, "yes >&2 & echo done").stdout == b"done\n"
 
 
 @pytest.mark.parametrize("script", ["kill -KILL $$", "exec 1>&- 2>&-; kill -KILL $$"])
@@ -97,7 +99,7 @@ def test_children_end_with_the_program(tmp_path):
     """What the program leaves behind is killed, whether or not it holds on to the output."""
     ended = run(tmp_path, "sleep 600 & echo $!; sleep 600 >/dev/null 2>&1 & echo $!")
     assert ended.status == 0
-    for child in ended.output.split():
+    for child in ended.stdout.split():
         wait_gone(int(child))
 
 
@@ -106,8 +108,8 @@ def test_killed_with_its_children(tmp_path):
     fifo = tmp_path / "started"
     os.mkfifo(fifo)
     script = f"trap '' TERM HUP INT\nsh -c 'sleep 600 & echo $! $$ > {fifo}; wait'"
-    running = Program((program(tmp_path, script),), b"", max_output_bytes=1000)
-    ended: list[Ended] = []
+    running = HookProcess((program(tmp_path, script),), b"", max_output_bytes=1000)
+    ended: list[ProgramResult] = []
 
     def run_it() -> None:
         with contextlib.suppress(HookFailure):  # killed before its start was noted
@@ -127,7 +129,7 @@ def test_killed_with_its_children(tmp_path):
 def test_killed_before_it_began(tmp_path):
     """A program that is given up on while it is started does nothing."""
     mark = tmp_path / "mark"
-    running = Program((program(tmp_path, f"sleep 1; touch {mark}"),), b"", max_output_bytes=1000)
+    running = HookProcess((program(tmp_path, f"sleep 1; touch {mark}"),), b"", max_output_bytes=1000)
     running.kill()
     with pytest.raises(HookFailure):
         running.run()
@@ -141,7 +143,7 @@ def test_what_cannot_be_started(tmp_path, mode):
     path.write_text("no program\n", encoding="utf-8")
     path.chmod(mode)
     with pytest.raises(OSError, match="text"):
-        Program((str(path),), b"", max_output_bytes=1000).run()
+        HookProcess((str(path),), b"", max_output_bytes=1000).run()
 
 
 def test_no_descriptor_stays_open(tmp_path):
@@ -151,5 +153,5 @@ def test_no_descriptor_stays_open(tmp_path):
     with pytest.raises(HookFailure):
         run(tmp_path, "exec yes")
     with pytest.raises(OSError, match="nothing"):
-        Program((str(tmp_path / "nothing"),), b"", max_output_bytes=1).run()
+        HookProcess((str(tmp_path / "nothing"),), b"", max_output_bytes=1).run()
     assert len(os.listdir("/proc/self/fd")) == len(before)

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from mtaq.config.hooks import PythonCode
+from mtaq.config.hooks import PythonTarget
 from mtaq.hooks import Client, Message, Recipient, Sender, accept, drop, reject
-from mtaq.hooks.code import HookCode, HookFailure, Said
-from mtaq.hooks.python import open_python
-from mtaq.hooks.threads import Threads
+from mtaq.hooks.code import HookBackend, HookFailure, HookResponse
+from mtaq.hooks.python import load_python_hook
+from mtaq.hooks.threads import HookThreadPool
 from mtaq.model.decision import Decision
 from mtaq.model.errors import ConfigError
-from tests.unit.hooks.test_answer import MESSAGE, SESSION
+from tests.unit.hooks.test_response import MESSAGE, SESSION
 
 CLIENT = Client("192.0.2.1", 4711, "client.example", False)
 RECIPIENT = {**SESSION, "recipient": "b@example.net"}
@@ -79,16 +79,16 @@ def stops(message: Message) -> None:
     raise StopIteration
 
 
-def opened(name: str, *, pipeline: bool = False, threads: int = 2) -> HookCode:
-    return open_python(PythonCode(__name__, name), pipeline=pipeline, threads=Threads(threads))
+def opened(name: str, *, pipeline: bool = False, threads: int = 2) -> HookBackend:
+    return load_python_hook(PythonTarget(__name__, name), pipeline=pipeline, threads=HookThreadPool(threads))
 
 
 async def test_an_object_with_methods():
     """A class is instantiated, and each point calls the method of its name: plain ones in a thread, async ones here."""
     hook = opened("Everything")
     assert hook.points == {"sender", "recipient", "message"}
-    assert await hook.ask("sender", SESSION) == Said("accept", True)
-    assert await hook.ask("recipient", RECIPIENT) == Said("accept", reject("unknown", status="5.1.1"))
+    assert await hook.call("sender", SESSION) == HookResponse("accept", True)
+    assert await hook.call("recipient", RECIPIENT) == HookResponse("accept", reject("unknown", status="5.1.1"))
     found: Everything = hook._object
     assert found.seen == [
         (Sender(CLIENT, "a@example.org"), "mtaq-hook"),
@@ -101,7 +101,7 @@ async def test_an_object_with_methods():
 async def test_changes_in_place_count():
     """A method that changes the message and returns nothing has changed it, and not what others hold of it."""
     hook = opened("instance")
-    said = await hook.ask("message", MESSAGE)
+    said = await hook.call("message", MESSAGE)
     assert said.value == {**MESSAGE, "tags": ["seen"]}
     assert "tags" not in MESSAGE
 
@@ -111,37 +111,37 @@ async def test_a_callable():
     hook = opened("callable_hook")
     assert hook.points == {"sender", "recipient", "message"}
     for point, data, kind in (("sender", SESSION, "Sender"), ("recipient", RECIPIENT, "Recipient")):
-        assert (await hook.ask(point, data)).value["text"] == f"{point} {kind}"
-    assert (await hook.ask("message", MESSAGE)).value["text"] == f"message {Message.__name__}"
+        assert (await hook.call(point, data)).value["text"] == f"{point} {kind}"
+    assert (await hook.call("message", MESSAGE)).value["text"] == f"message {Message.__name__}"
 
 
 async def test_an_async_call_method():
     """An object whose ``__call__`` is async is awaited."""
     hook = opened("Caller")
-    assert await hook.ask("sender", SESSION) == Said("accept", True)
-    assert await hook.ask("recipient", RECIPIENT) == Said("accept", False)
+    assert await hook.call("sender", SESSION) == HookResponse("accept", True)
+    assert await hook.call("recipient", RECIPIENT) == HookResponse("accept", False)
 
 
 async def test_steps_of_a_pipeline():
     """A step is a function of the message, or an object's method ``message``."""
     step = opened("async_step", pipeline=True)
     assert step.points == {"pipeline"}
-    assert (await step.ask("pipeline", MESSAGE)).value == MESSAGE
-    assert (await step.ask("pipeline", {**MESSAGE, "mime": "Subject: spam\r\n\r\n"})).value == drop()
-    assert (await opened("Everything", pipeline=True).ask("pipeline", MESSAGE)).value["tags"] == ["seen"]
+    assert (await step.call("pipeline", MESSAGE)).value == MESSAGE
+    assert (await step.call("pipeline", {**MESSAGE, "mime": "Subject: spam\r\n\r\n"})).value == drop()
+    assert (await opened("Everything", pipeline=True).call("pipeline", MESSAGE)).value["tags"] == ["seen"]
 
 
 @pytest.mark.parametrize(("name", "error"), [("raises", ValueError), ("leaves", HookFailure), ("stops", HookFailure)])
 async def test_exceptions_come_out(name, error):
     """What the code raises is for the caller to handle; what would end the process is an ordinary failure."""
     with pytest.raises(error):
-        await opened(name, pipeline=True).ask("pipeline", MESSAGE)
+        await opened(name, pipeline=True).call("pipeline", MESSAGE)
 
 
 async def test_exit_in_a_coroutine():
     """``sys.exit()`` in a coroutine ends that call and not the worker."""
     with pytest.raises(HookFailure):
-        await opened("leaves_async", pipeline=True).ask("pipeline", MESSAGE)
+        await opened("leaves_async", pipeline=True).call("pipeline", MESSAGE)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ async def test_exit_in_a_coroutine():
 def test_what_cannot_be_loaded(module, name):
     """A module, an object or a class that is not usable is a mistake in the configuration."""
     with pytest.raises(ConfigError, match=name):
-        open_python(PythonCode(module, name), pipeline=False, threads=Threads(1))
+        load_python_hook(PythonTarget(module, name), pipeline=False, threads=HookThreadPool(1))
 
 
 @pytest.mark.parametrize("source", ["raise RuntimeError('no')", "import sys; sys.exit(3)", "def broken(:"])
@@ -167,7 +167,7 @@ def test_a_module_that_fails_while_it_is_imported(source, tmp_path, monkeypatch)
     (tmp_path / f"{name}.py").write_text(source, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigError, match=name):
-        open_python(PythonCode(name, "x"), pipeline=False, threads=Threads(1))
+        load_python_hook(PythonTarget(name, "x"), pipeline=False, threads=HookThreadPool(1))
 
 
 def test_message_content():

@@ -7,12 +7,12 @@ import threading
 
 import pytest
 
-from mtaq.hooks.threads import Threads, guarded
+from mtaq.hooks.threads import HookThreadPool, run_isolated
 
 
 async def test_values_and_errors():
     """What the function returns or raises arrives."""
-    threads = Threads(1)
+    threads = HookThreadPool(1)
     assert await threads.run(lambda: 5) == 5
     with pytest.raises(ZeroDivisionError):
         await threads.run(lambda: 1 / 0)
@@ -20,9 +20,9 @@ async def test_values_and_errors():
 
 async def test_a_place_is_kept_until_the_thread_ends():
     """A thread that hangs keeps its place; whoever waits for one can give up, and gets it when the thread ends."""
-    threads, go_on, given_up = Threads(1), threading.Event(), []
+    threads, go_on, given_up = HookThreadPool(1), threading.Event(), []
     hanging = asyncio.create_task(threads.run(go_on.wait, on_cancel=lambda: given_up.append(True)))
-    while threading.active_count() < 2 or not threads._places.locked():
+    while threading.active_count() < 2 or not threads._slots.locked():
         await asyncio.sleep(0)
     hanging.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -37,7 +37,7 @@ async def test_a_place_is_kept_until_the_thread_ends():
 
 async def test_a_place_comes_back_when_no_thread_can_be_started(monkeypatch):
     """No thread, no place taken."""
-    threads = Threads(1)
+    threads = HookThreadPool(1)
 
     def refuse(self: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -61,7 +61,7 @@ async def test_a_coroutine_that_does_not_let_itself_be_cancelled():
                 continue
         return "at last"
 
-    waiting = asyncio.create_task(guarded(stubborn()))
+    waiting = asyncio.create_task(run_isolated(stubborn()))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     waiting.cancel()

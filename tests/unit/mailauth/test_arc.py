@@ -14,7 +14,7 @@ from mtaq.mailauth.arc import ArcResult, check_arc
 from mtaq.mailauth.arc_chain import MAX_INSTANCES, find_chain
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.verdict import Verdict
-from mtaq.model.dns import Question
+from mtaq.model.dns import DnsQuery
 from tests.support.dkim_signer import MESSAGE, ed25519_key, private_pem, record, rsa_key, sealed
 from tests.support.zones import Zones, driven
 
@@ -27,7 +27,7 @@ ZONES: Zones = {f"s1._domainkey.{n}.example": {"TXT": [record(KEY)]} for n in ra
 }
 
 
-def checked(content: bytes, asked: list[Question] | None = None, zones: Zones = ZONES) -> ArcResult:
+def checked(content: bytes, asked: list[DnsQuery] | None = None, zones: Zones = ZONES) -> ArcResult:
     result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), zones, asked)
     assert isinstance(result, ArcResult)
     return result
@@ -35,7 +35,7 @@ def checked(content: bytes, asked: list[Question] | None = None, zones: Zones = 
 
 def judged(content: bytes) -> tuple[str, str | None]:
     result = checked(content)
-    return result.word, result.reason
+    return result.result, result.reason
 
 
 def chain(length: int) -> bytes:
@@ -47,7 +47,7 @@ def chain(length: int) -> bytes:
 
 def test_no_chain() -> None:
     """A message without ARC fields says so; nothing is asked."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = checked(MESSAGE, asked)
     assert result.to_json() == [{"arc": "none"}]
     assert result.verdicts() == [Verdict("arc", "none")]
@@ -67,11 +67,11 @@ def test_the_newest_keys_are_asked_for_first() -> None:
     """One question for a chain that ends there, all others together when it does not."""
     steps = check_arc(find_chain(SignedMessage(chain(3))), now=NOW)
     assert [question.name for question in next(steps)] == ["s1._domainkey.3.example"]
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     checked(chain(3), asked)
     assert len(asked) == 3
     asked.clear()
-    assert checked(chain(3).replace(b"dinner", b"supper"), asked).word == "fail"
+    assert checked(chain(3).replace(b"dinner", b"supper"), asked).result == "fail"
     assert len(asked) == 1
 
 
@@ -79,7 +79,7 @@ def test_a_list_that_changes_the_body() -> None:
     """Signatures before the change do not verify; the chain does, and tells where the change was."""
     content = sealed(chain(2) + b"--\r\nUnsubscribe.\r\n", 3, ed25519_key(), domain="ed.example")
     result = checked(sealed(content, 4, KEY))
-    assert (result.word, result.oldest_pass, result.instances) == ("pass", 3, 4)
+    assert (result.result, result.oldest_pass, result.instances) == ("pass", 3, 4)
     assert result.verdicts()[0].properties == (("header.oldest-pass", "3"),)
 
 
@@ -98,7 +98,7 @@ def test_a_chain_altered_in_flight_fails(before: bytes, after: bytes) -> None:
     content = chain(2)
     assert before in content
     result = checked(content.replace(before, after))
-    assert (result.word, result.oldest_pass) == ("fail", 0)
+    assert (result.result, result.oldest_pass) == ("fail", 0)
     assert result.to_json()[0]["reason"]
 
 
@@ -128,11 +128,11 @@ def test_instances_are_numbered(i: str, reason: str) -> None:
 
 def test_more_than_fifty_sets() -> None:
     """Nothing is hashed or asked for a chain that is too long."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     content = chain(1)
     fields = content[: content.index(b"From:")]
     result = checked(fields * (MAX_INSTANCES + 1) + MESSAGE, asked)
-    assert (result.word, result.reason, asked) == ("fail", "more than 50 sets", [])
+    assert (result.result, result.reason, asked) == ("fail", "more than 50 sets", [])
 
 
 def test_a_field_is_made_canonical_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,10 +141,10 @@ def test_a_field_is_made_canonical_once(monkeypatch: pytest.MonkeyPatch) -> None
     for instance in range(1, 11):
         content = sealed(content, instance, KEY)
     worked = []
-    canonical = dkim_message.canonical_field
+    canonical = dkim_message.canonicalize_field
     monkeypatch.setattr(
         dkim_message,
-        "canonical_field",
+        "canonicalize_field",
         lambda field, relaxed: worked.append(field) or canonical(field, relaxed=relaxed),
     )
     assert checked(content).oldest_pass == 1
@@ -162,22 +162,22 @@ def test_a_host_found_it_broken(instance: int) -> None:
     """What was found broken stays so, and nothing is asked (RFC 8617 §5.2 step 2)."""
     content = sealed(chain(instance - 1), instance, KEY, cv="fail")
     for last in (content, sealed(content, instance + 1, KEY)):
-        asked: list[Question] = []
+        asked: list[DnsQuery] = []
         result = checked(last, asked)
-        assert (result.word, result.reason) == ("fail", "a host before found it broken (cv=fail)")
+        assert (result.result, result.reason) == ("fail", "a host before found it broken (cv=fail)")
         assert asked == []
 
 
 def test_keys_that_cannot_be_looked_up() -> None:
     """Silence is a temperror where it matters, and no more than a lower bound where it does not."""
     newest = checked(sealed(chain(1), 2, KEY, domain="silent.example"))
-    assert (newest.word, newest.reason) == ("temperror", "signature 2: the key cannot be looked up now")
+    assert (newest.result, newest.reason) == ("temperror", "signature 2: the key cannot be looked up now")
     seal = checked(sealed(sealed(MESSAGE, 1, KEY, domain="silent.example"), 2, KEY))
-    assert (seal.word, seal.reason) == ("temperror", "seal 1: the key cannot be looked up now")
+    assert (seal.result, seal.reason) == ("temperror", "seal 1: the key cannot be looked up now")
     unknown = checked(sealed(MESSAGE, 1, KEY, domain="nowhere.example"))
-    assert (unknown.word, unknown.reason) == ("fail", "signature 1: there is no key")
+    assert (unknown.result, unknown.reason) == ("fail", "signature 1: there is no key")
     broken = checked(sealed(chain(1), 2, KEY, domain="silent.example").replace(b"lost", b"won"))
-    assert broken.word == "fail"
+    assert broken.result == "fail"
 
 
 @pytest.mark.parametrize(
@@ -224,7 +224,7 @@ def test_dkimpy_seals_and_agrees(length: int) -> None:
             timestamp=int(NOW.timestamp()),
         )
         content = b"".join(fields) + content
-    assert checked(content).word == "pass"
+    assert checked(content).result == "pass"
     assert checked(content).sealers == ("list.example",) * length
     assert dkim.arc_verify(chain(length), dnsfunc=lambda name, timeout=5: record(KEY).encode())[0] == b"pass"
 
@@ -244,5 +244,5 @@ PARTS = st.lists(
 def test_any_octets_come_to_a_word(content: bytes) -> None:
     """Whatever a message is, there is a word for its chain, and without the key it is not pass."""
     result = checked(content)
-    assert result.word in ("none", "fail")
+    assert result.result in ("none", "fail")
     assert len(result.to_json()) == len(result.verdicts()) == 1

@@ -9,10 +9,10 @@ import dkim
 import pytest
 
 from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import MAX_INSTANCES, find_chain, highest_instance, is_given_up
-from mtaq.mailauth.arc_seal import ChainVerdict, NotSealed, seal
+from mtaq.mailauth.arc_chain import MAX_INSTANCES, find_chain, highest_instance, is_chain_terminated
+from mtaq.mailauth.arc_seal import ChainVerdict, NotSealed, build_arc_set
 from mtaq.mailauth.dkim_message import SignedMessage
-from mtaq.mailauth.dkim_sign import CannotSign, Signer, signature_fields
+from mtaq.mailauth.dkim_sign import CannotSign, Signer, build_signatures
 from mtaq.mailauth.dkim_tags import parse_tags
 from tests.support.dkim_signer import MESSAGE
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
@@ -29,7 +29,7 @@ RESULTS = b"mx.example.com; spf=pass smtp.mfrom=a@example.net;\r\n\tdkim=none"
 
 
 def sealed(content: bytes, verdict: ChainVerdict = "none", signer: Signer = RSA, **changes: Any) -> bytes:
-    return seal(content, signer, verdict=verdict, results=RESULTS, now=NOW, **changes) + content
+    return build_arc_set(content, signer, verdict=verdict, results=RESULTS, now=NOW, **changes) + content
 
 
 def chain(length: int, signer: Signer = ED25519) -> bytes:
@@ -45,7 +45,7 @@ def judged(content: bytes) -> tuple[str, int]:
 
 
 def said(content: bytes, name: bytes) -> dict[str, str]:
-    return parse_tags(SignedMessage(content).named(name)[0].value)
+    return parse_tags(SignedMessage(content).get_all(name)[0].value)
 
 
 @pytest.mark.parametrize("signer", [RSA, ED25519], ids=["rsa", "ed25519"])
@@ -67,14 +67,16 @@ def test_another_implementation_accepts_it() -> None:
 
 def test_what_a_set_says() -> None:
     """The results under the instance, what is signed, DKIM signatures included, and no more folds than blanks."""
-    content = b"".join([*signature_fields(SignedMessage(MESSAGE), [RSA], now=NOW), MESSAGE])
-    content = sealed(content, signer=Signer(domain="example.com", selector="s1", key=RSA.key, names=(b"x-other",)))
+    content = b"".join([*build_signatures(SignedMessage(MESSAGE), [RSA], now=NOW), MESSAGE])
+    content = sealed(
+        content, signer=Signer(domain="example.com", selector="s1", key=RSA.key, extra_headers=(b"x-other",))
+    )
     seal_, signature = said(content, b"arc-seal"), said(content, b"arc-message-signature")
     assert [*seal_] == ["a", "b", "cv", "d", "i", "s", "t"]
     assert (seal_["cv"], seal_["i"], seal_["d"]) == ("none", "1", "example.com")
     assert "".join(signature["h"].split()) == "from:from:subject:to:dkim-signature"
-    (results,) = SignedMessage(content).named(b"arc-authentication-results")
-    assert results.octets == b"ARC-Authentication-Results: i=1; " + RESULTS
+    (results,) = SignedMessage(content).get_all(b"arc-authentication-results")
+    assert results.raw == b"ARC-Authentication-Results: i=1; " + RESULTS
     assert all(len(line) <= 998 for line in content.split(b"\r\n"))
 
 
@@ -92,16 +94,16 @@ def test_a_broken_chain_is_sealed_as_broken() -> None:
     broken = chain(2).replace(b"cv=pass", b"cv=none")
     content = sealed(broken, "fail")
     assert (said(content, b"arc-seal")["cv"], said(content, b"arc-seal")["i"]) == ("fail", "3")
-    alone = seal(broken, ED25519, verdict="fail", results=RESULTS, now=NOW)
-    without = b"".join(field.octets + b"\r\n" for field in SignedMessage(alone).fields)
+    alone = build_arc_set(broken, ED25519, verdict="fail", results=RESULTS, now=NOW)
+    without = b"".join(field.raw + b"\r\n" for field in SignedMessage(alone).fields)
     other = broken.replace(b"spf=pass", b"spf=fail", 1)
-    assert without == seal(other, ED25519, verdict="fail", results=RESULTS, now=NOW)
+    assert without == build_arc_set(other, ED25519, verdict="fail", results=RESULTS, now=NOW)
 
 
 def test_nobody_adds_to_a_chain_that_was_given_up() -> None:
     """Behind ``cv=fail`` no set follows (RFC 8617 §5.1 step 2)."""
     given_up = sealed(chain(1), "fail")
-    assert is_given_up(SignedMessage(given_up))
+    assert is_chain_terminated(SignedMessage(given_up))
     with pytest.raises(NotSealed, match="cv=fail"):
         sealed(given_up, "fail")
 
@@ -122,9 +124,9 @@ def test_a_chain_that_was_taken_out() -> None:
 def test_a_chain_that_was_changed_here() -> None:
     """What passed and is no chain any more gets no seal that says it passed."""
     content = chain(2)
-    (newest, _) = SignedMessage(content).named(b"arc-seal")
+    (newest, _) = SignedMessage(content).get_all(b"arc-seal")
     with pytest.raises(NotSealed, match="changed on the way through"):
-        sealed(content.replace(newest.octets + b"\r\n", b""), "pass")
+        sealed(content.replace(newest.raw + b"\r\n", b""), "pass")
 
 
 def test_a_chain_has_an_end() -> None:

@@ -14,8 +14,8 @@ from mtaq.mailauth.authres import (
     MAX_VALUE_BYTES,
     AuthenticationResults,
     AuthresSyntaxError,
-    compose,
-    parse,
+    format_authres,
+    parse_authres,
 )
 from mtaq.mailauth.verdict import Verdict
 
@@ -24,14 +24,14 @@ DKIM_PASS = Verdict("dkim", "pass")
 
 
 def composed(*verdicts: Verdict, authserv_id: str = US, utf8: bool = False) -> str:
-    return compose(authserv_id, verdicts, utf8=utf8).decode()
+    return format_authres(authserv_id, verdicts, utf8=utf8).decode()
 
 
 def read_back(*verdicts: Verdict, authserv_id: str = US, utf8: bool = False) -> AuthenticationResults:
-    field = compose(authserv_id, verdicts, utf8=utf8)
+    field = format_authres(authserv_id, verdicts, utf8=utf8)
     assert field.startswith(b"Authentication-Results: ")
     assert field.endswith(b"\r\n")
-    return parse(field.partition(b":")[2])
+    return parse_authres(field.partition(b":")[2])
 
 
 def spf(value: str, name: str = "smtp.mailfrom") -> Verdict:
@@ -104,7 +104,7 @@ def test_long_values_are_cut() -> None:
     for value in ("a" * 5000, '"' * 5000, "ü" * 5000, "a b " * 5000):
         verdict = Verdict("spf", "fail", value, (("smtp.helo", value), ("smtp.mailfrom", f"{value}@a.test")))
         for utf8 in (True, False):
-            field = compose(value, [verdict], utf8=utf8)
+            field = format_authres(value, [verdict], utf8=utf8)
             assert max(map(len, field.split(b"\r\n"))) < 998
             assert len(read_back(verdict, authserv_id=value, utf8=utf8).verdicts[0].reason or "") <= MAX_VALUE_BYTES
 
@@ -122,7 +122,7 @@ def test_long_values_are_cut() -> None:
 )
 def test_words_of_our_own_must_be_right(verdict: Verdict) -> None:
     """Methods, results and names of properties are not escaped: a wrong one is a mistake of the check."""
-    with pytest.raises(ValueError, match="is no"):
+    with pytest.raises(ValueError, match="is not a valid"):
         composed(verdict)
 
 
@@ -145,7 +145,7 @@ def test_words_of_our_own_must_be_right(verdict: Verdict) -> None:
 )
 def test_parse(value: str, expected: AuthenticationResults) -> None:
     """Comments, folds, blanks, quotes, letter case and versions are read as RFC 8601 §2.2 has them."""
-    assert parse(value.encode()) == expected
+    assert parse_authres(value.encode()) == expected
 
 
 @pytest.mark.parametrize(
@@ -176,15 +176,15 @@ def test_parse(value: str, expected: AuthenticationResults) -> None:
 def test_what_cannot_be_read(value: str) -> None:
     """Anything else is an error of syntax."""
     with pytest.raises(AuthresSyntaxError):
-        parse(value.encode())
+        parse_authres(value.encode())
 
 
 def test_reading_is_bounded() -> None:
     """A field without end is not read; nesting takes no stack."""
     for value in (b"a" * (MAX_FIELD_BYTES + 1), b"(" * MAX_FIELD_BYTES):
         with pytest.raises(AuthresSyntaxError):
-            parse(value)
-    assert parse(b"(" * 30_000 + b")" * 30_000 + b"a.test;none").authserv_id == "a.test"
+            parse_authres(value)
+    assert parse_authres(b"(" * 30_000 + b")" * 30_000 + b"a.test;none").authserv_id == "a.test"
 
 
 KEYWORDS = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True)
@@ -207,13 +207,13 @@ def cleaned(text: str) -> str:
 @given(VALUES, st.lists(VERDICTS, max_size=5))
 def test_what_is_written_is_read(authserv_id: str, verdicts: list[Verdict]) -> None:
     """Whatever strangers put into values, it is one field, well folded, and says what was to be said."""
-    field = compose(authserv_id, verdicts, utf8=True)
+    field = format_authres(authserv_id, verdicts, utf8=True)
     lines = field.removesuffix(b"\r\n").split(b"\r\n")
     assert not re.search(rb"[\r\n\x00]", b"".join(lines))
     assert lines[0].startswith(b"Authentication-Results:")
     assert all(re.match(rb" [^ ]", line) for line in lines[1:])
     assert all(len(line.decode()) <= LINE_LENGTH or is_one_word(line.decode()) for line in lines)
-    assert parse(field.partition(b":")[2]) == AuthenticationResults(
+    assert parse_authres(field.partition(b":")[2]) == AuthenticationResults(
         cleaned(authserv_id),
         None,
         tuple(
@@ -226,14 +226,17 @@ def test_what_is_written_is_read(authserv_id: str, verdicts: list[Verdict]) -> N
             for verdict in verdicts
         ),
     )
-    assert compose(authserv_id, verdicts).isascii()
+    assert format_authres(authserv_id, verdicts).isascii()
 
 
 @given(st.one_of(st.binary(max_size=100), st.text('a.=;"\\()@1 /\t\r\n', max_size=100).map(str.encode)))
 def test_any_octets_are_read_or_an_error(value: bytes) -> None:
     """No octets make the parser fail in another way, and what was read can be written."""
     try:
-        read = parse(value)
+        read = parse_authres(value)
     except AuthresSyntaxError:
         return
-    assert parse(compose(read.authserv_id, read.verdicts, utf8=True).partition(b":")[2]).verdicts is not None
+    assert (
+        parse_authres(format_authres(read.authserv_id, read.verdicts, utf8=True).partition(b":")[2]).verdicts
+        is not None
+    )

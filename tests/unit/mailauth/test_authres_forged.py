@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mailauth.authres_forged import MAX_FIELDS, MAX_READ_BYTES, without_forged
+from mtaq.mailauth.authres_forged import MAX_FIELDS, MAX_READ_BYTES, remove_forged_results
 from mtaq.mime.headers import header_end
 
 US = "mx.relay.test"
@@ -16,7 +16,7 @@ BEFORE, AFTER = b"Subject: a\r\n", b"To: b\r\n\r\nAuthentication-Results: mx.rel
 
 def stays(field: bytes, ours: str = US) -> bool:
     """Does *field* stay? In any case all around it does."""
-    left = without_forged(BEFORE + field + AFTER, ours)
+    left = remove_forged_results(BEFORE + field + AFTER, ours)
     assert left in (BEFORE + AFTER, BEFORE + field + AFTER)
     return left != BEFORE + AFTER
 
@@ -131,10 +131,10 @@ def test_names_for_lenient_readers(name: bytes) -> None:
 def test_a_part_of_a_line(line_end: bytes) -> None:
     """Behind what some readers take for the end of a line a field goes, and the rest of the line stays."""
     before = b"Subject: a" + line_end
-    left = without_forged(before + NAME + US.encode() + b"; none\r\n b\r\n" + AFTER, US)
+    left = remove_forged_results(before + NAME + US.encode() + b"; none\r\n b\r\n" + AFTER, US)
     assert left == before + b"\r\n" + AFTER
     foreign = before + NAME + b"mx.partner.test; none\r\n" + AFTER
-    assert without_forged(foreign, US) == foreign
+    assert remove_forged_results(foreign, US) == foreign
 
 
 @pytest.mark.parametrize(
@@ -156,19 +156,19 @@ def test_internationalized_ids(ours: str, theirs: bytes) -> None:
 def test_places() -> None:
     """It may stand anywhere in the header section, several times, end with LF or nothing; the body does not matter."""
     forged = NAME + b"mx.relay.test;\r\n none\r\n"
-    assert without_forged(forged + b"A: b\r\n" + forged * 3 + b"C: d\r\n" + forged + b"\r\n" + forged, US) == (
+    assert remove_forged_results(forged + b"A: b\r\n" + forged * 3 + b"C: d\r\n" + forged + b"\r\n" + forged, US) == (
         b"A: b\r\nC: d\r\n\r\n" + forged
     )
-    assert without_forged(forged, US) == b""
-    assert without_forged(forged.replace(b"\r\n", b"\n") + b"A: b\n\nbody", US) == b"A: b\n\nbody"
-    assert without_forged(b"A: b\r\n" + forged.removesuffix(b"\r\n"), US) == b"A: b\r\n"
-    assert without_forged(b"\r\n" + forged, US) == b"\r\n" + forged
+    assert remove_forged_results(forged, US) == b""
+    assert remove_forged_results(forged.replace(b"\r\n", b"\n") + b"A: b\n\nbody", US) == b"A: b\n\nbody"
+    assert remove_forged_results(b"A: b\r\n" + forged.removesuffix(b"\r\n"), US) == b"A: b\r\n"
+    assert remove_forged_results(b"\r\n" + forged, US) == b"\r\n" + forged
 
 
 def test_without_such_fields_nothing_is_copied() -> None:
     """A message that has none comes back itself."""
     content = b"Subject: a\r\n\r\nAuthentication-Results: mx.relay.test; none\r\n"
-    assert without_forged(content, US) is content
+    assert remove_forged_results(content, US) is content
 
 
 @pytest.mark.parametrize(
@@ -180,14 +180,15 @@ def test_reading_is_bounded(piece: bytes) -> None:
     foreign = NAME + b"mx.partner.test; none\r\n"
     long = NAME + piece * (MAX_READ_BYTES // len(piece)) + b"x\r\n"
     assert (
-        without_forged(foreign + long * 20 + b"A: b\r\n" + foreign + b"\r\nbody", US) == foreign + b"A: b\r\n\r\nbody"
+        remove_forged_results(foreign + long * 20 + b"A: b\r\n" + foreign + b"\r\nbody", US)
+        == foreign + b"A: b\r\n\r\nbody"
     )
 
 
 def test_fields_are_counted() -> None:
     """Of more fields than anybody needs the rest goes unread."""
     foreign = NAME + b"mx.partner.test; none\r\n"
-    assert without_forged(foreign * (MAX_FIELDS + 50) + b"\r\n", US) == foreign * MAX_FIELDS + b"\r\n"
+    assert remove_forged_results(foreign * (MAX_FIELDS + 50) + b"\r\n", US) == foreign * MAX_FIELDS + b"\r\n"
 
 
 LINES = st.lists(
@@ -212,8 +213,8 @@ LINES = st.lists(
 def test_only_whole_fields_go(lines: list[bytes], end: bytes, tail: bytes) -> None:
     """What is left is what was there without some fields of that name, and leaving out again changes nothing."""
     content = end.join(lines) + end + tail
-    left = without_forged(content, US)
-    assert without_forged(left, US) == left
+    left = remove_forged_results(content, US)
+    assert remove_forged_results(left, US) == left
     position = 0
     for line in left.splitlines(keepends=True):
         position = content.index(line, position) + len(line)
@@ -227,6 +228,6 @@ def test_only_whole_fields_go(lines: list[bytes], end: bytes, tail: bytes) -> No
 def test_any_octets(value: bytes) -> None:
     """Nothing makes it fail."""
     content = NAME + value + b"\r\nA: b\r\n\r\nbody"
-    left = without_forged(content, US)
+    left = remove_forged_results(content, US)
     assert content.endswith(left)
-    assert without_forged(left, US) == left
+    assert remove_forged_results(left, US) == left

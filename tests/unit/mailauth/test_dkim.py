@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from mtaq.mailauth import dkim as own
 from mtaq.mailauth.dkim import MAX_SIGNATURES, DkimResult, check_dkim, find_signatures
-from mtaq.mailauth.dkim_message import HEADER_LIMIT_BYTES, SignedMessage, is_large
+from mtaq.mailauth.dkim_message import MAX_HEADER_BYTES, SignedMessage, is_large
 from mtaq.mailauth.verdict import Verdict
-from mtaq.model.dns import Question
+from mtaq.model.dns import DnsQuery
 from tests.support.dkim_signer import MESSAGE, Key, ed25519_key, private_pem, record, rsa_key, signed
 from tests.support.zones import Zones, driven
 
@@ -32,7 +32,7 @@ BOTH: list[tuple[Key, dict[str, str]]] = [(rsa_key(), {}), (ed25519_key(), {"s":
 
 
 def checked(
-    content: bytes, asked: list[Question] | None = None, zones: Zones = ZONES, now: datetime = NOW
+    content: bytes, asked: list[DnsQuery] | None = None, zones: Zones = ZONES, now: datetime = NOW
 ) -> DkimResult:
     result = driven(check_dkim(find_signatures(SignedMessage(content)), now=now), zones, asked)
     assert isinstance(result, DkimResult)
@@ -84,7 +84,7 @@ def test_what_is_told() -> None:
 
 def test_no_signature() -> None:
     """A message without signatures says so once; nothing is asked."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = checked(MESSAGE, asked)
     assert result.to_json() == [{"dkim": "none"}]
     assert result.verdicts() == [Verdict("dkim", "none")]
@@ -118,7 +118,7 @@ def test_a_message_altered_in_flight_fails(key: Key, tags: dict[str, str], befor
     content = signed(MESSAGE, key, tags)
     assert before in content
     (signature,) = checked(content.replace(before, after)).signatures
-    assert signature.word == "fail"
+    assert signature.result == "fail"
     assert signature.reason
 
 
@@ -255,7 +255,7 @@ def test_a_header_section_that_readers_see_differently() -> None:
     content = signed(MESSAGE, rsa_key())
     for added in (b"X: a\nFrom: ceo@example.com\r\n", b"X: a\rFrom: ceo@example.com\r\n"):
         assert words(added + content) == ["neutral"]
-    long = b"X: " + b"x" * HEADER_LIMIT_BYTES
+    long = b"X: " + b"x" * MAX_HEADER_BYTES
     assert words(content.replace(b"\r\n\r\n", b"\r\n" + long + b"\r\n\r\n", 1)) == ["neutral"]
 
 
@@ -298,7 +298,7 @@ def test_many_signatures_are_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(own, "parse_tags", lambda octets: read.append(1) or tags(octets))
     one = b"DKIM-Signature: v=1\r\n"
     content = one * 4 + signed(MESSAGE, rsa_key()).partition(b"\r\n")[0] + b"\r\n" + one * 9_995 + MESSAGE
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = checked(content, asked)
     assert [item["dkim"] for item in result.to_json()] == [*["neutral"] * 4, "pass", *["neutral"] * 3, "policy"]
     assert result.to_json()[-1]["reason"] == f"{10_000 - MAX_SIGNATURES} more signatures were not looked at"

@@ -16,12 +16,12 @@ from mtaq.mailauth import dkim_canonical
 from mtaq.mailauth.dkim_canonical import (
     RawField,
     body_hashes,
-    canonical_body,
-    canonical_field,
-    field_index,
+    build_field_index,
+    canonicalize_body,
+    canonicalize_field,
     parse_canonicalization,
-    raw_fields,
-    selected_places,
+    parse_raw_fields,
+    select_signed_fields,
 )
 from mtaq.mailauth.dkim_tags import TagError
 
@@ -30,7 +30,7 @@ BODIES = st.lists(PIECES, max_size=60).map(b"".join)
 
 
 def canonical(body: bytes, relaxed: bool) -> bytes:
-    return b"".join(canonical_body(body, 0, relaxed=relaxed))
+    return b"".join(canonicalize_body(body, 0, relaxed=relaxed))
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_pieces_change_nothing(body: bytes, piece_bytes: int, relaxed: bool) -> 
     """However a body is cut into pieces, the canonical one is the same."""
     whole = canonical(body, relaxed)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dkim_canonical, "_PIECE_BYTES", piece_bytes)
+        patch.setattr(dkim_canonical, "_CHUNK_BYTES", piece_bytes)
         assert canonical(body, relaxed) == whole
 
 
@@ -87,19 +87,19 @@ def test_hashes_are_of_the_canonical_body(body: bytes, relaxed: bool, lengths: s
     octets = canonical(body, relaxed)
     hashes = body_hashes(b"x" + body, 1, relaxed=relaxed, lengths=lengths)
     assert hashes.size_bytes == len(octets)
-    assert hashes.whole == hashlib.sha256(octets).digest()
-    assert hashes.beginnings == {n: hashlib.sha256(octets[:n]).digest() for n in lengths if n <= len(octets)}
+    assert hashes.full == hashlib.sha256(octets).digest()
+    assert hashes.prefixes == {n: hashlib.sha256(octets[:n]).digest() for n in lengths if n <= len(octets)}
 
 
 def test_fields_are_found_as_they_stand() -> None:
     """Folds and blanks stay; lines that are no field are passed over, and do not become part of one."""
     section = b"From jqd@x Thu Jan 1 12:22:54\r\nFROM : a\r\n\tb\r\nnonsense\r\n more\r\nX-Y:\r\n: no name\r\nTo:c"
-    assert raw_fields(section) == [
+    assert parse_raw_fields(section) == [
         RawField(b"from", b"FROM : a\r\n\tb"),
         RawField(b"x-y", b"X-Y:"),
         RawField(b"to", b"To:c"),
     ]
-    assert raw_fields(b"") == []
+    assert parse_raw_fields(b"") == []
 
 
 @pytest.mark.parametrize(
@@ -114,9 +114,9 @@ def test_fields_are_found_as_they_stand() -> None:
 )
 def test_fields_when_relaxed(octets: bytes, relaxed: bytes) -> None:
     """Names in lower case, one line, runs of blanks one space, none at the ends; simple changes nothing."""
-    (field,) = raw_fields(octets)
-    assert canonical_field(field, relaxed=True) == relaxed
-    assert canonical_field(field, relaxed=False) == octets
+    (field,) = parse_raw_fields(octets)
+    assert canonicalize_field(field, relaxed=True) == relaxed
+    assert canonicalize_field(field, relaxed=False) == octets
     name, value = octets.split(b":", 1)
     assert dkim.canonicalization.Relaxed.canonicalize_headers([(name, value)]) == [
         (name.lower().rstrip(), relaxed.split(b":", 1)[1] + b"\r\n")
@@ -125,10 +125,10 @@ def test_fields_when_relaxed(octets: bytes, relaxed: bytes) -> None:
 
 def test_fields_are_selected_from_the_bottom() -> None:
     """A name that stands twice means the last two fields; one too often, or a missing one, means none."""
-    fields = raw_fields(b"A: 1\r\nB: 2\r\nA: 3\r\nA: 4")
+    fields = parse_raw_fields(b"A: 1\r\nB: 2\r\nA: 3\r\nA: 4")
 
     def values(*names: bytes, own: int | None = None) -> list[bytes]:
-        return [fields[place].value.strip() for place in selected_places(field_index(fields), names, own)]
+        return [fields[place].value.strip() for place in select_signed_fields(build_field_index(fields), names, own)]
 
     assert values(b"a", b"a", b"b", b"c", b"b") == [b"4", b"3", b"2"]
     assert values(b"a", b"a", b"a", own=2) == [b"4", b"1"]

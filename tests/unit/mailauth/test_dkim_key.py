@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mailauth.dkim_key import keys_in, read_key, verified
-from mtaq.mailauth.dkim_signature import Named, Unusable
-from mtaq.model.dns import DnsAnswer, Found
+from mtaq.mailauth.dkim_key import parse_key_record, parse_keys, verify_signature
+from mtaq.mailauth.dkim_signature import SignatureId, VerificationError
+from mtaq.model.dns import DnsAnswer, DnsStatus
 from tests.support.dkim_signer import ed25519_key, record, rsa_key, sign
 
 RSA = record(rsa_key())
@@ -23,13 +23,13 @@ DIGEST = b"d" * 32
 def answer(*texts: str) -> DnsAnswer:
     """Return an answer whose strings have 255 octets at most, as they come."""
     octets = [text.encode() for text in texts]
-    return DnsAnswer(Found.RECORDS, tuple(tuple(t[at : at + 255] for at in range(0, len(t), 255)) for t in octets))
+    return DnsAnswer(DnsStatus.RECORDS, tuple(tuple(t[at : at + 255] for at in range(0, len(t), 255)) for t in octets))
 
 
 def problem(text: str, algorithm: str = "rsa-sha256") -> tuple[str, str]:
-    with pytest.raises(Unusable) as caught:
-        read_key(text.encode(), algorithm)
-    return caught.value.word, caught.value.reason
+    with pytest.raises(VerificationError) as caught:
+        parse_key_record(text.encode(), algorithm)
+    return caught.value.result, caught.value.reason
 
 
 def der(bits: int, *, exponent: int = 65_537, private: bool = False) -> str:
@@ -54,7 +54,7 @@ def der(bits: int, *, exponent: int = 65_537, private: bool = False) -> str:
 )
 def test_a_key_is_read(text: str) -> None:
     """What is missing has a default, blanks in the key and unknown tags do not count (RFC 6376 §3.6.1)."""
-    (key,) = keys_in(answer(text), "rsa-sha256")
+    (key,) = parse_keys(answer(text), "rsa-sha256")
     assert key.verifies(base64.b64decode(sign(rsa_key(), DIGEST)), DIGEST)
     assert not key.verifies(b"x" * 256, DIGEST)
     assert not key.verifies(b"", DIGEST)
@@ -62,7 +62,7 @@ def test_a_key_is_read(text: str) -> None:
 
 def test_an_ed25519_key_is_read() -> None:
     """32 octets without any wrapping (RFC 8463 §4)."""
-    (key,) = keys_in(answer(record(ed25519_key())), "ed25519-sha256")
+    (key,) = parse_keys(answer(record(ed25519_key())), "ed25519-sha256")
     assert key.verifies(base64.b64decode(sign(ed25519_key(), DIGEST)), DIGEST)
     assert not key.verifies(b"x" * 64, DIGEST)
     assert not key.verifies(b"x", DIGEST)
@@ -120,38 +120,42 @@ def test_costly_keys_are_refused() -> None:
 def test_the_range_of_keys_is_used() -> None:
     """RFC 8301 §3.2: 1024 to 4096 bits must be verified."""
     for bits in (1024, 4096):
-        assert read_key(record(rsa_key(bits)).encode(), "rsa-sha256")
+        assert parse_key_record(record(rsa_key(bits)).encode(), "rsa-sha256")
 
 
 def test_what_dns_says() -> None:
     """No name and no record is a permerror, no answer a temperror."""
-    for found, word in ((Found.NO_NAME, "permerror"), (Found.NO_DATA, "permerror"), (Found.FAILED, "temperror")):
-        with pytest.raises(Unusable) as caught:
-            keys_in(DnsAnswer(found), "rsa-sha256")
-        assert caught.value.word == word
+    for found, word in (
+        (DnsStatus.NO_NAME, "permerror"),
+        (DnsStatus.NO_DATA, "permerror"),
+        (DnsStatus.FAILED, "temperror"),
+    ):
+        with pytest.raises(VerificationError) as caught:
+            parse_keys(DnsAnswer(found), "rsa-sha256")
+        assert caught.value.result == word
 
 
 def test_of_several_records_those_that_fit_are_used() -> None:
     """Other texts at the name, and a key for another algorithm, do no harm (RFC 6376 §3.6.2.2)."""
     several = answer("v=spf1 -all", record(ed25519_key()), RSA, record(rsa_key(1024)))
-    assert len(keys_in(several, "rsa-sha256")) == 2
-    assert len(keys_in(several, "ed25519-sha256")) == 1
-    named = Named("example.com", "s1", algorithm="rsa-sha256")
-    verified(named, several, base64.b64decode(sign(rsa_key(1024), DIGEST)), DIGEST)
+    assert len(parse_keys(several, "rsa-sha256")) == 2
+    assert len(parse_keys(several, "ed25519-sha256")) == 1
+    named = SignatureId("example.com", "s1", algorithm="rsa-sha256")
+    verify_signature(named, several, base64.b64decode(sign(rsa_key(1024), DIGEST)), DIGEST)
 
 
 def test_flags() -> None:
     """t=s is for its own domain only; t=y is told when nothing matches."""
-    named = Named("example.com", "s1", algorithm="rsa-sha256")
+    named = SignatureId("example.com", "s1", algorithm="rsa-sha256")
     value = base64.b64decode(sign(rsa_key(), DIGEST))
     strict, testing = answer(record(rsa_key(), "t=s;")), answer(record(rsa_key(), "t=y:s;"))
-    verified(named, strict, value, DIGEST)
-    with pytest.raises(Unusable) as caught:
-        verified(named, strict, value, DIGEST, exact_domain=False)
-    assert caught.value.word == "permerror"
-    with pytest.raises(Unusable, match="testing") as caught:
-        verified(named, testing, value, b"x" * 32)
-    assert caught.value.word == "fail"
+    verify_signature(named, strict, value, DIGEST)
+    with pytest.raises(VerificationError) as caught:
+        verify_signature(named, strict, value, DIGEST, exact_domain=False)
+    assert caught.value.result == "permerror"
+    with pytest.raises(VerificationError, match="testing") as caught:
+        verify_signature(named, testing, value, b"x" * 32)
+    assert caught.value.result == "fail"
 
 
 @given(st.binary(max_size=300), st.sampled_from(["rsa-sha256", "ed25519-sha256"]))
@@ -159,7 +163,7 @@ def test_any_octets_are_read_or_refused(octets: bytes, algorithm: str) -> None:
     """Whatever somebody publishes as a key, nothing but Unusable is raised."""
     for published in (octets, b"p=" + base64.b64encode(octets), b"k=ed25519; p=" + base64.b64encode(octets)):
         try:
-            key = read_key(published, algorithm)
-        except Unusable:
+            key = parse_key_record(published, algorithm)
+        except VerificationError:
             continue
         assert not key.verifies(octets, DIGEST)

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from mtaq.mailauth.dkim import check_dkim, find_signatures
 from mtaq.mailauth.dkim_canonical import parse_canonicalization
-from mtaq.mailauth.dkim_message import HEADER_LIMIT_BYTES, SignedMessage
-from mtaq.mailauth.dkim_sign import MAX_FIELDS, CannotSign, Signer, signature_fields, signing_name
+from mtaq.mailauth.dkim_message import MAX_HEADER_BYTES, SignedMessage
+from mtaq.mailauth.dkim_sign import MAX_FIELDS, CannotSign, Signer, build_signatures, normalize_signing_name
 from mtaq.mailauth.dkim_tags import parse_tags
 from tests.support.dkim_signer import MESSAGE
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
@@ -35,7 +35,7 @@ def ed25519_signer(**changes: Any) -> Signer:
 
 
 def signed(content: bytes, *signers: Signer) -> bytes:
-    return b"".join([*signature_fields(SignedMessage(content), signers or (rsa_signer(),), now=NOW), content])
+    return b"".join([*build_signatures(SignedMessage(content), signers or (rsa_signer(),), now=NOW), content])
 
 
 def words(content: bytes, now: datetime = NOW) -> list[str]:
@@ -51,7 +51,7 @@ def accepted_by_dkimpy(content: bytes, index: int = 0) -> bool:
 
 
 def tags(content: bytes) -> dict[str, str]:
-    [first, *_] = SignedMessage(content).named(b"dkim-signature")
+    [first, *_] = SignedMessage(content).get_all(b"dkim-signature")
     return parse_tags(first.value)
 
 
@@ -144,8 +144,8 @@ def test_names_in_many_fields_stay_bounded() -> None:
         (b"From: a@b.test\r\n" * (MAX_FIELDS + 1), "there are too many From fields"),
         (b"From: a@b.test\nSubject: x\r\n\r\n", "the header section has a bare CR or LF"),
         (
-            b"From: a@b.test\r\nX: " + b"y" * HEADER_LIMIT_BYTES + b"\r\n\r\n",
-            f"the header section has more than {HEADER_LIMIT_BYTES} octets",
+            b"From: a@b.test\r\nX: " + b"y" * MAX_HEADER_BYTES + b"\r\n\r\n",
+            f"the header section has more than {MAX_HEADER_BYTES} octets",
         ),
     ],
     ids=["no From", "nothing", "many From", "bare LF", "long"],
@@ -169,9 +169,9 @@ def test_eight_bit_content_and_names() -> None:
     """Octets beyond ASCII are signed as they are; names of domains are written in A-labels (RFC 8616 §5)."""
     content = "From: Zoë <zoë@mañana.example>\r\nSubject: é\r\n\r\nü\xff\r\n".encode("latin-1")
     assert words(signed(content)) == ["pass"]
-    assert signing_name("Mañana.example", "d=", 2) == "xn--maana-pta.example"
+    assert normalize_signing_name("Mañana.example", "d=", 2) == "xn--maana-pta.example"
     with pytest.raises(CannotSign, match="d= is not a domain name"):
-        signing_name("-", "d=", 2)
+        normalize_signing_name("-", "d=", 2)
 
 
 @pytest.mark.parametrize("body", [b"", b"\r\n", b"x", b"x\r\n\r\n\r\n", b".\r\n", b"a  b \t\r\n", b"\0" * 70_000])

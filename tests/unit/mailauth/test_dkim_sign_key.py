@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
 )
 
-from mtaq.mailauth.dkim_sign_key import MAX_PEM, UnusableKey, load_key
+from mtaq.mailauth.dkim_sign_key import MAX_PEM_LENGTH, UnusableKey, load_key
 from tests.support.dkim_signer import private_pem, rsa_key
 from tests.support.keys import ed25519_pem, rsa_pem, signing_key
 
@@ -55,7 +55,7 @@ def elliptic() -> str:
         ("", "not a private key in PEM"),
         ("secret \ud800", "not a private key in PEM"),
         (rsa_pem(1024)[:200], "not a private key in PEM"),
-        (rsa_pem(1024) * 30, f"the key has more than {MAX_PEM} characters"),
+        (rsa_pem(1024) * 30, f"the key has more than {MAX_PEM_LENGTH} characters"),
         (encrypted(), "the key is encrypted"),
         (elliptic(), "neither an RSA nor an Ed25519 key"),
     ],

@@ -10,14 +10,14 @@ from mtaq.mailauth.dkim_tags import (
     MAX_TAG_LIST_BYTES,
     TagError,
     base64_tag,
-    domain_name,
+    clear_b_tag,
+    decode_dkim_quoted_printable,
     list_tag,
     name_tag,
+    normalize_domain,
     number_tag,
     parse_tags,
-    required,
-    unquoted,
-    without_b,
+    required_tag,
 )
 
 
@@ -54,7 +54,7 @@ def test_long_lists_are_refused_unread() -> None:
 )
 def test_without_b_only_that_value_goes(value: bytes, emptied: bytes) -> None:
     """The value and the blanks around it go, and nothing else (RFC 6376 §3.7)."""
-    assert without_b(value) == emptied
+    assert clear_b_tag(value) == emptied
 
 
 def test_values_are_read_by_kind() -> None:
@@ -67,7 +67,7 @@ def test_values_are_read_by_kind() -> None:
     assert list_tag(tags, "z") == ()
     assert name_tag(tags, "d", 2) == "xn--maana-pta.example"
     with pytest.raises(TagError):
-        required(tags, "s")
+        required_tag(tags, "s")
 
 
 @pytest.mark.parametrize("value", ["-1", "1 2", "", "٣", "1" * 13, "0x1"])
@@ -92,26 +92,26 @@ def test_what_is_no_base64_is_refused(value: str) -> None:
 def test_what_is_no_domain_name_is_refused(text: str) -> None:
     """At least two labels of letters, digits, hyphens and underscores, of the size DNS has."""
     with pytest.raises(TagError):
-        domain_name(text, "d=", 2)
+        normalize_domain(text, "d=", 2)
 
 
 def test_domain_names_are_folded() -> None:
     """Names come out in A-labels and lower case, however they were written."""
-    assert domain_name("_Mail.EXAMPLE.com", "d=", 2) == "_mail.example.com"
-    assert domain_name("MAÑANA.example", "d=", 2) == domain_name("xn--maana-pta.example", "d=", 2)
+    assert normalize_domain("_Mail.EXAMPLE.com", "d=", 2) == "_mail.example.com"
+    assert normalize_domain("MAÑANA.example", "d=", 2) == normalize_domain("xn--maana-pta.example", "d=", 2)
 
 
 @pytest.mark.parametrize(("value", "text"), [("jo=3Dhn@x", "jo=hn@x"), ("a\r\n b@x", "ab@x"), ("=C3=B1@x", "ñ@x")])
 def test_quoted_printable(value: str, text: str) -> None:
     """Octets may be hidden, blanks do not count (RFC 6376 §2.11)."""
-    assert unquoted(value) == text
+    assert decode_dkim_quoted_printable(value) == text
 
 
 @pytest.mark.parametrize("value", ["a=0D=0Ab@x", "=", "a=3d", "=GG", "=FF", "=E2=80=A8", "=00"])
 def test_hidden_line_ends_are_refused(value: str) -> None:
     """Nothing that would break a line, and nothing that is not of the encoding, comes through."""
     with pytest.raises(TagError):
-        unquoted(value)
+        decode_dkim_quoted_printable(value)
 
 
 @given(st.binary(max_size=200))
@@ -121,4 +121,4 @@ def test_any_octets_are_read_or_refused(octets: bytes) -> None:
         tags = parse_tags(octets)
     except TagError:
         return
-    assert parse_tags(without_b(octets)) == {name: "" if name == "b" else value for name, value in tags.items()}
+    assert parse_tags(clear_b_tag(octets)) == {name: "" if name == "b" else value for name, value in tags.items()}

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mailauth.asking import MAX_QUESTIONS
 from mtaq.mailauth.dmarc import DmarcResult
 from mtaq.mailauth.dmarc_walk import walk_names
+from mtaq.mailauth.lookup import MAX_QUERIES
 from mtaq.mailauth.verdict import Verdict
-from mtaq.model.dns import Question
+from mtaq.model.dns import DnsQuery
 from tests.support.dmarc import check_dmarc
 from tests.support.zones import driven
 
@@ -30,7 +30,7 @@ def check(
     *,
     spf: str | tuple[str, str] | None = None,
     dkim: Sequence[str | tuple[str, str]] = (),
-    asked: list[Question] | None = None,
+    asked: list[DnsQuery] | None = None,
 ) -> DmarcResult:
     """Check a message from *sender*; identifiers given by name alone passed."""
     content = sender if isinstance(sender, bytes) else f"From: {sender}\r\n\r\nbody\r\n".encode()
@@ -49,11 +49,11 @@ REJECT = {"_dmarc.example.test": record("p=reject")}
 
 def test_pass_by_identity_takes_one_walk() -> None:
     """An identifier that is the author domain itself is not walked for (RFC 9989 §4.10.2)."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = check(REJECT, spf="example.test", dkim=["other.org"], asked=asked)
     assert (result.result, result.spf_aligned, result.dkim_aligned) == ("pass", True, False)
     assert (result.policy, result.disposition) == ("reject", "none")
-    assert asked == [Question("_dmarc.example.test", "TXT"), Question("_dmarc.test", "TXT")]
+    assert asked == [DnsQuery("_dmarc.example.test", "TXT"), DnsQuery("_dmarc.test", "TXT")]
 
 
 def test_what_is_published() -> None:
@@ -215,10 +215,10 @@ def test_np_is_for_names_that_do_not_exist(entry: Any, policy: str) -> None:
 
 def test_existence_is_asked_for_where_it_matters() -> None:
     """Neither the domain of the record nor a record without np has anybody ask whether a name exists."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     assert check(NP, asked=asked).policy == "quarantine"
     assert check(REJECT, "a@x.example.test", asked=asked).policy == "reject"
-    assert {question.kind for question in asked} == {"TXT"}
+    assert {question.record_type for question in asked} == {"TXT"}
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_what_spf_and_dkim_could_not_find_out(domain: str, expected: str) -> Non
 )
 def test_no_single_author_is_no_way_around(content: bytes) -> None:
     """A message of which nobody can tell whose it claims to be is permerror, to be rejected, and asks nothing."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = check(REJECT, content, spf="example.test", dkim=["example.test"], asked=asked)
     assert (result.result, result.domain, result.disposition, asked) == ("permerror", None, "reject", [])
     assert result.reason
@@ -343,17 +343,17 @@ def test_questions_are_bounded() -> None:
     zones = {f"_dmarc.{name}": record("p=none", "psd=n") for name in (*signers, "s.p.f.x.y.z.w.test")}
     zones["_dmarc.test"] = record("p=none", "sp=none", "np=reject")
     senders = ", ".join(f"a@{'.'.join(f'{label}{number}' for label in 'qrstuvwx')}.test" for number in range(4))
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     identities = [(name, word) for name, word in zip(signers, ["pass", "temperror"] * 15, strict=True)]
     result = check(zones, senders, spf=("s.p.f.x.y.z.w.test", "temperror"), dkim=identities, asked=asked)
     assert result.result == "fail"
-    assert 80 < len(asked) <= MAX_QUESTIONS
+    assert 80 < len(asked) <= MAX_QUERIES
 
 
 def test_names_that_cannot_exist_are_not_asked_for() -> None:
     """A domain too long for the label in front of it has no record; those above it may."""
     long = ".".join(["a" * 60] * 4) + ".test"
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     assert check({"_dmarc.test": record("p=reject")}, f"a@{long}", asked=asked).policy == "reject"
     assert max(len(question.name) for question in asked) <= 253
 
@@ -374,7 +374,7 @@ def test_every_tree_has_a_verdict(
     zones: dict[str, Any], author: str, spf: tuple[str, str], dkim: list[tuple[str, str]]
 ) -> None:
     """Whatever is published: a pass has an aligned pass, only a fail has a disposition, nothing is asked twice."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = check(zones, f"x@{author}", spf=spf, dkim=dkim, asked=asked)
     assert (result.result == "pass") is (result.spf_aligned or result.dkim_aligned)
     assert result.disposition == "none" or result.result == "fail"

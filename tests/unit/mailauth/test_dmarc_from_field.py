@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from mtaq.mailauth.from_field import (
     MAX_DOMAINS,
     MAX_FIELD_BYTES,
-    Authors,
+    AuthorDomains,
     a_label_domain,
-    authors,
-    authors_of,
+    find_author_domains,
+    parse_from_header,
 )
-from mtaq.mime.headers import TRACE_LIMIT_BYTES
+from mtaq.mime.headers import MAX_TRACE_BYTES
 
 CEO = ("bank.test",)
 
@@ -51,7 +51,7 @@ CEO = ("bank.test",)
 )
 def test_one_domain(value: str) -> None:
     """What shows one domain is read, in the spellings of RFC 5322 and in common faulty ones."""
-    assert authors(f"Subject: x\r\nFrom: {value}\r\n\r\n".encode()) == Authors(CEO)
+    assert find_author_domains(f"Subject: x\r\nFrom: {value}\r\n\r\n".encode()) == AuthorDomains(CEO)
 
 
 @pytest.mark.parametrize(
@@ -71,12 +71,12 @@ def test_one_domain(value: str) -> None:
 )
 def test_every_domain_that_may_be_shown_counts(value: str) -> None:
     """Of several addresses none is picked: each domain is an author."""
-    assert authors_of(value.encode()) == Authors(("bank.test", "evil.test"))
+    assert parse_from_header(value.encode()) == AuthorDomains(("bank.test", "evil.test"))
 
 
 def test_internationalized_domains_become_a_labels() -> None:
     """Two spellings of a domain are one domain (RFC 9989 §5.3.1)."""
-    assert authors_of("a@Bücher.test, b@xn--bcher-kva.test".encode()) == Authors(("xn--bcher-kva.test",))
+    assert parse_from_header("a@Bücher.test, b@xn--bcher-kva.test".encode()) == AuthorDomains(("xn--bcher-kva.test",))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_internationalized_domains_become_a_labels() -> None:
 )
 def test_what_can_only_be_guessed_is_a_problem(value: bytes) -> None:
     """No domain, or one that readers disagree about: there is no author, and it says why."""
-    found = authors_of(value)
+    found = parse_from_header(value)
     assert not found.domains
     assert found.problem
 
@@ -145,7 +145,7 @@ def test_what_can_only_be_guessed_is_a_problem(value: bytes) -> None:
 )
 def test_there_is_one_from_field(content: bytes) -> None:
     """None, or several, even with the same address, are a problem (RFC 9989 §4.4)."""
-    found = authors(content)
+    found = find_author_domains(content)
     assert not found.domains
     assert found.problem
 
@@ -167,9 +167,9 @@ def test_there_is_one_from_field(content: bytes) -> None:
 )
 def test_a_second_from_that_only_some_readers_see(other: bytes) -> None:
     """A From in what is no field, or in what some take for the end of a line, is another author."""
-    assert authors(other + b"\r\nFrom: x@evil.test\r\n\r\n").problem == "several From fields"
+    assert find_author_domains(other + b"\r\nFrom: x@evil.test\r\n\r\n").problem == "several From fields"
     if not other.startswith((b" ", b"\t")):
-        assert authors(b"From: x@evil.test\r\n" + other + b"\r\n\r\n").problem == "several From fields"
+        assert find_author_domains(b"From: x@evil.test\r\n" + other + b"\r\n\r\n").problem == "several From fields"
 
 
 @pytest.mark.parametrize(
@@ -186,13 +186,16 @@ def test_a_second_from_that_only_some_readers_see(other: bytes) -> None:
 )
 def test_what_nobody_takes_for_a_second_from(other: bytes) -> None:
     """Lines that only hold the word change nothing."""
-    assert authors(other + b"\r\nFrom: ceo@bank.test\r\n\r\n") == Authors(CEO)
+    assert find_author_domains(other + b"\r\nFrom: ceo@bank.test\r\n\r\n") == AuthorDomains(CEO)
 
 
 def test_a_second_field_is_found_behind_the_limits_of_other_readers() -> None:
     """A From field far down cannot hide behind a thousand others."""
     filler = b"X-A: b\r\n" * 40_000
-    assert authors(b"From: a@bank.test\r\n" + filler + b"From: x@evil.test\r\n\r\n").problem == "several From fields"
+    assert (
+        find_author_domains(b"From: a@bank.test\r\n" + filler + b"From: x@evil.test\r\n\r\n").problem
+        == "several From fields"
+    )
 
 
 @pytest.mark.parametrize(
@@ -201,13 +204,13 @@ def test_a_second_field_is_found_behind_the_limits_of_other_readers() -> None:
         b"From: " + b"(" * MAX_FIELD_BYTES + b"\r\n\r\n",
         b"From: " + b"a@b.test," * 100_000 + b"\r\n\r\n",
         b"From: " + b"a," * (MAX_FIELD_BYTES // 2) + b"\r\n\r\n",
-        b"From: a@b.test\r\n" + b"X: y\r\n" * (TRACE_LIMIT_BYTES // 6) + b"\r\n",
+        b"From: a@b.test\r\n" + b"X: y\r\n" * (MAX_TRACE_BYTES // 6) + b"\r\n",
         b"From: " + b", ".join(b"a@b%d.test" % number for number in range(MAX_DOMAINS + 1)) + b"\r\n\r\n",
     ],
 )
 def test_reading_is_bounded(content: bytes) -> None:
     """What is too long or too much is a problem, not work."""
-    found = authors(content)
+    found = find_author_domains(content)
     assert not found.domains
     assert "too" in (found.problem or "") or "end" in (found.problem or "")
 
@@ -240,6 +243,6 @@ PIECES = st.sampled_from([*'@<>(),;:.\\"[] \t\x00', "a", "b.test", "=?utf-8?q?x?
 @given(st.one_of(st.binary(max_size=60), st.lists(PIECES, max_size=30).map(lambda parts: "".join(parts).encode())))
 def test_any_octets_are_authors_or_a_problem(value: bytes) -> None:
     """Whatever the octets, there are domains in their one spelling, or there is a problem."""
-    for found in (authors_of(value), authors(b"From: " + value + b"\r\n\r\nbody")):
+    for found in (parse_from_header(value), find_author_domains(b"From: " + value + b"\r\n\r\nbody")):
         assert bool(found.domains) is (found.problem is None)
         assert all(a_label_domain(domain) == domain for domain in found.domains)

@@ -11,7 +11,7 @@ from mtaq.mailauth.dmarc_record import POLICIES, DmarcRecord, parse_record, pars
 
 def policies(text: str) -> tuple[str | None, ...]:
     record = parse_record(text)
-    return record.policy, record.subdomains, record.missing_subdomains
+    return record.policy, record.subdomain_policy, record.nonexistent_policy
 
 
 @pytest.mark.parametrize(
@@ -75,4 +75,4 @@ def test_one_record_counts() -> None:
 def test_any_octets_are_a_record_or_none(strings: list[bytes], versioned: bool) -> None:
     """No octets make the parser fail, and policies are the three that exist."""
     found = parse_records([[b"v=DMARC1;", *strings]] if versioned else [strings])
-    assert found is None or {found.policy, found.subdomains, found.missing_subdomains} <= {*POLICIES, None}
+    assert found is None or {found.policy, found.subdomain_policy, found.nonexistent_policy} <= {*POLICIES, None}

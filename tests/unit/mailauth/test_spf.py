@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mailauth.asking import MAX_QUESTIONS
+from mtaq.mailauth.lookup import MAX_QUERIES
 from mtaq.mailauth.spf import SpfResult, check_spf
 from mtaq.model.address import Address
-from mtaq.model.dns import Question
+from mtaq.model.dns import DnsQuery
 from tests.support.zones import driven
 
 ALICE = Address("alice", "x.test")
@@ -25,7 +25,7 @@ def check(
     ip: str = "192.0.2.1",
     helo: str = "mail.x.test",
     sender: Address | None = ALICE,
-    asked: list[Question] | None = None,
+    asked: list[DnsQuery] | None = None,
 ) -> SpfResult:
     steps = check_spf(client_ip=ip, helo=helo, envelope=sender, receiver="mx.our.test", now=NOW)
     result = driven(steps, zones, asked)
@@ -40,9 +40,9 @@ def record(*terms: str) -> dict[str, Any]:
 def test_helo_waits_for_mail_from() -> None:
     """Nothing is asked of HELO before MAIL FROM has its word; then each has its own."""
     steps = check_spf(client_ip="192.0.2.1", helo="mail.x.test", envelope=Address("a", "x.test"), receiver="mx")
-    assert list(next(steps)) == [Question("x.test", "TXT")]
+    assert list(next(steps)) == [DnsQuery("x.test", "TXT")]
     result = check({"x.test": record("-all"), "mail.x.test": record("ip4:192.0.2.1", "-all")})
-    assert (result.word, result.domain, result.helo_identity.word) == ("fail", "x.test", "pass")
+    assert (result.result, result.domain, result.helo_identity.result) == ("fail", "x.test", "pass")
 
 
 def test_a_careless_helo_changes_nothing() -> None:
@@ -67,7 +67,7 @@ def test_the_null_reverse_path_is_of_the_helo_name() -> None:
     """With ``<>`` the result is HELO's, and its macros know the sender as postmaster (RFC 7208 §2.4)."""
     zones = {"mail.x.test": record("-all", "exp=e.x.test"), "e.x.test": {"TXT": ["not %{s}"]}}
     result = check(zones, sender=None)
-    assert (result.word, result.domain) == ("fail", "mail.x.test")
+    assert (result.result, result.domain) == ("fail", "mail.x.test")
     assert result.explanation == "not postmaster@mail.x.test"
     assert result.to_json()[0]["smtp.mailfrom"] == ""
     assert [(v.method, v.result, v.properties) for v in result.verdicts()] == [
@@ -78,7 +78,7 @@ def test_the_null_reverse_path_is_of_the_helo_name() -> None:
 def test_an_empty_local_part_is_postmaster() -> None:
     """``@x.test`` is checked as postmaster (RFC 7208 §4.3)."""
     zones = {"x.test": record("exists:%{l}.x.test", "-all"), "postmaster.x.test": {"A": ["127.0.0.2"]}}
-    assert check(zones, sender=Address("", "x.test")).word == "pass"
+    assert check(zones, sender=Address("", "x.test")).result == "pass"
 
 
 @pytest.mark.parametrize(
@@ -89,11 +89,11 @@ def test_an_empty_local_part_is_postmaster() -> None:
 )  # fmt: skip
 def test_a_helo_that_is_no_name(helo: str) -> None:
     """Whatever stands in place of a name, nothing is asked for it, and it comes out as one short printable line."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     zones = {"x.test": record("a:%{h}", "exists:%{H1}.x.test", "-all", "exp=e.x.test"), "e.x.test": {"TXT": ["h %{h}"]}}
     result = check(zones, helo=helo, asked=asked)
-    assert (result.word, result.helo_identity.word, result.helo_identity.domain) == ("fail", "none", "")
-    assert not any(question.kind == "TXT" and question.name not in zones for question in asked)
+    assert (result.result, result.helo_identity.result, result.helo_identity.domain) == ("fail", "none", "")
+    assert not any(question.record_type == "TXT" and question.name not in zones for question in asked)
     for text in (result.helo, result.explanation, result.reply_text):
         assert len(text) < 450
         assert text.isascii()
@@ -102,7 +102,7 @@ def test_a_helo_that_is_no_name(helo: str) -> None:
 
 def test_names_are_compared_without_case_and_last_dot() -> None:
     """``MAIL.X.TEST.`` is the same name."""
-    assert check({"mail.x.test": record("+all")}, helo="MAIL.X.TEST.", sender=None).word == "pass"
+    assert check({"mail.x.test": record("+all")}, helo="MAIL.X.TEST.", sender=None).result == "pass"
 
 
 @pytest.mark.parametrize("domain", ["bücher.test", "xn--bcher-kva.test"])
@@ -113,36 +113,36 @@ def test_domains_are_asked_with_a_labels(domain: str) -> None:
         "xn--bcher-kva.test.x.test": {"A": ["127.0.0.2"]},
     }
     result = check(zones, sender=Address("a", domain))
-    assert (result.word, result.domain) == ("pass", "xn--bcher-kva.test")
+    assert (result.result, result.domain) == ("pass", "xn--bcher-kva.test")
 
 
 @pytest.mark.parametrize("domain", ["\u2024.test", "a\u0300" * 200 + ".test", "", "[192.0.2.1]", "localhost"])
 def test_domains_that_cannot_have_a_record(domain: str) -> None:
     """Without a domain name of several labels the result is none."""
     result = check({}, sender=Address("a", domain))
-    assert (result.word, result.domain) == ("none", "")
+    assert (result.result, result.domain) == ("none", "")
     assert result.verdicts()[0].properties[0][1].isascii()
 
 
 def test_a_local_part_beyond_ascii_matches_nothing() -> None:
     """Terms with the local-part do not match it, and nothing is asked for them (RFC 8616 §4)."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     zones = {"x.test": record("exists:%{l}.x.test", "a:%{s}.x.test", "?all")}
     assert check(zones, sender=Address("bücher", "x.test"), asked=asked).word == "neutral"
-    assert {question.kind for question in asked} == {"TXT"}
+    assert {question.record_type for question in asked} == {"TXT"}
 
 
 def test_a_quoted_at_sign() -> None:
     """The domain of ``"a@b"@x.test`` is ``x.test``."""
     zones = {"x.test": record("exists:%{l}.x.test", "-all"), r"\"a\@b\".x.test": {"A": ["127.0.0.2"]}}
-    assert check(zones, sender=Address('"a@b"', "x.test")).word == "pass"
+    assert check(zones, sender=Address('"a@b"', "x.test")).result == "pass"
 
 
 @pytest.mark.parametrize("ip", ["::ffff:192.0.2.1", "192.0.2.1"])
 def test_an_ipv4_mapped_client_is_an_ipv4_client(ip: str) -> None:
     """``ip4`` matches it and it is told as IPv4."""
     result = check({"x.test": record("ip6:::/0", "-ip4:192.0.2.0/24")}, ip=ip)
-    assert (result.word, result.client_ip) == ("fail", "192.0.2.1")
+    assert (result.result, result.client_ip) == ("fail", "192.0.2.1")
 
 
 def test_a_scope_is_no_part_of_the_address() -> None:
@@ -166,13 +166,13 @@ def test_silence_is_temperror(place: str) -> None:
         "mx.x.test": {"A": ["192.0.2.9"]},
     }
     zones[place] = "SERVFAIL"
-    assert check(zones).word == "temperror"
+    assert check(zones).result == "temperror"
 
 
 def test_silence_behind_the_match_is_no_matter() -> None:
     """Of mail hosts that are asked for together, one that fails behind the one that matches does no harm."""
     zones = {"x.test": record("mx", "-all") | {"MX": [[2, "b.test"], [1, "a.test"]]}, "b.test": "SERVFAIL"}
-    assert check(zones | {"a.test": {"A": ["192.0.2.1"]}}).word == "pass"
+    assert check(zones | {"a.test": {"A": ["192.0.2.1"]}}).result == "pass"
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_silence_behind_the_match_is_no_matter() -> None:
 )
 def test_records_among_texts(texts: list[Any], word: str) -> None:
     """Exactly one text is the record; two are a mistake, and so are octets beyond ASCII in it."""
-    assert check({"x.test": {"TXT": texts}}).word == word
+    assert check({"x.test": {"TXT": texts}}).result == word
 
 
 def chain(length: int, term: str) -> dict[str, Any]:
@@ -200,20 +200,20 @@ def chain(length: int, term: str) -> dict[str, Any]:
 @pytest.mark.parametrize("term", ["include:", "redirect="])
 def test_ten_terms_that_ask(term: str) -> None:
     """Ten includes or redirects are looked at, with the eleventh the record is wrong (RFC 7208 §4.6.4)."""
-    assert check(chain(9, term)).word == "pass"
-    assert check(chain(10, term)).word == "permerror"
-    assert check({"x.test": record(f"{term}x.test")}).word == "permerror"
+    assert check(chain(9, term)).result == "pass"
+    assert check(chain(10, term)).result == "permerror"
+    assert check({"x.test": record(f"{term}x.test")}).result == "permerror"
 
 
 def test_two_voids() -> None:
     """Two names without records are tolerated, a third is permerror; those of the client's network do not count."""
     zones: dict[str, Any] = {"x.test": record("a:a.test", "mx:b.test", "+all")}
-    assert check(zones).word == "pass"
+    assert check(zones).result == "pass"
     zones["x.test"] = record("a:a.test", "mx:b.test", "exists:c.test", "+all")
-    assert check(zones).word == "permerror"
+    assert check(zones).result == "permerror"
     zones["1.2.0.192.in-addr.arpa"] = {"PTR": [f"n{n}.test" for n in range(10)]}
     zones["x.test"] = record("ptr", "exists:%{p}.test", "-all")
-    assert check(zones).word == "fail"
+    assert check(zones).result == "fail"
 
 
 def test_hosts_of_another_family_are_not_void() -> None:
@@ -221,26 +221,26 @@ def test_hosts_of_another_family_are_not_void() -> None:
     hosts: dict[str, Any] = {f"h{n}.test": {"A": [f"192.0.2.{n}"]} for n in range(4)}
     mail = {"MX": [[n, f"h{n}.test"] for n in range(4)]}
     zones = hosts | {"x.test": record("mx", "ip6:2001:db8::/32", "-all") | mail}
-    assert check(zones, ip="2001:db8::25").word == "pass"
+    assert check(zones, ip="2001:db8::25").result == "pass"
     zones = {"x.test": record("mx", "a:a.test", "ip6:2001:db8::/32", "-all") | mail}
-    assert check(zones, ip="2001:db8::25").word == "pass"
+    assert check(zones, ip="2001:db8::25").result == "pass"
     zones = {"x.test": record("mx", "a:a.test", "a:b.test", "ip6:2001:db8::/32", "-all") | mail}
-    assert check(zones, ip="2001:db8::25").word == "permerror"
+    assert check(zones, ip="2001:db8::25").result == "permerror"
 
 
 def test_ten_mail_hosts() -> None:
     """Ten hosts of ``mx`` are looked at, eleven are a mistake."""
     hosts: dict[str, Any] = {f"h{n}.test": {"A": [f"192.0.2.{n}"]} for n in range(2, 12)}
     zones = hosts | {"x.test": record("mx", "?all") | {"MX": [[n, f"h{n}.test"] for n in range(2, 12)]}}
-    assert check(zones).word == "neutral"
-    assert check(zones, ip="192.0.2.11").word == "pass"
+    assert check(zones).result == "neutral"
+    assert check(zones, ip="192.0.2.11").result == "pass"
     zones["x.test"]["MX"].append([1, "h1.test"])
-    assert check(zones, ip="192.0.2.11").word == "permerror"
+    assert check(zones, ip="192.0.2.11").result == "permerror"
 
 
 def test_a_null_mx_is_no_host() -> None:
     """``MX 0 .`` matches nothing and is no mistake."""
-    assert check({"x.test": record("mx/0", "-all") | {"MX": [[0, "."]]}}).word == "fail"
+    assert check({"x.test": record("mx/0", "-all") | {"MX": [[0, "."]]}}).result == "fail"
 
 
 def test_the_dearest_check_is_bounded() -> None:
@@ -252,10 +252,10 @@ def test_the_dearest_check_is_bounded() -> None:
             zones[f"m{n}.{domain}"] = {"MX": [[1, f"h{m}.m{n}.{domain}"] for m in range(10)]}
             zones |= {f"h{m}.m{n}.{domain}": {"A": ["192.0.2.9"]} for m in range(10)}
     zones["1.2.0.192.in-addr.arpa"] = {"PTR": [f"n{n}.test" for n in range(20)]}
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = check(zones, asked=asked)
-    assert (result.word, result.helo_identity.word) == ("softfail", "permerror")
-    assert len(asked) <= MAX_QUESTIONS
+    assert (result.result, result.helo_identity.result) == ("softfail", "permerror")
+    assert len(asked) <= MAX_QUERIES
     assert len(asked) == len(set(asked))
 
 
@@ -295,9 +295,9 @@ def test_long_explanations_are_cut() -> None:
 
 def test_only_a_fail_is_explained() -> None:
     """For other results the explanation is not even asked for."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     check({"x.test": record("~all", "exp=e.x.test")}, asked=asked)
-    assert Question("e.x.test", "TXT") not in asked
+    assert DnsQuery("e.x.test", "TXT") not in asked
 
 
 NAMES = st.sampled_from(
@@ -339,10 +339,10 @@ ZONES = st.dictionaries(
 @given(zones=ZONES, helo=st.one_of(st.just("mail.x.test"), st.text(max_size=30)), local_part=st.text(max_size=10))
 def test_any_zones_come_to_an_end(zones: dict[str, Any], helo: str, local_part: str) -> None:
     """Whatever is published and said, a word comes out, within the questions allowed, none of them twice."""
-    asked: list[Question] = []
+    asked: list[DnsQuery] = []
     result = check(zones, helo=helo, sender=Address(local_part, "x.test"), asked=asked)
-    assert result.word in ("none", "pass", "fail", "softfail", "neutral", "temperror", "permerror")
-    assert len(asked) <= MAX_QUESTIONS
+    assert result.result in ("none", "pass", "fail", "softfail", "neutral", "temperror", "permerror")
+    assert len(asked) <= MAX_QUERIES
     assert len(asked) == len(set(asked))
     assert result.explanation.isascii()
     assert result.explanation.isprintable()

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mailauth.spf import SpfResult
-from mtaq.mailauth.spf_host import Identity
-from mtaq.mailauth.spf_received import received_spf
+from mtaq.mailauth.spf_host import IdentityResult
+from mtaq.mailauth.spf_received import format_received_spf
 from mtaq.model.address import Address
 
 ALICE = Address("a", "x.test")
@@ -23,13 +23,13 @@ def result(
     reason: str = "why",
     ip: str = "192.0.2.1",
 ) -> SpfResult:
-    mail_from = None if sender is None else Identity("pass", "x.test", "ip4:192.0.2.0/24", reason=reason)
-    return SpfResult(ip, helo, sender, "mx.our.test", mail_from, Identity("none", "mail.x.test", reason=reason))
+    mail_from = None if sender is None else IdentityResult("pass", "x.test", "ip4:192.0.2.0/24", reason=reason)
+    return SpfResult(ip, helo, sender, "mx.our.test", mail_from, IdentityResult("none", "mail.x.test", reason=reason))
 
 
 def test_the_whole_field() -> None:
     """Result, comment, and what is known, folded (RFC 7208 §9.1)."""
-    assert received_spf(result()) == (
+    assert format_received_spf(result()) == (
         b'Received-SPF: pass (mx.our.test: why)\r\n\tclient-ip=192.0.2.1;\r\n\tenvelope-from="a@x.test";\r\n'
         b'\thelo=mail.x.test;\r\n\treceiver=mx.our.test;\r\n\tidentity=mailfrom;\r\n\tmechanism="ip4:192.0.2.0/24"\r\n'
     )
@@ -37,7 +37,7 @@ def test_the_whole_field() -> None:
 
 def test_the_null_reverse_path() -> None:
     """HELO is the identity, and IPv6 addresses are quoted."""
-    field = received_spf(result(sender=None, ip="2001:db8::1"))
+    field = format_received_spf(result(sender=None, ip="2001:db8::1"))
     assert field.startswith(b"Received-SPF: none (")
     assert b'client-ip="2001:db8::1";\r\n\tenvelope-from="";' in field
     assert field.endswith(b"identity=helo\r\n")
@@ -59,13 +59,13 @@ HOSTILE = [
 @pytest.mark.parametrize("text", HOSTILE)
 def test_hostile_words(text: str) -> None:
     """Nothing that a client says ends the field, a line, the comment or a string."""
-    is_one_field(received_spf(result(helo=text, sender=Address(text, "x.test"), reason=text)))
+    is_one_field(format_received_spf(result(helo=text, sender=Address(text, "x.test"), reason=text)))
 
 
 @given(text=st.text(max_size=80))
 def test_any_words(text: str) -> None:
     """The same for any text."""
-    is_one_field(received_spf(result(helo=text, sender=Address(text, text), reason=text)))
+    is_one_field(format_received_spf(result(helo=text, sender=Address(text, text), reason=text)))
 
 
 def is_one_field(field: bytes) -> None:

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 
 from mtaq.mailauth.spf_record import (
     Directive,
-    RecordError,
+    SpfSyntaxError,
     expand,
     is_record,
     parse_explanation,
     parse_record,
-    uses,
+    uses_macro,
 )
 
 VALUES = {"s": "a.b-c@x.test", "l": "a.b-c", "d": "mail.x.test", "i": "192.0.2.1", "h": "host"}.__getitem__
@@ -34,7 +34,7 @@ def test_no_record(text: str) -> None:
 def test_terms_in_order() -> None:
     """Directives keep their order, qualifiers are words, unknown modifiers are forgotten, any number of them."""
     record = parse_record("v=spf1 +A/24//64 ~include:%{d}.x.test ip4:192.0.2.0/24 ?ip6:2001:db8::/32 x=1 x=2 -ALL")
-    assert [(d.word, d.mechanism) for d in record.directives] == [
+    assert [(d.result, d.mechanism) for d in record.directives] == [
         ("pass", "a"),
         ("softfail", "include"),
         ("pass", "ip4"),
@@ -64,7 +64,7 @@ def test_terms_in_order() -> None:
 )  # fmt: skip
 def test_mistakes(terms: str) -> None:
     """A term outside the grammar spoils the record, behind a mechanism that would match too."""
-    with pytest.raises(RecordError) as caught:
+    with pytest.raises(SpfSyntaxError) as caught:
         parse_record(f"v=spf1 +all {terms}")
     assert len(str(caught.value)) < 150
 
@@ -110,16 +110,16 @@ def test_values_are_not_expanded_again() -> None:
 def test_letters_used() -> None:
     """The letters of macros are told apart from those of literal text."""
     pieces = parse_explanation("s %{L} d")
-    assert uses(pieces, "sl")
-    assert not uses(pieces, "sd")
+    assert uses_macro(pieces, "sl")
+    assert not uses_macro(pieces, "sd")
 
 
 @given(st.text(alphabet=" %{}=:/.-+~?_,abeimnopqrsxall0123456789\r\né", max_size=60))
 def test_any_text_is_a_record_or_an_error(text: str) -> None:
-    """Whatever stands behind the version, the parser returns or raises ``RecordError``."""
+    """Whatever stands behind the version, the parser returns or raises ``SpfSyntaxError``."""
     try:
         record = parse_record("v=spf1 " + text)
-    except RecordError:
+    except SpfSyntaxError:
         return
     assert len(record.directives) <= len(text)
 
@@ -127,7 +127,7 @@ def test_any_text_is_a_record_or_an_error(text: str) -> None:
 @pytest.mark.parametrize("piece", ["a ", "%", "%{d", ".", "ip4:1.2.3.4/", "%{d" + "1" * 50, "a:" + "a" * 50, "x=%% "])
 def test_64_kilobytes_of_nonsense(piece: str) -> None:
     """The longest text that DNS can carry is refused in time that grows with its length alone."""
-    with pytest.raises(RecordError) as caught:
+    with pytest.raises(SpfSyntaxError) as caught:
         parse_record("v=spf1 a:" + piece * (65_000 // len(piece)) + "_")
     assert len(str(caught.value)) < 150
 
@@ -136,5 +136,5 @@ def test_64_kilobytes_of_addresses() -> None:
     """A record may have any number of addresses, but few terms of other kinds."""
     assert len(parse_record("v=spf1 " + "ip4:192.0.2.1 " * 4600).directives) == 4600
     assert len(parse_record("v=spf1" + " a" * 50).directives) == 50
-    with pytest.raises(RecordError):
+    with pytest.raises(SpfSyntaxError):
         parse_record("v=spf1" + " a" * 25 + " x=y" * 26)

@@ -6,7 +6,7 @@ import base64
 
 import pytest
 
-from mtaq.mime.charsets import codec_of, decode
+from mtaq.mime.charsets import decode, find_codec
 from mtaq.mime.describe import parse_full
 from mtaq.mime.words import decode_words
 
@@ -54,5 +54,5 @@ def test_names_mean_what_browsers_take_them_for(name: str, text: str, codec: str
 @pytest.mark.parametrize("name", ["unicode-1-1-utf-7", "no-such-charset", "rot13", "punycode", "x" * 5000, "", "x-"])
 def test_other_names_are_none(name: str) -> None:
     """What is no charset of mail is not decoded by it."""
-    assert codec_of(name) is None
+    assert find_codec(name) is None
     assert decode(b"+ADw-", name) == "+ADw-"

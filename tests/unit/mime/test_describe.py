@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
-from mtaq.mime.describe import TEXT_LIMIT, parse_full
-from mtaq.mime.entity import DEPTH_LIMIT, PARTS_LIMIT
+from mtaq.mime.describe import MAX_TEXT_LENGTH, parse_full
+from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS
 from mtaq.mime.extract import extracted, extracted_shared
 
 MESSAGE = """From: ada@example.org
@@ -139,19 +139,19 @@ def test_dispositions(word: str) -> None:
 
 def test_text_is_cut() -> None:
     """Long texts are cut, and it says so."""
-    found = parse_full(b"Content-Type: text/plain\r\n\r\n" + b"x" * (TEXT_LIMIT + 1))
-    assert (len(found["text"]), found["truncated"]) == (TEXT_LIMIT, True)
+    found = parse_full(b"Content-Type: text/plain\r\n\r\n" + b"x" * (MAX_TEXT_LENGTH + 1))
+    assert (len(found["text"]), found["truncated"]) == (MAX_TEXT_LENGTH, True)
 
 
 def test_parts_without_end() -> None:
     """Beyond a number of parts nothing is described, and it says so."""
     part = b"--b\r\nContent-Type: image/png\r\n\r\nx\r\n"
-    found = parse_full(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + part * (PARTS_LIMIT + 5) + b"--b--")
-    assert len(found["attachments"]) == PARTS_LIMIT - 1
+    found = parse_full(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + part * (MAX_PARTS + 5) + b"--b--")
+    assert len(found["attachments"]) == MAX_PARTS - 1
     assert found["truncated"] is True
 
 
-@pytest.mark.parametrize("levels", [DEPTH_LIMIT + 2, 5_000])
+@pytest.mark.parametrize("levels", [MAX_DEPTH + 2, 5_000])
 def test_nesting_without_end(levels: int) -> None:
     """Beyond a depth nothing is described, and it says so."""
     content = b"".join(

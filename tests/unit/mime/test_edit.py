@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mime.edit import LINE_MAX, edit_headers
-from mtaq.mime.headers import fields, header_end
+from mtaq.mime.edit import MAX_LINE_BYTES, edit_headers
+from mtaq.mime.headers import header_end, iter_fields
 from mtaq.model.errors import BadMessage
 
 CONTENT = b"A: 1\r\nB:  2  \r\n\tfolded\r\nnot a field\r\nA: 3\r\nC : \xe4\r\n\r\nbody\x00\n.\r\nA: 4\r\n"
@@ -92,8 +92,8 @@ def test_long_values_are_folded() -> None:
     """A long value is broken before blanks, and unfolds to itself."""
     value = "word " * 400 + "x" * 980
     edited = edit_headers(b"\r\n", {"append": {"X-Long": value}})
-    assert all(len(line) <= LINE_MAX for line in edited.split(b"\r\n"))
-    [field] = fields(edited)
+    assert all(len(line) <= MAX_LINE_BYTES for line in edited.split(b"\r\n"))
+    [field] = iter_fields(edited)
     assert field.value == value.encode()
 
 
@@ -148,7 +148,7 @@ def test_an_edit_never_makes_two_fields(name: str, value: str, operation: str, s
     except BadMessage:
         return
     assert edited.endswith(CONTENT[header_end(CONTENT) :])
-    assert len(list(fields(edited))) == len(list(fields(CONTENT))) + 1
+    assert len(list(iter_fields(edited))) == len(list(iter_fields(CONTENT))) + 1
     assert edited.count(b"\r\n\r\n") == CONTENT.count(b"\r\n\r\n")
 
 

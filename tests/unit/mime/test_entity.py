@@ -6,7 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mime.entity import PARTS_LIMIT, boundary_of, delimiters, entity_at, gaps_between, parameters, parts_between
+from mtaq.mime.entity import (
+    MAX_PARTS,
+    find_delimiters,
+    parse_boundary,
+    parse_entity,
+    parse_parameters,
+    part_spans,
+    preamble_and_epilogue_spans,
+)
 
 BODY = b"preamble\r\n--b\r\none\r\n--b  \r\n\r\n--bc\r\n--b--x\r\n--b--\r\nepilogue\r\n"
 
@@ -14,25 +22,28 @@ BODY = b"preamble\r\n--b\r\none\r\n--b  \r\n\r\n--bc\r\n--b--x\r\n--b--\r\nepilo
 def test_parts_and_gaps() -> None:
     """A line end before a delimiter belongs to it; what only begins like one is told apart."""
     content = b"Content-Type: multipart/mixed\r\n\r\n" + BODY
-    entity = entity_at(content, 0, len(content))
-    cuts = delimiters(content, b"b", entity.body, entity.end)
-    pieces = [content[start:end] for start, end in parts_between(content, cuts, entity.end)]
+    entity = parse_entity(content, 0, len(content))
+    cuts = find_delimiters(content, b"b", entity.body_start, entity.end)
+    pieces = [content[start:end] for start, end in part_spans(content, cuts, entity.end)]
     assert pieces == [b"one", b"\r\n--bc\r\n--b--x"]
-    assert [content[start:end] for start, end in gaps_between(content, cuts, entity)] == [b"preamble", b"epilogue\r\n"]
-    assert [content[place:][:6] for place in cuts.doubtful] == [b"--bc\r\n", b"--b--x"]
+    assert [content[start:end] for start, end in preamble_and_epilogue_spans(content, cuts, entity)] == [
+        b"preamble",
+        b"epilogue\r\n",
+    ]
+    assert [content[place:][:6] for place in cuts.ambiguous] == [b"--bc\r\n", b"--b--x"]
 
 
 def test_fields_have_their_places() -> None:
     """Each field that matters is where its lines are; others are not looked at."""
     content = b"Subject: x\r\ncontent-TYPE : text/html;\r\n a=b\r\nContent-ID: <1>\r\n\r\nbody"
-    entity = entity_at(content, 0, len(content))
+    entity = parse_entity(content, 0, len(content))
     assert [(field.name, field.value) for field in entity.fields] == [
         (b"content-type", b"text/html; a=b"),
         (b"content-id", b"<1>"),
     ]
     kind = entity.fields[0]
     assert content[kind.start : kind.end] == b"content-TYPE : text/html;\r\n a=b\r\n"
-    assert (entity.media_type, content[entity.body :]) == ("text/html", b"body")
+    assert (entity.media_type, content[entity.body_start :]) == ("text/html", b"body")
 
 
 @pytest.mark.parametrize(
@@ -57,7 +68,7 @@ def test_fields_have_their_places() -> None:
 )
 def test_boundary_that_all_readers_agree_on(value: bytes, boundary: bytes | None) -> None:
     """There is a boundary only where nobody can find another one."""
-    assert boundary_of(value) == boundary
+    assert parse_boundary(value) == boundary
 
 
 @pytest.mark.parametrize(
@@ -77,25 +88,25 @@ def test_boundary_that_all_readers_agree_on(value: bytes, boundary: bytes | None
 )
 def test_parameters(value: str, found: dict[str, str]) -> None:
     """Parameters as RFC 2045, RFC 2231 and the habits of others write them."""
-    assert parameters(value) == found
+    assert parse_parameters(value) == found
 
 
 @given(st.binary(max_size=200), st.binary(min_size=1, max_size=3))
 def test_any_octets(content: bytes, boundary: bytes) -> None:
     """Places are within the content and in order, whatever it is."""
-    entity = entity_at(content, 0, len(content))
-    assert 0 <= entity.stop <= entity.body <= entity.end == len(content)
-    cuts = delimiters(content, boundary, entity.body, entity.end)
-    places = [*parts_between(content, cuts, entity.end), *gaps_between(content, cuts, entity)]
-    assert all(entity.body <= start <= end <= entity.end for start, end in places)
+    entity = parse_entity(content, 0, len(content))
+    assert 0 <= entity.header_end <= entity.body_start <= entity.end == len(content)
+    cuts = find_delimiters(content, boundary, entity.body_start, entity.end)
+    places = [*part_spans(content, cuts, entity.end), *preamble_and_epilogue_spans(content, cuts, entity)]
+    assert all(entity.body_start <= start <= end <= entity.end for start, end in places)
     for start, end in places:
-        entity_at(content, start, end)
-    boundary_of(content)
-    parameters(content.decode("latin-1"))
+        parse_entity(content, start, end)
+    parse_boundary(content)
+    parse_parameters(content.decode("latin-1"))
 
 
 @pytest.mark.parametrize("line", [b"--b\r\n", b"\r--b\r\n"], ids=["lines", "doubtful places"])
 def test_delimiters_without_end_are_not_all_looked_for(line: bytes) -> None:
     """Nobody looks at more parts than the limit, so a body of nothing but delimiters costs no more than one with it."""
-    found = delimiters(line * 100_000, b"b", 0, 100_000 * len(line))
-    assert max(len(found.lines), len(found.doubtful)) == PARTS_LIMIT + 1
+    found = find_delimiters(line * 100_000, b"b", 0, 100_000 * len(line))
+    assert max(len(found.lines), len(found.ambiguous)) == MAX_PARTS + 1

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mime import addresses as address_fields
-from mtaq.mime.addresses import addresses_in
+from mtaq.mime.addresses import extract_addresses
 from mtaq.mime.extract import extracted, extracted_shared
 
 MESSAGE = """Received: one
@@ -85,20 +85,20 @@ def test_nothing_to_extract() -> None:
 )
 def test_addresses_in(value: str, addresses: list[str]) -> None:
     """Addresses without display names, comments and groups."""
-    assert addresses_in(value) == addresses
+    assert extract_addresses(value) == addresses
 
 
 @given(st.text(alphabet='ab.@<>"\\\\(),;: \t[]ü', max_size=20))
 def test_one_address_is_found_as_one_of_many(value: str) -> None:
     """The short way for fields with one address finds what the long way finds."""
-    assert addresses_in(value) == address_fields._many_addresses_in(value)
+    assert extract_addresses(value) == address_fields._extract_address_list(value)
 
 
 @pytest.mark.parametrize("value", ["a@b.test", "<a@b.test>", "Ann B. <a@b.test>", '"B, Ann" <a@b.test>'])
 def test_usual_fields_take_the_short_way(value: str) -> None:
     """Fields with one address need not be taken apart."""
     assert address_fields._match_one(value)
-    assert addresses_in(value) == ["a@b.test"]
+    assert extract_addresses(value) == ["a@b.test"]
 
 
 @given(st.binary(max_size=300))

@@ -7,7 +7,7 @@ import email.policy
 
 import pytest
 
-from mtaq.mime.fold import LINE_MAX, fitted
+from mtaq.mime.fold import MAX_LINE_BYTES, shorten_long_lines
 
 HTML = b"<p>hi</p>" * 300
 MULTIPART = (
@@ -24,8 +24,8 @@ def longest(content: bytes) -> int:
 def test_header_lines_are_folded_at_their_blanks() -> None:
     """Unfolded, the field says what it said."""
     references = b"References: " + b" ".join(b"<%040d@example.org>" % number for number in range(100))
-    content = fitted(references + b"\r\nSubject: x\r\n\r\nhi\r\n")
-    assert longest(content) <= LINE_MAX
+    content = shorten_long_lines(references + b"\r\nSubject: x\r\n\r\nhi\r\n")
+    assert longest(content) <= MAX_LINE_BYTES
     assert content.replace(b"\r\n ", b" ") == references + b"\r\nSubject: x\r\n\r\nhi\r\n"
 
 
@@ -34,8 +34,8 @@ def test_header_lines_are_folded_at_their_blanks() -> None:
 )
 def test_a_body_is_encoded(head: bytes) -> None:
     """Readers get it as it was."""
-    content = fitted(head + HTML + b"\r\n")
-    assert longest(content) <= LINE_MAX
+    content = shorten_long_lines(head + HTML + b"\r\n")
+    assert longest(content) <= MAX_LINE_BYTES
     read = email.message_from_bytes(content, policy=email.policy.default)
     assert read["MIME-Version"] == "1.0"
     assert read.get_payload(decode=True) == HTML + b"\r\n"
@@ -43,8 +43,8 @@ def test_a_body_is_encoded(head: bytes) -> None:
 
 def test_only_the_long_part_is_encoded() -> None:
     """The others stay as they are."""
-    content = fitted(MULTIPART % b"mixed")
-    assert longest(content) <= LINE_MAX
+    content = shorten_long_lines(MULTIPART % b"mixed")
+    assert longest(content) <= MAX_LINE_BYTES
     html, text = email.message_from_bytes(content).get_payload()
     assert html.get_payload(decode=True) == HTML
     assert text.get_payload() == "short"
@@ -53,12 +53,12 @@ def test_only_the_long_part_is_encoded() -> None:
 @pytest.mark.parametrize("content", [MULTIPART % b"signed", b"DKIM-Signature: v=1\r\n\r\n" + HTML + b"\r\n"])
 def test_a_sealed_body_stays(content: bytes) -> None:
     """A signature over it holds."""
-    assert fitted(content) == content
+    assert shorten_long_lines(content) == content
 
 
 @pytest.mark.parametrize("content", [b"X: " + b"x" * 5000 + b"\r\n\r\n", b"x" * 5000, MULTIPART % b"mixed; boundary=c"])
 def test_what_has_no_other_way_is_cut(content: bytes) -> None:
     """A blank stands behind each line end, and nothing is lost."""
-    cut = fitted(content)
-    assert longest(cut) <= LINE_MAX
+    cut = shorten_long_lines(content)
+    assert longest(cut) <= MAX_LINE_BYTES
     assert cut.replace(b"\r\n ", b"") == content

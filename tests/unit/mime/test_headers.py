@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mime.headers import (
-    FIELD_LIMIT,
-    HEADER_LIMIT_BYTES,
-    fields,
+    MAX_FIELDS,
+    MAX_HEADER_BYTES,
     header_end,
-    texts_by_name,
+    headers_to_dict,
+    iter_fields,
     unfold,
 )
-from mtaq.mime.words import text_of
+from mtaq.mime.words import decode_header_bytes
 
 
 @pytest.mark.parametrize(
@@ -41,29 +41,29 @@ def test_fields_are_unfolded() -> None:
     content = (
         b"From here\r\nSubject : one\r\n\ttwo\r\n  three \r\nX-8: \xe4\xff\r\nno field\r\nEmpty:\r\n\r\nNot: this\r\n"
     )
-    found = [tuple(field) for field in fields(content)]
+    found = [tuple(field) for field in iter_fields(content)]
     assert found == [(b"Subject", b"one\ttwo  three"), (b"X-8", b"\xe4\xff"), (b"Empty", b"")]
 
 
 def test_line_ends_do_not_matter() -> None:
     """Content with LF has the same fields as with CRLF."""
     content = b"A: 1\r\n 2\r\nB: 3\r\n\r\nC: 4\r\n"
-    assert list(fields(content)) == list(fields(content.replace(b"\r\n", b"\n")))
+    assert list(iter_fields(content)) == list(iter_fields(content.replace(b"\r\n", b"\n")))
 
 
 def test_limits() -> None:
     """Reading stops after a number of fields, and after a number of bytes."""
-    assert sum(1 for _ in fields(b"A: b\r\n" * 5000)) == FIELD_LIMIT
+    assert sum(1 for _ in iter_fields(b"A: b\r\n" * 5000)) == MAX_FIELDS
     long = b"A: " + b"x" * 300_000 + b"\r\nB: c\r\n\r\n"
-    [field] = fields(long)
-    assert len(field.value) == HEADER_LIMIT_BYTES - 3
+    [field] = iter_fields(long)
+    assert len(field.value) == MAX_HEADER_BYTES - 3
 
 
 @given(st.binary(max_size=300))
 def test_any_bytes(content: bytes) -> None:
     """Any bytes have a header section, and fields whose values are one line."""
     assert 0 <= header_end(content) <= len(content)
-    for field in fields(content):
+    for field in iter_fields(content):
         assert field.value in content or b"\n" in content
         assert unfold(field.value) == field.value
 
@@ -72,7 +72,7 @@ def test_any_bytes(content: bytes) -> None:
 def test_hostile_header_sections_take_linear_time(piece: bytes) -> None:
     """A megabyte of anything is read in one pass (a quadratic scan would exceed the test's time limit)."""
     content = piece * (1_000_000 // len(piece))
-    list(fields(content))
+    list(iter_fields(content))
 
 
 LINES = (
@@ -86,12 +86,12 @@ SECTIONS = st.lists(st.sampled_from(LINES)).map(b"".join)
 def test_fields_as_text_are_the_same_fields(content: bytes) -> None:
     """Decoding the section at once or each field on its own says the same; a name that occurs again has a list."""
     one_by_one: dict[str, list[str]] = {}
-    for field in fields(content):
-        one_by_one.setdefault(field.name.decode().lower(), []).append(text_of(field.value))
-    assert texts_by_name(content) == {name: text if text[1:] else text[0] for name, text in one_by_one.items()}
+    for field in iter_fields(content):
+        one_by_one.setdefault(field.name.decode().lower(), []).append(decode_header_bytes(field.value))
+    assert headers_to_dict(content) == {name: text if text[1:] else text[0] for name, text in one_by_one.items()}
 
 
 def test_texts_have_the_same_limits() -> None:
     """Reading stops after a number of fields, and after a number of bytes."""
-    assert len(texts_by_name(b"A: b\r\n" * 5000)["a"]) == FIELD_LIMIT
-    assert len(texts_by_name(b"A: " + b"x" * 300_000 + b"\r\nB: c\r\n\r\n")["a"]) == HEADER_LIMIT_BYTES - 3
+    assert len(headers_to_dict(b"A: b\r\n" * 5000)["a"]) == MAX_FIELDS
+    assert len(headers_to_dict(b"A: " + b"x" * 300_000 + b"\r\nB: c\r\n\r\n")["a"]) == MAX_HEADER_BYTES - 3

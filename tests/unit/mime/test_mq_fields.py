@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mime.headers import header_end
-from mtaq.mime.mq_fields import has_mq_fields, read_mq_field, split_mq_fields, strip_mq_fields
+from mtaq.mime.mq_fields import has_mq_fields, parse_mq_field, split_mq_fields, strip_mq_fields
 
 LINES = st.sampled_from(
     [
@@ -39,7 +39,7 @@ def test_fields_are_taken_out(content: bytes, remains: bytes, fields: list[tuple
     """Fields are found in any case and folded in any way, and only they are gone."""
     kept, found = split_mq_fields(content)
     assert kept == remains
-    assert [tuple(read_mq_field(lines)) for lines in found] == fields
+    assert [tuple(parse_mq_field(lines)) for lines in found] == fields
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_folded_and_broken_names_go_too(lines: bytes) -> None:
     """What some reader might still take for such a field does not stay behind."""
     kept, [found] = split_mq_fields(b"A: 1\r\n" + lines + b"B: 2\r\n\r\nbody")
     assert kept == b"A: 1\r\nB: 2\r\n\r\nbody"
-    assert read_mq_field(found).name is None
+    assert parse_mq_field(found).name is None
 
 
 def test_bare_cr_begins_no_field() -> None:
@@ -76,7 +76,7 @@ def test_bare_cr_begins_no_field() -> None:
     content = b"Subject: a\rX-MQ-Pool: b\r\nX-MQ-Tag: c\rX-MQ-Pool: d\r\n\r\n"
     kept, [found] = split_mq_fields(content)
     assert kept == b"Subject: a\rX-MQ-Pool: b\r\n\r\n"
-    assert read_mq_field(found) == ("tag", b"c\rX-MQ-Pool: d")
+    assert parse_mq_field(found) == ("tag", b"c\rX-MQ-Pool: d")
 
 
 def test_boundary_between_header_and_body_missing() -> None:
@@ -118,7 +118,7 @@ def test_all_else_stays_byte_for_byte(content: bytes) -> None:
 def test_any_octets(content: bytes) -> None:
     """No content makes it fail."""
     for lines in split_mq_fields(content)[1]:
-        read_mq_field(lines)
+        parse_mq_field(lines)
 
 
 @pytest.mark.parametrize(

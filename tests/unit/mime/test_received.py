@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mime.headers import fields
-from mtaq.mime.received import received_field
-from mtaq.model.message import TlsFacts
+from mtaq.mime.headers import iter_fields
+from mtaq.mime.received import build_received_header
+from mtaq.model.message import TlsInfo
 
-TLS = TlsFacts(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
+TLS = TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
 FACTS: dict[str, Any] = {
     "helo": "client.test",
     "remote_ip": "192.0.2.1",
@@ -30,7 +30,7 @@ FACTS: dict[str, Any] = {
 
 def test_received() -> None:
     """The field has the clauses of RFC 5321 §4.4, folded."""
-    assert received_field(**FACTS) == (
+    assert build_received_header(**FACTS) == (
         b"Received: from client.test ([192.0.2.1])\r\n"
         b"\tby mx.test with ESMTP\r\n"
         b"\tid mx.abc\r\n"
@@ -42,7 +42,7 @@ def test_received() -> None:
 def test_received_under_tls() -> None:
     """TLS is told by version and cipher (RFC 8314 §4.3); without a single recipient there is no `for`."""
     facts = FACTS | {"tls": TLS, "recipient": "", "remote_ip": "2001:db8::1"}
-    assert received_field(**facts) == (
+    assert build_received_header(**facts) == (
         b"Received: from client.test ([IPv6:2001:db8::1])\r\n"
         b"\tby mx.test with ESMTPS (TLSv1.3)\r\n"
         b"\tid mx.abc\r\n"
@@ -54,8 +54,8 @@ def test_received_under_tls() -> None:
 def test_utf8_recipient() -> None:
     """A recipient that is not ASCII stands there only under SMTPUTF8."""
     facts = FACTS | {"recipient": "jörg@bücher.test"}
-    assert b"for <" not in received_field(**facts)
-    assert "for <jörg@bücher.test>".encode() in received_field(**facts | {"smtputf8": True})
+    assert b"for <" not in build_received_header(**facts)
+    assert "for <jörg@bücher.test>".encode() in build_received_header(**facts | {"smtputf8": True})
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_protocol_name(facts: tuple[bool, bool, bool, bool], word: str) -> None:
     """The protocol's name is one that is registered (RFC 3848, RFC 6531)."""
     esmtp, tls, is_logged_in, smtputf8 = facts
     known = {"esmtp": esmtp, "tls": TLS if tls else None, "is_logged_in": is_logged_in, "smtputf8": smtputf8}
-    assert received_field(**FACTS | known).split(b"\r\n")[1].split(b" ")[3] == word.encode()
+    assert build_received_header(**FACTS | known).split(b"\r\n")[1].split(b" ")[3] == word.encode()
 
 
 hostile = st.text(st.sampled_from('a.()<>;\r\n\t \x00"\\:[]ü\u2028@'), max_size=40)
@@ -85,8 +85,8 @@ hostile = st.text(st.sampled_from('a.()<>;\r\n\t \x00"\\:[]ü\u2028@'), max_size
 def test_peers_words_cannot_leave_their_place(helo: str, ip: str, recipient: str) -> None:
     """Whatever a peer calls itself, there is one field, with the structure of ours."""
     facts = FACTS | {"helo": helo, "remote_ip": ip, "recipient": recipient}
-    raw = received_field(**facts)
-    [field] = fields(raw + b"\r\nbody")
+    raw = build_received_header(**facts)
+    [field] = iter_fields(raw + b"\r\nbody")
     assert field.value.count(b";") - recipient.count(";") <= 1
     assert field.value.startswith(b"from ")
     assert field.value.endswith(b"Sat, 21 Nov 2026 09:00:00 +0000")

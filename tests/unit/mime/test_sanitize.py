@@ -328,12 +328,12 @@ def test_part_that_is_not_there() -> None:
 @pytest.mark.parametrize(
     "html",
     [
-        b"<div>" * (sanitize.TAGS_LIMIT + 1),
-        b"&" * (sanitize.REFERENCES_LIMIT + 1),
-        b"<b " + b" ".join(b"a%d" % number for number in range(sanitize.ATTRIBUTES_LIMIT + 1)) + b">",
-        b"<b " + b" ".join(b"a%d='>'" % number for number in range(sanitize.ATTRIBUTES_LIMIT + 1)) + b">",
-        b"<b " + b"".join(b"a%d=\">\"" % number for number in range(sanitize.ATTRIBUTES_LIMIT + 1)) + b">",
-        b"x" * (sanitize.CHARACTERS_LIMIT + 1),
+        b"<div>" * (sanitize.MAX_TAGS + 1),
+        b"&" * (sanitize.MAX_REFERENCES + 1),
+        b"<b " + b" ".join(b"a%d" % number for number in range(sanitize.MAX_ATTRIBUTES + 1)) + b">",
+        b"<b " + b" ".join(b"a%d='>'" % number for number in range(sanitize.MAX_ATTRIBUTES + 1)) + b">",
+        b"<b " + b"".join(b"a%d=\">\"" % number for number in range(sanitize.MAX_ATTRIBUTES + 1)) + b">",
+        b"x" * (sanitize.MAX_CHARACTERS + 1),
     ],
     ids=["tags", "references", "attributes", "attributes in quotes", "attributes without blanks", "length"],
 )  # fmt: skip

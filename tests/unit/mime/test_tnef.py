@@ -14,7 +14,7 @@ from tnefparse import properties as mapi
 from tnefparse.mapi import IMESSAGE_SIG
 
 from mtaq.mime.describe import parse_full
-from mtaq.mime.tnef import ATTACHMENTS_LIMIT, unpack
+from mtaq.mime.tnef import MAX_ATTACHMENTS, unpack
 
 SIGNATURE = b"\x78\x9f\x3e\x22\x01\x00"
 
@@ -129,8 +129,8 @@ def test_counts_that_lie(hostile: bytes) -> None:
 
 def test_attachments_without_end() -> None:
     """More attachments than any message has are left out, and it says so."""
-    found, complete = unpack(SIGNATURE + attachment(b"a", b"b") * (ATTACHMENTS_LIMIT + 1))
-    assert len(found) <= ATTACHMENTS_LIMIT
+    found, complete = unpack(SIGNATURE + attachment(b"a", b"b") * (MAX_ATTACHMENTS + 1))
+    assert len(found) <= MAX_ATTACHMENTS
     assert not complete
 
 

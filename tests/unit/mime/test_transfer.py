@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mime.charsets import codec_of, decode
-from mtaq.mime.transfer import decoded, fits_unencoded, to_base64, to_quoted_printable
+from mtaq.mime.charsets import decode, find_codec
+from mtaq.mime.transfer import decode_body, fits_unencoded, to_base64, to_quoted_printable
 
 
 @given(st.binary(max_size=300))
 def test_base64_there_and_back(octets: bytes) -> None:
     """Any octets come back, in lines of mail."""
     body = to_base64(octets, b"\r\n")
-    assert decoded(body, "base64") == octets
+    assert decode_body(body, "base64") == octets
     assert all(len(line) <= 76 for line in body.split(b"\r\n"))
 
 
@@ -23,7 +23,7 @@ def test_quoted_printable_there_and_back(text: str) -> None:
     """Any text comes back; no line is too long, none begins with two dashes, none ends in a blank."""
     octets = text.replace("\n", "\r\n").encode()
     body = to_quoted_printable(octets, b"\r\n")
-    assert decoded(body, "quoted-printable") == octets
+    assert decode_body(body, "quoted-printable") == octets
     for line in body.split(b"\r\n"):
         assert len(line) <= 76
         assert not line.startswith(b"--")
@@ -45,7 +45,7 @@ def test_quoted_printable_there_and_back(text: str) -> None:
 )
 def test_broken_base64(body: bytes, octets: bytes) -> None:
     """Letters that are none are passed over, and padding ends nothing."""
-    assert decoded(body, "base64") == octets
+    assert decode_body(body, "base64") == octets
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_what_needs_no_encoding(octets: bytes, eight_bit: bool, fits: bool) -> N
 )  # fmt: skip
 def test_charsets(charset: str, codec: str | None) -> None:
     """Names of charsets are known, names of other codecs are not."""
-    assert codec_of(charset) == codec
+    assert find_codec(charset) == codec
 
 
 @given(

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mime.words import decode_words, encode_words, text_of
+from mtaq.mime.words import decode_header_bytes, decode_words, encode_words
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_decoded_text_fits_into_json(octets: bytes, charset: str) -> None:
 
 def test_raw_octets() -> None:
     """8-bit values are UTF-8, or else Latin-1."""
-    assert text_of("grün".encode()) == text_of("grün".encode("latin-1")) == "grün"
+    assert decode_header_bytes("grün".encode()) == decode_header_bytes("grün".encode("latin-1")) == "grün"
 
 
 @pytest.mark.parametrize("piece", ["=?", "=?a?q?", "=?utf-8?Q?a?= ", "?= ", "=?utf-8?B?"])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.model.codec import content_of
+from mtaq.model.codec import decode_content
 from mtaq.model.errors import BadMessage
 
 
@@ -22,10 +22,10 @@ from mtaq.model.errors import BadMessage
 def test_what_has_no_content_says_why(properties: dict[str, Any], said: str) -> None:
     """A mail that is data is none yet, and whoever asks for its content learns where to see it."""
     with pytest.raises(BadMessage, match=said):
-        content_of(properties)
+        decode_content(properties)
 
 
 @pytest.mark.parametrize("text", ["YQ0K", "YQ\n0K"])
 def test_lines_in_base64_are_nothing(text: str) -> None:
     """Programs write them, as in MIME."""
-    assert content_of({"mime-base64": text}) == b"a\r\n"
+    assert decode_content({"mime-base64": text}) == b"a\r\n"

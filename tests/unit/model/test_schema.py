@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 from reference.forms import Property
-from reference.schema import ATTEMPT, CATEGORIES, OUTBOX, RESULT, TABLES, Kind, schema
+from reference.schema import ATTEMPT, CATEGORIES, OUTBOX, RESULT, TABLES, MessageKind, schema
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver import category
-from mtaq.deliver.classify import conclude
-from mtaq.deliver.ending import Ending, PeerFacts, answered
-from mtaq.deliver.schedule import Schedule
+from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
+from mtaq.deliver.classify import build_outcome
+from mtaq.deliver.delays.schedule import Schedule
 from mtaq.mime.extract import extracted
 from mtaq.model.codec import CONTENT_PROPERTIES, STORED_PROPERTIES
 from mtaq.model.errors import BadMessage
@@ -31,19 +31,19 @@ TEXT = b"From: ada@example.org\r\nTo: grace@example.com\r\nSubject: hello\r\n\r\
 PUBLISHED = Path(__file__).parents[3] / "docs" / "schema"
 
 
-def validator(kind: Kind) -> Draft202012Validator:
+def validator(kind: MessageKind) -> Draft202012Validator:
     return Draft202012Validator(json.loads((PUBLISHED / f"{kind}.json").read_text(encoding="utf-8")))
 
 
-def problems(kind: Kind, message: object) -> list[str]:
+def problems(kind: MessageKind, message: object) -> list[str]:
     return [f"{error.json_path}: {error.message}" for error in validator(kind).iter_errors(message)]
 
 
-def result_of(ending: Ending, *, attempts: int = 0) -> dict[str, Any]:
+def result_of(ending: AttemptResult, *, attempts: int = 0) -> dict[str, Any]:
     """Return what delivery makes of *ending*."""
     message = OutboxMessage(properties={}, envelope="", recipient="grace@example.com", content=b"", attempts=attempts)
     schedule = Schedule("attempt", NOON, NOON + timedelta(days=1))
-    outcome = conclude(
+    outcome = build_outcome(
         ending, message, schedule, duration_ms=183, now=NOON, options=DeliverOptions(), rng=random.Random(1)
     )
     return outcome["result"]
@@ -51,10 +51,10 @@ def result_of(ending: Ending, *, attempts: int = 0) -> dict[str, Any]:
 
 # Without ``authentication``: the tables do not mention it.
 FULL_RESULT = result_of(
-    answered(
+    result_from_reply(
         "message",
         Reply(450, "4.7.1", ("greylisted",)),
-        PeerFacts(
+        PeerInfo(
             host="mx.example.com", mta="mx.example.com", source="192.0.2.10", destination="203.0.113.25",
             cipher={"name": "TLS_AES_256_GCM_SHA384", "version": "TLSv1.3", "bits": 256},
             certificate={"verified": True, "subject": "CN=mx", "issuer": "CN=ca", "notafter": "2026-12-31 23:59:59"},
@@ -104,7 +104,7 @@ FULL_OUTBOX: dict[str, Any] = {
     "dsn": {"notify": "SUCCESS,FAILURE", "ret": "HDRS", "orcpt": "rfc822;grace@example.com", "envid": "q-1"},
     "connection": {"local-ip": "192.0.2.10"},
     "seen": "2026-03-01 11:00:00",
-    "results": [result_of(Ending(state="dns", result="timeout", description="silence"))],
+    "results": [result_of(AttemptResult(state="dns", result="timeout", description="silence"))],
     "data": {},
     "inlinecss": False,
     "order": {"number": 4711},
@@ -112,7 +112,7 @@ FULL_OUTBOX: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_published_schemas_are_valid_and_current(kind: Kind) -> None:
+def test_published_schemas_are_valid_and_current(kind: MessageKind) -> None:
     """Each file in docs/schema is a JSON Schema of 2020-12 and holds what the table says now."""
     published = json.loads((PUBLISHED / f"{kind}.json").read_text(encoding="utf-8"))
     Draft202012Validator.check_schema(published)
@@ -135,7 +135,7 @@ def test_result_table_lists_everything_that_delivery_writes() -> None:
 
 def test_categories_are_those_that_delivery_chooses_from() -> None:
     """The table names every word that the classification has a rule for."""
-    chosen = {word for word, _ in (*category._BEFORE, *category._AFTER, *category._STATUSES)}
+    chosen = {word for word, _ in (*category._PRIMARY_RULES, *category._FALLBACK_RULES, *category._STATUS_CATEGORIES)}
     assert chosen | {"other"} == set(CATEGORIES)
 
 

@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.model.stored_key import StoredKey, new_name, parse_key
+from mtaq.model.stored_key import StoredKey, new_object_name, parse_key
 
 
 def test_a_key_says_what_is_behind_it():
     """What was written into a message is read from it."""
-    key = StoredKey(new_name("0123abcd"), copies=3, header_bytes=400, size_bytes=10**9, sha256="ab" * 32)
+    key = StoredKey(new_object_name("0123abcd"), copies=3, header_bytes=400, size_bytes=10**9, sha256="ab" * 32)
     assert parse_key(str(key)) == key
 
 

@@ -12,7 +12,7 @@ from mtaq.model.table import Column, Row, Table, TableError, decode
 COLUMNS = (
     Column("email", ("e-mail", "mail"), ("address",), r"mail\d+$"),
     Column("reason", ("grund",)),
-    Column("until", resembling="valid"),
+    Column("until", ambiguous_pattern="valid"),
 )
 ADA, GRACE = ("ada@example.com", "tired, very", "2036-01-02"), ("grace@example.com", "", "")
 TABLE = 'email,reason,until\nada@example.com,"tired, very",2036-01-02\ngrace@example.com,,\n'
@@ -30,7 +30,7 @@ def table(text: str | bytes, encoding: str | None = None) -> Table:
 def cells(text: str | bytes) -> list[tuple[str, ...]]:
     """What is read, when nothing is wrong."""
     rows = list(table(text).rows())
-    assert [row for row in rows if row.mistake] == []
+    assert [row for row in rows if row.error] == []
     return [row.cells for row in rows]
 
 
@@ -105,8 +105,8 @@ def test_other_columns_further_down(text):
 def test_rows_that_are_wrong(text, wrong, right):
     """A row that cannot be read has its number and a reason, and takes no other with it."""
     rows = list(table(text).rows())
-    assert [row.line for row in rows if row.mistake] == wrong
-    assert [row.cells[0] for row in rows if not row.mistake] == right
+    assert [row.line for row in rows if row.error] == wrong
+    assert [row.cells[0] for row in rows if not row.error] == right
 
 
 def test_encodings():
@@ -114,7 +114,7 @@ def test_encodings():
     content = "ada@example.com,müde\n".encode("cp1252")
     read = table(content)
     assert next(read.rows()).cells[1] == "müde"
-    assert "Windows-1252" in read.notes[0]
+    assert "Windows-1252" in read.warnings[0]
     assert next(table("ada@example.com,zmęczona\n".encode("cp1250"), "cp1250").rows()).cells[1] == "zmęczona"
     assert next(table("jürgen@example.com\n".encode("cp1252"), "cp1252").rows()).cells[0] == "jürgen@example.com"
 
@@ -123,7 +123,7 @@ def test_columns_that_are_not_read():
     """Other columns do no harm, and are named."""
     read = table("name,email\nAda,ada@example.com\n")
     assert list(read.rows()) == [Row(2, ("ada@example.com", "", ""))]
-    assert read.notes == ["ignored columns: name"]
+    assert read.warnings == ["ignored columns: name"]
 
 
 def test_a_table_larger_than_a_block():

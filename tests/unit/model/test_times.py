@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from mtaq.model.times import duration_text, format_time, parse_time
+from mtaq.model.times import format_time, humanize_duration, parse_time
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_written_to_the_second():
 )  # fmt: skip
 def test_durations_are_told_in_two_units(seconds: float, text: str) -> None:
     """As people say them, never ``0 min`` nor ``60 s``."""
-    assert duration_text(seconds) == text
+    assert humanize_duration(seconds) == text
 
 
 def test_the_last_moment_there_is_has_a_text():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mtaq.model.times import format_time
-from mtaq.model.typed_times import parse_typed_time
+from mtaq.model.typed_times import parse_human_date
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ from mtaq.model.typed_times import parse_typed_time
 )
 def test_times(text, expected):
     """Every form that has one meaning is read."""
-    assert format_time(parse_typed_time(text)) == expected
+    assert format_time(parse_human_date(text)) == expected
 
 
 @pytest.mark.parametrize(
@@ -46,4 +46,4 @@ def test_times(text, expected):
 def test_what_is_no_time_or_two(text, words):
     """What has no meaning or two is refused, and the ways to write it are named."""
     with pytest.raises(ValueError, match=words):
-        parse_typed_time(text)
+        parse_human_date(text)

@@ -12,7 +12,7 @@ import trustme
 from mtaq.config import load
 from mtaq.model.errors import ConfigError
 from mtaq.net.certificates import ServerTls, TlsOptions, tls_options
-from mtaq.telemetry.vocabulary import CERTIFICATE_RENEWED, Event
+from mtaq.telemetry.event_types import CERTIFICATE_RENEWED, Event
 
 
 class Clock:
@@ -196,7 +196,7 @@ def test_what_cannot_be_used_at_the_start_is_an_error(files: Files) -> None:
 
 def test_versions_and_ciphers(files: Files) -> None:
     """``floor`` and ``ciphers`` hold for every context, the renewed ones included."""
-    tls = files.serve(floor="1.3", ciphers="ECDHE+AESGCM")
+    tls = files.serve(min_version="1.3", ciphers="ECDHE+AESGCM")
     old_client = trusting(files.authority)
     old_client.maximum_version = ssl.TLSVersion.TLSv1_2
     for _ in range(2):
@@ -224,11 +224,11 @@ def test_who_a_client_certificate_logs_in(
     """An e-mail address goes before the common name, that before a DNS name; a name with a line end is none."""
     clients = trustme.CA()
     clients.cert_pem.write_to_path(files.folder / "clients.pem")
-    tls = files.serve(client_authorities=files.folder / "clients.pem")
+    tls = files.serve(client_ca_file=files.folder / "clients.pem")
     client = trusting(files.authority, clients.issue_cert(*names, common_name=common_name))
     session, _ = handshake(tls.context, client)
     assert tls.peer_user(session) == user
-    found = tls.facts(session).client_cert
+    found = tls.session_info(session).client_cert
     assert found is not None
     assert found.verified
     assert subject in found.subject
@@ -239,21 +239,21 @@ def test_without_a_client_certificate_nobody_logs_in(files: Files) -> None:
     """Clients are asked, and may have none; on ports that do not ask, one that is there does not count."""
     clients = trustme.CA()
     clients.cert_pem.write_to_path(files.folder / "clients.pem")
-    asking = files.serve(client_authorities=files.folder / "clients.pem")
+    asking = files.serve(client_ca_file=files.folder / "clients.pem")
     session, _ = handshake(asking.context, trusting(files.authority))
     assert asking.peer_user(session) is None
-    assert asking.facts(session).client_cert is None
+    assert asking.session_info(session).client_cert is None
     silent = files.serve()
     session, _ = handshake(silent.context, trusting(files.authority, clients.issue_cert("ada@example.org")))
     assert silent.peer_user(session) is None
-    assert silent.facts(session).version == "TLSv1.3"
+    assert silent.session_info(session).version == "TLSv1.3"
 
 
 def test_a_certificate_of_another_authority_ends_the_handshake(files: Files) -> None:
     """Nobody gets in with a certificate that those authorities did not sign."""
     clients, others = trustme.CA(), trustme.CA()
     clients.cert_pem.write_to_path(files.folder / "clients.pem")
-    tls = files.serve(client_authorities=files.folder / "clients.pem")
+    tls = files.serve(client_ca_file=files.folder / "clients.pem")
     with pytest.raises(ssl.SSLError):
         handshake(tls.context, trusting(files.authority, others.issue_cert("ada@example.org")))
 
@@ -263,7 +263,7 @@ def test_a_replaced_client_authority_counts_at_once(files: Files) -> None:
     old, new = trustme.CA(), trustme.CA()
     path = files.folder / "clients.pem"
     old.cert_pem.write_to_path(path)
-    tls = files.serve(client_authorities=path)
+    tls = files.serve(client_ca_file=path)
     client = trusting(files.authority, old.issue_cert("ada@example.org"))
     assert tls.peer_user(handshake(tls.context, client)[0]) == "ada@example.org"
     new.cert_pem.write_to_path(path)
@@ -284,6 +284,6 @@ def test_the_options_of_a_port(tmp_path: Path) -> None:
     overrides = [f"--smtp-{name}={value}" for name, value in given.items()]
     options = load(path=os.devnull, environ={}, overrides=overrides)
     assert tls_options(options.receive(25)) == TlsOptions(
-        certificate=files.certificate, key=files.key, ciphers="ECDHE+AESGCM", floor="1.3",
-        client_authorities=tmp_path / "ca.pem",
+        certificate=files.certificate, key=files.key, ciphers="ECDHE+AESGCM", min_version="1.3",
+        client_ca_file=tmp_path / "ca.pem",
     )  # fmt: skip

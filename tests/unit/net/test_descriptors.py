@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from mtaq.net.descriptors import memory_file, process_descriptor
+from mtaq.net.descriptors import create_memfd, open_pidfd
 
 
 @pytest.fixture(params=["all that Linux has", "an older system"], autouse=True)
@@ -20,7 +20,7 @@ def built_for(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 
 def test_a_file_that_a_program_reads() -> None:
     """It is no file of a disk, and programs that we start otherwise do not get it."""
-    with memory_file("given") as file:
+    with create_memfd("given") as file:
         file.write(b"hello")
         file.seek(0)
         assert not os.get_inheritable(file.fileno())
@@ -31,7 +31,7 @@ def test_a_file_that_a_program_reads() -> None:
 def test_a_process_that_ends() -> None:
     """Its descriptor says so, and leaves the status to whoever asks for it."""
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
-        descriptor = process_descriptor(process.pid)
+        descriptor = open_pidfd(process.pid)
         try:
             assert not select.select([descriptor], [], [], 0)[0]
             process.kill()
@@ -46,4 +46,4 @@ def test_a_process_that_is_not_there() -> None:
     with subprocess.Popen(["true"]) as process:
         process.wait()
     with pytest.raises(ProcessLookupError):
-        process_descriptor(process.pid)
+        open_pidfd(process.pid)

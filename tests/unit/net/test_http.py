@@ -7,7 +7,7 @@ import asyncio
 import h11
 import pytest
 
-from mtaq.net.http import BadResponse, HttpResponse, basic, read_response
+from mtaq.net.http import BadResponse, HttpResponse, basic_auth_header, read_response
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -116,5 +116,5 @@ async def test_endless_headers(data):
 
 def test_basic_credentials():
     """The example of RFC 7617 §2.1, and its second one in UTF-8."""
-    assert basic("Aladdin", "open sesame") == "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
-    assert basic("test", "123£") == "Basic dGVzdDoxMjPCow=="
+    assert basic_auth_header("Aladdin", "open sesame") == "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
+    assert basic_auth_header("test", "123£") == "Basic dGVzdDoxMjPCow=="

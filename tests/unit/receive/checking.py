@@ -10,7 +10,7 @@ from typing import Any
 from mtaq.mailauth.origin import Origin
 from mtaq.mailauth.spam import SpamResult
 from mtaq.model.address import Address
-from mtaq.model.dns import Ask, DnsAnswer, Found, Question
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
 from tests.unit.receive.fakes import NOW
 
 #: Where the reverse-path, the author and the client are in order with each other.
@@ -46,19 +46,19 @@ class Dns:
     failing: frozenset[str] = frozenset()
     asked: list[str] = field(default_factory=list)
 
-    def inquiry(self, *, timeout_s: float) -> Ask:
+    def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
         """Return who answers, as long as he likes."""
         return self.ask
 
-    async def ask(self, question: Question) -> DnsAnswer:
+    async def ask(self, question: DnsQuery) -> DnsAnswer:
         """Answer."""
         self.asked.append(question.name)
         if question.name in self.silent:
             await asyncio.Event().wait()
         if question.name in self.failing:
-            return DnsAnswer(Found.FAILED, reason="SERVFAIL")
-        records = self.records.get((question.name, question.kind))
-        return DnsAnswer(Found.NO_NAME) if records is None else DnsAnswer(Found.RECORDS, records)
+            return DnsAnswer(DnsStatus.FAILED, reason="SERVFAIL")
+        records = self.records.get((question.name, question.record_type))
+        return DnsAnswer(DnsStatus.NO_NAME) if records is None else DnsAnswer(DnsStatus.RECORDS, records)
 
 
 @dataclass
@@ -68,7 +68,7 @@ class Filter:
     says: SpamResult | None = HAM
     seen: list[bytes] = field(default_factory=list)
 
-    async def judge(self, content: bytes, origin: Origin) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin) -> SpamResult:
         """Judge."""
         self.seen.append(content)
         if self.says is None:

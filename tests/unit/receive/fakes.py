@@ -12,14 +12,14 @@ from mtaq.config import Settings, load
 from mtaq.limits.memory import MemoryBudget
 from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain
-from mtaq.model.message import ConnectionFacts
-from mtaq.model.parcel import BrokerState, Parcel
-from mtaq.net.slots import Slots
+from mtaq.model.message import ConnectionInfo
+from mtaq.model.queue_message import BrokerState, QueueMessage
+from mtaq.net.slots import ConnectionSlots
 from mtaq.receive.domains import DomainCheck
-from mtaq.receive.evidence import Evidence
-from mtaq.receive.message import SessionFacts
+from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
-from mtaq.receive.service import Facilities
+from mtaq.receive.rejected_mail import RejectedMailSaver
+from mtaq.receive.service import ServerResources
 from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.telemetry.events import EventLog
 
@@ -31,9 +31,9 @@ class ManualBroker:
     """Publishes wait until the test says what became of them."""
 
     state: BrokerState = BrokerState.UP
-    waiting: list[tuple[str, Parcel, asyncio.Future[None]]] = field(default_factory=list)
+    waiting: list[tuple[str, QueueMessage, asyncio.Future[None]]] = field(default_factory=list)
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float) -> None:
+    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float) -> None:
         """Wait for ``settle``."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.waiting.append((queue, parcel, future))
@@ -57,9 +57,9 @@ class PromptBroker:
 
     def __init__(self) -> None:
         self.state = BrokerState.UP
-        self.parcels: list[tuple[str, Parcel]] = []
+        self.parcels: list[tuple[str, QueueMessage]] = []
 
-    async def publish(self, queue: str, parcel: Parcel, *, timeout_s: float) -> None:
+    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float) -> None:
         """Keep it."""
         self.parcels.append((queue, parcel))
 
@@ -67,11 +67,11 @@ class PromptBroker:
 class Names:
     """No configured names."""
 
-    def configured_for(self, local_ip: str) -> str | None:
+    def configured_name(self, local_ip: str) -> str | None:
         """None."""
         return None
 
-    def found_for(self, local_ip: str) -> str:
+    def resolved_name(self, local_ip: str) -> str:
         """The same for every address."""
         return "found.test"
 
@@ -136,7 +136,7 @@ class Domains:
     def __init__(self) -> None:
         self.unknown: set[str] = set()
 
-    async def mail_hosts(self, domain: str) -> list[object]:
+    async def resolve_mx(self, domain: str) -> list[object]:
         """Return nothing of interest."""
         if domain in self.unknown:
             raise NoSuchDomain(domain)
@@ -170,7 +170,7 @@ def policy(
     """Return the policy of a port."""
     return PortPolicy(
         settings(**options).receive(port), port=port, hostnames=Names(), broker_max_bytes=broker_max_bytes,
-        starttls=starttls, logins=logins,
+        starttls=starttls, authenticator=logins,
     )  # fmt: skip
 
 
@@ -181,28 +181,28 @@ def event_log() -> tuple[EventLog, Lines]:
 
 
 def facilities(
-    broker: Broker, slots: Slots, events: EventLog, *, state: State | None = None, memory_bytes: int = 2**30
-) -> Facilities:
+    broker: Broker, slots: ConnectionSlots, events: EventLog, *, state: State | None = None, memory_bytes: int = 2**30
+) -> ServerResources:
     """Return what a reception service is given, alone in its process."""
-    return Facilities(
-        broker=broker, watch=broker, slots=slots, state=state or State(), rates=Counts(), counts=Counts(),
+    return ServerResources(
+        broker=broker, broker_watch=broker, slots=slots, state=state or State(), rates=Counts(), abuse_counts=Counts(),
         domains=DomainCheck(Domains()), memory=MemoryBudget(memory_bytes), events=events, clock=lambda: NOW,
         now=lambda: 0.0,
     )  # fmt: skip
 
 
-def no_evidence(broker: Broker, queue: str | None = None) -> Evidence:
+def no_evidence(broker: Broker, queue: str | None = None) -> RejectedMailSaver:
     """Return what keeps evidence in *queue*, or nothing of it."""
     tasks: set[asyncio.Task[None]] = set()
-    return Evidence(queue, broker=broker, watch=tasks.add, server_id="test", clock=lambda: NOW)
+    return RejectedMailSaver(queue, broker=broker, track_task=tasks.add, server_id="test", clock=lambda: NOW)
 
 
-def facts(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionFacts:
+def facts(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionContext:
     """Return the facts of a plain session."""
-    connection = ConnectionFacts(
+    connection = ConnectionInfo(
         local_ip=local_ip, local_port=25, remote_ip="198.51.100.7", remote_port=40112, helo="client.test"
     )
-    return SessionFacts(
+    return SessionContext(
         session_id="s-1", connection=connection, hostname="relay.test", esmtp=True, policy=port_policy,
         hook=port_policy.hook,
     )  # fmt: skip

@@ -10,7 +10,7 @@ from mtaq.receive.connection import SmtpConnection
 from mtaq.receive.intake import IntakeOptions
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
-from mtaq.receive.service import ReceptionService
+from mtaq.receive.service import SmtpServer
 from tests.unit.receive.fakes import Lines, ManualBroker, State, event_log, facilities, policy
 
 TRANSACTION = b"MAIL FROM:<ada@example.org>\r\nRCPT TO:<grace@example.com>\r\nDATA\r\nSubject: a\r\n\r\nb\r\n.\r\n"
@@ -84,7 +84,7 @@ class Scene:
     state: State = field(default_factory=State)
     memory_bytes: int = 2**30
     lines: Lines = field(init=False)
-    service: ReceptionService = field(init=False)
+    service: SmtpServer = field(init=False)
     connection: SmtpConnection = field(init=False)
 
     def open(self, port_policy: PortPolicy | None = None) -> Scene:
@@ -97,7 +97,7 @@ class Scene:
         events, self.lines = event_log()
         given = facilities(self.broker, self.slots, events, state=self.state, memory_bytes=self.memory_bytes)
         options = IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None)
-        self.service = ReceptionService(options, given, slot_wait_s=0)
+        self.service = SmtpServer(options, given, slot_wait_s=0)
         return self
 
     def connect(
@@ -111,7 +111,7 @@ class Scene:
         """Connect a client, the first one or another."""
         self.client = Client(tls=tls)
         chosen = port_policy or policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test")
-        self.connection = SmtpConnection(self.service, chosen, 7, "s-1", header, spoke_early=spoke_early)
+        self.connection = SmtpConnection(self.service, chosen, 7, "s-1", header, early_talker=spoke_early)
         self.connection.connection_made(self.client)
         return self
 

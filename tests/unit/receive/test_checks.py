@@ -13,7 +13,7 @@ import pytest
 from mtaq.config.message_checks import CHECKS, Check
 from mtaq.receive import checks as module
 from mtaq.receive.check_report import CheckReport
-from mtaq.receive.checks import Checks
+from mtaq.receive.checks import CheckRunner
 from tests.support.patience import PATIENCE_S, until
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, RECORDS, Dns, Filter
 from tests.unit.receive.fakes import Lines, event_log
@@ -24,7 +24,7 @@ async def run(
 ) -> tuple[CheckReport, Lines]:
     """Check a message, and return what came out and what was logged."""
     events, lines = event_log()
-    checks = Checks(dns or Dns(), events=events, timeout_s=how.get("timeout_s", 20.0))
+    checks = CheckRunner(dns or Dns(), events=events, timeout_s=how.get("timeout_s", 20.0))
     content, origin = how.get("content", CONTENT), how.get("origin", ORIGIN)
     return await checks.run(content, origin, wanted, spam=spam or Filter()), lines
 
@@ -47,7 +47,7 @@ async def test_all_checks() -> None:
     ]
     assert report.to_json()[2]["aligned"] == {"spf": True, "dkim": False}
     assert [verdict.method for verdict in report.verdicts()] == ["spf", "dkim", "dmarc", "arc", "iprev", "x-spam"]
-    assert report.by_check() == words(report)
+    assert report.log_fields() == words(report)
 
 
 async def test_dmarc_alone() -> None:
@@ -73,7 +73,7 @@ async def test_a_message_that_no_client_handed_over() -> None:
 async def test_without_a_filter() -> None:
     """Nothing is said of spam where there is nobody to ask."""
     events, _ = event_log()
-    report = await Checks(Dns(), events=events).run(CONTENT, ORIGIN, ("spam", "arc"))
+    report = await CheckRunner(Dns(), events=events).run(CONTENT, ORIGIN, ("spam", "arc"))
     assert words(report) == {"arc": "none"}
 
 
@@ -157,7 +157,7 @@ async def test_a_session_that_ends() -> None:
 async def test_large_content_is_read_in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """It says the same, beside the loop, and only a few are read at once."""
     at_once, most, lock = 0, 0, threading.Lock()
-    read = module._read_signed
+    read = module._parse_signatures
 
     def counted(content: bytes, stored: None, *, dkim: bool, arc: bool) -> Any:
         nonlocal at_once, most
@@ -171,15 +171,15 @@ async def test_large_content_is_read_in_threads(monkeypatch: pytest.MonkeyPatch)
             with lock:
                 at_once -= 1
 
-    monkeypatch.setattr(module, "_read_signed", counted)
+    monkeypatch.setattr(module, "_parse_signatures", counted)
     events, _ = event_log()
-    checks = Checks(Dns(), events=events)
+    checks = CheckRunner(Dns(), events=events)
     content = CONTENT + b"x" * 76 * 1000 + b"\r\n"
     reports = await asyncio.gather(*(checks.run(content, ORIGIN, ("dkim", "arc", "dmarc")) for _ in range(20)))
     assert {tuple(words(report).items()) for report in reports} == {
         (("dkim", "none"), ("dmarc", "pass"), ("arc", "none"))
     }
-    assert 1 <= most <= module.LARGE_AT_ONCE
+    assert 1 <= most <= module.MAX_PARSER_THREADS
 
 
 async def test_a_thread_keeps_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,18 +190,18 @@ async def test_a_thread_keeps_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
         began.set()
         held.wait(PATIENCE_S)
 
-    monkeypatch.setattr(module, "_read_signed", held_up)
+    monkeypatch.setattr(module, "_parse_signatures", held_up)
     monkeypatch.setattr(module, "is_large", lambda _: True)
     events, _ = event_log()
-    checks = Checks(Dns(), events=events, timeout_s=0.05)
+    checks = CheckRunner(Dns(), events=events, timeout_s=0.05)
     try:
         results = await asyncio.gather(*(checks.run(CONTENT, ORIGIN, ("dkim",)) for _ in range(3)))
         assert [words(report) for report in results] == [{"dkim": "temperror"}] * 3
         assert began.is_set()
-        assert checks._room.locked()
+        assert checks._thread_slots.locked()
     finally:
         held.set()
-    await until(lambda: not checks._room.locked())
+    await until(lambda: not checks._thread_slots.locked())
 
 
 async def test_the_content_stays() -> None:

@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from mtaq.dns.inquiry import Inquiry
+from mtaq.dns.budget import BoundedLookup
 from mtaq.mailauth.dkim import MAX_SIGNATURES
 from mtaq.model.address import Address
-from mtaq.model.dns import Ask, DnsAnswer, Question
-from mtaq.receive.checks import Checks
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery
+from mtaq.receive.checks import CheckRunner
 from tests.unit.receive.checking import ORIGIN, Dns
 from tests.unit.receive.fakes import event_log
 
@@ -37,11 +37,11 @@ BANK, SLOW = Address("ceo", "bank.test"), Address("x", "slow.test")
 class SlowDns(Dns):
     """Everything below ``slow.test`` is silent; whoever asks gets no answer when his time is over."""
 
-    def inquiry(self, *, timeout_s: float) -> Ask:
+    def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
         """Return who answers one check."""
-        return Inquiry(self.ask, timeout_s=timeout_s).ask
+        return BoundedLookup(self.ask, timeout_s=timeout_s).lookup
 
-    async def ask(self, question: Question) -> DnsAnswer:
+    async def ask(self, question: DnsQuery) -> DnsAnswer:
         """Answer."""
         await asyncio.sleep(0)  # as every real answer, it does not come at once, so none comes when the time is over
         if question.name.endswith("slow.test"):
@@ -76,18 +76,18 @@ SIGNATURES = b"".join(signature(f"{number}.slow.test") for number in range(MAX_S
 async def test_silence_hides_no_policy(fields: bytes, authors: str, envelope: Address | None, helo: str) -> None:
     """The message fails DMARC, whatever else is silent."""
     content = fields + f"From: {authors}\r\n\r\n".encode() + BODY
-    checks = Checks(SlowDns(ZONE), events=event_log()[0], timeout_s=TIMEOUT_S)
+    checks = CheckRunner(SlowDns(ZONE), events=event_log()[0], timeout_s=TIMEOUT_S)
     report = await checks.run(content, replace(ORIGIN, envelope=envelope, helo=helo), ("spf", "dmarc"))
     [dmarc] = report.items["dmarc"]
     assert (dmarc["dmarc"], dmarc["disposition"]) == ("fail", "reject")
     if envelope == BANK:
-        assert report.words("spf") == ["fail"]
+        assert report.result_codes("spf") == ["fail"]
 
 
 async def test_silence_about_the_client() -> None:
     """What the network of the client does not tell of its names leaves time for the rest of a record."""
     reverse = "7.100.51.198.in-addr.arpa"
-    checks = Checks(SlowDns(ZONE, silent=frozenset((reverse,))), events=event_log()[0], timeout_s=TIMEOUT_S)
+    checks = CheckRunner(SlowDns(ZONE, silent=frozenset((reverse,))), events=event_log()[0], timeout_s=TIMEOUT_S)
     origin = replace(ORIGIN, envelope=Address("ceo", "old.bank.test"), helo="other.test")
     report = await checks.run(b"From: ceo@bank.test\r\n\r\n" + BODY, origin, ("spf", "dmarc"))
-    assert (report.words("spf"), report.words("dmarc")) == (["fail"], ["fail"])
+    assert (report.result_codes("spf"), report.result_codes("dmarc")) == (["fail"], ["fail"])

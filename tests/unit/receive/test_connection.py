@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
-from mtaq.model.message import TlsFacts
+from mtaq.model.login import AuthVerdict
+from mtaq.model.message import TlsInfo
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
 from mtaq.smtp.scram import ScramKeys
@@ -208,9 +208,9 @@ class CertificateTls:
 
     context: ssl.SSLContext
 
-    def facts(self, session: ssl.SSLObject) -> TlsFacts:
+    def facts(self, session: ssl.SSLObject) -> TlsInfo:
         """Return the usual."""
-        return TlsFacts(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
+        return TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
 
     def peer_user(self, session: ssl.SSLObject) -> str | None:
         """Return her name."""
@@ -220,11 +220,11 @@ class CertificateTls:
 class AnyLogin:
     """Takes any password; fails when asked for keys."""
 
-    knows_passwords = True
+    supports_scram = True
 
-    async def check(self, user: str, password: str, *, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
         """Accept."""
-        return LoginVerdict.ACCEPTED
+        return AuthVerdict.ACCEPTED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Fail."""
@@ -243,11 +243,11 @@ def inside_tls() -> Scene:
 async def test_who_has_a_certificate_may_log_in_all_the_same() -> None:
     """Programs that are given a certificate and a password use both: AUTH is announced, so it must work."""
     scene = inside_tls()
-    assert scene.connection.facts().user == "ada"
+    assert scene.connection.info().user == "ada"
     scene.connection.data_received(b"AUTH PLAIN AGdyYWNlAHNlY3JldA==\r\n")
     await asyncio.gather(*scene.service.tasks)
     assert scene.client.heard.endswith(b"235 2.7.0 authentication successful\r\n")
-    assert scene.connection.facts().user == "grace"
+    assert scene.connection.info().user == "grace"
 
 
 async def test_a_login_that_meets_a_bug_is_told_to_try_again() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from mtaq.receive.service import FEW_SESSIONS
+from mtaq.receive.service import REPLY_BATCHING_THRESHOLD
 from mtaq.smtp import codes
 from tests.unit.receive.scene import Scene
 
@@ -12,7 +12,7 @@ from tests.unit.receive.scene import Scene
 async def with_a_waiting_reply() -> Scene:
     """Not a fixture: the loop would turn before the test begins."""
     scene = Scene().open()
-    for _ in range(FEW_SESSIONS):
+    for _ in range(REPLY_BATCHING_THRESHOLD):
         scene.connect()
     await asyncio.sleep(0)
     scene.client.heard = b""
@@ -56,6 +56,6 @@ async def test_waiting_for_our_reply_is_not_idling() -> None:
     """A slow broker has used up ``smtp-timeout``, and deadlines are looked at just before the reply is written."""
     crowd = await with_a_waiting_reply()
     now = asyncio.get_running_loop().time()
-    crowd.connection.progress.heard_at = crowd.connection.progress.replied_at = now - 86400
+    crowd.connection.progress.last_activity_at = crowd.connection.progress.replied_at = now - 86400
     crowd.connection.check_deadlines(now)
     assert not crowd.client.closed

@@ -61,7 +61,7 @@ async def test_content_that_comes_behind_a_message_is_counted_when_it_is_looked_
 @pytest.mark.plain
 async def test_a_declared_size_reserves_no_more_than_one_read_may_bring(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever declares much and sends nothing must not keep others out."""
-    monkeypatch.setattr(connection, "FIRST_BYTES", 100)
+    monkeypatch.setattr(connection, "MAX_INITIAL_RESERVATION_BYTES", 100)
     scene = Scene(memory_bytes=1000).prepare()
     first, _ = begun(scene, b"x" * 1000)
     scene.connect()
@@ -132,7 +132,7 @@ async def test_nothing_is_read_between_starttls_and_the_handshake(monkeypatch: p
     """Also when a client had sent so much behind a waiting MAIL that it was not read any more."""
     scene = Scene().prepare().connect(policy(smtp_range="127.0.0.0/8", starttls=True))
     answer = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(scene.service.envelopes, "sender", lambda *_: waiting(answer))
+    monkeypatch.setattr(scene.service.envelopes, "handle_mail", lambda *_: waiting(answer))
     scene.connection.data_received(EHLO + b"MAIL FROM:<>\r\nSTARTTLS\r\n" + b"MAIL FROM:<x@y>\r\n" * 20_000)
     assert not scene.client.reads
     answer.set_result(codes.SENDER_OK)

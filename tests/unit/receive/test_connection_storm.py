@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from mtaq.model.decision import Decision, accept, defer, drop, reject
-from mtaq.model.login import LoginVerdict
-from mtaq.model.message import TlsFacts
+from mtaq.model.login import AuthVerdict
+from mtaq.model.message import TlsInfo
 from mtaq.receive import connection as connections
 from mtaq.receive.connection import SmtpConnection
 from mtaq.receive.policy import PortPolicy
@@ -37,7 +37,7 @@ WORDS = (
 class Deciding:
     """A hook and a back end that answer anything, after a while or at once."""
 
-    knows_passwords = True
+    supports_scram = True
     commands = frozenset((b"RSET",))
 
     def __init__(self, chance: Random) -> None:
@@ -68,10 +68,10 @@ class Deciding:
         """Judge it, or drop it."""
         return self._chance.choice((await self._decide(), drop()))
 
-    async def check(self, user: str, password: str, *, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
         """Judge a login."""
         await self._decide()
-        return self._chance.choice(tuple(LoginVerdict))
+        return self._chance.choice(tuple(AuthVerdict))
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Know nobody."""
@@ -82,9 +82,9 @@ class Deciding:
 class NoCertificate:
     """TLS that is there already; a handshake fails, for there is no network."""
 
-    def facts(self, session: object) -> TlsFacts:
+    def facts(self, session: object) -> TlsInfo:
         """Return the usual."""
-        return TlsFacts(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
+        return TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
 
     def peer_user(self, session: object) -> str | None:
         """Nobody."""
@@ -100,7 +100,7 @@ class Storm:
         self.scene.service.configure({}, {25: NoCertificate()})
         self.scene.service.logins._failure_delay_s = 0
         port_policy.hook = chance.choice((None, Deciding(chance)))
-        port_policy.logins = Deciding(chance)
+        port_policy.authenticator = Deciding(chance)
         self.clients: list[tuple[SmtpConnection, Client]] = []
         for _ in range(chance.randrange(1, 4)):
             self.scene.connect(port_policy, tls=chance.random() < 0.5)
@@ -154,7 +154,7 @@ class Storm:
 @pytest.mark.plain
 async def test_nothing_is_left_of_anybody(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory, slots and tasks are free once all clients are gone, and no error went unseen."""
-    monkeypatch.setattr(connections, "ROOM_WAIT_S", 0.002)
+    monkeypatch.setattr(connections, "MEMORY_WAIT_S", 0.002)
     unseen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
     chance = Random(seed)

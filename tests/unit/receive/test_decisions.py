@@ -9,8 +9,8 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.model.decision import Decision, accept, defer, drop, reject
-from mtaq.receive.decisions import decide_message
-from mtaq.receive.message import Dropped, ReceivedMessage, Refusal, SessionFacts
+from mtaq.receive.decisions import call_message_hooks
+from mtaq.receive.message import MessageDropped, MessageRejected, ReceivedMessage, SessionContext
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
 
@@ -41,20 +41,22 @@ class Code:
     recipient = sender
 
 
-def scene(hook: Code | None = None, pipeline: Code | None = None) -> tuple[ReceivedMessage, SessionFacts]:
+def scene(hook: Code | None = None, pipeline: Code | None = None) -> tuple[ReceivedMessage, SessionContext]:
     """Return a draft for one recipient, and a session whose port has these."""
     port = policy()
     port.hook, port.pipeline = hook, pipeline
     session = facts(port)
     transaction = MailTransaction(reverse_path=None, forward_paths=[Address("grace", "example.com")])
-    return ReceivedMessage.of(transaction, b"Subject: a\r\n\r\n", session, transaction_id="srv.id", now=NOW), session
+    return ReceivedMessage.from_transaction(
+        transaction, b"Subject: a\r\n\r\n", session, transaction_id="srv.id", now=NOW
+    ), session
 
 
 async def test_without_code_nothing_happens() -> None:
     """A port without hook and pipeline leaves the message as it is."""
     draft, session = scene()
     before = replace(draft)
-    await decide_message(draft, session)
+    await call_message_hooks(draft, session)
     assert draft == before
 
 
@@ -62,7 +64,7 @@ async def test_the_pipeline_works_on_what_the_hook_left() -> None:
     """Both may change the message; what the first did the second sees."""
     hook, pipeline = Code({"tags": ["a"], "recipients": ["new@example.com"]}), Code({"mime": "Subject: b\r\n\r\n"})
     draft, session = scene(hook, pipeline)
-    await decide_message(draft, session)
+    await call_message_hooks(draft, session)
     assert (pipeline.asked[0]["tags"], pipeline.asked[0]["recipients"]) == (["a"], ["new@example.com"])
     assert draft.content == b"Subject: b\r\n\r\n"
     assert [(one.message_id, str(one.address)) for one in draft.recipients] == [("srv.id.2", "new@example.com")]
@@ -73,8 +75,8 @@ async def test_a_refusal_of_the_hook_ends_it(says: Decision, code: int) -> None:
     """The client hears its words; the pipeline is not asked; the log says which key it was."""
     pipeline = Code(accept())
     draft, session = scene(Code(says), pipeline)
-    with pytest.raises(Refusal) as caught:
-        await decide_message(draft, session)
+    with pytest.raises(MessageRejected) as caught:
+        await call_message_hooks(draft, session)
     assert (caught.value.reply.code, caught.value.stage) == (code, "hook")
     assert caught.value.reason == f"smtp-hook: {says.text}"
     assert pipeline.asked == []
@@ -83,8 +85,8 @@ async def test_a_refusal_of_the_hook_ends_it(says: Decision, code: int) -> None:
 async def test_a_refusal_of_the_pipeline_is_its_own() -> None:
     """A step that cannot say refuses for now."""
     draft, session = scene(Code(accept()), Code(defer("later")))
-    with pytest.raises(Refusal, match="smtp-pipeline: later"):
-        await decide_message(draft, session)
+    with pytest.raises(MessageRejected, match="smtp-pipeline: later"):
+        await call_message_hooks(draft, session)
 
 
 @pytest.mark.parametrize("point", ["message", "pipeline"])
@@ -92,7 +94,7 @@ async def test_a_drop_says_who_and_where(point: str) -> None:
     """Hook or step are named, for the one line that is logged of it."""
     dropping, passing = Code(replace(drop(), decided_by="exec:///x")), Code(accept())
     draft, session = scene(*((dropping, passing) if point == "message" else (passing, dropping)))
-    with pytest.raises(Dropped) as caught:
-        await decide_message(draft, session)
+    with pytest.raises(MessageDropped) as caught:
+        await call_message_hooks(draft, session)
     assert (caught.value.hook, caught.value.point) == ("exec:///x", point)
     assert len(passing.asked) == (point == "pipeline")

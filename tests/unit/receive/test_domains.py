@@ -29,7 +29,7 @@ class Dns:
         self.answers = answers or {}
         self.asked: list[str] = []
 
-    async def mail_hosts(self, domain: str) -> Sequence[object]:
+    async def resolve_mx(self, domain: str) -> Sequence[object]:
         """Answer."""
         self.asked.append(domain)
         answer = self.answers.get(domain, NoSuchDomain("none"))
@@ -41,7 +41,7 @@ class Dns:
 class SilentDns:
     """Never answers."""
 
-    async def mail_hosts(self, domain: str) -> Sequence[object]:
+    async def resolve_mx(self, domain: str) -> Sequence[object]:
         """Wait for ever."""
         await asyncio.Event().wait()
         return []
@@ -51,7 +51,7 @@ async def refusals(path: Address, dns: Dns, demand: str) -> list[tuple[int, str 
     """Return the answers to *path* as a sender and as a recipient."""
     check = DomainCheck(dns)
     options = demanding(demand)
-    replies = [await check.refuse_sender(path, options), await check.refuse_recipient(path, options)]
+    replies = [await check.check_sender(path, options), await check.check_recipient(path, options)]
     return [(reply.code, reply.status) for reply in replies if reply is not None]
 
 
@@ -77,7 +77,7 @@ async def test_qualified_asks_nobody() -> None:
 async def test_the_null_reverse_path_has_no_domain() -> None:
     """Notices of failure come from ``<>``, and are not refused for it."""
     options = demanding("resolvable")
-    assert await DomainCheck(Dns()).refuse_sender(None, options) is None
+    assert await DomainCheck(Dns()).check_sender(None, options) is None
 
 
 @pytest.mark.parametrize(
@@ -120,6 +120,6 @@ async def test_an_ip_address_without_brackets_is_no_domain() -> None:
 async def test_dns_that_never_answers_is_not_waited_for() -> None:
     """The wait is bounded, and its end is a transient refusal."""
     options = demanding("resolvable")
-    refusal = await DomainCheck(SilentDns(), timeout_s=0.01).refuse_sender(Address("ada", "a.test"), options)
+    refusal = await DomainCheck(SilentDns(), timeout_s=0.01).check_sender(Address("ada", "a.test"), options)
     assert refusal is not None
     assert (refusal.code, refusal.status) == (451, "4.4.3")

@@ -12,8 +12,8 @@ from mtaq.model.address import Address
 from mtaq.model.decision import Decision, accept, defer, reject
 from mtaq.model.reply import Reply
 from mtaq.receive.domains import DomainCheck
-from mtaq.receive.envelope import Answer, EnvelopeDesk
-from mtaq.receive.message import SessionFacts
+from mtaq.receive.envelope import EnvelopeHandler, ReplyOrCoroutine
+from mtaq.receive.message import SessionContext
 from mtaq.receive.policy import PortPolicy
 from mtaq.smtp import codes
 from mtaq.smtp.server_events import Mail, MailTransaction, Rcpt
@@ -51,29 +51,29 @@ class World:
         self.state, self.resolver = State(), Domains()
         self.state.local.add(LOCAL)
         self.resolver.unknown.add("nowhere.test")
-        self.desk = EnvelopeDesk(
-            addresses=self.state, rates=Counts(), domains=DomainCheck(self.resolver),
-            evidence=no_evidence(ManualBroker()), events=events, now=lambda: 0.0,
+        self.desk = EnvelopeHandler(
+            state=self.state, rates=Counts(), domains=DomainCheck(self.resolver),
+            rejected_mail=no_evidence(ManualBroker()), events=events, now=lambda: 0.0,
         )  # fmt: skip
         port = policy(**options)
         port.hook = hook
-        self.facts: SessionFacts = facts(port)
+        self.facts: SessionContext = facts(port)
         self.transaction = MailTransaction(reverse_path=ADA)
 
-    def sender(self, path: Address | None = ADA) -> Answer:
+    def sender(self, path: Address | None = ADA) -> ReplyOrCoroutine:
         """Say MAIL."""
-        return self.desk.sender(Mail(path, None, "7bit", smtputf8=False), self.facts)
+        return self.desk.handle_mail(Mail(path, None, "7bit", smtputf8=False), self.facts)
 
-    def recipient(self, path: Address = GRACE) -> Answer:
+    def recipient(self, path: Address = GRACE) -> ReplyOrCoroutine:
         """Say RCPT."""
-        return self.desk.recipient(Rcpt(path), self.transaction, self.facts)
+        return self.desk.handle_rcpt(Rcpt(path), self.transaction, self.facts)
 
     def refusals(self) -> list[tuple[Any, ...]]:
         """Return what was logged of refusals."""
         return [(line["reverse_path"], line.get("forward_path"), line["reply_code"]) for line in self.lines.records]
 
 
-async def known(answer: Answer) -> Reply:
+async def known(answer: ReplyOrCoroutine) -> Reply:
     """Return the answer, whenever it comes."""
     return answer if isinstance(answer, Reply) else await answer
 
@@ -126,8 +126,8 @@ async def test_domains_must_take_mail_where_that_is_demanded(hook: Hook | None) 
     """Senders and recipients of unknown domains are refused before a hook is asked, local recipients never."""
     world = World(hook, smtp_sender_domain="resolvable", smtp_recipient_domain="resolvable")
     world.state.local.add(Address("box", "nowhere.test"))
-    assert await known(world.sender(NOWHERE)) is codes.SENDER_DOMAIN_BAD
-    assert await known(world.recipient(NOWHERE)) is codes.RECIPIENT_DOMAIN_BAD
+    assert await known(world.sender(NOWHERE)) is codes.BAD_SENDER_DOMAIN
+    assert await known(world.recipient(NOWHERE)) is codes.BAD_RECIPIENT_DOMAIN
     if hook is not None:
         assert hook.asked == []
     for accepted in (world.sender(), world.sender(None), world.recipient(), world.recipient(POSTMASTER)):
@@ -170,4 +170,4 @@ def test_probes_are_answered_and_send_nothing() -> None:
     """A probe hears the truth about a recipient; its content is refused beforehand."""
     world = World(smtp_probe_senders="ada@example.org")
     assert world.recipient() is codes.RECIPIENT_OK
-    assert world.transaction.refusal is codes.PROBES_ONLY
+    assert world.transaction.rejection is codes.PROBES_ONLY

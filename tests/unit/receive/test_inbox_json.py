@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.model.address import Address
-from mtaq.model.codec import content_of
+from mtaq.model.codec import decode_content
 from mtaq.receive import message as module
 from mtaq.receive.message import InboxRecipient, encode_inbox
 
-PIECE = module._PIECE_BYTES
+PIECE = module._CHUNK_BYTES
 SHARED = {"envelope": "ada@example.org", "size": 1}
 
 
@@ -32,7 +32,7 @@ def there_and_back(content: bytes) -> tuple[str, bytes]:
     ((_, body),) = encoded(content)
     properties = json.loads(body)
     (name,) = {"mime", "mime-base64"} & set(properties)
-    return name, content_of(properties)
+    return name, decode_content(properties)
 
 
 @pytest.mark.parametrize("offset", range(-4, 5))
@@ -65,7 +65,7 @@ def test_pieces_and_whole_say_the_same(content: bytes, piece_bytes: int) -> None
     """The JSON does not depend on the size of the pieces."""
     whole = list(encoded(content, 2))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "_PIECE_BYTES", piece_bytes)
+        patch.setattr(module, "_CHUNK_BYTES", piece_bytes)
         assert list(encoded(content, 2)) == whole
 
 
@@ -74,7 +74,7 @@ def test_every_recipient_gets_the_content() -> None:
     content = b"Subject: x\r\n\r\nbody\r\n"
     bodies = [json.loads(body) for _, body in encoded(content, 3)]
     assert [body["recipient"] for body in bodies] == ["r0@example.com", "r1@example.com", "r2@example.com"]
-    assert all(content_of(body) == content for body in bodies)
+    assert all(decode_content(body) == content for body in bodies)
 
 
 EXTRACTED = {"to": [], "headers": {"x": "y"}, "recipient": {"local": "someone", "domain": "else"}}

@@ -13,8 +13,8 @@ import pytest
 from mtaq.model.address import Address
 from mtaq.model.decision import Decision, accept
 from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
-from mtaq.model.parcel import INBOX_TYPE
-from mtaq.receive.intake import Intake, IntakeOptions, accepted_reply
+from mtaq.model.queue_message import INBOX_TYPE
+from mtaq.receive.intake import Intake, IntakeOptions, build_accepted_reply
 from mtaq.receive.message import ReceivedMessage
 from mtaq.smtp.grammar import parse_mailbox
 from mtaq.smtp.server_events import MailTransaction
@@ -35,14 +35,14 @@ def intake(broker: ManualBroker, *, inbox: str | None = "inbox", broker_max_byte
     """Return an intake on *broker*."""
     options = IntakeOptions(inbox=inbox, server_id="test", broker_max_bytes=broker_max_bytes)
     return Intake(
-        options, broker=broker, addresses=State(), evidence=no_evidence(broker), events=event_log()[0],
+        options, broker=broker, state=State(), rejected_mail=no_evidence(broker), events=event_log()[0],
         clock=lambda: NOW,
     )  # fmt: skip
 
 
 async def started(broker: ManualBroker, made: MailTransaction, publishes: int = 1, **options: str) -> asyncio.Task:
     """Start taking *made*, and wait until its publishes are under way."""
-    task = asyncio.create_task(intake(broker).take(made, CONTENT, facts(policy(**options))))
+    task = asyncio.create_task(intake(broker).accept(made, CONTENT, facts(policy(**options))))
     while len(broker.waiting) < publishes:
         await asyncio.sleep(0)
     return task
@@ -110,7 +110,7 @@ async def test_a_priority_is_the_brokers_too() -> None:
     """``x-mq-priority`` becomes the AMQP property, which alone makes a queue hand it out first."""
     broker = ManualBroker()
     content = b"X-MQ-Priority: 7\r\n" + CONTENT
-    task = asyncio.create_task(intake(broker).take(transaction(), content, facts(policy())))
+    task = asyncio.create_task(intake(broker).accept(transaction(), content, facts(policy())))
     while not broker.waiting:
         await asyncio.sleep(0)
     broker.settle(0)
@@ -147,7 +147,7 @@ async def test_the_local_address_is_mapped_unless_excepted() -> None:
     ranges = {"smtp_mappable_ips": "192.0.2.0/24", "smtp_unmappable_ips": "192.0.2.28"}
     for local_ip, ips in (("192.0.2.100", ["192.0.2.100"]), ("192.0.2.28", None), ("203.0.113.1", None)):
         broker = ManualBroker()
-        task = asyncio.create_task(intake(broker).take(transaction(), CONTENT, facts(policy(**ranges), local_ip)))
+        task = asyncio.create_task(intake(broker).accept(transaction(), CONTENT, facts(policy(**ranges), local_ip)))
         await turns()
         broker.settle(0)
         await task
@@ -158,7 +158,7 @@ async def test_a_loop_is_refused_for_good() -> None:
     """More Received fields than smtp-max-hops: 554 5.4.6, and nothing is published."""
     broker = ManualBroker()
     looped = b"Received: from a by b\r\n" * 51 + CONTENT
-    reply = await intake(broker).take(transaction(), looped, facts(policy()))
+    reply = await intake(broker).accept(transaction(), looped, facts(policy()))
     assert (reply.code, reply.status) == (554, "5.4.6")
     assert not broker.waiting
 
@@ -166,7 +166,7 @@ async def test_a_loop_is_refused_for_good() -> None:
 async def test_what_the_broker_cannot_take_is_refused_for_good() -> None:
     """A JSON larger than rabbitmq-maxsize: 552 5.3.4, and nothing is published."""
     broker = ManualBroker()
-    reply = await intake(broker, broker_max_bytes=100).take(transaction(), CONTENT, facts(policy()))
+    reply = await intake(broker, broker_max_bytes=100).accept(transaction(), CONTENT, facts(policy()))
     assert (reply.code, reply.status) == (552, "5.3.4")
     assert not broker.waiting
 
@@ -174,7 +174,7 @@ async def test_what_the_broker_cannot_take_is_refused_for_good() -> None:
 async def test_an_explicitly_empty_inbox_discards() -> None:
     """Without an inbox the message is answered 250 and goes nowhere."""
     broker = ManualBroker()
-    reply = await intake(broker, inbox=None).take(transaction(), CONTENT, facts(policy()))
+    reply = await intake(broker, inbox=None).accept(transaction(), CONTENT, facts(policy()))
     assert reply.code == 250
     assert not broker.waiting
 
@@ -197,10 +197,10 @@ async def test_evidence_of_what_is_too_large_has_no_content() -> None:
     evidence = no_evidence(broker, "refused")
     taken = Intake(
         IntakeOptions(inbox="inbox", local="local", server_id="test", broker_max_bytes=1500), broker=broker,
-        addresses=state, evidence=evidence, events=event_log()[0], clock=lambda: NOW,
+        state=state, rejected_mail=evidence, events=event_log()[0], clock=lambda: NOW,
     )  # fmt: skip
     content = CONTENT + b"x" * 2000
-    reply = await taken.take(transaction(GRACE, Address("joan", "example.net")), content, facts(policy()))
+    reply = await taken.accept(transaction(GRACE, Address("joan", "example.net")), content, facts(policy()))
     assert (reply.code, reply.status) == (552, "5.3.4")
     await turns()
     kept = [orjson.loads(parcel.body) for queue, parcel, _ in broker.waiting if queue == "refused"]
@@ -212,8 +212,8 @@ async def test_evidence_of_what_is_too_large_has_no_content() -> None:
 def listed(*forward_paths: Address, smtputf8: bool = False) -> tuple[str, ...]:
     """Return the lines of the final reply."""
     made = transaction(*forward_paths)
-    message = ReceivedMessage.of(made, b"", facts(policy()), transaction_id="test.id", now=NOW)
-    return accepted_reply(message, smtputf8=smtputf8).lines
+    message = ReceivedMessage.from_transaction(made, b"", facts(policy()), transaction_id="test.id", now=NOW)
+    return build_accepted_reply(message, smtputf8=smtputf8).lines
 
 
 def test_a_client_without_smtputf8_is_told_ascii_alone() -> None:
@@ -234,7 +234,7 @@ async def test_a_priority_that_amqp_cannot_say_is_no_bug(wish: object, priority:
     broker = ManualBroker()
     port_policy = policy()
     port_policy.hook = Prioritising(wish)
-    task = asyncio.create_task(intake(broker).take(transaction(), CONTENT, facts(port_policy)))
+    task = asyncio.create_task(intake(broker).accept(transaction(), CONTENT, facts(port_policy)))
     while not broker.waiting:
         await asyncio.sleep(0)
     broker.settle(0)

@@ -17,7 +17,7 @@ import pytest
 import trustme
 
 from mtaq.receive import listener
-from mtaq.receive.listener import Acceptor, Handshake
+from mtaq.receive.listener import Acceptor, HandshakeOptions
 from mtaq.receive.proxy import ProxyHeader
 from tests.support.instance import wait_until
 from tests.support.patience import PATIENCE_S
@@ -33,18 +33,18 @@ class Slots:
 
     def __init__(self, count: int) -> None:
         self._free = list(range(count))
-        self.taken: set[int] = set()
+        self.held_count: set[int] = set()
 
     def take(self) -> int | None:
         """Take one."""
         if not self._free:
             return None
-        self.taken.add(slot := self._free.pop())
+        self.held_count.add(slot := self._free.pop())
         return slot
 
     def release(self, slot: int) -> None:
         """Give one back; twice is an error."""
-        self.taken.remove(slot)
+        self.held_count.remove(slot)
         self._free.append(slot)
 
 
@@ -61,7 +61,7 @@ class Door:
 
     slots: Slots
     sock: socket.socket = field(default_factory=socket.socket)
-    handshake: Handshake | None = None
+    handshake: HandshakeOptions | None = None
     wait_s: float = 0
     welcome: frozenset[str] = frozenset()
     served: asyncio.Queue[tuple[int | None, ProxyHeader | None, bytes]] = field(default_factory=asyncio.Queue)
@@ -76,8 +76,8 @@ class Door:
         self.sock.setblocking(False)
         self.acceptor = Acceptor(
             self.sock, self.greeter, slots=self.slots,
-            is_proxy=lambda ip: ip == PROXY, admits=self.admits,
-            header_refused=lambda ip, _port, reason: self.refused.put_nowait((ip, reason)),
+            is_proxy=lambda ip: ip == PROXY, is_allowed=self.admits,
+            on_bad_header=lambda ip, _port, reason: self.refused.put_nowait((ip, reason)),
             handshake=(lambda: self.handshake) if self.handshake else None, wait_s=self.wait_s,
         )  # fmt: skip
         self.port = self.sock.getsockname()[1]
@@ -134,7 +134,7 @@ async def secure_door(tmp_path: Path) -> AsyncIterator[Door]:
     authority.issue_cert("mx.test").private_key_and_cert_chain_pem.write_to_path(str(pem))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
-    door = Door(Slots(2), handshake=Handshake(context, 20), welcome=frozenset(["192.0.2.1"]))
+    door = Door(Slots(2), handshake=HandshakeOptions(context, 20), welcome=frozenset(["192.0.2.1"]))
     door.open()
     yield door
     door.acceptor.stop()
@@ -176,7 +176,7 @@ async def test_a_client_that_nobody_can_serve_is_let_go(door: Door) -> None:
     door.early = None  # type: ignore[assignment]  # the greeter fails
     with door.knock(HONEST, b"") as client:
         assert await is_closed(client)
-        assert door.slots.taken == set()
+        assert door.slots.held_count == set()
 
 
 async def test_who_is_gone_has_not_spoken(door: Door) -> None:
@@ -201,17 +201,17 @@ async def test_a_proxy_without_a_right_header_is_closed(door: Door, words: bytes
     with door.knock(PROXY, words) as client:
         assert await is_closed(client)
         assert (await door.refused.get())[0] == PROXY
-        assert door.slots.taken == set()
+        assert door.slots.held_count == set()
 
 
 @pytest.mark.plain
 async def test_a_silent_proxy_is_closed_in_time(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """A header that does not come holds its slot for a while, and then no more."""
-    monkeypatch.setattr(listener, "HEADER_S", 0.05)
+    monkeypatch.setattr(listener, "PROXY_HEADER_TIMEOUT_S", 0.05)
     with door.knock(PROXY, V1[:20]) as client:
         assert await is_closed(client)
         assert await door.refused.get() == (PROXY, "timed out waiting for the PROXY header")
-        assert door.slots.taken == set()
+        assert door.slots.held_count == set()
 
 
 async def test_waiting_for_a_header_takes_a_slot(door: Door) -> None:
@@ -220,13 +220,13 @@ async def test_waiting_for_a_header_takes_a_slot(door: Door) -> None:
         await door.early.get()
         client.send(b"x")
         assert (await door.served.get())[0] is None
-        assert len(door.slots.taken) == 2
+        assert len(door.slots.held_count) == 2
 
 
 @pytest.mark.plain
 async def test_beyond_the_cap_a_header_is_not_waited_for_long(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a slot whoever sends its header is served, to be told; who does not is closed sooner than others."""
-    monkeypatch.setattr(listener, "HEADER_WITHOUT_SLOT_S", 0.05)
+    monkeypatch.setattr(listener, "PROXY_HEADER_NO_SLOT_TIMEOUT_S", 0.05)
     with door.knock(PROXY, b""), door.knock(PROXY, b""):
         with door.knock(PROXY, V1 + b"x"):
             assert await door.served.get() == (None, HEADER, b"x")
@@ -237,13 +237,13 @@ async def test_beyond_the_cap_a_header_is_not_waited_for_long(door: Door, monkey
 async def test_a_reader_that_is_stopped_frees_its_slot(door: Door) -> None:
     """The end of the process while a header is awaited leaves nothing taken."""
     with door.knock(PROXY, V1[:20]) as client:
-        while not door.acceptor._openings:
+        while not door.acceptor._setup_tasks:
             await asyncio.sleep(0)
-        [opening] = door.acceptor._openings
+        [opening] = door.acceptor._setup_tasks
         await asyncio.sleep(0)
         opening.cancel()
         assert await is_closed(client)
-        assert door.slots.taken == set()
+        assert door.slots.held_count == set()
 
 
 def test_how_long_a_client_waits_is_known_from_the_kernel() -> None:
@@ -253,7 +253,7 @@ def test_how_long_a_client_waits_is_known_from_the_kernel() -> None:
         client.sendall(b"EHLO client.test\r\n")
         accepted, _ = server.accept()
         with accepted:
-            assert listener.waited_s(accepted) >= 0.25
+            assert listener.connection_age_s(accepted) >= 0.25
 
 
 @pytest.fixture
@@ -272,12 +272,12 @@ async def test_every_client_beyond_the_cap_has_a_wait_of_its_own(
 ) -> None:
     """One that came long ago is told at once, and the next one, which has just come, waits until there is a slot."""
     waited = iter((3600.0, 0.0))
-    monkeypatch.setattr(listener, "waited_s", lambda _client: next(waited))
+    monkeypatch.setattr(listener, "connection_age_s", lambda _client: next(waited))
     with full_door.knock(HONEST, b"") as first, full_door.knock(HONEST, b"") as second:
         await full_door.early.get()
         first.send(b"x")
         assert (await full_door.served.get())[0] is None
-        while full_door.acceptor._waiting is None:
+        while full_door.acceptor._waiting_client is None:
             await asyncio.sleep(0.01)
         full_door.slots.release(0)
         await full_door.early.get()
@@ -288,7 +288,7 @@ async def test_every_client_beyond_the_cap_has_a_wait_of_its_own(
 async def test_who_waits_for_a_slot_is_told_when_we_stop(full_door: Door) -> None:
     """The end of the process serves it without a slot: its session says why."""
     with full_door.knock(HONEST, b"") as client:
-        while full_door.acceptor._waiting is None:
+        while full_door.acceptor._waiting_client is None:
             await asyncio.sleep(0.01)
         full_door.acceptor.stop()
         await full_door.early.get()
@@ -298,7 +298,7 @@ async def test_who_waits_for_a_slot_is_told_when_we_stop(full_door: Door) -> Non
 
 async def test_without_descriptors_somebody_idle_goes(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that cannot be accepted has room made for it, keeps its place, and is served then."""
-    door.acceptor._make_room = lambda: monkeypatch.undo()
+    door.acceptor._close_idle = lambda: monkeypatch.undo()
 
     def refuse(_sock: socket.socket) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
@@ -347,7 +347,7 @@ async def test_no_handshake_with_a_client_that_may_not_connect(secure_door: Door
     with secure_door.knock(PROXY, V1.replace(b"192.0.2.1", b"192.0.2.9") + outgoing.read()) as client:
         assert await is_closed(client)
         assert [ip for ip, _ in secure_door.asked] == ["192.0.2.9"]
-        assert secure_door.slots.taken == set()
+        assert secure_door.slots.held_count == set()
         assert secure_door.refused.empty()
 
 
@@ -366,8 +366,8 @@ async def test_a_burst_is_shared_with_other_processes(door: Door) -> None:
     with ExitStack() as clients:
         for _ in range(10):
             clients.enter_context(door.knock(HONEST, b""))
-        wait_until(lambda: listener.backlog_of(door.sock) == 10, "all to be connected")
-        door.acceptor._readable()
-        assert (len(door.slots.taken), listener.backlog_of(door.sock)) == (6, 4)
+        wait_until(lambda: listener.backlog_length(door.sock) == 10, "all to be connected")
+        door.acceptor._on_readable()
+        assert (len(door.slots.held_count), listener.backlog_length(door.sock)) == (6, 4)
         for _ in range(10):
             await door.early.get()

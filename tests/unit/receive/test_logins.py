@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 
 from mtaq.limits.clients import client_key
-from mtaq.model.login import LoginVerdict
-from mtaq.receive.clients import Misdeeds
-from mtaq.receive.logins import LoginDesk
-from mtaq.receive.message import SessionFacts
+from mtaq.model.login import AuthVerdict
+from mtaq.receive.clients import AbuseTracker
+from mtaq.receive.logins import AuthHandler
+from mtaq.receive.message import SessionContext
 from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys, fake_keys
-from mtaq.smtp.server_events import LoginProved, PasswordLogin, ScramKeysWanted
+from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from tests.unit.receive.fakes import Counts, Lines, State, event_log, facts, policy
 
 LOGIN = PasswordLogin("PLAIN", "ada", "hunter2")
-WANTED = ScramKeysWanted("SCRAM-SHA-256", "ada")
+WANTED = ScramKeysRequest("SCRAM-SHA-256", "ada")
 
 
 class BackEnds:
@@ -29,13 +29,13 @@ class BackEnds:
         asked: Who was asked for.
     """
 
-    knows_passwords = True
+    supports_scram = True
 
-    def __init__(self, verdict: LoginVerdict) -> None:
+    def __init__(self, verdict: AuthVerdict) -> None:
         self.verdict = verdict
         self.asked: list[tuple[str, ...]] = []
 
-    async def check(self, user: str, password: str, *, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
         """Answer as told."""
         self.asked.append((user, password, client_ip))
         return self.verdict
@@ -50,15 +50,15 @@ class World:
     """A desk and all around it."""
 
     def __init__(
-        self, verdict: LoginVerdict = LoginVerdict.REFUSED, *, failure_delay_s: float = 0.0, **options: str
+        self, verdict: AuthVerdict = AuthVerdict.REFUSED, *, failure_delay_s: float = 0.0, **options: str
     ) -> None:
         events, self.lines = event_log()
         self.state, self.counts, self.back_ends = State(), Counts(), BackEnds(verdict)
-        misdeeds = Misdeeds(counts=self.counts, state=self.state, now=lambda: 0.0)
-        self.desk = LoginDesk(misdeeds=misdeeds, events=events, failure_delay_s=failure_delay_s)
-        self.facts: SessionFacts = facts(policy(**({"smtp_auth_failures": "2"} | options)))
+        misdeeds = AbuseTracker(counts=self.counts, state=self.state, now=lambda: 0.0)
+        self.desk = AuthHandler(abuse_tracker=misdeeds, events=events, failure_delay_s=failure_delay_s)
+        self.facts: SessionContext = facts(policy(**({"smtp_auth_failures": "2"} | options)))
 
-    async def say(self, event: PasswordLogin | ScramKeysWanted | LoginProved) -> Any:
+    async def say(self, event: PasswordLogin | ScramKeysRequest | ScramFinished) -> Any:
         """Return the desk's answer."""
         return await self.desk.respond(event, self.back_ends, self.facts)
 
@@ -71,24 +71,24 @@ def logged(lines: Lines) -> list[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("verdict", "answer", "event"),
     [
-        (LoginVerdict.ACCEPTED, codes.LOGGED_IN, "login.accepted"),
-        (LoginVerdict.REFUSED, codes.LOGIN_FAILED, "login.refused"),
-        (LoginVerdict.UNAVAILABLE, codes.NO_LOGIN_NOW, "login.unavailable"),
+        (AuthVerdict.ACCEPTED, codes.AUTH_SUCCEEDED, "login.accepted"),
+        (AuthVerdict.REFUSED, codes.LOGIN_FAILED, "login.refused"),
+        (AuthVerdict.UNAVAILABLE, codes.AUTH_TEMPORARY_FAILURE, "login.unavailable"),
     ],
 )
-async def test_what_back_ends_say(verdict: LoginVerdict, answer: object, event: str) -> None:
+async def test_what_back_ends_say(verdict: AuthVerdict, answer: object, event: str) -> None:
     """Yes, no, and nobody knows; the user is logged only when it is one, the password never."""
     world = World(verdict)
     assert await world.say(LOGIN) == answer
     assert world.back_ends.asked == [("ada", "hunter2", "198.51.100.7")]
     line = {"event": event, "session_id": "s-1", "peer_ip": "198.51.100.7", "mechanism": "PLAIN"}
-    assert logged(world.lines) == [line | ({"user": "ada"} if verdict is LoginVerdict.ACCEPTED else {})]
+    assert logged(world.lines) == [line | ({"user": "ada"} if verdict is AuthVerdict.ACCEPTED else {})]
 
 
 async def test_a_back_end_that_is_down_is_nobodys_failure() -> None:
     """Clients that try again and again meanwhile are not shut out."""
-    world = World(LoginVerdict.UNAVAILABLE)
-    assert [await world.say(LOGIN) for _ in range(5)] == [codes.NO_LOGIN_NOW] * 5
+    world = World(AuthVerdict.UNAVAILABLE)
+    assert [await world.say(LOGIN) for _ in range(5)] == [codes.AUTH_TEMPORARY_FAILURE] * 5
     assert world.counts.counts == {}
 
 
@@ -97,7 +97,7 @@ async def test_too_many_failures() -> None:
     world = World()
     assert [await world.say(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
     assert world.state.added == [("198.51.100.7", "2 failed logins")]
-    world.back_ends.verdict = LoginVerdict.ACCEPTED
+    world.back_ends.verdict = AuthVerdict.ACCEPTED
     asked = len(world.back_ends.asked)
     assert await world.say(LOGIN) == codes.TOO_MANY_LOGINS
     assert await world.say(WANTED) == codes.TOO_MANY_LOGINS
@@ -115,9 +115,9 @@ async def test_scram() -> None:
     """Keys are handed on; a proof is a login like any other, and a wrong one a failure like any other."""
     world = World()
     assert await world.say(WANTED) == fake_keys("ada", secret=b"")
-    assert await world.say(LoginProved("SCRAM-SHA-256", "ada", ok=True)) == codes.LOGGED_IN
-    assert await world.say(LoginProved("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
-    assert await world.say(LoginProved("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS
+    assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
+    assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
+    assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS
     assert [line.get("user") for line in logged(world.lines)] == ["ada", None, None]
 
 

@@ -20,7 +20,7 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 def draft(content: bytes = CONTENT, **transaction: Any) -> ReceivedMessage:
     """Return a draft for three recipients."""
     begun = MailTransaction(reverse_path=Address("ada", "example.org"), forward_paths=[ONE, TWO, THREE], **transaction)
-    return ReceivedMessage.of(begun, content, facts(policy()), transaction_id="srv.id", now=NOW)
+    return ReceivedMessage.from_transaction(begun, content, facts(policy()), transaction_id="srv.id", now=NOW)
 
 
 def ids(made: ReceivedMessage) -> dict[str, str]:
@@ -41,7 +41,7 @@ def test_what_the_session_was_stays() -> None:
     """Whatever an operator's code writes there, ids, connection and time are what they were."""
     made = draft()
     seen = made.to_json()
-    made.change(seen | {"connection": {}, "received": "1970-01-01 00:00:00", "size": 1, "tags": ["a"]}, [ONE])
+    made.apply_changes(seen | {"connection": {}, "received": "1970-01-01 00:00:00", "size": 1, "tags": ["a"]}, [ONE])
     now = made.to_json()
     assert now == seen | {"tags": ["a"], "recipients": ["one@example.com"]}
 
@@ -49,7 +49,7 @@ def test_what_the_session_was_stays() -> None:
 def test_recipients_keep_their_ids() -> None:
     """Who stays has the id that the client was told, in any order; who comes has one that nobody had."""
     made = draft()
-    made.change(made.to_json(), [THREE, NEW, ONE])
+    made.apply_changes(made.to_json(), [THREE, NEW, ONE])
     assert ids(made) == {
         "three@example.com": "srv.id.3", "new@example.com": "srv.id.4", "one@example.com": "srv.id.1",
     }  # fmt: skip
@@ -58,15 +58,15 @@ def test_recipients_keep_their_ids() -> None:
 def test_an_id_that_was_told_never_means_another() -> None:
     """The id of a recipient whom a hook took away is not given to one whom a step adds."""
     made = draft()
-    made.change(made.to_json(), [ONE])
-    made.change(made.to_json(), [ONE, NEW])
+    made.apply_changes(made.to_json(), [ONE])
+    made.apply_changes(made.to_json(), [ONE, NEW])
     assert ids(made) == {"one@example.com": "srv.id.1", "new@example.com": "srv.id.4"}
 
 
 def test_a_recipient_given_twice_has_two_ids() -> None:
     """Two messages with one id would be taken for one."""
     made = draft()
-    made.change(made.to_json(), [ONE, ONE])
+    made.apply_changes(made.to_json(), [ONE, ONE])
     assert [one.message_id for one in made.recipients] == ["srv.id.1", "srv.id.4"]
 
 
@@ -74,7 +74,7 @@ def test_a_recipient_given_twice_has_two_ids() -> None:
 def test_content_of_the_wrong_form(message: dict[str, Any]) -> None:
     """A message whose content is missing or no text is none."""
     with pytest.raises(BadMessage):
-        draft().change(message, [ONE])
+        draft().apply_changes(message, [ONE])
 
 
 def test_dsn_parameters_are_each_recipients_own() -> None:

@@ -18,14 +18,16 @@ def draft(**properties: object) -> ReceivedMessage:
         reverse_path=Address("ada", "example.org"),
         forward_paths=[Address("grace", "example.com"), Address("bob", "example.net")],
     )
-    made = ReceivedMessage.of(transaction, b"Subject: hello\r\n\r\n", facts(policy()), transaction_id="srv.id", now=NOW)
+    made = ReceivedMessage.from_transaction(
+        transaction, b"Subject: hello\r\n\r\n", facts(policy()), transaction_id="srv.id", now=NOW
+    )
     made.properties |= properties
     return made
 
 
 def published(made: ReceivedMessage, address: Address | None) -> dict[str, dict[str, object]]:
     """Return the JSON of each recipient, by its address."""
-    recipients = made.with_copy_to(address)
+    recipients = made.recipients_with_bcc(address)
     objects = [json.loads(body) for _, body in encode_inbox(made.properties, recipients, made.content)]
     return {one["recipient"]: one for one in objects}
 
@@ -48,7 +50,7 @@ def test_notices_that_the_sender_wants_are_about_his_recipients() -> None:
 
 def test_whoever_is_the_archive_gets_the_message_once() -> None:
     """Mail to the archive itself is there already, with its sender's wishes."""
-    found = draft().with_copy_to(Address("bob", "example.net"))
+    found = draft().recipients_with_bcc(Address("bob", "example.net"))
     assert [str(one.address) for one in found] == ["grace@example.com", "bob@example.net"]
 
 

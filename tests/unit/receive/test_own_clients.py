@@ -25,7 +25,7 @@ def test_line_ends_are_repaired_for_own_clients(
     options: dict[str, str], ip: str, logged_in: bool, is_own: bool
 ) -> None:
     """What a stranger's line feeds mean nobody guesses; long lines are taken from everybody."""
-    session = policy(**options).session_options("10.0.0.2", ip, logged_in=logged_in)
+    session = policy(**options).session_options("10.0.0.2", ip, authenticated=logged_in)
     assert ("line-ends" in session.repairs) is is_own
     assert "long-lines" in session.repairs
     assert session.dsn is is_own
@@ -33,7 +33,7 @@ def test_line_ends_are_repaired_for_own_clients(
 
 def test_repairs_can_be_forbidden() -> None:
     """``none`` leaves nothing of them."""
-    session = policy(smtp_range="10.0.0.0/8", smtp_repair="none").session_options("", "10.0.0.1", logged_in=True)
+    session = policy(smtp_range="10.0.0.0/8", smtp_repair="none").session_options("", "10.0.0.1", authenticated=True)
     assert session.repairs == ()
     assert not session.lenient
 

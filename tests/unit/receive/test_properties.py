@@ -13,20 +13,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.config import ReceiveOptions
-from mtaq.config.ranges import Ranges, plain_network
+from mtaq.config.ranges import IpRanges, normalize_network
 from mtaq.model.address import Address
 from mtaq.model.outbox import decode_outbox
 from mtaq.receive.message import InboxRecipient
 from mtaq.receive.properties import (
-    FIELDS,
-    LONGEST_NAME,
-    MOST_BYTES,
-    MOST_FIELDS,
+    HEADER_SPECS,
+    MAX_HEADERS,
+    MAX_NAME_LENGTH,
+    MAX_TOTAL_BYTES,
     RESERVED,
     BadField,
-    laid_over,
-    take_properties,
-    treatment,
+    extract_properties,
+    extraction_mode,
+    merge_properties,
 )
 
 NOW = datetime(2026, 5, 1, 12, tzinfo=UTC)
@@ -34,7 +34,7 @@ BODY = b"Subject: x\r\n\r\nbody\r\n"
 
 
 def taken(*fields: bytes) -> dict[str, Any]:
-    extraction = take_properties(b"".join(b"X-MQ-" + field + b"\r\n" for field in fields) + BODY, now=NOW)
+    extraction = extract_properties(b"".join(b"X-MQ-" + field + b"\r\n" for field in fields) + BODY, now=NOW)
     assert extraction.content == BODY
     return extraction.properties
 
@@ -94,7 +94,7 @@ def test_every_field_of_the_table_is_tried() -> None:
     """No field is missing in the test above, apart from those that need a smarthost."""
     parameters = test_each_field_becomes_its_property.pytestmark[0].args[1]  # type: ignore[attr-defined]  # set by pytest
     tried = {field.partition(b":")[0].decode().lower() for field, _ in parameters}
-    assert set(FIELDS) - tried == {"smarthost-port", "smarthost-username", "smarthost-password"}
+    assert set(HEADER_SPECS) - tried == {"smarthost-port", "smarthost-username", "smarthost-password"}
 
 
 def test_parts_of_one_property() -> None:
@@ -115,7 +115,7 @@ def test_repeated_fields_are_a_list() -> None:
     assert taken(b"IP: 192.0.2.2", b"IP: ::1", b"IP: 192.0.2.2") == {"ips": ["192.0.2.2", "::1"]}
 
 
-@pytest.mark.parametrize("name", [*(name for name in FIELDS if name not in ("ip", "tag")), "anything"])
+@pytest.mark.parametrize("name", [*(name for name in HEADER_SPECS if name not in ("ip", "tag")), "anything"])
 def test_duplicate_names(name: str) -> None:
     """A field that cannot be repeated and is given twice is refused: readers would differ in which one counts."""
     values = {"smarthost-port": b"25", "maxattempts": b"1", "priority": b"1", "retries": b"1", "dsn-ret": b"FULL",
@@ -125,7 +125,7 @@ def test_duplicate_names(name: str) -> None:
     field = name.encode() + b": " + values.get(name, b"x")
     error = refused(field, field)
     assert error.name == f"x-mq-{name}"
-    assert "once" in error.why
+    assert "once" in error.reason
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_smarthost_port_is_bounded() -> None:
 def test_x_mq_mime_and_other_reserved_names(name: str) -> None:
     """A reserved name sets nothing; it is taken out, whatever its value, and named for the log."""
     content = b"X-MQ-" + name.upper().encode() + b": \x00\xff evil\r\n" + BODY
-    assert take_properties(content, now=NOW) == (BODY, {}, (name,))
+    assert extract_properties(content, now=NOW) == (BODY, {}, (name,))
 
 
 @pytest.mark.parametrize(
@@ -199,13 +199,13 @@ def test_names_that_are_none(name: bytes) -> None:
     error = refused(name + b": b")
     assert set(error.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789-?")
     assert error.name.startswith("x-mq-")
-    assert len(error.name) <= LONGEST_NAME + 5
+    assert len(error.name) <= MAX_NAME_LENGTH + 5
 
 
 def test_folded_name() -> None:
     """A name that is folded is no name, and is neither taken nor left behind."""
-    assert refused(b"\r\n foo: bar").why == "not a header field"
-    assert refused(b"Pool\r\n : bar").why == "not a header field"
+    assert refused(b"\r\n foo: bar").reason == "not a header field"
+    assert refused(b"Pool\r\n : bar").reason == "not a header field"
 
 
 def test_encoded_words() -> None:
@@ -231,8 +231,8 @@ def test_folded_values() -> None:
 
 def test_ten_thousand_fields() -> None:
     """More fields than any program writes are refused, whatever they are."""
-    assert taken(*[b"Tag: %d" % number for number in range(MOST_FIELDS)])["tags"][-1] == str(MOST_FIELDS - 1)
-    assert refused(*[b"Tag: a"] * (MOST_FIELDS + 1)).name == "x-mq-tag"
+    assert taken(*[b"Tag: %d" % number for number in range(MAX_HEADERS)])["tags"][-1] == str(MAX_HEADERS - 1)
+    assert refused(*[b"Tag: a"] * (MAX_HEADERS + 1)).name == "x-mq-tag"
     assert refused(*[b"Mime: a"] * 10_000).name == "x-mq-mime"
 
 
@@ -240,12 +240,12 @@ def test_one_field_of_a_megabyte() -> None:
     """More octets than any program writes are refused."""
     assert refused(b"Foo: " + b"x" * 1_000_000).name == "x-mq-foo"
     assert refused(b"Foo: " + b"x\r\n " * 300_000).name == "x-mq-foo"
-    assert refused(b"A: " + b"x" * (MOST_BYTES // 2), b"B: " + b"x" * (MOST_BYTES // 2)).name == "x-mq-b"
+    assert refused(b"A: " + b"x" * (MAX_TOTAL_BYTES // 2), b"B: " + b"x" * (MAX_TOTAL_BYTES // 2)).name == "x-mq-b"
 
 
 def test_line_feeds_alone() -> None:
     """Content with bare LF has the same fields."""
-    assert take_properties(b"X-MQ-Tag: a\n b\nSubject: x\n\nbody", now=NOW) == (
+    assert extract_properties(b"X-MQ-Tag: a\n b\nSubject: x\n\nbody", now=NOW) == (
         b"Subject: x\n\nbody",
         {"tags": ["a b"]},
         (),
@@ -254,13 +254,13 @@ def test_line_feeds_alone() -> None:
 
 def test_content_without_fields_is_the_same_object() -> None:
     """Most mail has none, and is not copied."""
-    assert take_properties(BODY, now=NOW).content is BODY
+    assert extract_properties(BODY, now=NOW).content is BODY
 
 
 @given(
     st.lists(
         st.tuples(
-            st.sampled_from([*FIELDS, *RESERVED, "foo", "a-b", "", "-", "queues"]).map(str.encode),
+            st.sampled_from([*HEADER_SPECS, *RESERVED, "foo", "a-b", "", "-", "queues"]).map(str.encode),
             st.binary(max_size=30) | st.text(max_size=20).map(str.encode) | st.sampled_from([b"1", b"a@b.test"]),
         ),
         max_size=5,
@@ -270,7 +270,7 @@ def test_whatever_is_taken_is_a_message_that_delivery_understands(fields: list[t
     """Any fields are refused, or make properties that go into JSON and are understood in the outbox."""
     content = b"".join(b"X-MQ-" + name + b": " + value.replace(b"\n", b"") + b"\r\n" for name, value in fields) + BODY
     try:
-        extraction = take_properties(content, now=NOW)
+        extraction = extract_properties(content, now=NOW)
     except BadField:
         return
     assert extraction.content == BODY
@@ -294,7 +294,7 @@ RECIPIENTS = [
 def test_properties_are_laid_over() -> None:
     """What fields say wins; tags are added, and the rest stays."""
     shared = {"envelope": "a@b.test", "tags": ["port", "b"], "ips": ["192.0.2.1"], "size": 1}
-    merged, recipients = laid_over(shared, RECIPIENTS, {"envelope": "", "tags": ["a", "port"], "foo": "bar"})
+    merged, recipients = merge_properties(shared, RECIPIENTS, {"envelope": "", "tags": ["a", "port"], "foo": "bar"})
     assert merged == {"envelope": "", "tags": ["port", "b", "a"], "ips": ["192.0.2.1"], "size": 1, "foo": "bar"}
     assert recipients == RECIPIENTS
     assert shared["tags"] == ["port", "b"]
@@ -306,12 +306,12 @@ def test_properties_are_laid_over() -> None:
 )
 def test_mapped_address_gives_way(properties: dict[str, Any], ips: list[str] | None) -> None:
     """With addresses or a pool asked for, the mapped address is not written."""
-    assert laid_over({"ips": ["192.0.2.1"]}, [], properties)[0].get("ips") == ips
+    assert merge_properties({"ips": ["192.0.2.1"]}, [], properties)[0].get("ips") == ips
 
 
 def test_dsn_is_merged_per_recipient() -> None:
     """`dsn` wins item by item over the parameters of MAIL and RCPT, and no JSON has it twice."""
-    merged, recipients = laid_over({}, RECIPIENTS, {"dsn": {"notify": "DELAY", "envid": "1"}})
+    merged, recipients = merge_properties({}, RECIPIENTS, {"dsn": {"notify": "DELAY", "envid": "1"}})
     assert "dsn" not in merged
     assert [recipient.properties for recipient in recipients] == [
         {"dsn": {"notify": "DELAY", "orcpt": "rfc822;a@x.test", "envid": "1"}},
@@ -335,9 +335,9 @@ def test_dsn_is_merged_per_recipient() -> None:
 )
 def test_who_is_believed(option: Any, remote_ip: str, user: str | None, way: str) -> None:
     """`trusted` believes logins and its range only, and takes the fields of all others out."""
-    trusted = Ranges([plain_network("192.168.0.0/16")])
+    trusted = IpRanges([normalize_network("192.168.0.0/16")])
     options = replace(ReceiveOptions(), smtp_extract=option, smtp_extract_range=trusted)
-    assert treatment(options, remote_ip=remote_ip, user=user) == way
+    assert extraction_mode(options, remote_ip=remote_ip, user=user) == way
 
 
 def test_properties_are_json() -> None:

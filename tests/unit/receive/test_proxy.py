@@ -11,8 +11,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from mtaq.model.message import TlsFacts
-from mtaq.receive.proxy import MAX_BYTES, V2_MAX_REST_BYTES, HeaderParser, MalformedHeader, ProxyHeader, crc32c
+from mtaq.model.message import TlsInfo
+from mtaq.receive.proxy import MAX_BYTES, V2_MAX_PAYLOAD_BYTES, HeaderParser, MalformedHeader, ProxyHeader, crc32c
 from mtaq.receive.proxy_reader import read_header
 
 SIGNATURE = bytes.fromhex("0d0a0d0a000d0a515549540a")
@@ -78,19 +78,19 @@ GOOD = {
     "v2 unspecified": (v2(b"\xff" * 7, family=0), ProxyHeader()),
     "v2 unix": (v2(bytes(216), family=0x31), ProxyHeader()),
     "v2 ignored TLVs": (v2(TCP4 + tlv(0x01, b"smtp") + tlv(0x02, b"\xff") + tlv(0x04, b"") + tlv(0xEA, b"x")), HERE),
-    "v2 longest": (v2(TCP4 + tlv(0x04, bytes(V2_MAX_REST_BYTES - 15))), HERE),
+    "v2 longest": (v2(TCP4 + tlv(0x04, bytes(V2_MAX_PAYLOAD_BYTES - 15))), HERE),
     "v2 checksum": (with_sum(v2()), HERE),
     "v2 in clear": (v2(TCP4 + tls(client=0, verify=0xFFFFFFFF)), HERE),
     "v2 version alone": (
         v2(TCP4 + tls(VERSION)),
-        ProxyHeader(source=HERE.source, destination=HERE.destination, tls=TlsFacts(version="TLSv1.3", cipher="")),
+        ProxyHeader(source=HERE.source, destination=HERE.destination, tls=TlsInfo(version="TLSv1.3", cipher="")),
     ),
     "v2 name that was not verified": (
         v2(TCP4 + tls(VERSION, CIPHER, NAME, client=0x03, verify=20)),
         ProxyHeader(
             source=HERE.source,
             destination=HERE.destination,
-            tls=TlsFacts(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384"),
+            tls=TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384"),
         ),
     ),
     "v2 verified name": (
@@ -98,7 +98,7 @@ GOOD = {
         ProxyHeader(
             source=HERE.source,
             destination=HERE.destination,
-            tls=TlsFacts(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384"),
+            tls=TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384"),
             client_name="Ada Löve",
         ),
     ),
@@ -128,7 +128,7 @@ BAD = {
     "unknown address family": v2(family=0x41),
     "half the addresses": v2(TCP4[:11]),
     "unix too short": v2(bytes(215), family=0x31),
-    "too much": SIGNATURE + b"\x21\x11" + struct.pack("!H", V2_MAX_REST_BYTES + 1),
+    "too much": SIGNATURE + b"\x21\x11" + struct.pack("!H", V2_MAX_PAYLOAD_BYTES + 1),
     "TLV cut off in its head": v2(TCP4 + b"\x04\x00"),
     "TLV longer than the header": v2(TCP4 + struct.pack("!BH", 4, 2) + b"x"),
     "wrong checksum": with_sum(v2(), wrong_by=1),

@@ -11,11 +11,11 @@ import pytest
 from reference.inbox import INBOX
 
 from mtaq.model.address import Address
-from mtaq.model.message import ClientCertificate, SpoolFacts, TlsFacts
+from mtaq.model.message import ClientCertificate, SpoolFileInfo, TlsInfo
 from mtaq.model.outbox import decode_outbox
 from mtaq.receive.intake import Intake, IntakeOptions
-from mtaq.receive.message import Refusal, SessionFacts
-from mtaq.receive.properties import FIELDS
+from mtaq.receive.message import MessageRejected, SessionContext
+from mtaq.receive.properties import HEADER_SPECS
 from mtaq.smtp import codes
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.server_events import MailTransaction
@@ -43,23 +43,23 @@ def transaction() -> MailTransaction:
     )  # fmt: skip
 
 
-def session(**options: str) -> SessionFacts:
+def session(**options: str) -> SessionContext:
     """Return one with everything that can be known of a client."""
     plain = facts(policy(smtp_tags="a,b", smtp_mappable_ips="127.0.0.0/8", smtp_parse="full", **options))
     certificate = ClientCertificate(subject="CN=ada", verified=True)
-    tls = TlsFacts(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384", client_cert=certificate)
+    tls = TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384", client_cert=certificate)
     connection = replace(plain.connection, tls=tls, user="ada", proxy=("192.0.2.5", 40000))
     return replace(plain, connection=connection)
 
 
-async def published(made: MailTransaction, content: bytes, known: SessionFacts, count: int) -> list[dict[str, Any]]:
+async def published(made: MailTransaction, content: bytes, known: SessionContext, count: int) -> list[dict[str, Any]]:
     """Take a message and return the JSON of its *count* copies."""
     broker = ManualBroker()
     intake = Intake(
         IntakeOptions(inbox="inbox", refused="refused", server_id="test", broker_max_bytes=None), broker=broker,
-        addresses=State(), evidence=no_evidence(broker, "refused"), events=event_log()[0], clock=lambda: NOW,
+        state=State(), rejected_mail=no_evidence(broker, "refused"), events=event_log()[0], clock=lambda: NOW,
     )  # fmt: skip
-    taking = asyncio.create_task(intake.take(made, content, known))
+    taking = asyncio.create_task(intake.accept(made, content, known))
     while len(broker.waiting) < count:
         await asyncio.sleep(0)
     for number in range(count):
@@ -94,7 +94,10 @@ async def test_what_a_plain_session_says_is_valid() -> None:
 
 async def test_what_fields_say_is_valid_in_inbox_and_outbox() -> None:
     """Every ``x-mq-*`` field there is gives JSON that the outbox takes."""
-    assert set(FIELDS) - set(ORDERS) == {"smarthost-username", "smarthost-password"}  # delivery logs in nowhere yet
+    assert set(HEADER_SPECS) - set(ORDERS) == {
+        "smarthost-username",
+        "smarthost-password",
+    }  # delivery logs in nowhere yet
     content = b"".join(f"X-MQ-{name}: {value}\r\n".encode() for name, value in ORDERS.items()) + CONTENT
     for message in await published(transaction(), content, session(), 2):
         assert problems("inbox", message) == []
@@ -104,7 +107,7 @@ async def test_what_fields_say_is_valid_in_inbox_and_outbox() -> None:
 
 async def test_what_came_in_a_file_is_described() -> None:
     """There is ``spool`` in place of ``connection``."""
-    spool = SpoolFacts(directory="/srv/spool", file="one.eml", user="ada", size_bytes=60)
+    spool = SpoolFileInfo(directory="/srv/spool", file="one.eml", user="ada", size_bytes=60)
     for message in await published(transaction(), CONTENT, replace(session(), spool=spool), 2):
         assert undescribed(INBOX, message) == []
         assert problems("inbox", message) == []
@@ -115,8 +118,8 @@ async def test_what_came_in_a_file_is_described() -> None:
 async def test_evidence_of_a_refused_envelope_is_described(path: Address | None) -> None:
     """Without a recipient as well."""
     broker = ManualBroker()
-    refusal = Refusal(codes.RELAY_DENIED, stage="rcpt" if path else "mail")
-    no_evidence(broker, "refused").keep_envelope(refusal, session(), Address("ada", "example.org"), path)
+    refusal = MessageRejected(codes.RELAY_DENIED, stage="rcpt" if path else "mail")
+    no_evidence(broker, "refused").save_envelope(refusal, session(), Address("ada", "example.org"), path)
     await asyncio.sleep(0)
     message = json.loads(broker.waiting[0][1].body)
     assert undescribed(INBOX, message) == []

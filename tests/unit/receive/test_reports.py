@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from mtaq.model.address import Address
-from mtaq.model.parcel import INBOX_TYPE, REPORT_TYPE
+from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE
 from mtaq.receive import reports
 from mtaq.receive.intake import Intake, IntakeOptions
 from mtaq.smtp.server_events import MailTransaction
@@ -49,12 +49,12 @@ async def take(
     events, lines = event_log()
     options = IntakeOptions(**{"inbox": "inbox", "local": "local", "reports": "reports", **queues}, server_id="test",
                             broker_max_bytes=broker_max_bytes)  # fmt: skip
-    intake = Intake(options, broker=publisher, addresses=state, evidence=no_evidence(publisher), events=events,
+    intake = Intake(options, broker=publisher, state=state, rejected_mail=no_evidence(publisher), events=events,
                     clock=lambda: NOW)  # fmt: skip
     made = MailTransaction(reverse_path=envelope, size_bytes=None, body="8bitmime", smtputf8=False)
     made.forward_paths.extend(recipients)
     port_policy = policy(**({"smtp_archive": archive} if archive else {}))
-    reply = await intake.take(made, content, facts(port_policy))
+    reply = await intake.accept(made, content, facts(port_policy))
     return reply.code, publisher, lines.records
 
 
@@ -112,12 +112,12 @@ async def test_whom_the_address_was_made_for() -> None:
 
 async def test_each_report_is_told_and_counted() -> None:
     """The log names its kind and its id."""
-    before = reports.RECOGNISED.labels("dmarc")._value.get()
+    before = reports.RECOGNIZED.labels("dmarc")._value.get()
     _, published, lines = await take(aggregate_mail(), OURS, envelope=GRACE)
     [line] = [line for line in lines if line["event"] == "report.recognised"]
     assert (line["report"], line["reverse_path"], line["forward_path"]) == ("dmarc", str(GRACE), str(OURS))
     assert published.parcels[0][1].correlation_id == f"{line['message_id']}.1"
-    assert reports.RECOGNISED.labels("dmarc")._value.get() == before + 1
+    assert reports.RECOGNIZED.labels("dmarc")._value.get() == before + 1
 
 
 async def test_an_error_of_ours_keeps_nothing_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +126,7 @@ async def test_an_error_of_ours_keeps_nothing_out(monkeypatch: pytest.MonkeyPatc
     def broken(*_: object, **__: object) -> None:
         raise RuntimeError("oh")
 
-    monkeypatch.setattr(reports, "recognise", broken)
+    monkeypatch.setattr(reports, "parse_report", broken)
     code, published, lines = await take(dsn_mail(), OURS)
     assert (code, published.routes()) == (250, [("local", INBOX_TYPE, str(OURS), None)])
     assert "bug" in [line["event"] for line in lines]
@@ -139,12 +139,12 @@ LONG = aggregate_mail(AGGREGATE.replace(RECORD, RECORD * 2000))
 @pytest.mark.parametrize("room", [20, 100, 5000, 200_000])
 async def test_what_is_said_never_makes_a_message_too_large(room: int) -> None:
     """Where the broker takes little more than the content, less is told of the report, or nothing."""
-    most = reports.BESIDE_BYTES + (len(LONG) + 2) // 3 * 4 + room
+    most = reports.JSON_OVERHEAD_BYTES + (len(LONG) + 2) // 3 * 4 + room
     code, published, _ = await take(LONG, OURS, broker_max_bytes=most)
     assert code == 250
     ((queue, parcel),) = published.parcels
     assert len(parcel.body) <= most
-    assert queue == ("local" if room < reports.LEAST_BYTES else "reports")
+    assert queue == ("local" if room < reports.MIN_REPORT_BYTES else "reports")
     report = orjson.loads(parcel.body).get("report", {})
     assert len(orjson.dumps(report)) <= room
     assert report.get("truncated") is (None if queue == "local" else True)

@@ -18,8 +18,8 @@ import pytest
 from mtaq.config.spool import SpoolOptions
 from mtaq.model.reply import Reply
 from mtaq.receive import spool as spool_module
-from mtaq.receive.spool import Spool
-from mtaq.receive.spool_folder import FileUnsettled, SpooledMessage, SpoolFolder
+from mtaq.receive.spool import SpoolWatcher
+from mtaq.receive.spool_directory import FileStillChanging, SpoolDirectory, SpooledMessage
 from mtaq.smtp import codes
 from mtaq.telemetry.events import EventLog
 from tests.support.patience import PATIENCE_S, until
@@ -30,7 +30,7 @@ MESSAGE = b"From: ada@example.org\nTo: grace@example.com\nSubject: hello\n\nhell
 @pytest.fixture(autouse=True)
 def _often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Look often, so that tests are quick."""
-    monkeypatch.setattr(spool_module, "LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr(spool_module, "SCAN_INTERVAL_S", 0.02)
 
 
 class Lines:
@@ -77,16 +77,16 @@ class Desk:
         path.write_bytes(content)
         return path
 
-    def spool(self, *, max_bytes: int = 1_000_000, **options: Any) -> Spool:
+    def spool(self, *, max_bytes: int = 1_000_000, **options: Any) -> SpoolWatcher:
         """Return a service for the directory."""
-        return Spool(
-            SpoolOptions(spool_directory=str(self.folder), **options), str(self.folder), take=self.take,
+        return SpoolWatcher(
+            SpoolOptions(spool_directory=str(self.folder), **options), str(self.folder), accept=self.take,
             is_ready=lambda: self.ready, max_bytes=max_bytes, strict=True, clock=self.clock,
             events=EventLog(self.lines, node="test", clock=self.clock),
         )  # fmt: skip
 
     @asynccontextmanager
-    async def running(self, **options: Any) -> AsyncIterator[Spool]:
+    async def running(self, **options: Any) -> AsyncIterator[SpoolWatcher]:
         """Have a service run on the directory."""
         spool = self.spool(**options)
         spool.start()
@@ -126,7 +126,7 @@ async def test_a_file_is_taken_and_removed(desk: Desk) -> None:
     async with desk.running():
         await until(lambda: desk.taken and not desk.names())
     [message] = desk.taken
-    assert message.said.content == MESSAGE.replace(b"\n", b"\r\n")
+    assert message.parsed_content.content == MESSAGE.replace(b"\n", b"\r\n")
     assert (message.file, message.directory, message.size_bytes) == ("one.eml", str(desk.folder), len(MESSAGE))
     assert message.user
     assert [path.name for path in (desk.folder / ".taken").iterdir()] == [".lock"]
@@ -146,7 +146,7 @@ async def test_a_file_without_a_last_line_end_gets_one(desk: Desk) -> None:
     desk.write("one.eml", MESSAGE.rstrip(b"\n"))
     async with desk.running():
         await until(lambda: desk.taken)
-    assert desk.taken[0].said.content.endswith(b"\r\nhello\r\n")
+    assert desk.taken[0].parsed_content.content.endswith(b"\r\nhello\r\n")
 
 
 async def test_files_may_be_kept(desk: Desk) -> None:
@@ -261,10 +261,10 @@ async def test_nothing_is_touched_while_mail_cannot_be_taken(desk: Desk) -> None
 
 async def test_what_a_crash_left_is_taken_again(desk: Desk) -> None:
     """A file that was claimed by a process that died is found, under its own name."""
-    folder = SpoolFolder(SpoolOptions(), str(desk.folder), max_bytes=1000, strict=True, report=lambda *_: None)
+    folder = SpoolDirectory(SpoolOptions(), str(desk.folder), max_bytes=1000, strict=True, report=lambda *_: None)
     assert folder.acquire()
     desk.write("one.eml")
-    [waiting] = folder.waiting(time.time(), 10)
+    [waiting] = folder.list_pending(time.time(), 10)
     assert folder.claim(waiting) is not None
     folder.release()
     async with desk.running():
@@ -304,7 +304,7 @@ async def test_the_next_file_of_the_same_name_is_another_one(desk: Desk) -> None
         desk.write("one.eml", MESSAGE.replace(b"hello", b"other"))
         gate.set()
         await until(lambda: len(desk.taken) == 2)
-    assert [b"other" in message.said.content for message in desk.taken] == [False, True]
+    assert [b"other" in message.parsed_content.content for message in desk.taken] == [False, True]
 
 
 @pytest.mark.parametrize("kind", ["symlink", "fifo", "dangling"])
@@ -338,10 +338,10 @@ async def test_a_huge_file_is_not_read(desk: Desk, tmp_path: Path) -> None:
 
 def test_a_file_that_grows_while_it_is_read_is_read_again(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its writer was not ready: the next try finds it whole."""
-    folder = SpoolFolder(SpoolOptions(), str(desk.folder), max_bytes=10_000, strict=True, report=lambda *_: None)
+    folder = SpoolDirectory(SpoolOptions(), str(desk.folder), max_bytes=10_000, strict=True, report=lambda *_: None)
     assert folder.acquire()
     path = desk.write("one.eml", MESSAGE)
-    [waiting] = folder.waiting(time.time(), 10)
+    [waiting] = folder.list_pending(time.time(), 10)
     claimed = folder.claim(waiting)
     assert claimed is not None
     read = os.read
@@ -354,10 +354,10 @@ def test_a_file_that_grows_while_it_is_read_is_read_again(desk: Desk, monkeypatc
         return block
 
     monkeypatch.setattr(os, "read", growing)
-    with pytest.raises(FileUnsettled):
+    with pytest.raises(FileStillChanging):
         folder.read(claimed)
     monkeypatch.setattr(os, "read", read)
-    assert folder.read(claimed).said.content.endswith(b"more\r\n")
+    assert folder.read(claimed).parsed_content.content.endswith(b"more\r\n")
     assert not path.exists()
     folder.release()
 

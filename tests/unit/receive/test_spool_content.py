@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mtaq.model.address import Address
-from mtaq.receive.spool_content import LineEnds, Unfit, read_spooled
+from mtaq.receive.spool_content import InvalidSpoolFile, LineEndingConverter, parse_spool_file
 
 ADA, GRACE, BOB = Address("ada", "example.org"), Address("grace", "example.com"), Address("bob", "example.net")
 FROM_TO = b"From: Ada <ada@example.org>\r\nTo: grace@example.com\r\n"
@@ -14,8 +14,8 @@ BODY = b"\r\nhello\r\n"
 
 def reason(content: bytes) -> str:
     """Return why *content* is not taken."""
-    with pytest.raises(Unfit) as caught:
-        read_spooled(content, extract=True)
+    with pytest.raises(InvalidSpoolFile) as caught:
+        parse_spool_file(content, extract=True)
     return str(caught.value)
 
 
@@ -26,7 +26,7 @@ def test_recipients_are_those_of_to_cc_and_bcc() -> None:
         b"Cc: grace@example.com\r\nBcc: ada@example.org\r\n\tcarol@example.net\r\nto: carol@example.net\r\n"
     )
     content = content.replace(b"\r\n\tcarol", b",\r\n\tdave")
-    read = read_spooled(content + BODY, extract=True)
+    read = parse_spool_file(content + BODY, extract=True)
     assert [str(address) for address in read.recipients] == [
         "grace@example.com", "bob@example.net", "ada@example.org", "dave@example.net", "carol@example.net",
     ]  # fmt: skip
@@ -34,7 +34,7 @@ def test_recipients_are_those_of_to_cc_and_bcc() -> None:
 
 def test_bcc_is_taken_out() -> None:
     """Nobody reads whom else it went to in secret; all other octets stay."""
-    read = read_spooled(FROM_TO + b"Bcc: bob@example.net,\r\n carol@example.net\r\nX: y\r\n" + BODY, extract=True)
+    read = parse_spool_file(FROM_TO + b"Bcc: bob@example.net,\r\n carol@example.net\r\nX: y\r\n" + BODY, extract=True)
     assert read.content == FROM_TO + b"X: y\r\n" + BODY
     assert len(read.recipients) == 3
 
@@ -53,13 +53,13 @@ def test_bcc_is_taken_out() -> None:
 )
 def test_the_reverse_path_is_the_first_that_is_one(fields: bytes, envelope: Address | None) -> None:
     """``x-mq-envelope``, ``Return-Path``, ``From``, ``Sender``; what is no address is passed over."""
-    assert read_spooled(fields + b"To: grace@example.com\r\n" + BODY, extract=True).envelope == envelope
+    assert parse_spool_file(fields + b"To: grace@example.com\r\n" + BODY, extract=True).envelope == envelope
 
 
 def test_our_fields_count_only_when_they_may() -> None:
     """Without extraction ``x-mq-envelope`` is a field like any other."""
     content = b"x-mq-envelope: bob@example.net\r\n" + FROM_TO + BODY
-    read = read_spooled(content, extract=False)
+    read = parse_spool_file(content, extract=False)
     assert read.envelope == ADA
     assert read.content == content
 
@@ -91,6 +91,6 @@ def test_what_is_no_message_says_why(content: bytes, words: str) -> None:
 def test_line_ends_become_crlf_however_the_file_is_cut(size: int) -> None:
     """LF, CR and CRLF are line ends all, whole or at the edge of a block."""
     text = b"a\nb\r\nc\rd\r\r\ne\n\r\nf\r"
-    ends = LineEnds()
+    ends = LineEndingConverter()
     made = b"".join(ends.feed(text[start : start + size]) for start in range(0, len(text), size)) + ends.finish()
     assert made == b"a\r\nb\r\nc\r\nd\r\n\r\ne\r\n\r\nf\r\n"

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from mtaq.mailauth.authres_forged import without_forged
+from mtaq.mailauth.authres_forged import remove_forged_results
 from mtaq.model.address import Address
-from mtaq.model.codec import content_of
+from mtaq.model.codec import decode_content
 from mtaq.model.decision import Decision, accept
 from mtaq.model.reply import Reply
 from mtaq.receive import steps
-from mtaq.receive.checks import Checks
+from mtaq.receive.checks import CheckRunner
 from mtaq.receive.intake import Intake, IntakeOptions
 from mtaq.receive.policy import PortPolicy
 from mtaq.smtp.server_events import MailTransaction
@@ -46,13 +46,13 @@ async def take(content: bytes, port_policy: PortPolicy) -> Taken:
     """Take a message on a port."""
     broker, (events, lines) = PromptBroker(), event_log()
     intake = Intake(
-        IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None), broker=broker, addresses=State(),
-        evidence=no_evidence(broker), events=events, clock=lambda: NOW,
+        IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None), broker=broker, state=State(),
+        rejected_mail=no_evidence(broker), events=events, clock=lambda: NOW,
     )  # fmt: skip
     transaction = MailTransaction(Address("ada", "example.org"), forward_paths=[Address("grace", "example.com")])
-    reply = await intake.take(transaction, content, facts(port_policy))
+    reply = await intake.accept(transaction, content, facts(port_policy))
     found = json.loads(broker.parcels[0][1].body) if broker.parcels else {}
-    _, _, taken = content_of(found).partition(b"@relay.test>\r\n") if found else (b"", b"", b"")
+    _, _, taken = decode_content(found).partition(b"@relay.test>\r\n") if found else (b"", b"", b"")
     return Taken(reply, found, taken, lines.records[-1])
 
 
@@ -115,7 +115,7 @@ async def test_envelope_of_a_field_counts() -> None:
 async def test_a_large_body_is_described_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """It says the same."""
     small = (await prepared(smtp_parse="full")).json["extracted"]
-    monkeypatch.setattr(steps, "LARGE_BYTES", 1)
+    monkeypatch.setattr(steps, "THREAD_THRESHOLD_BYTES", 1)
     assert (await prepared(smtp_parse="full")).json["extracted"] == small
 
 
@@ -129,7 +129,7 @@ async def checked(
 ) -> Taken:
     """Take a message on a port with checks."""
     port_policy = policy(**options)
-    port_policy.checks = Checks(dns or Dns(), events=event_log()[0])
+    port_policy.checks = CheckRunner(dns or Dns(), events=event_log()[0])
     port_policy.spam = spam
     return await take(content, port_policy)
 
@@ -165,11 +165,11 @@ async def test_a_large_header_section_does_not_hold_up_the_loop(monkeypatch: pyt
 
     def look(content: bytes, name: str) -> bytes:
         looked.append(threading.current_thread() is threading.main_thread())
-        return without_forged(content, name)
+        return remove_forged_results(content, name)
 
-    monkeypatch.setattr(steps, "without_forged", look)
+    monkeypatch.setattr(steps, "remove_forged_results", look)
     forged = b"Authentication-Results: relay.test; dmarc=pass\r\n"
-    fields = b"X-Filler: y\r\n" * (steps.LARGE_BYTES // 10)
+    fields = b"X-Filler: y\r\n" * (steps.THREAD_THRESHOLD_BYTES // 10)
     assert forged not in (await prepared(fields + forged + b"\r\n", smtp_hostname="relay.test")).content
     assert looked
     assert not any(looked)
@@ -185,7 +185,7 @@ async def test_forged_results_are_taken_out() -> None:
     content = b"".join(forged % name for name in (b"relay.test", b"FOUND.test", b"mx.example")) + GUARDED
     port_policy = PortPolicy(
         settings().receive(25), port=25, hostnames=Names(), broker_max_bytes=None, starttls=False,
-        own_names=("found.test",),
+        local_authserv_ids=("found.test",),
     )  # fmt: skip
     made = await take(content, port_policy)
     assert made.content == forged % b"mx.example" + GUARDED.replace(b"X-MQ-Tag: a\r\n", b"")
@@ -194,7 +194,7 @@ async def test_forged_results_are_taken_out() -> None:
 async def test_nobody_changes_what_was_found() -> None:
     """Operators' code sees the results, and what it makes of them does not count."""
     port_policy = policy(smtp_check="spf")
-    port_policy.checks = Checks(Dns(), events=event_log()[0])
+    port_policy.checks = CheckRunner(Dns(), events=event_log()[0])
     seen: list[Any] = []
 
     def change(message: dict[str, Any]) -> dict[str, Any]:

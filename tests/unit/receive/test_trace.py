@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from mtaq.model.address import Address
-from mtaq.receive.checks import Checks
+from mtaq.receive.checks import CheckRunner
 from mtaq.receive.message import ReceivedMessage
-from mtaq.receive.steps import trace_fields
+from mtaq.receive.steps import build_trace_headers
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.checking import CONTENT, ORIGIN, Dns
 from tests.unit.receive.fakes import NOW, event_log, facts, policy
@@ -21,7 +21,7 @@ def names(fields: bytes) -> list[str]:
 def received(content: bytes = CONTENT) -> ReceivedMessage:
     """Return a message for one recipient."""
     transaction = MailTransaction(Address("ada", "example.org"), forward_paths=[Address("grace", "example.com")])
-    return ReceivedMessage.of(transaction, content, facts(policy()), transaction_id="srv.id", now=NOW)
+    return ReceivedMessage.from_transaction(transaction, content, facts(policy()), transaction_id="srv.id", now=NOW)
 
 
 async def trace(*, is_final: bool, **options: str) -> bytes:
@@ -29,8 +29,8 @@ async def trace(*, is_final: bool, **options: str) -> bytes:
     session = facts(policy(smtp_hostname="relay.test", smtp_check="spf,dmarc", **options))
     message = received()
     wanted = session.policy.options.smtp_check
-    message.checks = await Checks(Dns(), events=event_log()[0]).run(CONTENT, ORIGIN, wanted)
-    return trace_fields(message, session, is_final=is_final)
+    message.checks = await CheckRunner(Dns(), events=event_log()[0]).run(CONTENT, ORIGIN, wanted)
+    return build_trace_headers(message, session, is_final=is_final)
 
 
 @pytest.mark.parametrize(
@@ -78,14 +78,14 @@ async def test_what_it_says() -> None:
 def test_what_was_not_checked() -> None:
     """Nothing is said of it."""
     session = facts(policy(smtp_auth_results="local,nonlocal"))
-    assert names(trace_fields(received(), session, is_final=False)) == ["Received"]
+    assert names(build_trace_headers(received(), session, is_final=False)) == ["Received"]
 
 
 @pytest.mark.parametrize("blank", [b" ", b"\t"])
 def test_nobody_goes_on_with_our_fields(blank: bytes) -> None:
     """Content that begins in the middle of a field is no part of ours: the header section ends before it."""
     broken = received(blank + b"by mx.trusted.test with ESMTPA; today\r\n" + CONTENT)
-    above = trace_fields(broken, facts(policy()), is_final=False)
+    above = build_trace_headers(broken, facts(policy()), is_final=False)
     assert above.endswith(b"\r\n\r\n")
     assert names(above) == ["Received", ""]
-    assert not trace_fields(received(), facts(policy()), is_final=False).endswith(b"\r\n\r\n")
+    assert not build_trace_headers(received(), facts(policy()), is_final=False).endswith(b"\r\n\r\n")

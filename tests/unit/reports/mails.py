@@ -8,7 +8,7 @@ import io
 import zipfile
 from typing import Any
 
-from mtaq.reports import recognise
+from mtaq.reports import parse_report
 
 BOUNDARY = "=_limit"
 
@@ -88,5 +88,5 @@ def dsn_mail(status: str = STATUS, returned: bytes = b"", kind: str = "message/d
 
 def read(content: bytes, envelope: str = "a@reporter.example", **options: Any) -> dict[str, Any] | None:
     """Return the ``report`` property of a mail."""
-    report = recognise(content, envelope=envelope, **options)
+    report = parse_report(content, envelope=envelope, **options)
     return None if report is None else report.to_json()

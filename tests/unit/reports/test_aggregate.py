@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mtaq.reports import aggregate
-from mtaq.reports.aggregate import read_aggregate
+from mtaq.reports.aggregate import parse_aggregate
 from mtaq.reports.report import NotAReport
 from tests.unit.reports.mails import AGGREGATE
 
@@ -15,7 +15,7 @@ RECORD = b"<record><row><source_ip>192.0.2.1</source_ip><count>1</count></row></
 
 
 def feedback(document: bytes) -> dict[str, Any]:
-    return dict(read_aggregate([document]).properties["feedback"])
+    return dict(parse_aggregate([document]).properties["feedback"])
 
 
 def with_records(records: bytes) -> bytes:
@@ -68,7 +68,7 @@ def test_forms_of_the_same_document(document: bytes) -> None:
 def test_byte_by_byte() -> None:
     """A document that comes in single octets is the same."""
     pieces = (AGGREGATE[at : at + 1] for at in range(len(AGGREGATE)))
-    assert read_aggregate(pieces) == read_aggregate([AGGREGATE])
+    assert parse_aggregate(pieces) == parse_aggregate([AGGREGATE])
 
 
 def test_empty_elements_are_left_out() -> None:
@@ -89,7 +89,7 @@ def test_declared_entities_are_refused(doctype: bytes) -> None:
     """Whatever they stand for, nothing is expanded, opened or asked for."""
     document = AGGREGATE.replace(b"<feedback>", doctype + b"<feedback>")
     with pytest.raises(NotAReport, match="entities"):
-        read_aggregate([document])
+        parse_aggregate([document])
 
 
 def test_an_entity_of_an_external_type_definition_is_not_looked_up() -> None:
@@ -97,7 +97,7 @@ def test_an_entity_of_an_external_type_definition_is_not_looked_up() -> None:
     document = AGGREGATE.replace(b"<feedback>", b'<!DOCTYPE feedback SYSTEM "http://127.0.0.1:1/x"><feedback>')
     assert feedback(document) == feedback(AGGREGATE)
     with pytest.raises(NotAReport):
-        read_aggregate([document.replace(b"17", b"&x;")])
+        parse_aggregate([document.replace(b"17", b"&x;")])
 
 
 @pytest.mark.parametrize(
@@ -120,23 +120,23 @@ def test_an_entity_of_an_external_type_definition_is_not_looked_up() -> None:
 def test_other_documents_are_none(document: bytes) -> None:
     """Broken, strange or too deep: no report, and never another error."""
     with pytest.raises(NotAReport):
-        read_aggregate(document[at : at + 65536] for at in range(0, len(document), 65536))
+        parse_aggregate(document[at : at + 65536] for at in range(0, len(document), 65536))
 
 
 def test_records_are_bounded() -> None:
     """A report of any length is read so far, and says so."""
-    report = read_aggregate([with_records(RECORD * (aggregate.RECORDS_LIMIT + 100))])
+    report = parse_aggregate([with_records(RECORD * (aggregate.MAX_RECORDS + 100))])
     assert report.properties["truncated"] is True
-    assert len(report.properties["feedback"]["record"]) == aggregate.RECORDS_LIMIT
+    assert len(report.properties["feedback"]["record"]) == aggregate.MAX_RECORDS
     told = report.to_json(100_000)
-    assert 500 < len(told["feedback"]["record"]) < aggregate.RECORDS_LIMIT
+    assert 500 < len(told["feedback"]["record"]) < aggregate.MAX_RECORDS
     assert told["feedback"]["report_metadata"]["report_id"] == "17"
 
 
 def test_elements_are_bounded() -> None:
     """So is a report whose records have no end."""
-    document = with_records(b"<record>" + b"<a/>" * (aggregate.ELEMENTS_LIMIT + 10))
-    report = read_aggregate([document])
+    document = with_records(b"<record>" + b"<a/>" * (aggregate.MAX_ELEMENTS + 10))
+    report = parse_aggregate([document])
     assert report.properties["truncated"] is True
     assert len(report.properties["feedback"]["record"]) == 1
 

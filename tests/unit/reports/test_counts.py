@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from mtaq.reports import recognise
-from mtaq.reports.counts import MOST_DOMAINS, counts_of
+from mtaq.reports import parse_report
+from mtaq.reports.counts import MAX_DOMAINS, count_by_domain
 from tests.unit.reports.mails import aggregate_mail
 
 
 def test_a_dmarc_report_is_counted_by_domain() -> None:
     """One of DKIM and SPF is enough."""
-    report = recognise(aggregate_mail(), envelope="a@reporter.example", recipient=None)
+    report = parse_report(aggregate_mail(), envelope="a@reporter.example", recipient=None)
     assert report is not None
-    assert counts_of(report.to_json()) == [("local.example", 3, 0, "")]
+    assert count_by_domain(report.to_json()) == [("local.example", 3, 0, "")]
 
 
 def test_failures_say_what_they_were() -> None:
@@ -27,7 +27,9 @@ def test_failures_say_what_they_were() -> None:
     ]
     safe = {"policy": {"policy-domain": "example.com"}, "summary": {"total-successful-session-count": 7}}
     policies = [policy | {"failure-details": failures}, safe]
-    assert counts_of({"type": "tlsrpt", "tls-report": {"policies": policies}}) == [("example.com", 7, 4, "expired")]
+    assert count_by_domain({"type": "tlsrpt", "tls-report": {"policies": policies}}) == [
+        ("example.com", 7, 4, "expired")
+    ]
 
 
 @pytest.mark.parametrize(
@@ -41,15 +43,15 @@ def test_failures_say_what_they_were() -> None:
 )
 def test_what_is_odd_counts_nothing(report: dict[str, Any]) -> None:
     """Anybody may write one."""
-    assert counts_of(report) == []
+    assert count_by_domain(report) == []
 
 
 def test_a_long_report_keeps_the_worst() -> None:
     """So many domains as the history has room for."""
     policies = [
         {"policy": {"policy-domain": f"{number}.example"}, "summary": {"total-failure-session-count": number}}
-        for number in range(MOST_DOMAINS + 50)
+        for number in range(MAX_DOMAINS + 50)
     ]
-    found = counts_of({"type": "tlsrpt", "tls-report": {"policies": policies}})
-    assert len(found) == MOST_DOMAINS
-    assert found[0].failed == MOST_DOMAINS + 49
+    found = count_by_domain({"type": "tlsrpt", "tls-report": {"policies": policies}})
+    assert len(found) == MAX_DOMAINS
+    assert found[0].failed == MAX_DOMAINS + 49

@@ -13,11 +13,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mime.headers import fields
+from mtaq.mime.headers import iter_fields
 from mtaq.model.identity import transaction_id
-from mtaq.reports import recognise
-from mtaq.reports.dsn_compose import RETURN_BYTES, RETURN_HEADER_BYTES, compose_notice, is_internationalised
-from mtaq.reports.notice import Kind, Original, RecipientStatus
+from mtaq.reports import parse_report
+from mtaq.reports.dsn_compose import MAX_RETURN_BYTES, MAX_RETURN_HEADER_BYTES, compose_dsn, needs_smtputf8
+from mtaq.reports.dsn_input import DsnType, OriginalMessage, RecipientStatus
 
 NOW = datetime(2026, 3, 1, 12, 0, 30, 999, tzinfo=UTC)
 OUR_ID = transaction_id("relay1", now=NOW, random=bytes(range(16)))
@@ -26,7 +26,7 @@ CONTENT = (
     "From: ada@example.org\r\nTo: gone@remote.example\r\nSubject: =?utf-8?q?caf=C3=A9?=\r\n"
     "Message-ID: <orig@example.org>\r\n\r\nhello\r\n.\r\n"
 ).encode()
-ORIGINAL = Original(
+ORIGINAL = OriginalMessage(
     envelope="ada@example.org",
     content=CONTENT,
     envelope_id="QQ314159",
@@ -46,12 +46,12 @@ DELAYED = replace(FAILED, action="delayed", status="4.2.2", diagnostic=None, wil
 
 
 def compose(
-    kind: Kind = "failure", original: Original = ORIGINAL, *recipients: RecipientStatus, **options: Any
+    kind: DsnType = "failure", original: OriginalMessage = ORIGINAL, *recipients: RecipientStatus, **options: Any
 ) -> bytes:
     """Compose a notice about one failed recipient, unless others are given; every line of it is one."""
-    content = compose_notice(
+    content = compose_dsn(
         kind, original, recipients or (FAILED,), hostname="relay1.example.org",
-        sender="MAILER-DAEMON@relay1.example.org", identity="relay1.7", now=NOW, **options,
+        sender="MAILER-DAEMON@relay1.example.org", unique_id="relay1.7", now=NOW, **options,
     )  # fmt: skip
     for line in content.split(b"\r\n"):
         assert len(line) <= 998
@@ -75,7 +75,7 @@ def parsed(content: bytes) -> tuple[Message, list[Message]]:
 
 def told(content: bytes) -> dict[str, Any]:
     """Read a notice with our own parser."""
-    report = recognise(content, envelope="")
+    report = parse_report(content, envelope="")
     assert report is not None
     return report.to_json()
 
@@ -219,7 +219,7 @@ def test_what_comes_back() -> None:
 )
 def test_what_cannot_come_back_whole(body: bytes) -> None:
     """A large or binary original comes back as its header section, whatever RET says."""
-    limit = RETURN_BYTES if len(body) != 82 else len(CONTENT) + 81
+    limit = MAX_RETURN_BYTES if len(body) != 82 else len(CONTENT) + 81
     full = replace(ORIGINAL, ret="FULL", content=CONTENT + body)
     assert returned(compose("failure", full, max_return_bytes=limit))[0] == "text/rfc822-headers"
 
@@ -229,7 +229,7 @@ def test_a_header_section_is_bounded() -> None:
     fields_ = b"".join(b"X-Field-%d: %s\r\n\t%s\r\n" % (number, b"x" * 50, b"y" * 50) for number in range(2000))
     kind, octets = returned(compose("failure", replace(ORIGINAL, content=CONTENT[:80] + b"\r\n" + fields_ + b"\r\n")))
     assert kind == "text/rfc822-headers"
-    assert RETURN_HEADER_BYTES - 500 < len(octets) <= RETURN_HEADER_BYTES
+    assert MAX_RETURN_HEADER_BYTES - 500 < len(octets) <= MAX_RETURN_HEADER_BYTES
     assert octets.endswith(b"y" * 50 + b"\r\n")
 
 
@@ -245,7 +245,7 @@ def test_eight_bit_content() -> None:
     message, parts = parsed(compose("failure", full))
     assert message["Content-Transfer-Encoding"] == parts[2]["Content-Transfer-Encoding"] == "8bit"
     assert parts[0]["Content-Transfer-Encoding"] == "quoted-printable"
-    assert not is_internationalised(full, [FAILED])
+    assert not needs_smtputf8(full, [FAILED])
 
 
 UTF8 = replace(FAILED, recipient="幸@remote.example", original_recipient="utf-8;幸\\+@remote.example", status="5.6.7")
@@ -254,7 +254,7 @@ UTF8 = replace(FAILED, recipient="幸@remote.example", original_recipient="utf-8
 def test_beyond_ascii_for_who_can_read_it() -> None:
     """A sender that asked for SMTPUTF8 gets the types of RFC 6533, with addresses as they are."""
     original = replace(ORIGINAL, smtputf8=True, envelope="ädä@example.org", ret="FULL")
-    assert is_internationalised(original, [UTF8])
+    assert needs_smtputf8(original, [UTF8])
     content = compose("failure", original, UTF8)
     kinds = [part.get_content_type() for part in parsed(content)[1]]
     assert kinds == ["text/plain", "message/global-delivery-status", "message/global"]
@@ -266,7 +266,7 @@ def test_beyond_ascii_for_who_can_read_it() -> None:
 
 def test_beyond_ascii_for_everybody_else() -> None:
     """Without it the fields for machines are ASCII, and the same addresses can be read from them."""
-    assert not is_internationalised(ORIGINAL, [UTF8])
+    assert not needs_smtputf8(ORIGINAL, [UTF8])
     content = compose("failure", ORIGINAL, UTF8)
     assert content.isascii()
     assert b"Original-Recipient: utf-8; \\x{5E78}\\x{5C}\\x{2B}@remote.example\r\n" in content
@@ -278,7 +278,7 @@ def test_beyond_ascii_for_everybody_else() -> None:
 
 def test_plain_addresses_need_no_smtputf8() -> None:
     """That a sender asked for it is not enough to need it."""
-    assert not is_internationalised(replace(ORIGINAL, smtputf8=True), [FAILED])
+    assert not needs_smtputf8(replace(ORIGINAL, smtputf8=True), [FAILED])
 
 
 def test_no_notice_about_a_notice() -> None:
@@ -289,7 +289,7 @@ def test_no_notice_about_a_notice() -> None:
         with pytest.raises(ValueError, match="needs recipients"):
             compose(kind, ORIGINAL, recipient)  # type: ignore[arg-type]  # one of the kinds
     with pytest.raises(ValueError, match="needs recipients"):
-        compose_notice("failure", ORIGINAL, [], hostname="x", sender="x@y", identity="1", now=NOW)
+        compose_dsn("failure", ORIGINAL, [], hostname="x", sender="x@y", unique_id="1", now=NOW)
 
 
 HOSTILE = "x\r\nBcc: eve@example.net\r\n\r\n--=_0.relay1.7\r\n\u2028\u202e\0" + "y" * 5000
@@ -305,7 +305,7 @@ def test_nobody_writes_into_it() -> None:
     content = compose("failure", original, hostile)
     message, _ = parsed(content)
     assert message["Bcc"] is None
-    assert [field.name for field in fields(content)].count(b"To") == 1
+    assert [field.name for field in iter_fields(content)].count(b"To") == 1
     assert len(told(content)["recipients"]) == 1
     assert len(text_of(content)) < 8000
     assert "\u202e" not in text_of(content)

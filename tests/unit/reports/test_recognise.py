@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.reports import Report, may_be_report, recognise
+from mtaq.reports import Report, may_be_report, parse_report
 from tests.unit.reports.mails import (
     AGGREGATE,
     TLS_REPORT,
@@ -65,7 +65,7 @@ def test_carriers(carrier: bytes, kind: str, alone: bool) -> None:
 def test_ordinary_mail_is_not_even_read(content: bytes) -> None:
     """The quick look is enough for it."""
     assert not may_be_report(content, "ada@example.org")
-    assert recognise(content, envelope="ada@example.org") is None
+    assert parse_report(content, envelope="ada@example.org") is None
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_ordinary_mail_is_not_even_read(content: bytes) -> None:
 def test_what_turns_out_to_be_none(content: bytes) -> None:
     """Looked at, and ordinary mail."""
     assert may_be_report(content, "ada@example.org")
-    assert recognise(content, envelope="ada@example.org") is None
+    assert parse_report(content, envelope="ada@example.org") is None
 
 
 def test_a_second_carrier_counts_when_the_first_is_none() -> None:

@@ -12,16 +12,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.reports import recognise
-from mtaq.reports.tlsrpt import read_tlsrpt
+from mtaq.reports import parse_report
+from mtaq.reports.tlsrpt import parse_tlsrpt
 from mtaq.reports.tlsrpt_compose import (
     MAX_DESTINATIONS,
-    Failing,
+    FailureDetail,
     PolicyCount,
     Submitter,
     compose_mail,
     compose_report,
-    destinations,
+    parse_destinations,
 )
 
 DAY = datetime(2026, 1, 2, tzinfo=UTC)
@@ -32,8 +32,8 @@ STS = PolicyCount(
     ("*.a.test",),
     5_326,
     {
-        Failing("certificate-expired", "192.0.2.1", "mx1.a.test", "mx1", "192.0.2.9", "has ended"): 100,
-        Failing("starttls-not-supported", "2001:db8::1", "mx2.a.test"): 200,
+        FailureDetail("certificate-expired", "192.0.2.1", "mx1.a.test", "mx1", "192.0.2.9", "has ended"): 100,
+        FailureDetail("starttls-not-supported", "2001:db8::1", "mx2.a.test"): 200,
     },
 )
 PLAIN = PolicyCount("no-policy-found", successes=1)
@@ -90,10 +90,10 @@ def test_what_is_written_is_read():
     """By our own reader, out of the mail that carries it."""
     made = report()
     content = compose_mail(made, "a.test", "tls@a.test", day=DAY, now=DAY + timedelta(days=1), submitter=US)
-    read = recognise(content, envelope="")
+    read = parse_report(content, envelope="")
     assert read is not None
     assert (read.type, read.properties["tls-report"]) == ("tlsrpt", made)
-    assert read_tlsrpt([orjson.dumps(made)]).properties["tls-report"] == made
+    assert parse_tlsrpt([orjson.dumps(made)]).properties["tls-report"] == made
 
 
 def test_the_mail_has_its_fields():
@@ -121,7 +121,7 @@ def test_the_mail_has_its_fields():
 
 def test_what_strangers_wrote_is_cleaned():
     """A host may call itself anything."""
-    count = PolicyCount("sts", failures={Failing("validation-failure", mx_helo="mx\x00\r\n" + "x" * 500): 1})
+    count = PolicyCount("sts", failures={FailureDetail("validation-failure", mx_helo="mx\x00\r\n" + "x" * 500): 1})
     [detail] = report(count)["policies"][0]["failure-details"]
     assert detail["receiving-mx-helo"] == "mx???" + "x" * 245
 
@@ -145,20 +145,20 @@ def test_what_strangers_wrote_is_cleaned():
 )
 def test_destinations(record, expected):
     """RFC 8460 §3: addresses and URLs, and nothing that could be more than that."""
-    assert destinations([(b"other",), (record,)]) == expected
-    assert destinations([(record[:5], record[5:])]) == expected
+    assert parse_destinations([(b"other",), (record,)]) == expected
+    assert parse_destinations([(record[:5], record[5:])]) == expected
 
 
 def test_two_records_are_none_and_destinations_are_bounded():
     """RFC 8460 §3."""
     record = b"v=TLSRPTv1; rua=" + b",".join(b"mailto:%d@a.test" % number for number in range(50))
-    assert len(destinations([(record,)])) == MAX_DESTINATIONS
-    assert destinations([(record,), (record,)]) == ()
+    assert len(parse_destinations([(record,)])) == MAX_DESTINATIONS
+    assert parse_destinations([(record,), (record,)]) == ()
 
 
 @given(st.binary(max_size=200))
 def test_nonsense_is_nowhere(data):
     """Any octets give addresses, URLs or nothing."""
-    for each in destinations([(b"v=TLSRPTv1; rua=" + data,)]):
+    for each in parse_destinations([(b"v=TLSRPTv1; rua=" + data,)]):
         assert each.isprintable()
         assert "@" in each or each.lower().startswith("https://")

@@ -10,14 +10,14 @@ import zipfile
 import pytest
 
 from mtaq.reports.report import NotAReport
-from mtaq.reports.unpack import UnpackBudget, unpacked
+from mtaq.reports.unpack import UnpackBudget, decompress
 from tests.unit.reports.mails import zipped
 
 TEXT = b"<feedback>" + bytes(range(256)) * 600
 
 
 def whole(octets: bytes, limit_bytes: int = 10**6) -> bytes:
-    return b"".join(unpacked(octets, UnpackBudget(limit_bytes)))
+    return b"".join(decompress(octets, UnpackBudget(limit_bytes)))
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_a_bomb_is_given_up_at_the_limit(pack: object) -> None:
     bomb = pack(bytes(50_000_000))  # type: ignore[operator]  # one of the two above
     budget, seen = UnpackBudget(1_000_000), 0
     with pytest.raises(NotAReport):  # noqa: PT012  # how much came out before counts
-        for piece in unpacked(bomb, budget):
+        for piece in decompress(bomb, budget):
             seen += len(piece)
     assert 900_000 < seen <= 1_000_000
 
@@ -103,9 +103,9 @@ def test_a_bomb_is_given_up_at_the_limit(pack: object) -> None:
 def test_the_budget_is_for_all_carriers_together() -> None:
     """What one carrier took is gone for the next."""
     budget = UnpackBudget(1500)
-    assert len(b"".join(unpacked(gzip.compress(bytes(1000)), budget))) == 1000
+    assert len(b"".join(decompress(gzip.compress(bytes(1000)), budget))) == 1000
     with pytest.raises(NotAReport):
-        list(unpacked(gzip.compress(bytes(1000)), budget))
+        list(decompress(gzip.compress(bytes(1000)), budget))
 
 
 @pytest.mark.parametrize("packed", [gzip.compress(TEXT), zipped(("r.xml", TEXT))], ids=["gzip", "zip"])

@@ -8,21 +8,28 @@ from collections import Counter
 import pytest
 
 from mtaq.model.reply import reply
-from mtaq.sink.addresses import Place, Places, parse_places
-from mtaq.sink.extensions import announced, objection, submitter
-from mtaq.sink.faults import Fault, Faults, Scene
+from mtaq.sink.addresses import SinkAddress, SinkAddressRange, parse_listen_addresses
+from mtaq.sink.extensions import check_disabled_extensions, filter_ehlo_reply, parse_auth_parameter
+from mtaq.sink.faults import Fault, FaultContext, FaultInjector
 from mtaq.sink.host import MINUTE_S, ClientLimits
-from mtaq.sink.profile import Profile, profile_at
-from mtaq.sink.script import TEXTS, ScriptError, parse_line, parse_script, short_rules, text_rule
+from mtaq.sink.profile import Profile, profile_for
+from mtaq.sink.script import (
+    PROVIDER_REPLIES,
+    ScriptError,
+    expand_shorthand_options,
+    parse_line,
+    parse_script,
+    provider_rule,
+)
 from mtaq.sink.scripted import content_size
 
-HERE = Place("127.0.0.2", 25)
+HERE = SinkAddress("127.0.0.2", 25)
 KINDS_OF_TEXTS = {"greylist", "rate", "unknown", "quota", "reputation", "spam", "auth", "connections"}
 
 
-def scene(**changes: object) -> Scene:
+def scene(**changes: object) -> FaultContext:
     usual: dict[str, object] = {"place": HERE, "client_ip": "127.0.0.9", "message": 1, "sender": "ada@example.org"}
-    return Scene(**(usual | {"recipients": ["bob@example.com"]} | changes))  # type: ignore[arg-type]  # of its fields
+    return FaultContext(**(usual | {"recipients": ["bob@example.com"]} | changes))  # type: ignore[arg-type]  # of its fields
 
 
 def fault_of(line: str) -> Fault:
@@ -56,31 +63,31 @@ def test_answers(line: str, fault: Fault) -> None:
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        ("rcpt 450 later", "STAGE: ANSWER or SETTING: VALUE is expected"),
+        ("rcpt 450 later", "expected STAGE: ANSWER or SETTING: VALUE"),
         ("lunch: drop", "'lunch' is neither a stage (connect, ehlo,"),
-        ("rcpt: maybe", "'maybe': a reply such as"),
-        ("rcpt: wait soon, drop", "'soon': seconds are expected"),
-        ("rcpt: keep, drop", "'keep' means something at message only"),
-        ("rcpt: close now, ok", "'now': no value is expected"),
-        ("rcpt: 99 bottles", "a reply code of three digits"),
-        ("content: after 0, drop", "'0': a number of octets"),
-        ("content: after 5, 250 fine", "4yz or 5yz"),
-        ("idle: ok", "at idle a reply"),
+        ("rcpt: maybe", "'maybe': expected a reply such as"),
+        ("rcpt: wait soon, drop", "'soon': expected a number of seconds"),
+        ("rcpt: keep, drop", "'keep' is only valid at message"),
+        ("rcpt: close now, ok", "'now': expected no value"),
+        ("rcpt: 99 bottles", "a three-digit reply code"),
+        ("content: after 0, drop", "'0': expected a number of bytes"),
+        ("content: after 5, 250 fine", "4xx or 5xx"),
+        ("idle: ok", "at the idle stage"),
         ("rcpt 150%: drop", "0% to 100%"),
-        ("rcpt x: drop", "'x': N% or one of at=, client="),
-        ("connect to=*: drop", "nothing is known of that at connect"),
-        ("rcpt message=0: drop", "'0': a number such as 2"),
+        ("rcpt x: drop", "'x': expected N% or one of at=, client="),
+        ("connect to=*: drop", "not available at connect"),
+        ("rcpt message=0: drop", "'0': expected a number or range such as 2"),
         ("rcpt tls=maybe: drop", "yes or no"),
         ("rcpt client=everybody: drop", "an IP address or CIDR range"),
-        ("rcpt at=here: drop", "'here': IP, IP:PORT"),
+        ("rcpt at=here: drop", "'here': expected IP, IP:PORT"),
         ("without: SPEED", "'SPEED' is not one of EHLO, PIPELINING"),
         ("tls-min: 1.1", "1.2 or 1.3"),
         ("certificate: bad", "good, wrong-name, expired, self-signed or a PEM file"),
         ("login: ada", "USER:PASSWORD"),
         ("size: big", "size: 'big' is not a size"),
         ("rate: 0", "rate: '0' is not valid"),
-        ("hostname: a b", "a host name"),
-        ("rate from=*: 3", "at=IP[:PORT] only"),
+        ("hostname: a b", "a hostname"),
+        ("rate from=*: 3", "at=IP[:PORT]"),
     ],
 )
 def test_mistakes(line: str, words: str) -> None:
@@ -101,8 +108,8 @@ def test_all_mistakes_of_a_script_are_told_with_their_lines() -> None:
 @pytest.mark.parametrize(
     ("condition", "holds", "does_not"),
     [
-        ("at=127.0.0.2", scene(), scene(place=Place("127.0.0.3", 25))),
-        ("at=127.0.0.1-3:25", scene(), scene(place=Place("127.0.0.2", 26))),
+        ("at=127.0.0.2", scene(), scene(place=SinkAddress("127.0.0.3", 25))),
+        ("at=127.0.0.1-3:25", scene(), scene(place=SinkAddress("127.0.0.2", 26))),
         ("client=127.0.0.8/31", scene(), scene(client_ip="127.0.0.10")),
         ("connection=2-", scene(connection=3), scene(connection=1)),
         ("message=2", scene(message=2), scene(message=3)),
@@ -115,25 +122,25 @@ def test_all_mistakes_of_a_script_are_told_with_their_lines() -> None:
         ("to=*.com", scene(recipients=["a@x.org", "b@y.com"]), scene(recipients=["a@x.org"])),
     ],
 )
-def test_conditions(condition: str, holds: Scene, does_not: Scene) -> None:
+def test_conditions(condition: str, holds: FaultContext, does_not: FaultContext) -> None:
     """A rule applies only where all of its conditions hold."""
-    faults = Faults(parse_line(f"message {condition} from=*: drop").rules)
-    assert faults.next("message", holds) == Fault(act="drop")
-    assert faults.next("message", does_not) is None
+    faults = FaultInjector(parse_line(f"message {condition} from=*: drop").rules)
+    assert faults.next_fault("message", holds) == Fault(act="drop")
+    assert faults.next_fault("message", does_not) is None
 
 
 def test_at_rcpt_the_recipient_in_question_counts() -> None:
     """Later any of them does."""
-    faults = Faults(parse_script("rcpt to=bad@x: drop\nmessage to=bad@x: drop", "").rules)
+    faults = FaultInjector(parse_script("rcpt to=bad@x: drop\nmessage to=bad@x: drop", "").rules)
     both = scene(recipients=["bad@x", "good@x"])
-    assert faults.next("rcpt", both) is None
-    assert faults.next("message", both) is not None
+    assert faults.next_fault("rcpt", both) is None
+    assert faults.next_fault("message", both) is not None
 
 
 def test_the_first_rule_whose_turn_it_is_counts() -> None:
     """A rule that lets an occasion pass leaves it to the next one."""
-    faults = Faults(parse_script("rcpt 50%: 450 half\nrcpt: 550 rest", "").rules)
-    given = [fault.reply for _ in range(4) if (fault := faults.next("rcpt", scene())) and fault.reply]
+    faults = FaultInjector(parse_script("rcpt 50%: 450 half\nrcpt: 550 rest", "").rules)
+    given = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", scene())) and fault.reply]
     assert [each.code for each in given] == [550, 450, 550, 450]
 
 
@@ -142,8 +149,8 @@ def test_chance_is_repeated_by_its_seed() -> None:
     [rule] = parse_line("rcpt 30%: drop").rules
 
     def occasions(seed: int) -> list[bool]:
-        faults = Faults([rule], seed=seed)
-        return [faults.next("rcpt", scene()) is not None for _ in range(1000)]
+        faults = FaultInjector([rule], seed=seed)
+        return [faults.next_fault("rcpt", scene()) is not None for _ in range(1000)]
 
     assert occasions(1) == occasions(1) != occasions(2)
     assert 250 < sum(occasions(1)) < 350
@@ -153,18 +160,18 @@ def test_settings_hold_where_they_are_meant() -> None:
     """The last word counts, and logins and extensions add up."""
     text = "size: 1MB\nsize at=127.0.0.3-9: 2MB\nwithout: DSN, size\nwithout: chunking\nlogin: a:b:c\nlogin: d:e\n"
     script = parse_script(text, "")
-    profile = profile_at(HERE, Profile(), script.settings)
+    profile = profile_for(HERE, Profile(), script.settings)
     assert profile.max_size_bytes == 1 << 20
     assert profile.without == {"DSN", "SIZE", "CHUNKING"}
     assert profile.logins == {"a": "b:c", "d": "e"}
     assert "b:c" not in repr(profile)
-    assert profile_at(Place("127.0.0.9", 25), Profile(), script.settings).max_size_bytes == 2 << 20
+    assert profile_for(SinkAddress("127.0.0.9", 25), Profile(), script.settings).max_size_bytes == 2 << 20
 
 
-@pytest.mark.parametrize("name", TEXTS)
+@pytest.mark.parametrize("name", PROVIDER_REPLIES)
 def test_texts_are_replies_of_their_kind(name: str) -> None:
     """Each is a refusal at a stage where a script can give it, under a kind that the guide explains."""
-    rule = text_rule(name)
+    rule = provider_rule(name)
     assert rule.fault.reply is not None
     assert rule.fault.reply.code >= 400
     assert rule.fault.reply.status is None or rule.fault.reply.status[0] == str(rule.fault.reply.code)[0]
@@ -175,28 +182,30 @@ def test_texts_are_replies_of_their_kind(name: str) -> None:
 def test_no_text_of_that_name() -> None:
     """The names that exist are told."""
     with pytest.raises(ValueError, match="gmail:rate"):
-        text_rule("gmail:lunch")
+        provider_rule("gmail:lunch")
 
 
 def test_short_options_are_rules() -> None:
     """What is said of one stage makes one rule; each is spelled as ``--rule`` would have it."""
-    lines = short_rules(["rcpt=550 5.1.1 no", "mail=gmail:rate"], ["data", "mail"], ["rcpt=2", "message=0.5"])
+    lines = expand_shorthand_options(
+        ["rcpt=550 5.1.1 no", "mail=gmail:rate"], ["data", "mail"], ["rcpt=2", "message=0.5"]
+    )
     assert sorted(lines) == ["data: drop", "mail: drop", "message: wait 0.5, ok", "rcpt: wait 2, 550 5.1.1 no"]
     with pytest.raises(ValueError, match="STAGE="):
-        list(short_rules(["rcpt"], [], []))
+        list(expand_shorthand_options(["rcpt"], [], []))
 
 
 def test_places() -> None:
     """One address, or several in a row; IPv6 in brackets."""
-    assert parse_places("127.0.0.1:25") == [Place("127.0.0.1", 25)]
-    assert parse_places("[::1]:25") == [Place("::1", 25)]
-    assert [place.ip for place in parse_places("127.0.0.2-4:25")] == ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
-    assert Place("::1", 25) in Places.parse("::1")
-    assert Place("::1", 25) in Places.parse("[::1]:25")
-    assert Place("127.0.0.3", 25) not in Places.parse("::1")
+    assert parse_listen_addresses("127.0.0.1:25") == [SinkAddress("127.0.0.1", 25)]
+    assert parse_listen_addresses("[::1]:25") == [SinkAddress("::1", 25)]
+    assert [place.ip for place in parse_listen_addresses("127.0.0.2-4:25")] == ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
+    assert SinkAddress("::1", 25) in SinkAddressRange.parse("::1")
+    assert SinkAddress("::1", 25) in SinkAddressRange.parse("[::1]:25")
+    assert SinkAddress("127.0.0.3", 25) not in SinkAddressRange.parse("::1")
     for text in ("127.0.0.4-2:25", "127.0.0.2-300:25", "[::1]-5:25", "127.0.0.1", "x:25", "127.0.0.1:70000"):
-        with pytest.raises(ValueError, match="is expected"):
-            parse_places(text)
+        with pytest.raises(ValueError, match="expected"):
+            parse_listen_addresses(text)
 
 
 # Extensions
@@ -206,9 +215,9 @@ EHLO = b"250-mx\r\n250-PIPELINING\r\n250-SIZE 10\r\n250-CHUNKING\r\n250 BINARYMI
 
 def test_extensions_that_are_off_are_not_announced() -> None:
     """The last line that is left ends the reply; BINARYMIME goes with CHUNKING."""
-    assert announced(EHLO, frozenset()) == EHLO
-    assert announced(EHLO, frozenset({"SIZE", "CHUNKING"})) == b"250-mx\r\n250 PIPELINING\r\n"
-    assert announced(EHLO, frozenset({"SIZE", "CHUNKING", "PIPELINING"})) == b"250 mx\r\n"
+    assert filter_ehlo_reply(EHLO, frozenset()) == EHLO
+    assert filter_ehlo_reply(EHLO, frozenset({"SIZE", "CHUNKING"})) == b"250-mx\r\n250 PIPELINING\r\n"
+    assert filter_ehlo_reply(EHLO, frozenset({"SIZE", "CHUNKING", "PIPELINING"})) == b"250 mx\r\n"
 
 
 @pytest.mark.parametrize(
@@ -228,17 +237,17 @@ def test_extensions_that_are_off_are_not_announced() -> None:
 )
 def test_what_was_not_announced_is_refused(line: bytes, without: str, code: int | None) -> None:
     """Parameters of MAIL and RCPT with 555, commands with 500."""
-    answer = objection(line, frozenset({without}))
+    answer = check_disabled_extensions(line, frozenset({without}))
     assert (answer.code if answer else None) == code
-    assert objection(line, frozenset()) is None
+    assert check_disabled_extensions(line, frozenset()) is None
 
 
 def test_submitter() -> None:
     """AUTH= of MAIL is xtext, or a pair of brackets."""
-    assert submitter(b"MAIL FROM:<a@b> SIZE=5 AUTH=e+3Dmc2@example.com\r\n") == "e=mc2@example.com"
-    assert submitter(b"MAIL FROM:<a@b> auth=<>\r\n") == "<>"
-    assert submitter(b"MAIL FROM:<a@b> AUTH=+zz\r\n") is None
-    assert submitter(b"MAIL FROM:<a@b>\r\n") is None
+    assert parse_auth_parameter(b"MAIL FROM:<a@b> SIZE=5 AUTH=e+3Dmc2@example.com\r\n") == "e=mc2@example.com"
+    assert parse_auth_parameter(b"MAIL FROM:<a@b> auth=<>\r\n") == "<>"
+    assert parse_auth_parameter(b"MAIL FROM:<a@b> AUTH=+zz\r\n") is None
+    assert parse_auth_parameter(b"MAIL FROM:<a@b>\r\n") is None
 
 
 # Limits
@@ -247,14 +256,14 @@ def test_submitter() -> None:
 def test_connections_of_a_client_are_counted() -> None:
     """One too many is refused, counted all the same, and gone when it is closed."""
     limits = ClientLimits(Profile(connections=1))
-    assert limits.opened("a") is None
-    assert limits.opened("b") is None
-    refusal = limits.opened("a")
+    assert limits.on_connect("a") is None
+    assert limits.on_connect("b") is None
+    refusal = limits.on_connect("a")
     assert refusal is not None
     assert refusal.code == 421
-    limits.closed("a")
-    limits.closed("a")
-    assert limits.opened("a") is None
+    limits.on_disconnect("a")
+    limits.on_disconnect("a")
+    assert limits.on_connect("a") is None
     assert limits.open == Counter(a=1, b=1)
     assert limits.accepted == 4
 
@@ -264,13 +273,13 @@ def test_messages_are_counted_by_connection_and_by_minute() -> None:
     limits = ClientLimits(Profile(messages=5, rate=2))
     codes = []
     for second in (0.0, 1.0, 2.0, MINUTE_S, MINUTE_S, MINUTE_S + 1):
-        refusal = limits.begins("a", 1, second)
+        refusal = limits.on_transaction("a", 1, second)
         codes.append(refusal.code if refusal else 250)
     assert codes == [250, 250, 451, 250, 451, 250]
-    too_many = limits.begins("b", 6, 0.0)
+    too_many = limits.on_transaction("b", 6, 0.0)
     assert too_many is not None
     assert too_many.code == 421
-    assert limits.begins("b", 5, 0.0) is None
+    assert limits.on_transaction("b", 5, 0.0) is None
 
 
 # Content
@@ -282,11 +291,11 @@ def test_messages_are_counted_by_connection_and_by_minute() -> None:
 def test_content_ends_at_its_dot_however_it_comes(content: bytes) -> None:
     """Commands behind the final dot are never taken for content, whole or byte by byte."""
     behind = b"MAIL FROM:<a@b>\r\n.\r\n"
-    assert content_size(content + behind, begins=True) == len(content)
+    assert content_size(content + behind, at_start=True) == len(content)
     held, taken = bytearray(), b""
     for octet in content + behind:
         held.append(octet)
-        size = content_size(held, begins=not taken)
+        size = content_size(held, at_start=not taken)
         taken += bytes(held[:size])
         del held[:size]
         if taken.endswith(b"\r\n.\r\n") or taken == b".\r\n":

@@ -6,7 +6,13 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.model.errors import LocalProtocolError
-from mtaq.smtp.client_commands import PeerExtensions, Transaction, envelope_commands, objection, parse_extensions
+from mtaq.smtp.client_commands import (
+    PeerExtensions,
+    Transaction,
+    build_envelope_commands,
+    find_incompatibility,
+    parse_extensions,
+)
 
 ALL = PeerExtensions(
     pipelining=True, size=True, eightbitmime=True, smtputf8=True, chunking=True, binarymime=True, starttls=True
@@ -25,7 +31,7 @@ def transaction(
 
 
 def commands(peer: PeerExtensions, **properties: object) -> tuple[bytes, list[bytes]]:
-    mail, recipients = envelope_commands(transaction(**properties), peer)
+    mail, recipients = build_envelope_commands(transaction(**properties), peer)
     return mail, list(recipients)
 
 
@@ -59,7 +65,7 @@ def test_size_names_a_limit_or_none(line, limit):
 def test_limits(line, recipients, transactions):
     """RFC 9422: what is named holds, nonsense does not."""
     peer = parse_extensions([line])
-    assert (peer.most_recipients, peer.most_transactions) == (recipients, transactions)
+    assert (peer.max_recipients, peer.max_transactions) == (recipients, transactions)
 
 
 def test_unknown_keywords_are_ignored():
@@ -103,7 +109,7 @@ def test_the_body_type_is_declared(content, body, expected):
 def test_8_bit_content_goes_unchanged_to_a_server_without_8bitmime():
     """As the whole field does."""
     assert commands(NONE, content=b"A: b\r\n\r\n\xff\r\n")[0] == b"MAIL FROM:<ada@example.org>\r\n"
-    assert objection(transaction(content=b"\xff"), NONE) is None
+    assert find_incompatibility(transaction(content=b"\xff"), NONE) is None
 
 
 def test_smtputf8_where_it_is_needed_and_known():
@@ -122,7 +128,7 @@ def test_domains_become_a_labels_without_smtputf8():
         mail, recipients = commands(peer, recipient=recipient)
         assert b"SMTPUTF8" not in mail
         assert recipients == [b"RCPT TO:<bob@xn--bcher-kva.example>\r\n"]
-    assert objection(transaction(recipient=recipient), NONE) is None
+    assert find_incompatibility(transaction(recipient=recipient), NONE) is None
 
 
 @pytest.mark.parametrize(
@@ -155,7 +161,7 @@ def test_header_fields_in_utf8_need_smtputf8(content, smtputf8, expected):
 )
 def test_what_a_server_cannot_take_is_found_before_it_is_asked(properties, peer, expected):
     """Binary content, size and addresses, each with its codes."""
-    answer = objection(transaction(**properties), peer)
+    answer = find_incompatibility(transaction(**properties), peer)
     assert (answer and (answer.code, answer.status)) == expected
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
-from mtaq.smtp.client_reply import MAX_LINE_BYTES, MAX_LINES, ReplyParser, clean
+from mtaq.smtp.client_reply import MAX_LINE_BYTES, MAX_LINES, ReplyParser, sanitize_text
 
 
 def parse_all(*blocks: bytes) -> list[Reply]:
@@ -82,11 +82,11 @@ def test_surplus_is_seen():
     """Bytes beyond the replies taken, and lines of an unfinished reply, are surplus."""
     parser = ReplyParser()
     assert len(list(parser.feed(b"250 ok\r\n250-un"))) == 1
-    assert parser.has_surplus
+    assert parser.has_partial_reply
     assert list(parser.feed(b"finished\r\n")) == []
-    assert parser.has_surplus
+    assert parser.has_partial_reply
     assert len(list(parser.feed(b"250 end\r\n"))) == 1
-    assert not parser.has_surplus
+    assert not parser.has_partial_reply
 
 
 @given(st.lists(st.binary(max_size=40), max_size=20))
@@ -109,4 +109,4 @@ def test_almost_replies_give_replies_or_a_protocol_error(blocks):
 
 def test_clean_text_has_no_control_characters():
     """C0, DEL and C1 become blanks, whatever the encoding."""
-    assert clean(b"a\x00\x1f\x7f\xc2\x9bb ") == "a b"
+    assert sanitize_text(b"a\x00\x1f\x7f\xc2\x9bb ") == "a b"

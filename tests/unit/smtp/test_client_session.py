@@ -10,7 +10,7 @@ from mtaq.model.address import Address
 from mtaq.model.errors import LocalProtocolError, RemoteProtocolError
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.client_reply import ReplyParser
-from mtaq.smtp.client_session import BLOCK_BYTES, MOST_PIPELINED, ClientSession, HostReply, wants_no_more
+from mtaq.smtp.client_session import BLOCK_BYTES, MAX_PIPELINED, ClientSession, HostReply, is_recipient_limit
 
 ADA = Address("ada", "example.org")
 BOB, CEM, DAN = (Address(name, "example.com") for name in ("bob", "cem", "dan"))
@@ -95,8 +95,8 @@ class TestOpening:
         for reply in replies:
             sent(session)
             session.receive_data(reply)
-        assert session.refusal is not None
-        assert (session.refusal.state, session.refusal.reply.code) == (state, code)
+        assert session.rejection is not None
+        assert (session.rejection.state, session.rejection.reply.code) == (state, code)
         assert session.closing
         with pytest.raises(LocalProtocolError):
             session.begin(transaction())
@@ -122,7 +122,7 @@ class TestOpening:
         session.quit()
         assert sent(session) == b"QUIT\r\n"
         session.receive_data(b"221 bye\r\n")
-        assert not session.awaited
+        assert not session.pending
 
 
 class TestTls:
@@ -192,9 +192,9 @@ class TestPipelined:
     def test_a_full_transaction_goes_on_without_the_others(self):
         """After "too many recipients" nobody else is named; those that were accepted get the content."""
         session = opened()
-        many = [Address(f"p{number}", "example.com") for number in range(3 * MOST_PIPELINED)]
-        assert begun(session, *many).count(b"RCPT") == MOST_PIPELINED - 1
-        session.receive_data(b"250 ok\r\n" * 4 + b"452 4.5.3 enough\r\n" * (MOST_PIPELINED - 4))
+        many = [Address(f"p{number}", "example.com") for number in range(3 * MAX_PIPELINED)]
+        assert begun(session, *many).count(b"RCPT") == MAX_PIPELINED - 1
+        session.receive_data(b"250 ok\r\n" * 4 + b"452 4.5.3 enough\r\n" * (MAX_PIPELINED - 4))
         assert sent(session) == b"DATA\r\n"
         session.receive_data(b"354 go on\r\n")
         assert sent(session) == STUFFED
@@ -227,7 +227,7 @@ class TestPipelined:
     def test_what_a_full_transaction_is_answered(self, line, full):
         """The code says it, and the enhanced status code or the text what else it may mean."""
         (reply,) = ReplyParser().feed(line + b"\r\n")
-        assert wants_no_more(reply) is full
+        assert is_recipient_limit(reply) is full
 
     def test_all_refused_and_data_granted_sends_an_empty_content(self):
         """RFC 2920 §3.1: 354 although nobody is left is answered with a lone dot, whose answer means nothing."""
@@ -299,7 +299,7 @@ class TestPipelined:
         session.receive_data(replies)
         assert codes(session) == expected
         assert session.closing
-        assert not session.awaited
+        assert not session.pending
         assert sent(session) == b""
 
     def test_421_to_the_final_dot_is_the_answer_to_the_content(self):
@@ -561,7 +561,7 @@ def drive(blocks: list[bytes]) -> tuple[object, ...]:
         if session.ready and not session.replies:
             session.begin(transaction(BOB, CEM))
         written += sent(session)
-    return written, codes(session), error, session.refusal, session.closing
+    return written, codes(session), error, session.rejection, session.closing
 
 
 def paced(data: bytes) -> list[bytes]:

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mtaq.smtp import codes
-from mtaq.smtp.content_lines import ContentLines
-from mtaq.smtp.data import ChunkedContent, DataContent, examined
+from mtaq.smtp.content_lines import ContentDecoder
+from mtaq.smtp.data import ChunkedContent, DataContent, validate_content
 
 REPAIRS = ("line-ends", "long-lines")
 PIECES = st.lists(
@@ -33,9 +33,9 @@ def test_pieces_become_what_the_whole_would(parts: list[bytes], sizes: list[int]
     whole.feed(wire)
     octets = whole.take()
     assert octets is not None
-    expected, repaired, fault = examined(octets, repairs, dotted=True)
+    expected, repaired, fault = validate_content(octets, repairs, dot_stuffed=True)
 
-    content, lines, found = DataContent(10**6), ContentLines(repairs, dotted=True, binary=False), []
+    content, lines, found = DataContent(10**6), ContentDecoder(repairs, dot_stuffed=True, binary=False), []
     first, *others = in_pieces(wire, [20, *sizes])
     for piece in (first, *others):
         if not content.finished:
@@ -44,7 +44,7 @@ def test_pieces_become_what_the_whole_would(parts: list[bytes], sizes: list[int]
     rest = content.take()
     assert rest is not None
     found.append(lines.finish(rest))
-    assert (lines.fault is None) == (fault is None)  # of several, each names the one that it met first
+    assert (lines.rejection is None) == (fault is None)  # of several, each names the one that it met first
     if fault is None:
         assert b"".join(found) == expected
         assert set(lines.repaired) == set(repaired)
@@ -52,18 +52,18 @@ def test_pieces_become_what_the_whole_would(parts: list[bytes], sizes: list[int]
 
 def test_a_line_without_an_end_is_not_held() -> None:
     """Where long lines are taken, some are as long as a file."""
-    lines = ContentLines(REPAIRS, dotted=True, binary=False)
+    lines = ContentDecoder(REPAIRS, dot_stuffed=True, binary=False)
     lines.feed(b"Subject: a\r\n\r\n")
     assert sum(len(lines.feed(b"." * 100_000)) for _ in range(10)) >= 900_000
-    assert lines.fault is None
-    strict = ContentLines((), dotted=True, binary=False)
+    assert lines.rejection is None
+    strict = ContentDecoder((), dot_stuffed=True, binary=False)
     strict.feed(b"." * 100_000)
-    assert strict.fault == codes.LONG_CONTENT_LINE
+    assert strict.rejection == codes.LONG_CONTENT_LINE
 
 
 def test_binary_content_has_no_lines() -> None:
     """It comes in chunks, and stays as it is."""
-    content, lines = ChunkedContent(100), ContentLines((), dotted=False, binary=True)
+    content, lines = ChunkedContent(100), ContentDecoder((), dot_stuffed=False, binary=True)
     content.begin_chunk(6)
     content.feed(b"a\r\0\n.b")
     assert lines.feed(content.drain()) + lines.finish(content.take() or b"") == b"a\r\0\n.b"

@@ -12,7 +12,7 @@ from mtaq.smtp.data import (
     DataContent,
     has_bare_cr_or_lf,
     has_long_line,
-    normalise_line_ends,
+    normalize_line_endings,
     stuff_dots,
 )
 
@@ -36,7 +36,7 @@ def decode(raw: bytes, cuts: list[int], limit: int = 1000) -> tuple[bytes | None
 @given(wild, st.binary(max_size=10), st.data())
 def test_any_content_survives_the_wire(content: bytes, after: bytes, data: st.DataObject) -> None:
     """What DATA sends is what DATA receives, up to a final CRLF, however it is cut; what follows is not touched."""
-    content = normalise_line_ends(content)
+    content = normalize_line_endings(content)
     raw = stuff_dots(content) + after
     cuts = sorted(data.draw(st.lists(st.integers(0, len(raw)), max_size=5)))
     expected = content if not content or content.endswith(b"\r\n") else content + b"\r\n"
@@ -74,9 +74,9 @@ def test_the_limit_counts_content_not_added_dots(content: bytes, limit: int, dat
 
 @given(wild)
 def test_bare_line_ends_are_seen(octets: bytes) -> None:
-    """A CR or LF that is not half of a CRLF is found, and mended by nothing but ``normalise_line_ends``."""
+    """A CR or LF that is not half of a CRLF is found, and mended by nothing but ``normalize_line_endings``."""
     assert has_bare_cr_or_lf(octets) == bool(re.search(rb"\r(?!\n)|(?<!\r)\n", octets))
-    mended = normalise_line_ends(octets)
+    mended = normalize_line_endings(octets)
     assert not has_bare_cr_or_lf(mended)
     assert mended == re.sub(rb"\r\n|\r|\n", b"\r\n", octets)
 
@@ -98,7 +98,7 @@ def test_a_bare_line_end_is_seen_wherever_it_stands(odd: bytes) -> None:
 def test_canonical_content_is_not_copied() -> None:
     """Content with proper line ends comes back as the same object."""
     content = b"a\r\nb\r\n"
-    assert normalise_line_ends(content) is content
+    assert normalize_line_endings(content) is content
 
 
 @given(st.lists(st.one_of(st.integers(0, 5), st.integers(990, 1005)), max_size=6), st.booleans())

@@ -225,13 +225,13 @@ def test_brackets_may_be_left_out_in_loose_only() -> None:
 def test_a_local_part_alone_is_a_path_where_that_is_wanted(strict: bool) -> None:
     """Nothing else is forgiven; the null reverse-path and whole addresses stay what they are."""
     known = {"strict": strict, "smtputf8": False}
-    assert parse_reverse_path(b"ada", **known, bare=True) == Address("ada", "")
-    assert parse_forward_path(b"ada.l", **known, bare=True) == Address("ada.l", "")
-    assert parse_reverse_path(b"", **known, bare=True) is None
-    assert parse_forward_path(b"ada@b.test", **known, bare=True) == Address("ada", "b.test")
+    assert parse_reverse_path(b"ada", **known, allow_unqualified=True) == Address("ada", "")
+    assert parse_forward_path(b"ada.l", **known, allow_unqualified=True) == Address("ada.l", "")
+    assert parse_reverse_path(b"", **known, allow_unqualified=True) is None
+    assert parse_forward_path(b"ada@b.test", **known, allow_unqualified=True) == Address("ada", "b.test")
     for path in (b"a<b", b"x" * 600, b"ada@", b"@", b"a\x00", b"\xc3\xa4"):
         with pytest.raises(ValueError):  # noqa: PT011 - any will do
-            parse_forward_path(path, **known, bare=True)
+            parse_forward_path(path, **known, allow_unqualified=True)
     for parse in (parse_reverse_path, parse_forward_path):
         with pytest.raises(ValueError, match="local-part@domain"):
             parse(b"ada", **known)

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.smtp import codes
-from mtaq.smtp.sasl import MECHANISMS, FailedExchange, Mechanism, ScramSha256
-from mtaq.smtp.server_events import LoginProved, PasswordLogin, ScramKeysWanted
+from mtaq.smtp.sasl import MECHANISMS, Mechanism, SaslError, ScramSha256
+from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from tests.unit.smtp.test_scram import CLIENT_FINAL, CLIENT_FIRST, PENCIL, SERVER_FINAL, SERVER_NONCE
 
 
 def refusal(mechanism: Mechanism, response: bytes) -> str:
-    with pytest.raises(FailedExchange) as caught:
+    with pytest.raises(SaslError) as caught:
         mechanism.respond(response)
     return f"{caught.value.reply.code} {caught.value.reply.status}"
 
@@ -77,8 +77,8 @@ def test_what_login_refuses(user: bytes, password: bytes, code: str) -> None:
 
 def begun() -> ScramSha256:
     mechanism = ScramSha256()
-    assert mechanism.respond(CLIENT_FIRST) == ScramKeysWanted("SCRAM-SHA-256", "user")
-    assert mechanism.give_keys(PENCIL, nonce=SERVER_NONCE).startswith(b"r=")
+    assert mechanism.respond(CLIENT_FIRST) == ScramKeysRequest("SCRAM-SHA-256", "user")
+    assert mechanism.provide_keys(PENCIL, nonce=SERVER_NONCE).startswith(b"r=")
     return mechanism
 
 
@@ -86,7 +86,7 @@ def test_scram() -> None:
     """The proof is answered by ours, and the client's empty response ends the exchange."""
     mechanism = begun()
     assert mechanism.respond(CLIENT_FINAL) == SERVER_FINAL
-    assert mechanism.respond(b"") == LoginProved("SCRAM-SHA-256", "user", ok=True)
+    assert mechanism.respond(b"") == ScramFinished("SCRAM-SHA-256", "user", ok=True)
 
 
 def test_scram_without_initial_response() -> None:
@@ -96,7 +96,7 @@ def test_scram_without_initial_response() -> None:
 
 def test_a_wrong_proof_ends_scram_at_once() -> None:
     """No signature of ours is given away."""
-    assert begun().respond(CLIENT_FINAL.replace(b"p=dHz", b"p=eHz")) == LoginProved("SCRAM-SHA-256", "user", ok=False)
+    assert begun().respond(CLIENT_FINAL.replace(b"p=dHz", b"p=eHz")) == ScramFinished("SCRAM-SHA-256", "user", ok=False)
 
 
 def test_scram_ends_with_an_empty_response() -> None:
@@ -122,22 +122,22 @@ def test_a_malformed_final_message() -> None:
 
 @given(st.sampled_from(sorted(MECHANISMS)), st.lists(st.binary(max_size=30), max_size=4))
 def test_any_responses(name: str, responses: list[bytes]) -> None:
-    """Nothing but ``FailedExchange`` comes out."""
+    """Nothing but ``SaslError`` comes out."""
     mechanism = MECHANISMS[name]()
-    with contextlib.suppress(FailedExchange):
+    with contextlib.suppress(SaslError):
         for response in responses:
             following = mechanism.respond(response)
-            if isinstance(following, ScramKeysWanted):
+            if isinstance(following, ScramKeysRequest):
                 assert isinstance(mechanism, ScramSha256)
-                mechanism.give_keys(PENCIL, nonce=SERVER_NONCE)
+                mechanism.provide_keys(PENCIL, nonce=SERVER_NONCE)
             elif not isinstance(following, bytes):
-                assert following != LoginProved("SCRAM-SHA-256", "user", ok=True)
+                assert following != ScramFinished("SCRAM-SHA-256", "user", ok=True)
                 return
 
 
 def test_replies_of_refusals_are_ready_made() -> None:
     """Nothing that a client sent stands in them."""
-    with pytest.raises(FailedExchange) as caught:
+    with pytest.raises(SaslError) as caught:
         plain().respond(b"secret")
     assert caught.value.reply is codes.BAD_RESPONSE
     assert "secret" not in str(caught.value)

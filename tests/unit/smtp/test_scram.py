@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from mtaq.smtp.scram import (
     ITERATIONS,
-    ChannelBindingWanted,
+    ChannelBindingRequired,
     ScramKeys,
     ServerExchange,
     derive_keys,
@@ -117,7 +117,7 @@ def test_the_nonce_must_be_ours(nonce: str) -> None:
 
 def test_channel_binding_is_not_offered() -> None:
     """A client that insists on it is told so."""
-    with pytest.raises(ChannelBindingWanted):
+    with pytest.raises(ChannelBindingRequired):
         ServerExchange(b"p=tls-unique,,n=user,r=abc")
 
 
@@ -133,7 +133,7 @@ def test_what_is_no_first_message(message: bytes) -> None:
     """Anything else is refused, another authorization identity included."""
     with pytest.raises(ValueError, match=r".") as caught:
         ServerExchange(message)
-    assert not isinstance(caught.value, ChannelBindingWanted)
+    assert not isinstance(caught.value, ChannelBindingRequired)
 
 
 @pytest.mark.parametrize("message", [b"", b"c=biws", b"c=biws,r=abc", b"c=,r=a,p=a", b"c=biws,r=a,p=%", b"v=x"])

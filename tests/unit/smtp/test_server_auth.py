@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from mtaq.model.errors import LocalProtocolError
 from mtaq.smtp import codes
-from mtaq.smtp.server_events import Event, LoginProved, PasswordLogin, ScramKeysWanted, StartTls
+from mtaq.smtp.server_events import Event, PasswordLogin, ScramFinished, ScramKeysRequest, StartTls
 from mtaq.smtp.server_session import ServerSession
 from tests.support.dialog import DEFAULT_OPTIONS, SCRAM_KEYS, SCRAM_NONCE, respond
 from tests.unit.smtp.test_scram import CLIENT_FINAL, CLIENT_FIRST
@@ -94,7 +94,7 @@ def test_scram() -> None:
     session = introduced()
     replies, events = play(session, SCRAM, SCRAM_FINAL, b"\r\n")
     assert replies == ["334", "334", "235 2.7.0"]
-    assert events == [ScramKeysWanted("SCRAM-SHA-256", "user"), LoginProved("SCRAM-SHA-256", "user", ok=True)]
+    assert events == [ScramKeysRequest("SCRAM-SHA-256", "user"), ScramFinished("SCRAM-SHA-256", "user", ok=True)]
     assert session.user == "user"
 
 
@@ -105,13 +105,13 @@ def test_scram_of_an_unknown_user() -> None:
     for _ in range(2):
         session = introduced()
         session.receive_data(first)
-        assert session.next_event() == ScramKeysWanted("SCRAM-SHA-256", "nobody")
-        session.give_scram_keys(None, nonce=SCRAM_NONCE)
+        assert session.next_event() == ScramKeysRequest("SCRAM-SHA-256", "nobody")
+        session.provide_scram_keys(None, nonce=SCRAM_NONCE)
         told.append(session.data_to_send())
         final = base64(b"c=biws,r=abc%b,p=%b" % (SCRAM_NONCE.encode(), base64(b"x" * 32)))
         replies, events = play(session, final + b"\r\n")
         assert replies == ["535 5.7.8"]
-        assert events == [LoginProved("SCRAM-SHA-256", "nobody", ok=False)]
+        assert events == [ScramFinished("SCRAM-SHA-256", "nobody", ok=False)]
     assert told[0] == told[1]
 
 
@@ -122,7 +122,7 @@ def test_nonces_are_drawn() -> None:
         session = introduced()
         session.receive_data(SCRAM)
         session.next_event()
-        session.give_scram_keys(SCRAM_KEYS["user"])
+        session.provide_scram_keys(SCRAM_KEYS["user"])
         told.add(session.data_to_send())
     assert len(told) == 2
 
@@ -134,7 +134,7 @@ def test_keys_that_cannot_be_had() -> None:
     assert play(session, first)[0] == ["454 4.7.0", "250 2.0.0"]
 
 
-@pytest.mark.parametrize("answer", [codes.LOGGED_IN, codes.OK])
+@pytest.mark.parametrize("answer", [codes.AUTH_SUCCEEDED, codes.OK])
 def test_nobody_is_let_in_by_mistake(answer: codes.Reply) -> None:
     """A positive answer where nothing is proved is a bug of the carrier, and logs nobody in."""
     session = introduced()
@@ -142,9 +142,9 @@ def test_nobody_is_let_in_by_mistake(answer: codes.Reply) -> None:
     session.next_event()
     with pytest.raises(LocalProtocolError):
         session.answer(answer)
-    session.give_scram_keys(SCRAM_KEYS["user"], nonce=SCRAM_NONCE)
+    session.provide_scram_keys(SCRAM_KEYS["user"], nonce=SCRAM_NONCE)
     session.receive_data(SCRAM_FINAL.replace(b"Yz1i", b"Yz1j"))
-    assert session.next_event() == LoginProved("SCRAM-SHA-256", "user", ok=False)
+    assert session.next_event() == ScramFinished("SCRAM-SHA-256", "user", ok=False)
     with pytest.raises(LocalProtocolError):
         session.answer(answer)
     session.answer(codes.LOGIN_FAILED)
@@ -154,7 +154,7 @@ def test_nobody_is_let_in_by_mistake(answer: codes.Reply) -> None:
 def test_keys_that_nobody_asked_for() -> None:
     """``give_scram_keys`` refuses to speak out of turn."""
     with pytest.raises(LocalProtocolError):
-        introduced().give_scram_keys(SCRAM_KEYS["user"])
+        introduced().provide_scram_keys(SCRAM_KEYS["user"])
 
 
 def test_a_session_may_be_refused_in_an_exchange() -> None:
@@ -163,8 +163,8 @@ def test_a_session_may_be_refused_in_an_exchange() -> None:
         session = introduced()
         session.receive_data(stream)
         session.next_event()
-        session.refuse(codes.SHUTTING_DOWN)
-        assert (session.state, session.question) == ("finished", None)
+        session.reject(codes.SHUTTING_DOWN)
+        assert (session.state, session.pending_event) == ("finished", None)
 
 
 def test_long_lines_belong_to_the_exchange() -> None:
@@ -262,5 +262,5 @@ def test_in_clear_nobody_is_asked_for_a_password(stream: bytes) -> None:
     session = ServerSession(OPTIONS)
     session.greet()
     _, events = play(session, stream.replace(b"STARTTLS", b"NOOP"))
-    assert not any(isinstance(event, PasswordLogin | ScramKeysWanted | LoginProved | StartTls) for event in events)
+    assert not any(isinstance(event, PasswordLogin | ScramKeysRequest | ScramFinished | StartTls) for event in events)
     assert session.user is None

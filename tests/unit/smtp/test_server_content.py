@@ -18,7 +18,7 @@ def play(session: ServerSession, stream: bytes, *, refuse: bool = False) -> list
     while (event := session.next_event()) is not None:
         session.answer(decide(event))
         if refuse and isinstance(event, Mail) and session.transaction is not None:
-            session.transaction.refusal = codes.PROBES_ONLY
+            session.transaction.rejection = codes.PROBES_ONLY
     return [line[:9] for line in session.data_to_send().splitlines() if line[3:4] == b" "]
 
 

@@ -252,12 +252,12 @@ def test_one_event_at_a_time() -> None:
     session = begun()
     session.receive_data(ENVELOPE)
     assert session.next_event() is not None
-    assert session.question is not None
+    assert session.pending_event is not None
     assert session.next_event() is None
     session.receive_data(b"NOOP\r\n")
     assert session.buffered_bytes == len(b"RCPT TO:<c@d.test>\r\nNOOP\r\n")
     session.answer(codes.SENDER_OK)
-    assert session.question is None
+    assert session.pending_event is None
     assert session.next_event() == Rcpt(Address("c", "d.test"))
 
 
@@ -283,7 +283,7 @@ def test_refuse_instead_of_a_greeting(answer: Reply) -> None:
     """A refused session says so first and reads nothing."""
     session = ServerSession(DEFAULT_OPTIONS)
     session.receive_data(b"EHLO c.test\r\n")
-    session.refuse(answer)
+    session.reject(answer)
     session.greet()
     session.receive_data(b"NOOP\r\n")
     assert session.next_event() is None
@@ -298,9 +298,9 @@ def test_refuse_while_asked_or_receiving() -> None:
         session.receive_data(stream)
         while (event := session.next_event()) is not None and stream is not ENVELOPE:
             session.answer(decide(event))
-        session.refuse(codes.SHUTTING_DOWN)
-        session.refuse(codes.TIMEOUT)
-        assert (session.state, session.question) == ("finished", None)
+        session.reject(codes.SHUTTING_DOWN)
+        session.reject(codes.TIMEOUT)
+        assert (session.state, session.pending_event) == ("finished", None)
         assert session.transaction is None
         assert session.data_to_send().endswith(codes.SHUTTING_DOWN.wire)
 

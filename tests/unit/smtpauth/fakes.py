@@ -5,22 +5,22 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 
 
 @dataclass
 class Scripted:
     """Answers with *says*, or raises it; with ``None`` it never answers."""
 
-    says: LoginVerdict | Exception | None
+    says: AuthVerdict | Exception | None
     name: str = "scripted://"
-    at_once: int = 10
+    max_concurrency: int = 10
     asked: list[tuple[str, str, str]] = field(default_factory=list)
     now_asked: int = 0
     most_asked: int = 0
     closed: bool = False
 
-    async def check(self, user: str, password: str, client_ip: str) -> LoginVerdict:
+    async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Answer as told."""
         self.asked.append((user, password, client_ip))
         self.now_asked += 1

@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.smtp.scram import derive_keys
-from mtaq.smtpauth.authenticator import REMEMBER_S, Authenticator, may_be_asked
-from mtaq.smtpauth.hardcoded import Hardcoded
+from mtaq.smtpauth.authenticator import CACHE_TTL_S, Authenticator, is_well_formed
+from mtaq.smtpauth.hardcoded import HardcodedBackend
 from tests.unit.smtpauth.fakes import Scripted
 
-ACCEPTED, REFUSED, UNAVAILABLE = LoginVerdict.ACCEPTED, LoginVerdict.REFUSED, LoginVerdict.UNAVAILABLE
+ACCEPTED, REFUSED, UNAVAILABLE = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED, AuthVerdict.UNAVAILABLE
 IP = "192.0.2.1"
 
 
@@ -76,7 +76,7 @@ async def test_a_silent_back_end():
 
 async def test_so_many_at_once():
     """No more than its share is asked of a back end at once; the others get their turn."""
-    backend = Scripted(ACCEPTED, at_once=3)
+    backend = Scripted(ACCEPTED, max_concurrency=3)
     authenticator, _ = built(backend)
     verdicts = await asyncio.gather(*(authenticator.check(f"user{n}", "x", client_ip=IP) for n in range(20)))
     assert set(verdicts) == {ACCEPTED}
@@ -85,7 +85,7 @@ async def test_so_many_at_once():
 
 async def test_waiting_for_a_turn_is_bounded():
     """Who does not get a turn in time is not told yes."""
-    backend = Scripted(None, at_once=1)
+    backend = Scripted(None, max_concurrency=1)
     authenticator, _ = built(backend, timeout_s=0.01)
     verdicts = await asyncio.gather(*(authenticator.check(f"user{n}", "x", client_ip=IP) for n in range(5)))
     assert set(verdicts) == {UNAVAILABLE}
@@ -100,7 +100,7 @@ async def test_an_accepted_login_is_remembered_for_a_minute():
                                ("ada", "y", IP), ("ada", "x", "192.0.2.2")]:  # fmt: skip
         await authenticator.check(user, password, client_ip=ip)
     assert backend.asked == [("ada", "x", IP), ("ad", "ax", IP), ("ada", "y", IP), ("ada", "x", "192.0.2.2")]
-    clock.now_s += REMEMBER_S - 1
+    clock.now_s += CACHE_TTL_S - 1
     await authenticator.check("ada", "x", client_ip=IP)
     assert len(backend.asked) == 4
     clock.now_s += 1
@@ -133,21 +133,23 @@ async def test_what_nobody_is_asked(user, password):
 
 def test_the_longest_that_may_be_asked():
     """255 bytes of a name and 1024 of a password pass."""
-    assert may_be_asked("a" * 255, "ü" * 512)
+    assert is_well_formed("a" * 255, "ü" * 512)
 
 
 async def test_scram_is_served_when_all_passwords_are_known():
     """SCRAM is offered when every form knows its passwords: else users of the others could not log in any more."""
-    known, other = Hardcoded({"ada": "secret"}, scram_secret=b""), Scripted(ACCEPTED)
-    assert built(known, Hardcoded({"bob": "x"}, scram_secret=b""))[0].knows_passwords
-    assert not built(known, other)[0].knows_passwords
-    assert not built(other)[0].knows_passwords
-    assert not built()[0].knows_passwords
+    known, other = HardcodedBackend({"ada": "secret"}, scram_secret=b""), Scripted(ACCEPTED)
+    assert built(known, HardcodedBackend({"bob": "x"}, scram_secret=b""))[0].supports_scram
+    assert not built(known, other)[0].supports_scram
+    assert not built(other)[0].supports_scram
+    assert not built()[0].supports_scram
 
 
 async def test_scram_keys():
     """The keys are those of the password, always with the same salt; of others there are none."""
-    authenticator, _ = built(Hardcoded({"bob": "x"}, scram_secret=b""), Hardcoded({"ada": "secret"}, scram_secret=b""))
+    authenticator, _ = built(
+        HardcodedBackend({"bob": "x"}, scram_secret=b""), HardcodedBackend({"ada": "secret"}, scram_secret=b"")
+    )
     keys = await authenticator.scram_keys("ada")
     assert keys is not None
     assert keys == derive_keys("secret", salt=keys.salt)
@@ -164,7 +166,7 @@ async def test_close():
 
 async def test_cancelling_gives_the_turn_back():
     """A client that leaves while it waits leaves its turn to others."""
-    backend = Scripted(None, at_once=1)
+    backend = Scripted(None, max_concurrency=1)
     authenticator, _ = built(backend)
     waiting = asyncio.create_task(authenticator.check("ada", "x", client_ip=IP))
     while not backend.asked:

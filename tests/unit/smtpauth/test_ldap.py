@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
-from mtaq.smtpauth.ldap import LdapBind, bind_request, bind_result, escaped
+from mtaq.model.login import AuthVerdict
+from mtaq.smtpauth.ldap import LdapBackend, build_bind_request, escape_dn_value, parse_bind_result
 
-ACCEPTED, REFUSED, UNAVAILABLE = LoginVerdict.ACCEPTED, LoginVerdict.REFUSED, LoginVerdict.UNAVAILABLE
+ACCEPTED, REFUSED, UNAVAILABLE = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED, AuthVerdict.UNAVAILABLE
 
 SUCCESS = bytes.fromhex("300c02010161070a010004000400")
 
@@ -36,17 +36,19 @@ def response(code: int) -> bytes:
 )
 def test_names_are_escaped(name, wanted):
     """Whatever could mean something in a DN is written in hexadecimal."""
-    assert escaped(name) == wanted
+    assert escape_dn_value(name) == wanted
 
 
 def test_the_request():
     """A simple bind of version 3, as the standard's own notation has it."""
-    assert bind_request("uid=a,dc=x", "pw") == bytes.fromhex("3018020101 6013 020103 040a") + b"uid=a,dc=x\x80\x02pw"
+    assert (
+        build_bind_request("uid=a,dc=x", "pw") == bytes.fromhex("3018020101 6013 020103 040a") + b"uid=a,dc=x\x80\x02pw"
+    )
 
 
 def test_a_long_request():
     """Lengths from 128 on take more octets."""
-    request = bind_request("uid=a,dc=x", "p" * 300)
+    request = build_bind_request("uid=a,dc=x", "p" * 300)
     assert request[:4] == bytes.fromhex("30820146")
     assert request.endswith(b"\x80\x82\x01\x2c" + b"p" * 300)
 
@@ -69,10 +71,10 @@ def reading(*pieces: bytes):
         reader.feed_eof()
         yield reader, Writer()
 
-    return LdapBind("host", 389, "dc=x", tls=False, connect=connect)
+    return LdapBackend("host", 389, "dc=x", tls=False, connect=connect)
 
 
-async def verdict(*pieces: bytes) -> LoginVerdict:
+async def verdict(*pieces: bytes) -> AuthVerdict:
     """What comes of an answer."""
     try:
         return await reading(*pieces).check("ada", "secret", "192.0.2.1")
@@ -150,7 +152,7 @@ def test_bind_result_of_nonsense():
         b"\x02\x01\x01\x61\x84\xff\xff\xff\xff",
     ):
         with pytest.raises(OSError, match="invalid LDAP"):
-            bind_result(data)
+            parse_bind_result(data)
 
 
 async def test_an_empty_password():

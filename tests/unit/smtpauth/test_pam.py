@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth import pam
-from mtaq.smtpauth.pam import SystemUsers
+from mtaq.smtpauth.pam import PamBackend
 
 IP = "192.0.2.1"
 
@@ -14,7 +14,7 @@ IP = "192.0.2.1"
 @pytest.fixture
 async def listed():
     """Two names and a pattern."""
-    form = SystemUsers(("root", "mailerq", "client*"))
+    form = PamBackend(("root", "mailerq", "client*"))
     yield form
     await form.close()
 
@@ -29,7 +29,7 @@ async def test_who_is_asked_for(listed, monkeypatch, user, asked):
     seen = []
     monkeypatch.setattr(pam, "authenticate", lambda *login: seen.append(login) or 0)
     verdict = await listed.check(user, "secret", IP)
-    assert verdict is (LoginVerdict.ACCEPTED if asked else LoginVerdict.REFUSED)
+    assert verdict is (AuthVerdict.ACCEPTED if asked else AuthVerdict.REFUSED)
     assert seen == ([(user, "secret", IP)] if asked else [])
 
 
@@ -37,7 +37,7 @@ async def test_who_is_asked_for(listed, monkeypatch, user, asked):
 async def test_a_no(listed, monkeypatch, status):
     """A wrong password, an unknown or expired account, or a password that must be changed is a no."""
     monkeypatch.setattr(pam, "authenticate", lambda *_: status)
-    assert await listed.check("root", "secret", IP) is LoginVerdict.REFUSED
+    assert await listed.check("root", "secret", IP) is AuthVerdict.REFUSED
 
 
 @pytest.mark.parametrize("status", [1, 4, 8, 9, 19, 26, 28])

@@ -9,22 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.authenticator import Authenticator
-from mtaq.smtpauth.program import LoginProgram
+from mtaq.smtpauth.program import ProgramBackend
 from tests.support.patience import PATIENCE_S
 
-ACCEPTED, REFUSED = LoginVerdict.ACCEPTED, LoginVerdict.REFUSED
+ACCEPTED, REFUSED = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED
 
 IP = "192.0.2.1"
 
 
-def program(folder: Path, script: str) -> LoginProgram:
+def program(folder: Path, script: str) -> ProgramBackend:
     """A shell script as program."""
     path = folder / "login"
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
-    return LoginProgram(str(path))
+    return ProgramBackend(str(path))
 
 
 async def test_what_it_is_given(tmp_path):
@@ -104,7 +104,7 @@ async def test_what_cannot_be_run(tmp_path):
     with pytest.raises(PermissionError):
         await form.check("ada", "secret", IP)
     with pytest.raises(FileNotFoundError):
-        await LoginProgram(f"{tmp_path}/absent").check("ada", "secret", IP)
+        await ProgramBackend(f"{tmp_path}/absent").check("ada", "secret", IP)
 
 
 async def test_its_input_is_not_read(tmp_path):
@@ -141,7 +141,7 @@ async def test_many_at_once(tmp_path):
         f'read user; read password; n=$(mktemp {tmp_path}/running.XXXXXX); ls {tmp_path}/running.* | wc -l >> '
         f'{tmp_path}/counts; rm $n; [ "$user" = "$password" ]',
     )  # fmt: skip
-    form.at_once = 4
+    form.max_concurrency = 4
     authenticator = Authenticator([form], clock=lambda: 0.0, on_unavailable=lambda *_: None)
     logins = [(f"user{n}", f"user{n}" if n % 2 else "x") for n in range(16)]
     verdicts = await asyncio.gather(*(authenticator.check(*login, client_ip=IP) for login in logins))

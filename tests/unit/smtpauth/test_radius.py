@@ -7,10 +7,10 @@ import hmac
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
-from mtaq.smtpauth.radius import AccessRequest, Radius, hidden
+from mtaq.model.login import AuthVerdict
+from mtaq.smtpauth.radius import AccessRequest, RadiusBackend, hide_password
 
-ACCEPTED, REFUSED = LoginVerdict.ACCEPTED, LoginVerdict.REFUSED
+ACCEPTED, REFUSED = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED
 
 SECRET = b"shared"
 ACCEPT, REJECT, CHALLENGE = 2, 3, 11
@@ -63,51 +63,51 @@ def test_requests_differ():
 def test_hiding_a_password():
     """The example of RFC 2865 §7.1."""
     authenticator = bytes.fromhex("0f403f9473978057bd83d5cb98f4227a")
-    assert hidden(b"arctangent", b"xyzzy5461", authenticator).hex() == "0dbe708d93d413ce3196e43f782a0aee"
+    assert hide_password(b"arctangent", b"xyzzy5461", authenticator).hex() == "0dbe708d93d413ce3196e43f782a0aee"
 
 
 def test_hiding_a_long_password():
     """Each block is hidden under the one before it (RFC 2865 §5.2)."""
     authenticator = bytes(range(16))
-    whole = hidden(b"x" * 40, SECRET, authenticator)
+    whole = hide_password(b"x" * 40, SECRET, authenticator)
     assert len(whole) == 48
-    assert whole[:16] == hidden(b"x" * 16, SECRET, authenticator)
-    assert whole[16:32] == hidden(b"x" * 16, SECRET, whole[:16])
+    assert whole[:16] == hide_password(b"x" * 16, SECRET, authenticator)
+    assert whole[16:32] == hide_password(b"x" * 16, SECRET, whole[:16])
 
 
 @pytest.mark.parametrize("code", [ACCEPT, REJECT, CHALLENGE])
 def test_a_signed_reply(code):
     """A reply with a valid signature is taken, whatever else it tells, and padding behind it does not count."""
     asked = request()
-    assert asked.is_answered_by(reply_to(asked.packet, code))
-    assert asked.is_answered_by(reply_to(asked.packet, code, attributes=b"\x12\x07hello"))
-    assert asked.is_answered_by(reply_to(asked.packet, code) + b"padding")
+    assert asked.is_valid_reply(reply_to(asked.packet, code))
+    assert asked.is_valid_reply(reply_to(asked.packet, code, attributes=b"\x12\x07hello"))
+    assert asked.is_valid_reply(reply_to(asked.packet, code) + b"padding")
 
 
 def test_a_reply_without_message_authenticator():
     """A reply that has only the old authenticator may be forged (CVE-2024-3596), and is dropped."""
     asked = request()
-    assert not asked.is_answered_by(reply_to(asked.packet, signed=False))
-    assert not asked.is_answered_by(reply_to(asked.packet, signed=False, attributes=b"\x12\x12" + bytes(16)))
+    assert not asked.is_valid_reply(reply_to(asked.packet, signed=False))
+    assert not asked.is_valid_reply(reply_to(asked.packet, signed=False, attributes=b"\x12\x12" + bytes(16)))
 
 
 def test_forged_replies():
     """Another secret, another request's reply, other codes, a changed byte anywhere: all dropped."""
     asked, other = request(), request()
     good = reply_to(asked.packet, attributes=b"\x12\x07hello")
-    assert not asked.is_answered_by(reply_to(asked.packet, secret=b"guessed"))
-    assert not asked.is_answered_by(reply_to(other.packet, number=asked.packet[1]))
-    assert not asked.is_answered_by(reply_to(asked.packet, number=asked.packet[1] ^ 1))
-    assert not any(asked.is_answered_by(reply_to(asked.packet, code)) for code in (0, 1, 4, 5, 12, 255))
+    assert not asked.is_valid_reply(reply_to(asked.packet, secret=b"guessed"))
+    assert not asked.is_valid_reply(reply_to(other.packet, number=asked.packet[1]))
+    assert not asked.is_valid_reply(reply_to(asked.packet, number=asked.packet[1] ^ 1))
+    assert not any(asked.is_valid_reply(reply_to(asked.packet, code)) for code in (0, 1, 4, 5, 12, 255))
     for position in range(len(good)):
         changed = bytes((*good[:position], good[position] ^ 1, *good[position + 1 :]))
-        assert not asked.is_answered_by(changed), position
+        assert not asked.is_valid_reply(changed), position
 
 
 def test_reject_turned_into_accept():
     """The code is signed: a no that is made a yes on its way is dropped."""
     asked = request()
-    assert not asked.is_answered_by(b"\x02" + reply_to(asked.packet, REJECT)[1:])
+    assert not asked.is_valid_reply(b"\x02" + reply_to(asked.packet, REJECT)[1:])
 
 
 @pytest.mark.parametrize("attributes", [b"\x12", b"\x12\x00", b"\x12\x01", b"\x12\x09hello", b"\x50\x12" + bytes(16),
@@ -116,16 +116,16 @@ def test_malformed_attributes(attributes):
     """Attributes that do not fill the reply, and a second signature, make it no reply at all."""
     asked = request()
     if attributes == b"\x50\x03x":
-        assert not asked.is_answered_by(reply_to(asked.packet, signed=False, attributes=attributes))
+        assert not asked.is_valid_reply(reply_to(asked.packet, signed=False, attributes=attributes))
     else:
-        assert not asked.is_answered_by(reply_to(asked.packet, attributes=attributes))
+        assert not asked.is_valid_reply(reply_to(asked.packet, attributes=attributes))
 
 
 def test_half_a_reply():
     """No beginning of a reply is a reply."""
     asked = request()
     good = reply_to(asked.packet)
-    assert not any(asked.is_answered_by(good[:length]) for length in range(len(good)))
+    assert not any(asked.is_valid_reply(good[:length]) for length in range(len(good)))
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ async def test_verdicts(code, verdict):
         assert is_answer(reply)
         return reply
 
-    server = Radius("host", 1812, "mtaq", SECRET.decode(), exchange=exchange)
+    server = RadiusBackend("host", 1812, "mtaq", SECRET.decode(), exchange=exchange)
     assert await server.check("ada", "secret", "192.0.2.1") is verdict
     assert server.name == "radius://mtaq@host:1812"
 
@@ -157,13 +157,13 @@ async def test_the_reason_for_silence():
         raise TimeoutError
 
     with pytest.raises(OSError, match="Message-Authenticator"):
-        await Radius("host", 1812, "mtaq", "s", exchange=forged).check("ada", "secret", "192.0.2.1")
+        await RadiusBackend("host", 1812, "mtaq", "s", exchange=forged).check("ada", "secret", "192.0.2.1")
     with pytest.raises(TimeoutError):
-        await Radius("host", 1812, "mtaq", "s", exchange=silent).check("ada", "secret", "192.0.2.1")
+        await RadiusBackend("host", 1812, "mtaq", "s", exchange=silent).check("ada", "secret", "192.0.2.1")
 
 
 @pytest.mark.parametrize(("user", "password"), [("a" * 254, "x"), ("ada", "x" * 129)])
 async def test_what_does_not_fit(user, password):
     """A name or password that the protocol has no room for is refused without asking."""
-    server = Radius("host", 1812, "mtaq", "s", exchange=None)
+    server = RadiusBackend("host", 1812, "mtaq", "s", exchange=None)
     assert await server.check(user, password, "192.0.2.1") is REFUSED

@@ -6,11 +6,11 @@ import os
 
 import pytest
 
-from mtaq.model.login import LoginVerdict
+from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth import users_file
-from mtaq.smtpauth.users_file import UsersFile, examine, parse
+from mtaq.smtpauth.users_file import PasswordFileBackend, check_password_file, parse_password_file
 
-ACCEPTED, REFUSED = LoginVerdict.ACCEPTED, LoginVerdict.REFUSED
+ACCEPTED, REFUSED = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED
 
 # The password is "password".
 HASH = "$6$devsalt0$y0WlqTqRTWjxwy/m9kVJgfwVbQX1I6cZr5lD4xDLWGzyfDSUZrVGqazZL8I6nVDlowjnooIE6NP2nPWlExs1a0"
@@ -23,7 +23,7 @@ async def users(tmp_path):
     """A file with Ada and one user without a password."""
     path = tmp_path / "users"
     path.write_text(f"ada:{HASH}\nlocked:!{HASH}\n")
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     yield form, path
     await form.close()
 
@@ -68,10 +68,10 @@ async def test_a_file_that_cannot_be_read(users):
 async def test_unknown_users_cost_a_hash(tmp_path, monkeypatch, content):
     """For a user that does not exist a hash is computed as well, so that time does not tell who does."""
     computed = []
-    monkeypatch.setattr(users_file, "fits", lambda password, hash_text: computed.append(hash_text))
+    monkeypatch.setattr(users_file, "verify_password", lambda password, hash_text: computed.append(hash_text))
     path = tmp_path / "users"
     path.write_text(content)
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     assert await form.check("eve", "x", IP) is REFUSED
     assert len(computed) == 1
     assert computed[0].startswith("$6$")
@@ -82,7 +82,7 @@ async def test_a_user_called_like_the_stand_in(tmp_path):
     """The hash that stands in for unknown users lets nobody in."""
     path = tmp_path / "users"
     path.write_text("")
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     assert await form.check("eve", "", IP) is REFUSED
     await form.close()
 
@@ -90,13 +90,13 @@ async def test_a_user_called_like_the_stand_in(tmp_path):
 def test_lines():
     """Comments, empty lines, fields of /etc/shadow, Windows line ends and bytes that are no text do no harm."""
     content = f"# users\n\nada:{HASH}:19000:0:99999:7:::\r\n bob:{OTHER} \nada:{OTHER}\nnobody\n:x\n".encode()
-    assert parse(content + b"\x81\x8d:x\n#eve:x\n") == {"ada": HASH, "bob": OTHER, "\ufffd\ufffd": "x"}
+    assert parse_password_file(content + b"\x81\x8d:x\n#eve:x\n") == {"ada": HASH, "bob": OTHER, "\ufffd\ufffd": "x"}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
 def test_encodings(encoding):
     """Names have their umlauts in whatever an editor saved."""
-    assert parse(f"jürgen:{HASH}\r\nada:{OTHER}\r\n".encode(encoding)) == {"jürgen": HASH, "ada": OTHER}
+    assert parse_password_file(f"jürgen:{HASH}\r\nada:{OTHER}\r\n".encode(encoding)) == {"jürgen": HASH, "ada": OTHER}
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_encodings(encoding):
 )
 def test_forms_of_other_programs(line):
     """Blanks around a hash and the names that Dovecot gives the schemes do no harm."""
-    assert parse(line.encode()) == {"ada": HASH}
+    assert parse_password_file(line.encode()) == {"ada": HASH}
 
 
 MD5 = "$apr1$gW5aeVQD$UibKL4FGP9O2Z2nGi1UAd."
@@ -129,13 +129,13 @@ async def test_why_a_login_is_refused(tmp_path, line, reason):
     """The operator learns the reason, never the hash, and the same is said of the line."""
     path = tmp_path / "users"
     path.write_text(f"# users\n{line}\n")
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     assert await form.check("ada", "wrong", IP) is REFUSED
-    told = form.why_refused("ada")
+    told = form.rejection_reason("ada")
     assert reason in told
     assert "secret" not in told
     await form.close()
-    found = examine(str(path))
+    found = check_password_file(str(path))
     works = HASH in line and "!" not in line
     assert (found.usable, [number for number, _ in found.unusable]) == ((1, []) if works else (0, [2]))
 
@@ -143,10 +143,10 @@ async def test_why_a_login_is_refused(tmp_path, line, reason):
 async def test_unusable_hashes_cost_a_hash(tmp_path, monkeypatch):
     """A user whose hash is of an unusable kind is refused as slowly as others."""
     computed = []
-    monkeypatch.setattr(users_file, "fits", lambda password, hash_text: computed.append(hash_text))
+    monkeypatch.setattr(users_file, "verify_password", lambda password, hash_text: computed.append(hash_text))
     path = tmp_path / "users"
     path.write_text(f"eve:{MD5}\nada:{HASH}\n")
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     assert await form.check("eve", "x", IP) is REFUSED
     assert computed == [HASH]
     await form.close()
@@ -156,8 +156,8 @@ def test_lines_that_let_nobody_in(tmp_path):
     """Each is named by its number."""
     path = tmp_path / "users"
     path.write_text(f"ada:{HASH}\n\nada:{OTHER}\nbob\neve:{MD5}\n")
-    assert examine(str(path)).usable == 1
-    assert [number for number, _ in examine(str(path)).unusable] == [3, 4, 5]
+    assert check_password_file(str(path)).usable == 1
+    assert [number for number, _ in check_password_file(str(path)).unusable] == [3, 4, 5]
 
 
 async def test_a_file_that_is_too_large(tmp_path, monkeypatch):
@@ -165,7 +165,7 @@ async def test_a_file_that_is_too_large(tmp_path, monkeypatch):
     monkeypatch.setattr(users_file, "_MAX_FILE_BYTES", 10)
     path = tmp_path / "users"
     path.write_text(f"ada:{HASH}\n")
-    form = UsersFile(str(path))
+    form = PasswordFileBackend(str(path))
     with pytest.raises(OSError, match="larger than 10 bytes"):
         await form.check("ada", "password", IP)
     await form.close()

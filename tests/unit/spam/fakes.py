@@ -28,15 +28,15 @@ class Scripted:
     says: SpamResult | Exception | None
     name: str = "scripted"
     max_bytes: int = 1000
-    at_once: int = 0
+    max_concurrency: int = 0
     most_at_once: int = 0
     seen: list[bytes] = field(default_factory=list)
 
-    async def judge(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
         """Answer as told."""
         self.seen.append(content)
-        self.at_once += 1
-        self.most_at_once = max(self.most_at_once, self.at_once)
+        self.max_concurrency += 1
+        self.most_at_once = max(self.most_at_once, self.max_concurrency)
         try:
             await asyncio.sleep(0)
             if self.says is None:
@@ -46,4 +46,4 @@ class Scripted:
             assert self.says is not None
             return self.says
         finally:
-            self.at_once -= 1
+            self.max_concurrency -= 1

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mailauth.spam import SpamResult
-from mtaq.spam.rspamd import headers_of, read_answer
+from mtaq.spam.rspamd import build_request_headers, parse_response
 from tests.unit.spam.fakes import ORIGIN
 
 #: Recorded from Rspamd 3.4, shortened.
@@ -29,7 +29,7 @@ SAID: dict[str, Any] = {
 
 
 def answer(**changes: Any) -> SpamResult:
-    return read_answer(json.dumps(SAID | changes).encode())
+    return parse_response(json.dumps(SAID | changes).encode())
 
 
 def test_what_it_would_only_mark() -> None:
@@ -49,15 +49,15 @@ def test_what_it_would_only_mark() -> None:
 
 def test_what_it_would_refuse() -> None:
     """Its decision counts, whatever the score is; GTUBE is even "skipped"."""
-    assert answer(action="reject", score=1).word == "spam"
-    assert answer(action="reject", is_skipped=True).word == "spam"
-    assert answer(action="no action", score=99).word == "ham"
+    assert answer(action="reject", score=1).result == "spam"
+    assert answer(action="reject", is_skipped=True).result == "spam"
+    assert answer(action="no action", score=99).result == "ham"
 
 
 def test_what_it_skipped() -> None:
     """It was told not to look, so nothing is known."""
     result = answer(is_skipped=True, action="no action")
-    assert (result.word, result.score, result.reason) == ("none", None, "skipped by Rspamd's settings")
+    assert (result.result, result.score, result.reason) == ("none", None, "skipped by Rspamd's settings")
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_what_it_skipped() -> None:
 def test_what_is_no_answer(body: bytes) -> None:
     """Anything else is no judgement."""
     with pytest.raises(OSError, match="invalid response"):
-        read_answer(body)
+        parse_response(body)
 
 
 @given(st.recursive(st.none() | st.booleans() | st.floats() | st.text(), lambda item: st.lists(item)), st.data())
@@ -100,7 +100,7 @@ def test_any_values(value: Any, data: st.DataObject) -> None:
 
 def test_what_it_is_told() -> None:
     """The envelope, in the fields that Rspamd knows; a name that could end a line is left out."""
-    assert headers_of(ORIGIN) == {
+    assert build_request_headers(ORIGIN) == {
         "IP": "198.51.100.7",
         "Helo": "client.test",
         "From": "<ada@example.org>",
@@ -109,11 +109,11 @@ def test_what_it_is_told() -> None:
         "MTA-Name": "relay.test",
     }
     odd = replace(ORIGIN, client_ip=None, envelope=None, helo="a\r\nUser: root", user="ö\n")
-    assert headers_of(odd).keys() == {"From", "Rcpt", "Queue-Id", "MTA-Name"}
-    assert headers_of(replace(ORIGIN, helo="a\r\nb", user="é"))["User"] == "Ã©"  # its UTF-8 octets
+    assert build_request_headers(odd).keys() == {"From", "Rcpt", "Queue-Id", "MTA-Name"}
+    assert build_request_headers(replace(ORIGIN, helo="a\r\nb", user="é"))["User"] == "Ã©"  # its UTF-8 octets
 
 
 def test_many_recipients() -> None:
     """Not more are named than fit."""
     many = replace(ORIGIN, recipients=("r@example.com",) * 10_000)
-    assert 10_000 < len(headers_of(many)["Rcpt"]) <= 16 * 1024
+    assert 10_000 < len(build_request_headers(many)["Rcpt"]) <= 16 * 1024

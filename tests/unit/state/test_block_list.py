@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from mtaq.state.kinds.block import Block, BlockList
+from mtaq.state.rules.block import Block, BlockList
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -70,4 +70,4 @@ def test_remembered_answers_are_bounded():
     blocks = BlockList([block("192.0.2.0/24")])
     for number in range(10_000):
         blocks.find(f"10.0.{number // 256}.{number % 256}", NOW)
-    assert len(blocks._answers) <= 4096
+    assert len(blocks._cache) <= 4096

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_public_key,
 )
 
-from mtaq.state.kinds.dkim import DkimKey, generate, key_facts, record_of, zone_line
+from mtaq.state.rules.dkim import DkimKey, build_txt_record, format_zone_line, generate, parse_key_fields
 from tests.support.control import about
 
 
@@ -24,19 +24,19 @@ def pem(key, encryption=None) -> str:
 
 def test_rsa():
     """A generated RSA key has 2048 bits, and its record is the public key."""
-    key = DkimKey(domain="example.com", selector="s1", **key_facts(generate("rsa-sha256")), signs=(), **about())
+    key = DkimKey(domain="example.com", selector="s1", **parse_key_fields(generate("rsa-sha256")), signs=(), **about())
     assert (key.id, key.algorithm, key.signs) == ("s1._domainkey.example.com", "rsa-sha256", ("example.com",))
-    record = record_of(key.pem)
+    record = build_txt_record(key.pem)
     assert record.startswith("v=DKIM1; k=rsa; p=")
     assert load_der_public_key(base64.b64decode(record.split("p=", 1)[1])).key_size == 2048
-    strings = zone_line(key.id, record).split('"')[1::2]
+    strings = format_zone_line(key.id, record).split('"')[1::2]
     assert "".join(strings) == record
     assert max(map(len, strings)) <= 255
 
 
 def test_ed25519():
     """The record of an Ed25519 key is its 32 octets (RFC 8463 §4)."""
-    record = record_of(generate("ed25519-sha256"))
+    record = build_txt_record(generate("ed25519-sha256"))
     assert record.startswith("v=DKIM1; k=ed25519; p=")
     assert len(base64.b64decode(record.rpartition("p=")[2])) == 32
 
@@ -61,11 +61,13 @@ def test_the_name_is_for_dns():
 def test_what_is_no_key(text):
     """Anything else is refused, and the mistake does not repeat it."""
     with pytest.raises(ValueError, match="key") as mistake:
-        DkimKey(domain="example.com", selector="s1", **key_facts(text), signs=(), **about())
+        DkimKey(domain="example.com", selector="s1", **parse_key_fields(text), signs=(), **about())
     assert len(str(mistake.value)) < 100
 
 
 def test_a_key_is_not_shown():
     """The text of an entry, as in a log or a traceback, does not hold the key."""
-    key = DkimKey(domain="example.com", selector="s1", **key_facts(generate("ed25519-sha256")), signs=(), **about())
+    key = DkimKey(
+        domain="example.com", selector="s1", **parse_key_fields(generate("ed25519-sha256")), signs=(), **about()
+    )
     assert "PRIVATE" not in repr(key)

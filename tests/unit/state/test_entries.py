@@ -9,9 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.model.address import Address
-from mtaq.state.kinds.local import LocalAddress, LocalAddresses
-from mtaq.state.patterns import PatternKind, compiled
-from mtaq.state.values import client_network, end_after, parse_ip, parse_name, parse_network, parse_note, parse_pattern
+from mtaq.state.patterns import PatternKind, compile_pattern
+from mtaq.state.rules.local import LocalAddress, LocalAddresses
+from mtaq.state.values import (
+    client_network,
+    expiry_after,
+    parse_ehlo_name,
+    parse_ip,
+    parse_network,
+    parse_pattern,
+    parse_plain_text,
+)
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ANN = Address("ann", "example.com")
@@ -104,15 +112,15 @@ def test_a_client_is_a_network(text, expected):
 def test_ends_are_whole_seconds():
     """An entry never ends too early, although its end is kept to the second."""
     now = datetime(2026, 3, 1, 12, 0, 0, 1, tzinfo=UTC)
-    assert end_after(now, 10) == datetime(2026, 3, 1, 12, 0, 11, tzinfo=UTC)
-    assert end_after(now.replace(microsecond=0), 10) - now.replace(microsecond=0) == timedelta(seconds=10)
+    assert expiry_after(now, 10) == datetime(2026, 3, 1, 12, 0, 11, tzinfo=UTC)
+    assert expiry_after(now.replace(microsecond=0), 10) - now.replace(microsecond=0) == timedelta(seconds=10)
 
 
 def test_addresses_and_names():
     """An address has one spelling, a name is a domain or an address literal."""
     assert parse_ip("2001:DB8:0::1") == "2001:db8::1"
-    assert parse_name("Mail.Example.COM") == "mail.example.com"
-    for parse, text in ((parse_ip, "192.0.2.1/24"), (parse_name, "no name"), (parse_name, "a\r\nb")):
+    assert parse_ehlo_name("Mail.Example.COM") == "mail.example.com"
+    for parse, text in ((parse_ip, "192.0.2.1/24"), (parse_ehlo_name, "no name"), (parse_ehlo_name, "a\r\nb")):
         with pytest.raises(ValueError, match="expected"):
             parse(text)
 
@@ -121,7 +129,7 @@ def test_addresses_and_names():
 def test_bad_notes(text):
     """A note cannot break the line of a log or a terminal."""
     with pytest.raises(ValueError, match="expected"):
-        parse_note(text, "the reason")
+        parse_plain_text(text, "the reason")
 
 
 @given(st.text(max_size=60), st.sampled_from([None, *get_args(PatternKind)]))
@@ -130,7 +138,7 @@ def test_any_pattern(text, kind):
     try:
         pattern, found = parse_pattern(text, kind)
         if found != "exact":
-            compiled(pattern, found)
+            compile_pattern(pattern, found)
     except ValueError:
         return
     LocalAddresses([LocalAddress(pattern=pattern, kind=found, created_at=NOW)]).find(ANN)
@@ -141,6 +149,12 @@ def test_any_pattern(text, kind):
 @given(st.text(max_size=60))
 def test_any_text(text):
     """Any text is a value or a mistake, never another failure."""
-    for parse in (parse_network, client_network, parse_ip, parse_name, lambda note: parse_note(note, "the note")):
+    for parse in (
+        parse_network,
+        client_network,
+        parse_ip,
+        parse_ehlo_name,
+        lambda note: parse_plain_text(note, "the note"),
+    ):
         with contextlib.suppress(ValueError):
             parse(text)

@@ -7,16 +7,16 @@ from datetime import date
 import pytest
 
 from mtaq.state import values
-from mtaq.state.kinds.dns_override import DnsOverride
-from mtaq.state.kinds.flood import FloodPattern
-from mtaq.state.kinds.force_error import ForcedError
-from mtaq.state.kinds.pool import Pool, PoolMember, parse_member
-from mtaq.state.kinds.response import ResponsePattern
-from mtaq.state.kinds.rewrite import RewriteRule
-from mtaq.state.kinds.throttle import Limits, Throttle
-from mtaq.state.kinds.tls import TlsLevel
-from mtaq.state.kinds.warm_up import WarmUp, growth
 from mtaq.state.replies import ReplyPattern
+from mtaq.state.rules.dns_override import DnsOverride
+from mtaq.state.rules.flood import FloodPattern
+from mtaq.state.rules.force_error import ForcedError
+from mtaq.state.rules.pool import Pool, PoolMember, parse_member
+from mtaq.state.rules.response import ResponsePattern
+from mtaq.state.rules.rewrite import RewriteRule
+from mtaq.state.rules.throttle import Limits, Throttle
+from mtaq.state.rules.tls import TlsLevel
+from mtaq.state.rules.warm_up import WarmUp, build_growth_steps
 from mtaq.state.scopes import Scope
 from tests.support.control import about
 
@@ -80,8 +80,8 @@ def test_one_spelling(parse, text, expected):
         (values.parse_sender_domain, "*.example.com"),
         (values.parse_recipients, "ann@"),
         (values.parse_recipients, "an\nn@example.com"),
-        (values.parse_word, "a b"),
-        (values.parse_word, "-a"),
+        (values.parse_identifier, "a b"),
+        (values.parse_identifier, "-a"),
         (values.parse_tag, " "),
         (values.parse_rate, "-1"),
         (values.parse_rate, "nan"),
@@ -94,8 +94,8 @@ def test_one_spelling(parse, text, expected):
         (values.parse_code, "321"),
         (values.parse_code, "4211"),
         (values.parse_status, "3.7"),
-        (values.parse_text, "("),
-        (values.parse_text, "x" * 1000),
+        (values.parse_regex, "("),
+        (values.parse_regex, "x" * 1000),
         (values.parse_property, "pool"),
         (values.parse_property, "mime=x"),
         (values.parse_property, "Pool=x"),
@@ -139,9 +139,9 @@ def test_what_is_refused(parse, text):
         lambda: WarmUp(scope=EVERYWHERE, starts_on=date(2026, 3, 1), steps=(5,), **about()),
         lambda: WarmUp(scope=Scope(pool="a"), starts_on=date(2026, 3, 1), steps=(), **about()),
         lambda: WarmUp(scope=Scope(pool="a"), starts_on=date(2026, 3, 1), steps=(0, 5), **about()),
-        lambda: growth(50, 1.0, 100),
-        lambda: growth(50, 1.0001, 10**9),
-        lambda: growth(0, 2, 100),
+        lambda: build_growth_steps(50, 1.0, 100),
+        lambda: build_growth_steps(50, 1.0001, 10**9),
+        lambda: build_growth_steps(0, 2, 100),
         lambda: Pool(name="a", members=(), **about()),
         lambda: Pool(name="a", members=(PoolMember("192.0.2.1"), PoolMember("192.0.2.1", 2)), **about()),
         lambda: DnsOverride(domain="example.com", hosts=(), **about()),
@@ -157,8 +157,8 @@ def test_what_makes_no_sense_together(make):
 
 def test_growth():
     """Growth ends with the number that was to be reached."""
-    assert growth(50, 2, 300) == (50, 100, 200, 300)
-    assert growth(50, 1.5, 50) == (50,)
+    assert build_growth_steps(50, 2, 300) == (50, 100, 200, 300)
+    assert build_growth_steps(50, 1.5, 50) == (50,)
 
 
 def test_names():

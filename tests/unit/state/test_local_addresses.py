@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 
 from mtaq.model.address import Address
-from mtaq.state.kinds.local import LocalAddress, LocalAddresses
-from mtaq.state.patterns import PatternKind, compiled
+from mtaq.state.patterns import PatternKind, compile_pattern
+from mtaq.state.rules.local import LocalAddress, LocalAddresses
 from mtaq.state.values import parse_pattern
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -131,7 +131,7 @@ def test_catastrophic_patterns(pattern, kind):
 def test_patterns_that_do_not_compile(pattern):
     """A mistake, a pattern without an end and one that is too large are refused in words."""
     with pytest.raises(ValueError, match="regular expression"):
-        compiled(pattern, "regex")
+        compile_pattern(pattern, "regex")
 
 
 def test_remembered_answers_are_bounded():
@@ -139,4 +139,4 @@ def test_remembered_answers_are_bounded():
     found = local_addresses("x*@a.test")
     for number in range(10_000):
         found.find(Address(f"y{number}", "a.test"))
-    assert len(found._answers) <= 4096
+    assert len(found._cache) <= 4096

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.state.patterns import AddressPatterns, PatternSet, compiled, covering
+from mtaq.state.patterns import AddressPatterns, PatternSet, compile_pattern, covering_domains
 
 PATTERNS = [
     ("ann@example.com", "exact"),
@@ -46,7 +46,7 @@ def test_letters_do_not_matter():
 def test_no_patterns():
     """Nothing matches nothing."""
     assert AddressPatterns([]).matching("ann@example.com") == []
-    assert PatternSet([], whole=True).matching(b"") == []
+    assert PatternSet([], full_match=True).matching(b"") == []
 
 
 @pytest.mark.parametrize("whole", [True, False])
@@ -54,12 +54,14 @@ def test_one_pass_agrees_with_each(whole):
     """Many patterns at once say what each says by itself."""
     patterns = [(rf"{'a' * (number % 7 + 1)}[0-9]*{number % 11}", "regex") for number in range(200)]
     patterns.append(("", "regex"))
-    together = PatternSet(patterns, whole=whole)
+    together = PatternSet(patterns, full_match=whole)
     for text in (b"", b"a1", b"xaaa55 a7", b"aaaaaaa10", b"no"):
         alone = [
             index
             for index, (pattern, kind) in enumerate(patterns)
-            if (compiled(pattern, kind).fullmatch(text) if whole else compiled(pattern, kind).search(text))
+            if (
+                compile_pattern(pattern, kind).fullmatch(text) if whole else compile_pattern(pattern, kind).search(text)
+            )
         ]
         assert together.matching(text) == alone
 
@@ -67,7 +69,7 @@ def test_one_pass_agrees_with_each(whole):
 def test_too_many_for_one_automaton():
     """Patterns that do not fit together are tried in parts, and none is lost."""
     patterns = [(rf"x{number}(?:[a-z0-9]{{1,60}}-?){{1,12}}y", "regex") for number in range(100)]
-    together = PatternSet(patterns, whole=False)
+    together = PatternSet(patterns, full_match=False)
     assert len(together._sets) > 1
     assert together.matching(b"-x99abc-defy x7ay") == [7, 9, 99]
 
@@ -81,19 +83,19 @@ class OutOfMemory:
 
 def test_an_automaton_that_gives_up():
     """No answer is not taken for a no; each pattern is tried by itself then."""
-    together = PatternSet([("a+", "regex"), ("b", "regex")], whole=False)
+    together = PatternSet([("a+", "regex"), ("b", "regex")], full_match=False)
     together._sets = [(OutOfMemory(), [0, 1])]
     assert together.matching(b"xaax") == [0]
 
 
 def test_what_is_not_a_pattern():
     """What was stored by hand and does not compile matches nothing and spoils nothing."""
-    assert PatternSet([("(", "regex"), ("a", "regex")], whole=False).matching(b"(a") == [1]
+    assert PatternSet([("(", "regex"), ("a", "regex")], full_match=False).matching(b"(a") == [1]
     with pytest.raises(ValueError, match="regular expression"):
-        compiled("(", "regex")
+        compile_pattern("(", "regex")
 
 
 def test_domains_that_cover():
     """From the domain itself to the widest wildcard."""
-    assert covering("a.example.com") == ("a.example.com", "*.example.com", "*.com")
-    assert covering("") == ("",)
+    assert covering_domains("a.example.com") == ("a.example.com", "*.example.com", "*.com")
+    assert covering_domains("") == ("",)

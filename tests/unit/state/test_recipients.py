@@ -8,19 +8,19 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.state import suppressions
-from mtaq.state.control import LiveControl
-from mtaq.state.kinds.force_error import ForcedError, forced_error_for
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.force_error import ForcedError, forced_error_for
 from mtaq.state.suppressions import Suppressions, suppression_for
 from tests.support.control import START, Clock, about, control, suppression
 
 ANN = Address("Ann", "example.com")
 
 
-def holding(*entries, clock: Clock | None = None) -> LiveControl:
+def holding(*entries, clock: Clock | None = None) -> LiveRules:
     """A process that knows these suppressions."""
     live = control(clock=clock)
     live.tables["suppressions"] = Suppressions()
-    live.tables["suppressions"].change(entries, ())
+    live.tables["suppressions"].update(entries, ())
     return live
 
 
@@ -73,22 +73,22 @@ def test_changes(pattern):
         return None if found is None else found.reason
 
     for text in ("one", "two"):
-        table.change([suppression(pattern, reason=text, for_s=60)], ())
+        table.update([suppression(pattern, reason=text, for_s=60)], ())
         assert (reason(), len(table)) == (text, 1)
     clock.now = START + timedelta(seconds=60)
     assert reason() is None
-    table.forget_ended(START + timedelta(seconds=59))
+    table.remove_expired(START + timedelta(seconds=59))
     assert len(table) == 1
-    table.forget_ended(clock.now)
+    table.remove_expired(clock.now)
     assert len(table) == 0
-    table.change([suppression(pattern)], ())
-    table.change((), [suppression(pattern)])
+    table.update([suppression(pattern)], ())
+    table.update((), [suppression(pattern)])
     assert (reason(), len(table)) == (None, 0)
 
 
 def test_too_many_reasons(monkeypatch):
     """Beyond so many different reasons an entry has none, and holds all the same."""
-    monkeypatch.setattr(suppressions, "MOST_REASONS", 2)
+    monkeypatch.setattr(suppressions, "MAX_REASONS", 2)
     live = holding(*(suppression(f"{n}@example.com", reason=str(n)) for n in range(4)))
     reasons = [
         suppression_for(live, Address(str(n), "example.com"), sender_domain="", tags=()).reason for n in range(4)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.state.kinds.flood import FloodPattern, flood_pattern_for
-from mtaq.state.kinds.response import ResponsePattern, response_for
 from mtaq.state.replies import ReplyPattern
+from mtaq.state.rules.flood import FloodPattern, flood_pattern_for
+from mtaq.state.rules.response import ResponsePattern, response_for
 from mtaq.state.scopes import Scope
 from tests.support.control import about, control, place
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from mtaq.state.kinds.rewrite import LONGEST_PATH, MOST_APPLIED, RewriteRule, rewrite
+from mtaq.state.rules.rewrite import MAX_ADDRESS_LENGTH, MAX_APPLIED_RULES, RewriteRule, rewrite
 from tests.support.control import START, Clock, about, control
 
 
@@ -86,11 +86,11 @@ def test_tags_and_properties():
 def test_bounds():
     """A path that is too long is left alone, and would not be made; there is an end to the number of rules."""
     longer = rule(1, recipient="*@a.example", new_recipient=r"\1\1@a.example")
-    assert recipients(longer, recipient="x" * LONGEST_PATH + "@a.example") is None
+    assert recipients(longer, recipient="x" * MAX_ADDRESS_LENGTH + "@a.example") is None
     assert recipients(longer, recipient="x" * 200 + "@a.example") is None
     many = [rule(number, recipient=f"*{'*' * number}@a.example", add_tags=[str(number)]) for number in range(60)]
     done = rewrite(control(*many), "", "ann@a.example", tags=())
-    assert len(done.rules) == MOST_APPLIED
+    assert len(done.rules) == MAX_APPLIED_RULES
 
 
 def test_the_end_of_a_rule():

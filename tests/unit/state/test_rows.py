@@ -7,25 +7,25 @@ from datetime import date, timedelta
 
 import pytest
 
-from mtaq.state.entry import kind_of
-from mtaq.state.kinds import KINDS
-from mtaq.state.kinds.block import Block
-from mtaq.state.kinds.dkim import DkimKey
-from mtaq.state.kinds.dns_override import DnsOverride, OverrideHost
-from mtaq.state.kinds.flood import FloodPattern
-from mtaq.state.kinds.force_error import ForcedError
-from mtaq.state.kinds.local import LocalAddress
-from mtaq.state.kinds.pause import Pause
-from mtaq.state.kinds.pool import Pool, PoolMember
-from mtaq.state.kinds.response import ResponsePattern
-from mtaq.state.kinds.rewrite import RewriteRule
-from mtaq.state.kinds.source import Source
-from mtaq.state.kinds.throttle import Limits, Throttle
-from mtaq.state.kinds.tls import TlsLevel
-from mtaq.state.kinds.token import ApiToken
-from mtaq.state.kinds.warm_up import WarmUp
 from mtaq.state.replies import ReplyPattern
 from mtaq.state.rows import from_json, to_json
+from mtaq.state.rule import rule_type_of
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.block import Block
+from mtaq.state.rules.dkim import DkimKey
+from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
+from mtaq.state.rules.flood import FloodPattern
+from mtaq.state.rules.force_error import ForcedError
+from mtaq.state.rules.local import LocalAddress
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.state.rules.response import ResponsePattern
+from mtaq.state.rules.rewrite import RewriteRule
+from mtaq.state.rules.source import Source
+from mtaq.state.rules.throttle import Limits, Throttle
+from mtaq.state.rules.tls import TlsLevel
+from mtaq.state.rules.token import ApiToken
+from mtaq.state.rules.warm_up import WarmUp
 from mtaq.state.scopes import Scope
 from tests.support.control import START, about
 
@@ -72,7 +72,7 @@ def test_back_and_forth(entry):
 
 def test_every_kind_is_here():
     """The list above has one of each kind."""
-    assert {kind_of(entry).name for entry in ONE_OF_EACH} == set(KINDS)
+    assert {rule_type_of(entry).name for entry in ONE_OF_EACH} == set(RULE_TYPES)
 
 
 def test_what_an_older_or_newer_program_wrote():

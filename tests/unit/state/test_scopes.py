@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.state.kinds.pause import Pause
-from mtaq.state.scopes import Scope, ScopeTable, Way
+from mtaq.state.rules.pause import Pause
+from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable
 from tests.support.control import about
 
 SITE = "mx1.example.net,mx2.example.net"
@@ -13,7 +13,7 @@ SITE = "mx1.example.net,mx2.example.net"
 
 def found(*scopes: Scope, **asked: object) -> list[Scope]:
     table = ScopeTable(Pause(scope=scope, **about()) for scope in scopes)
-    way = Way("a.b.example.com", SITE, "192.0.2.1", ("bulk",))._replace(**asked)
+    way = DeliveryPath("a.b.example.com", SITE, "192.0.2.1", ("bulk",))._replace(**asked)
     return [entry.scope for entry in table.find(way)]
 
 
@@ -84,7 +84,7 @@ def test_tags_and_senders():
     table = ScopeTable(entries)
 
     def holds(tags: tuple[str, ...], sender: str) -> set[int]:
-        return {entries.index(entry) for entry in table.find(Way("example.com"), tags, sender)}
+        return {entries.index(entry) for entry in table.find(DeliveryPath("example.com"), tags, sender)}
 
     assert holds((), "other.example") == set()
     assert holds(("autumn", "spring"), "other.example") == {0}
@@ -96,6 +96,6 @@ def test_tags_and_senders():
 def test_the_same_again():
     """An entry takes the place of the one with its id, at once."""
     table = ScopeTable([Pause(scope=Scope(), **about(reason="one"))])
-    assert [entry.reason for entry in table.find(Way("example.com"))] == ["one"]
+    assert [entry.reason for entry in table.find(DeliveryPath("example.com"))] == ["one"]
     table.add(Pause(scope=Scope(), **about(reason="two")))
-    assert [entry.reason for entry in table.find(Way("example.com"))] == ["two"]
+    assert [entry.reason for entry in table.find(DeliveryPath("example.com"))] == ["two"]

@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from mtaq.state.kinds import KINDS
-from mtaq.state.kinds.throttle import NO_LIMITS, Limits, Throttle, limits_for
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.throttle import NO_LIMITS, Limits, Throttle, limits_for
 from mtaq.state.scopes import Scope
 from tests.support.control import START, Clock, about, control, place
 
@@ -100,10 +100,10 @@ def test_the_tester_names_winner_and_losers():
     narrow = per_minute(10, Scope(domain="example.com"))
     flood = per_minute(4, Scope(site=place().site), **about() | {"automatic": True})
     values = {"domain": "example.com", "site": place().site}
-    test = KINDS["throttles"].test
+    test = RULE_TYPES["throttles"].test
 
     def told(*throttles: Throttle) -> list[tuple[str, bool, str]]:
-        rows = test.answer(control(*throttles), values | {"why": True})
+        rows = test.run(control(*throttles), values | {"why": True})
         return [(row["throttle"], row["counts"], row["because"]) for row in rows]
 
     assert told(wide, narrow) == [
@@ -115,4 +115,4 @@ def test_the_tester_names_winner_and_losers():
         (flood.id, True, "automatic backoff with a lower limit"),
         (narrow.id, False, f"{flood.id} is lower"),
     ]
-    assert [row["throttle"] for row in test.answer(control(wide, narrow), values)] == [narrow.id, wide.id]
+    assert [row["throttle"] for row in test.run(control(wide, narrow), values)] == [narrow.id, wide.id]

@@ -11,9 +11,9 @@ from typing import get_args
 import pytest
 
 from mtaq.config.message_checks import Check
-from mtaq.telemetry import vocabulary
+from mtaq.telemetry import event_types
+from mtaq.telemetry.event_types import BROKER_LOST, EVENTS, LEVELS, MESSAGE_ACCEPTED, Event, Fields
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.vocabulary import BROKER_LOST, EVENTS, LEVELS, MESSAGE_ACCEPTED, Event, Fields
 
 AT = datetime(2026, 11, 21, 9, 30, tzinfo=UTC)
 
@@ -50,7 +50,7 @@ def test_no_field_without_use():
     assert set(Fields.__annotations__) == {name for event in EVENTS for name in event.fields.split()}
 
 
-CONSTANTS = {name for name, value in vars(vocabulary).items() if isinstance(value, Event)}
+CONSTANTS = {name for name, value in vars(event_types).items() if isinstance(value, Event)}
 
 
 def passed():
@@ -62,7 +62,7 @@ def passed():
     """
     named, possible = defaultdict(set), defaultdict(set)
     checks = {name.replace("-", "_") for name in get_args(Check)}
-    for path in Path(vocabulary.__file__).parents[1].rglob("*.py"):
+    for path in Path(event_types.__file__).parents[1].rglob("*.py"):
         nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
         strings = {node.value for node in nodes if isinstance(node, ast.Constant)} & {*Fields.__annotations__}
         constants = {node.id for node in nodes if isinstance(node, ast.Name)} & CONSTANTS
@@ -82,7 +82,7 @@ def passed():
 def test_an_event_declares_what_is_written():
     """Each event is written somewhere, with the fields that it declares and no others."""
     named, possible = passed()
-    declared = {name: set(getattr(vocabulary, name).fields.split()) for name in CONSTANTS}
+    declared = {name: set(getattr(event_types, name).fields.split()) for name in CONSTANTS}
     assert set(named) == CONSTANTS
     assert [name for name in CONSTANTS if not named[name] <= declared[name] <= named[name] | possible[name]] == []
 

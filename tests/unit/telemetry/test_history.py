@@ -6,16 +6,16 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from mtaq.telemetry.dialogue import THEIRS
+from mtaq.telemetry.event_types import BROKER_LOST, DELIVERY_DELIVERED, DELIVERY_FAILED, MESSAGE_REFUSED
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.history import Detail, History, HistoryLimits
-from mtaq.telemetry.history_files import Follower, Search, files_of
-from mtaq.telemetry.vocabulary import BROKER_LOST, DELIVERY_DELIVERED, DELIVERY_FAILED, MESSAGE_REFUSED
+from mtaq.telemetry.history import EventDetail, HistoryLimits, HistoryWriter
+from mtaq.telemetry.history_files import HistoryFollower, HistorySearch, list_history_files
+from mtaq.telemetry.transcript import RECEIVED
 
 NOW = datetime(2026, 12, 15, 14, 0, tzinfo=UTC)
 MB = 1024 * 1024
 LIMITS = HistoryLimits(100 * MB, timedelta(days=30), timedelta(hours=12))
-SAID = Detail({"traceparent": "00-aa-bb-00"}, dialogue=[(0.0, THEIRS, b"250 ok\r\n")])
+SAID = EventDetail({"traceparent": "00-aa-bb-00"}, transcript=[(0.0, RECEIVED, b"250 ok\r\n")])
 
 
 class Quiet:
@@ -31,9 +31,9 @@ class Scene:
     def __init__(self, folder, limits=LIMITS):
         self.folder = folder / "history"
         self.now = NOW
-        self.history = History(self.folder, "deliver-1", limits, lambda: self.now)
+        self.history = HistoryWriter(self.folder, "deliver-1", limits, lambda: self.now)
         self.events = EventLog(Quiet(), node="relay1", clock=lambda: self.now, level="error")
-        self.events.history = self.history.waiting
+        self.events.history = self.history.pending
 
     def write(self, event, detail=None, **fields):
         """Write one event, to the disk."""
@@ -42,7 +42,7 @@ class Scene:
 
     def find(self, *texts):
         """Return what is found of *texts*."""
-        return Search(self.folder).find(texts)
+        return HistorySearch(self.folder).find(texts)
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def test_dialogues_of_delivered_messages_go_first(scene):
     assert left["event"] == "delivery.delivered"
     scene.now += timedelta(days=32)
     scene.history.write()
-    assert files_of(scene.folder) == []
+    assert list_history_files(scene.folder) == []
 
 
 def test_refusals_do_not_push_out_mail(tmp_path):
@@ -81,7 +81,7 @@ def test_refusals_do_not_push_out_mail(tmp_path):
     for number in range(60):
         scene.now += timedelta(seconds=1)
         scene.write(MESSAGE_REFUSED, forward_path=f"x{number}@example.com", reason="x" * 7000)
-    assert sum(path.stat().st_size for path in files_of(scene.folder)) < MB / 4
+    assert sum(path.stat().st_size for path in list_history_files(scene.folder)) < MB / 4
     assert scene.find("r.1")
     assert not scene.find("x0@example.com")
     assert scene.find("x59@example.com")
@@ -101,10 +101,10 @@ def test_a_disk_that_cannot_be_written_costs_nothing_but_history(tmp_path):
 def test_follows_what_is_added(scene):
     """A reader gets each event once, those of files too that begin later, and no half line."""
     scene.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
-    follower = Follower(scene.folder)
+    follower = HistoryFollower(scene.folder)
     scene.write(DELIVERY_FAILED, message_id="r.2", outcome="failed")
     scene.write(MESSAGE_REFUSED, reason="new file")
-    with files_of(scene.folder, ["mail"])[0].open("ab") as file:
+    with list_history_files(scene.folder, ["mail"])[0].open("ab") as file:
         file.write(b'{"at":"2026')
     assert [found["event"] for found in follower.read()] == ["delivery.failed", "message.refused"]
     assert follower.read() == []
@@ -119,8 +119,8 @@ def test_only_the_time_of_a_message_is_read(scene):
         scene.history.write()
     for number, id in ((0, "r.0000"), (10, "r.same"), (1234, "r.1234"), (2000, "r.same"), (3999, "r.3999")):
         at = NOW + timedelta(seconds=number + 1)
-        found = Search(scene.folder, between=(at, at)).find([id])
+        found = HistorySearch(scene.folder, time_range=(at, at)).find([id])
         assert at.isoformat()[:19] in [event["at"][:19] for event in found]
     assert len(scene.find("r.same")) == 3
     at = NOW + timedelta(seconds=3991)
-    assert len(Search(scene.folder, between=(at, at)).find(["r.same"])) == 1
+    assert len(HistorySearch(scene.folder, time_range=(at, at)).find(["r.same"])) == 1

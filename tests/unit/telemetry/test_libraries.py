@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from mtaq.telemetry.libraries import LibraryHandler, adopt_libraries
+from mtaq.telemetry.libraries import LibraryHandler, capture_library_logs
 
 
 class Events:
@@ -25,7 +25,7 @@ def events():
     handlers, level = root.handlers[:], root.level
     kept = Events()
     root.handlers = []
-    adopt_libraries(kept)
+    capture_library_logs(kept)
     yield kept
     root.handlers, root.level = handlers, level
 

@@ -144,7 +144,7 @@ def test_is_shown_as_it_is_understood():
     """The console shows a word as a token; what it prints means the same again."""
     text = 'to:ann@example.com -tag:"two words" re: since:7d ann@example.com "192.0.2.1"'
     query = parse_query(text, now=NOW)
-    assert query.terms[:2] == (Term("to", "ann@example.com"), Term("tag", "two words", hides=True))
+    assert query.terms[:2] == (Term("to", "ann@example.com"), Term("tag", "two words", negated=True))
     assert parse_query(str(query), now=NOW).terms == query.terms
 
 

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import json
 
-from mtaq.telemetry.shape import TOP_BYTES, Difference, differences, field_names, shape_of
+from mtaq.telemetry.shape import MAX_PREFIX_BYTES, Difference, build_shape, diff_shapes, field_names
 
 RECEIVED = {"envelope": "a@example.org", "connection": {"remote-ip": "192.0.2.1"}, "tags": ["one"], "body": "7bit"}
 
 
 def test_a_script_that_changes_nothing():
     """What differs without a script is no change: each recipient's own properties, and our trace fields."""
-    before = shape_of({**RECEIVED, "extracted": {"subject": "x"}}, 500, ["subject"])
-    after = shape_of({**RECEIVED, "message-id": "x.1", "recipient": "b@example.com"}, 500, ["received", "subject"])
-    assert differences(before, json.loads(json.dumps(after))) == []
+    before = build_shape({**RECEIVED, "extracted": {"subject": "x"}}, 500, ["subject"])
+    after = build_shape({**RECEIVED, "message-id": "x.1", "recipient": "b@example.com"}, 500, ["received", "subject"])
+    assert diff_shapes(before, json.loads(json.dumps(after))) == []
 
 
 def test_changes_have_their_values():
     """Properties say what they were and are; fields and the content are named."""
-    before = shape_of(RECEIVED, 500, ["subject", "x-old"])
-    after = shape_of({"envelope": "c@example.org", "tags": ["one"], "pool": "fast"}, 620, ["subject", "x-campaign"])
-    assert differences(before, after) == [
+    before = build_shape(RECEIVED, 500, ["subject", "x-old"])
+    after = build_shape({"envelope": "c@example.org", "tags": ["one"], "pool": "fast"}, 620, ["subject", "x-campaign"])
+    assert diff_shapes(before, after) == [
         Difference("envelope", "a@example.org", "c@example.org", "changed"),
         Difference("pool", None, "fast", "set"),
         Difference("connection", None, None, "removed"),
@@ -39,13 +39,13 @@ def test_what_may_be_secret_is_named_only():
         "data": {"pin": "hunter2"},
         "own": "hunter2",
     }
-    after = shape_of(secret, 0, None)
+    after = build_shape(secret, 0, None)
     assert after["properties"] == {name: {} for name in secret}
-    assert [change.name for change in differences(shape_of({}, 0, None), after)] == [*secret]
+    assert [change.name for change in diff_shapes(build_shape({}, 0, None), after)] == [*secret]
 
 
 def test_names_of_fields():
     """Each name is there once, the body is not looked at, and a section that is cut has no names."""
     assert field_names(b"Subject: x\r\n folded: no\r\nX-A: 1\r\nx-a: 2\r\n\r\nBody: no\r\n") == ["subject", "x-a"]
     assert field_names(b"Subject: only") == ["subject"]
-    assert field_names(b"X: y\r\n" * TOP_BYTES) is None
+    assert field_names(b"X: y\r\n" * MAX_PREFIX_BYTES) is None

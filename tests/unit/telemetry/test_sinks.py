@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import pytest
 
-from mtaq.telemetry.events import DescriptorSink, FileSink, SyslogSink, json_line, open_sink
-from mtaq.telemetry.vocabulary import ERROR, INFO
+from mtaq.telemetry.event_types import ERROR, INFO
+from mtaq.telemetry.events import DescriptorSink, FileSink, SyslogSink, format_json_line, open_sink
 
 
 class Clock:
@@ -47,7 +47,7 @@ def test_new_file_is_not_for_everybody(tmp_path):
 def test_rotated_file_is_opened_anew_within_a_second(tmp_path, rotate):
     """After logrotate moved or removed the file, lines go to the new one a second later, and none is lost."""
     path, old, clock = tmp_path / "mtaq.log", tmp_path / "mtaq.log.1", Clock()
-    sink = FileSink(str(path), json_line, clock)
+    sink = FileSink(str(path), format_json_line, clock)
     sink.write(INFO, {"n": 1})
     if rotate == "move":
         path.rename(old)
@@ -66,7 +66,7 @@ def test_rotation_is_looked_for_once_a_second(tmp_path, monkeypatch):
     """However many lines a second, the file is looked at once."""
     looks = []
     clock = Clock()
-    sink = FileSink(str(tmp_path / "mtaq.log"), json_line, clock)
+    sink = FileSink(str(tmp_path / "mtaq.log"), format_json_line, clock)
     real = os.stat
     monkeypatch.setattr(os, "stat", lambda path: looks.append(path) or real(path))
     for tenth in range(30):
@@ -79,7 +79,7 @@ def test_folder_that_is_gone_keeps_the_old_file(tmp_path):
     """When no new file can be made, the old one takes the lines."""
     folder, clock = tmp_path / "log", Clock()
     folder.mkdir()
-    sink = FileSink(str(folder / "mtaq.log"), json_line, clock)
+    sink = FileSink(str(folder / "mtaq.log"), format_json_line, clock)
     folder.rename(tmp_path / "moved")
     clock.now = 2.0
     sink.write(INFO, {"n": 1})
@@ -96,7 +96,7 @@ def test_a_file_that_cannot_be_opened_is_said_at_start(tmp_path):
 def test_nothing_is_raised_when_nobody_reads():
     """A broken pipe costs lines, never an exception."""
     reading, writing = os.pipe()
-    sink = DescriptorSink(writing, json_line)
+    sink = DescriptorSink(writing, format_json_line)
     os.close(reading)
     sink.write(INFO, {"n": 1})
     assert sink.dropped == 1
@@ -109,7 +109,7 @@ def test_a_line_that_was_cut_does_not_spoil_the_next():
     """After a line that fitted only in part, the next one starts on a line of its own."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
-    sink = DescriptorSink(writing, json_line)
+    sink = DescriptorSink(writing, format_json_line)
     sink.write(INFO, {"n": 1, "error": "x" * 1_000_000})
     assert sink.dropped == 1
     os.set_blocking(reading, False)
@@ -146,7 +146,7 @@ def test_standard_streams(capfd):
 def test_terminal_gets_the_readable_form(monkeypatch, log_format, readable):
     """On a terminal the automatic form is the readable one; a form that is named holds everywhere."""
     master, terminal = pty.openpty()
-    monkeypatch.setattr("mtaq.telemetry.events._STANDARD", {"stderr": terminal})
+    monkeypatch.setattr("mtaq.telemetry.events._STANDARD_STREAMS", {"stderr": terminal})
     open_sink(["stderr"], log_format=log_format).write(INFO, {"at": "now", "event": "bug"})
     written = os.read(master, 1000)
     assert written.startswith(b"now" if readable else b"{")
@@ -164,7 +164,7 @@ def test_syslog_gets_text_and_importance(monkeypatch):
     """The system's log gets each line with its level, without line end."""
     said = []
     monkeypatch.setattr(syslog, "syslog", lambda priority, text: said.append((priority, text)))
-    sink = SyslogSink(json_line)
+    sink = SyslogSink(format_json_line)
     sink.write(ERROR, {"n": 1})
     assert said == [(syslog.LOG_ERR, '{"n":1}')]
     sink.write(99, {"n": 1})

@@ -1,0 +1,96 @@
+"""Scan an embedded queue page by page, moving or deleting selected messages.
+
+Scanning locks nothing: a message that is consumed or becomes due first is skipped. A move updates the row in one
+transaction, so a crash can neither duplicate nor lose it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, cast
+
+from mtaq.broker.embedded.operations import (
+    CountMessages,
+    ListMessages,
+    MessageUpdate,
+    MoveMessages,
+    OperationResult,
+    QueueOperation,
+    RemoveMessages,
+    ScannedRow,
+)
+from mtaq.broker.embedded.properties import decode_properties, encode_properties
+from mtaq.broker.group_commit import GroupCommit
+from mtaq.broker.port import REMOVE, Removal, ScanSelector
+from mtaq.model.errors import UnconfirmedPublish
+from mtaq.model.queue_message import QueueDepth, ScanCounts
+
+#: Messages per transaction; kept small because other processes wait meanwhile.
+PAGE_SIZE = 250
+TIMEOUT_S = 30.0
+
+
+class EmbeddedScannedMessage(NamedTuple):
+    """A ``ScannedMessage`` from the embedded queue."""
+
+    queue: str
+    priority: int
+    body: bytes
+    publish_id: str
+    correlation_id: str
+    type: str
+    headers: Mapping[str, str | int | bool]
+    delay_s: float
+    extra_properties: bytes = b""
+
+
+async def scan(
+    committer: GroupCommit[QueueOperation, OperationResult],
+    queue: str,
+    select: ScanSelector,
+    *,
+    destination: str,
+    delayed: bool,
+    limit: int | None,
+) -> ScanCounts:
+    """Implement ``Broker.scan``, examining at most as many messages as were queued at the start."""
+    depth = await committer.execute(CountMessages(queue), timeout_s=TIMEOUT_S)
+    if not isinstance(depth, QueueDepth):
+        raise UnconfirmedPublish(f"queue {queue} does not exist")
+    available = sum(depth.delayed.values()) if delayed else depth.ready
+    limit = available if limit is None else min(limit, available)
+    total, after = ScanCounts(), 0
+    while total.seen < limit:
+        request = ListMessages(queue, delayed, after, min(PAGE_SIZE, limit - total.seen))
+        rows = cast(Sequence[ScannedRow], await committer.execute(request, timeout_s=TIMEOUT_S))
+        if not rows:
+            break
+        changes: list[MessageUpdate] = []
+        removed: list[int] = []
+        for row in rows:
+            action = _apply_selector(row, queue, select)
+            if action is REMOVE:
+                removed.append(row.id)
+            elif action is not None:
+                changes.append(action)
+        moved = 0
+        if changes:
+            moved = cast(int, await committer.execute(MoveMessages(changes, delayed, destination), timeout_s=TIMEOUT_S))
+        if removed:
+            moved += cast(int, await committer.execute(RemoveMessages(removed, delayed), timeout_s=TIMEOUT_S))
+        total += ScanCounts(len(rows), moved)
+        after = rows[-1].id
+    return total
+
+
+def _apply_selector(row: ScannedRow, queue: str, select: ScanSelector) -> MessageUpdate | Removal | None:
+    publish_id, correlation_id, message_type, headers, extra = decode_properties(row.properties)
+    replacement = select(
+        EmbeddedScannedMessage(
+            queue, row.priority, row.body, publish_id, correlation_id, message_type, headers, row.delay_s, extra
+        )
+    )
+    if replacement is None or replacement is REMOVE:
+        return replacement
+    body = None if replacement.body == row.body else replacement.body
+    return MessageUpdate(row.id, replacement.priority, encode_properties(replacement), body)

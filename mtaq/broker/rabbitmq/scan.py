@@ -1,0 +1,423 @@
+"""Scan a queue or its delay ladder, moving or deleting selected messages.
+
+RabbitMQ has no random access, so a scan consumes everything and holds unselected messages unacknowledged. Closing the
+channel then restores them to the head of a quorum queue (given a delivery limit, which ours have) with their order and
+remaining TTL. Requeuing them one by one would reorder them and redeliver them immediately.
+
+Each ack costs a search of the channel's held messages, so the scan rotates through channels, using larger ones while
+nothing is acked. They are closed in order; after a crash the order is arbitrary and some messages may be late.
+
+A held message cannot expire, so it is requeued when it is due. Rungs are scanned from the top because messages only
+move down. If the channels are full, further messages are republished with their remaining delay. Only delivery tags and
+bodies being published stay in memory.
+
+Every scan counts against the queue's delivery limit; ``delivery_limit`` explains how messages are kept below it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from mtaq.broker.port import REMOVE, ScanSelector
+from mtaq.broker.rabbitmq.content import GZIP, RENEWED_BY_HEADER, application_headers, inflate
+from mtaq.broker.rabbitmq.delivery_limit import DeliveryLimitGuard, delivery_count
+from mtaq.broker.rabbitmq.extra_properties import extract_extra_properties
+from mtaq.broker.rabbitmq.frames import ContentProperties
+from mtaq.broker.rabbitmq.holding import MAX_IDLE_S, DelaySchedule, RawDelivery, ScanChannel
+from mtaq.broker.rabbitmq.ladder import RUNGS, delay_schedule, rung_name
+from mtaq.broker.rabbitmq.link import AmqpLink, translate_errors
+from mtaq.broker.rabbitmq.topology import Topology
+from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
+from mtaq.model.queue_message import (
+    OUTBOX_TYPE,
+    URGENT_PRIORITY,
+    QueueDepth,
+    QueueMessage,
+    ScanCounts,
+    copy_for_republish,
+    urgent_queue,
+)
+
+#: Messages that are due within this time are not scanned.
+MIN_SCANNED_DELAY_S = 4.0
+#: A channel's prefetch is as many messages as fit in ``PREFETCH_BYTES``, within these bounds.
+MAX_PREFETCH, MAX_READ_ONLY_PREFETCH, MIN_PREFETCH = 1000, 20_000, 50
+PREFETCH_BYTES = 32 * 1024 * 1024
+MAX_CHANNELS = 400
+
+PUBLISH_TIMEOUT_S = 30.0
+#: After this long without a delivery, check whether the queue is empty. If it is not but stays silent for
+#: ``MAX_IDLE_S``, another consumer has the messages.
+IDLE_S = 0.5
+_TICK_S = 0.2
+_CLOSE_TIMEOUT_S = 30.0
+_REQUEUE_POLL_S, _MAX_REQUEUE_POLLS = 0.02, 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScanRequest:
+    """The arguments of ``Broker.scan``, plus adapter settings.
+
+    Attributes:
+        queue: The queue to scan, or the ladder's target queue.
+        limit_bytes: Maximum decompressed body size.
+        unit_s: The ladder's shortest delay.
+    """
+
+    queue: str
+    select: ScanSelector
+    destination: str | None
+    limit: int | None
+    republish_headers: Mapping[str, bool]
+    limit_bytes: int
+    unit_s: float
+
+
+class RabbitMQScannedMessage(NamedTuple):
+    """A ``ScannedMessage`` from RabbitMQ."""
+
+    queue: str
+    properties: ContentProperties
+    body: bytes
+    min_priority: int = 0
+    delay_s: float = 0.0
+
+    @property
+    def type(self) -> str:
+        """AMQP ``type``."""
+        return self.properties.type
+
+    @property
+    def correlation_id(self) -> str:
+        """AMQP ``correlation_id``."""
+        return self.properties.correlation_id
+
+    @property
+    def publish_id(self) -> str:
+        """AMQP ``message_id``."""
+        return self.properties.message_id
+
+    @property
+    def priority(self) -> int:
+        """The published priority, raised to urgent for messages in the urgent queue."""
+        return max(self.properties.priority, self.min_priority)
+
+    @property
+    def headers(self) -> Mapping[str, str | int | bool]:
+        """The publisher's headers."""
+        return application_headers(self.properties.headers)
+
+    @property
+    def extra_properties(self) -> bytes:
+        """Properties and headers that mtaq does not model."""
+        return extract_extra_properties(self.properties)
+
+
+class QueueScanner:
+    """Scans the queues of one broker."""
+
+    def __init__(
+        self, link: AmqpLink, topology: Topology, publish: Callable[..., Awaitable[None]], guard: DeliveryLimitGuard
+    ) -> None:
+        self._guard = guard
+        self._link = link
+        self._topology = topology
+        self._publish = publish
+
+    async def scan_queue(self, request: ScanRequest) -> ScanCounts:
+        """Scan the ready messages, starting with the urgent queue."""
+        depth = await self._topology.depth(request.queue)
+        if depth is None:
+            raise UnconfirmedPublish(f"queue {request.queue} does not exist")
+        total = ScanCounts()
+        if await self._topology.has_exchange(rung_name(request.queue, 0)):
+            urgent = await self._topology.depth(urgent_queue(request.queue))
+            if urgent is not None and urgent.ready:
+                total = await self._scan(request, urgent_queue(request.queue), None, urgent, request.limit)
+        remaining = None if request.limit is None else request.limit - total.seen
+        return total if remaining == 0 else total + await self._scan(request, request.queue, None, depth, remaining)
+
+    async def scan_ladder(self, request: ScanRequest) -> ScanCounts:
+        """Scan the delay queues, longest delay first."""
+        total = ScanCounts()
+        for number in reversed(range(RUNGS)):
+            remaining = None if request.limit is None else request.limit - total.seen
+            if 2 ** (number + 1) * request.unit_s <= MIN_SCANNED_DELAY_S or remaining == 0:
+                break
+            name = rung_name(request.queue, number)
+            depth = await self._topology.depth(name)
+            if depth is None:
+                raise UnconfirmedPublish(f"queue {request.queue} was declared without delays")
+            if depth.ready:
+                total += await self._scan(request, name, number, depth, remaining)
+        return total
+
+    async def _scan(
+        self, request: ScanRequest, queue: str, rung: int | None, depth: QueueDepth, limit: int | None
+    ) -> ScanCounts:
+        await self._link.open()
+        expected = depth.ready if limit is None else min(depth.ready, limit)
+        if not expected:
+            return ScanCounts()
+        if limit is not None:
+            self._guard.check_preview_allowed(queue)
+        renewal_count = await self._guard.renewal_count(queue)
+        scan = _Scan(
+            request,
+            queue,
+            rung,
+            expected,
+            link=self._link,
+            publish=self._publish,
+            guard=self._guard,
+            renewal_count=renewal_count,
+        )
+        try:
+            with translate_errors(f"scanning {queue}"):
+                await scan.run(lambda: self._is_empty(queue))
+        finally:
+            await scan.close()
+        await self._wait_until_requeued(queue, depth.consumers, scan.held_count)
+        return scan.counts()
+
+    async def _wait_until_requeued(self, queue: str, consumers: int, held: int) -> None:
+        """Wait briefly until the held messages are ready again, unless other *consumers* may take them first."""
+        for _ in range(_MAX_REQUEUE_POLLS):
+            depth = await self._topology.depth(queue)
+            if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held)):
+                return
+            await asyncio.sleep(_REQUEUE_POLL_S)
+
+    async def _is_empty(self, queue: str) -> bool:
+        depth = await self._topology.depth(queue)
+        # We are a consumer, so a count of zero means that the figures are unreliable.
+        return depth is None or (depth.ready == 0 and depth.consumers > 0)
+
+
+class _Scan:
+    """A single pass over one queue."""
+
+    def __init__(
+        self,
+        request: ScanRequest,
+        queue: str,
+        rung: int | None,
+        expected: int,
+        *,
+        link: AmqpLink,
+        publish: Callable[..., Awaitable[None]],
+        guard: DeliveryLimitGuard,
+        renewal_count: float,
+    ) -> None:
+        self._id = uuid.uuid4().hex
+        self._guard = guard
+        self._renewal_count = renewal_count
+        self._renewed = 0
+        self._request = request
+        self._queue = queue
+        self._rung = rung
+        self._expected = expected
+        self._link = link
+        self._publish = publish
+        self._loop = asyncio.get_running_loop()
+        self._channels: list[ScanChannel] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._failure: Exception | None = None
+        self._changed = asyncio.Event()
+        self._seen = self._moved = self._rejected = 0
+        self._seen_bytes = 0
+        self._last_delivery_at = self._loop.time()
+
+    def counts(self) -> ScanCounts:
+        """Return the scan's counts."""
+        return ScanCounts(self._seen, self._moved, self._rejected)
+
+    @property
+    def held_count(self) -> int:
+        """The number of messages held."""
+        return sum(scan_channel.held_count for scan_channel in self._channels)
+
+    async def run(self, is_empty: Callable[[], Awaitable[bool]]) -> None:
+        """Scan the queue and wait for pending publishes."""
+        while not await self._is_done(is_empty):
+            if any(scan_channel.is_closed for scan_channel in self._channels):
+                raise BrokerUnavailable(f"scanning {self._queue}: a channel was closed")
+            if not self._channels or (self._channels[-1].is_full and len(self._channels) < MAX_CHANNELS):
+                await self._open_next_channel()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_TICK_S):
+                    await self._changed.wait()
+            self._changed.clear()
+            for scan_channel in self._channels:
+                scan_channel.settle()
+        await self._stop_if_renewing()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        if self._failure is not None:
+            raise self._failure
+
+    async def close(self) -> None:
+        """Close the channels, requeuing all held messages."""
+        self._expected = self._seen  # only hold any further deliveries
+        with contextlib.suppress(BrokerUnavailable), translate_errors("cancelling a consumer"):
+            await self._stop_if_renewing()
+        self._renewal_count = math.inf  # too late to acknowledge the original
+        if self._tasks:  # let pending moves finish and ack, or they would be duplicated
+            _, unfinished = await asyncio.wait(self._tasks, timeout=PUBLISH_TIMEOUT_S)
+            for task in unfinished:
+                task.cancel()
+        for scan_channel in self._channels:  # send all acks first, because closing is slow
+            scan_channel.settle()
+        with contextlib.suppress(BrokerUnavailable), translate_errors("closing a channel"):
+            async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                for scan_channel in self._channels:  # or the last channel would receive requeued messages out of order
+                    await scan_channel.stop()
+                for scan_channel in self._channels:
+                    await scan_channel.close()
+
+    async def _stop_if_renewing(self) -> None:
+        """Cancel the consumer, or each ack would fetch another message that needs renewing."""
+        if self._renewed and not self._channels[-1].is_closed:
+            await self._channels[-1].stop()
+
+    async def _is_done(self, is_empty: Callable[[], Awaitable[bool]]) -> bool:
+        if self._failure is not None or self._seen >= self._expected:
+            return True
+        last_delivery_at = self._last_delivery_at
+        idle_s = self._loop.time() - last_delivery_at
+        if idle_s < IDLE_S or self._tasks or not self._channels:
+            return False
+        if idle_s >= MAX_IDLE_S:
+            return True
+        if not await is_empty():
+            return False
+        # Deliveries may still be in transit; a round trip flushes them.
+        await self._channels[-1].round_trip()
+        return self._last_delivery_at == last_delivery_at
+
+    async def _open_next_channel(self) -> None:
+        """Continue the scan on a new channel."""
+        channel, wire = await self._link.channel_with_wire(confirms=False)
+        average_bytes = self._seen_bytes // max(self._seen, 1)
+        within_budget = PREFETCH_BYTES // max(average_bytes, 1)
+        limit = MAX_READ_ONLY_PREFETCH if self._channels and not (self._moved or self._renewed) else MAX_PREFETCH
+        prefetch = min(max(within_budget, MIN_PREFETCH), limit, self._expected - self._seen)
+        is_last = len(self._channels) + 1 >= MAX_CHANNELS
+        scan_channel = ScanChannel(channel, wire, prefetch, self._receive, self._changed.set, is_last=is_last)
+        previous_channels = self._channels[-1:]
+        self._channels.append(scan_channel)  # before deliveries arrive, so that the last channel never fills up
+        for previous in previous_channels:  # stop it first to preserve the message order
+            await previous.stop()
+        await scan_channel.start(self._queue)
+        self._last_delivery_at = self._loop.time()
+
+    def _receive(self, scan_channel: ScanChannel, delivery: RawDelivery) -> None:
+        self._last_delivery_at = self._loop.time()
+        schedule = self._delay_schedule(delivery)
+        if delivery.properties.headers.get(RENEWED_BY_HEADER) == self._id:  # our own copy; the original was seen
+            scan_channel.hold(delivery, schedule)
+            return
+        if self._seen >= self._expected or self._failure is not None:
+            self._keep(scan_channel, delivery, schedule)
+            return
+        self._seen += 1
+        self._seen_bytes += len(delivery.body)
+        scanned = self._to_scanned_message(delivery, schedule)
+        action = self._request.select(scanned)
+        if action is REMOVE:
+            self._moved += 1
+            scan_channel.ack(delivery.tag)
+        elif action is not None:
+            self._start_task(self._move(scan_channel, delivery, action, schedule))
+        elif not scan_channel.is_full or len(self._channels) < MAX_CHANNELS:
+            self._keep(scan_channel, delivery, schedule)
+        else:
+            self._start_task(self._republish(scan_channel, delivery, scanned, schedule))
+        if self._seen >= self._expected or scan_channel.is_full:
+            self._changed.set()
+
+    def _keep(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
+        """Leave a message in the queue, renewing it if it is approaching the delivery limit."""
+        if delivery_count(delivery.properties) < self._renewal_count:
+            scan_channel.hold(delivery, schedule)
+        else:
+            self._renewed += 1
+            self._start_task(self._renew(scan_channel, delivery, schedule))
+
+    async def _renew(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
+        if await self._guard.renew(self._to_scanned_message(delivery, schedule), self._id):
+            scan_channel.ack(delivery.tag)
+        else:
+            scan_channel.hold(delivery, schedule)
+
+    def _to_scanned_message(self, delivery: RawDelivery, schedule: DelaySchedule | None) -> RabbitMQScannedMessage:
+        body = delivery.body
+        if delivery.properties.content_encoding == GZIP:
+            body = inflate(body, limit_bytes=self._request.limit_bytes)
+        min_priority = URGENT_PRIORITY if self._queue == urgent_queue(self._request.queue) else 0
+        return RabbitMQScannedMessage(
+            self._queue, delivery.properties, body, min_priority, _remaining_delay_s(schedule)
+        )
+
+    def _delay_schedule(self, delivery: RawDelivery) -> DelaySchedule | None:
+        sent_at_s = delivery.properties.timestamp
+        if self._rung is None or not sent_at_s:
+            return None
+        return delay_schedule(self._rung, delivery.routing_key, sent_at_s, self._request.unit_s)
+
+    # Publishing.
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not self._tasks:
+            self._changed.set()
+
+    async def _move(
+        self, scan_channel: ScanChannel, delivery: RawDelivery, message: QueueMessage, schedule: DelaySchedule | None
+    ) -> None:
+        if await self._try_publish(self._request.destination or self._request.queue, message, 0.0):
+            self._moved += 1
+            scan_channel.ack(delivery.tag)
+        else:
+            self._keep(scan_channel, delivery, schedule)
+
+    async def _republish(
+        self,
+        scan_channel: ScanChannel,
+        delivery: RawDelivery,
+        scanned: RabbitMQScannedMessage,
+        schedule: DelaySchedule | None,
+    ) -> None:
+        """Republish a message that cannot be held, with its remaining delay."""
+        message = copy_for_republish(scanned, {**scanned.headers, **self._request.republish_headers}, type=OUTBOX_TYPE)
+        if await self._try_publish(self._request.queue, message, _remaining_delay_s(schedule)):
+            scan_channel.ack(delivery.tag)
+        else:
+            scan_channel.hold(delivery, schedule)
+
+    async def _try_publish(self, queue: str, message: QueueMessage, delay_s: float) -> bool:
+        try:
+            await self._publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S, delay_s=delay_s)
+        except UnconfirmedPublish:
+            self._rejected += 1
+            return False
+        except BrokerUnavailable as error:
+            self._failure = self._failure or error
+            return False
+        return True
+
+
+def _remaining_delay_s(schedule: DelaySchedule | None) -> float:
+    return 0.0 if schedule is None else max(0.0, schedule[1] - time.time())

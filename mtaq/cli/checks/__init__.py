@@ -1,0 +1,1 @@
+"""Diagnostic commands: ``doctor`` and the ``check-*`` family."""

@@ -1,0 +1,109 @@
+"""``mtaq check-domain``: check the DNS records of a sending domain, and print the records to publish.
+
+It changes nothing. The exit status is 1 if a check reports an error.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import platform
+from collections.abc import Mapping, Sequence
+
+from mtaq.cli.helpers import argument_type, read_database
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import print_error, sanitize_text
+from mtaq.diagnostics.finding import ERROR, Finding
+from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, list_source_ips
+from mtaq.dns.resolver import create_resolver
+from mtaq.model.extras import describe_missing_extra
+from mtaq.model.times import utc_now
+from mtaq.runtime import exits
+from mtaq.runtime.loop import run_in_loop
+from mtaq.smtp.grammar import a_label_domain, parse_domain
+from mtaq.state.values import parse_ip
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register the command."""
+    summary = "check a sending domain's SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails"
+    parser = subparsers.add_parser("check-domain", help=summary, description=summary)
+    parser.set_defaults(func=_check_domain)
+    parser.add_argument("domain", metavar="DOMAIN", type=argument_type(_parse_domain), help="the sending domain")
+    parser.add_argument(
+        "--ip",
+        action="append",
+        metavar="IP",
+        type=argument_type(parse_ip),
+        help="source IP to check; may be repeated; default: all configured source IPs, including pools",
+    )
+    parser.add_argument(
+        "--selector",
+        action="append",
+        metavar="NAME",
+        help="DKIM selector to check in addition to the stored keys; may be repeated",
+    )
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    add_settings_arguments(parser)
+
+
+def _parse_domain(text: str) -> str:
+    return a_label_domain(parse_domain(text.rstrip(".")))
+
+
+def _check_domain(args: argparse.Namespace) -> int:
+    settings = load_or_exit(args)
+    try:
+        from mtaq.diagnostics.domain import DomainChecks
+    except ImportError:
+        return print_error("check-domain", describe_missing_extra("check-domain"), exits.UNAVAILABLE)
+    rules = read_database(settings, lambda database: database.read([*SOURCE_RULE_TYPES, "dkim_keys"])[1])
+    ehlo_names = list_source_ips(settings, rules, args.ip or ())
+    smarthost = settings.deliver.smarthost
+    ips = args.ip or (() if smarthost else ehlo_names)  # receivers see the smarthost's IPs, not ours
+
+    async def run_checks() -> tuple[dict[str, str], list[tuple[str, Finding]]]:
+        resolver = create_resolver(settings)
+        sources = {ip: ehlo_names[ip] or await resolver.reverse(ip) or platform.node() for ip in ips}
+        checks = DomainChecks(
+            settings=settings,
+            domain=args.domain,
+            sources=sources,
+            keys=rules["dkim_keys"],
+            selectors=args.selector or (),
+            lookup=resolver.lookup,
+            now=utc_now(),
+        )
+        return sources, await checks.run()
+
+    sources, findings = run_in_loop(run_checks())
+    if args.json:
+        _print_json(args.domain, sources, findings)
+    else:
+        origin = ", ".join(f"{ip} ({name})" for ip, name in sources.items()) or smarthost or "an unknown IP"
+        print(f"{args.domain}, sent from {sanitize_text(origin)}\n")
+        _print_findings(findings)
+    return exits.FAILURE if any(finding.severity is ERROR for _, finding in findings) else exits.OK
+
+
+def _print_json(domain: str, sources: Mapping[str, str], findings: Sequence[tuple[str, Finding]]) -> None:
+    report = {
+        "domain": domain,
+        "sources": [{"ip": ip, "name": name} for ip, name in sources.items()],
+        "findings": [
+            {"topic": topic, "verdict": finding.severity, "text": finding.text, "publish": finding.records}
+            for topic, finding in findings
+        ],
+    }
+    print(json.dumps(report, indent=2, ensure_ascii=False))
+
+
+def _print_findings(findings: Sequence[tuple[str, Finding]]) -> None:
+    width = max(len(topic) for topic, _ in findings)
+    for topic, finding in findings:
+        print(f"  {finding.severity.symbol} {topic:<{width}}  {sanitize_text(finding.text)}")
+    if records := [record for _, finding in findings for record in finding.records]:
+        print("\nTo publish:\n")
+        for record in records:
+            print(f"  {sanitize_text(record)}")

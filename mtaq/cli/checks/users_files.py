@@ -1,0 +1,40 @@
+"""Validation of ``smtp-auth`` user files for ``mtaq config check``.
+
+They are not checked at startup, because users can be added while mtaq is running.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from mtaq.config import Settings
+from mtaq.config.logins import FileAuthConfig
+from mtaq.runtime import exits
+from mtaq.smtpauth.users_file import check_password_file
+
+_MAX_WARNINGS = 20
+
+
+def check_users_files(settings: Settings) -> bool:
+    """Print each file's user count and invalid lines. Return whether every file has a usable entry."""
+    options = [settings.reception, *settings.ports.values()]
+    logins = (login for port_options in options for login in port_options.smtp_auth)
+    paths = dict.fromkeys(login.path for login in logins if isinstance(login, FileAuthConfig))
+    return False not in [_check(path) for path in paths]
+
+
+def _check(path: str) -> bool:
+    try:
+        report = check_password_file(path)
+    except OSError as error:
+        print(f"smtp-auth: {exits.format_os_error(error)}", file=sys.stderr)
+        return False
+    for number, reason in report.unusable[:_MAX_WARNINGS]:
+        print(f"warning: {path}:{number}: {reason}", file=sys.stderr)
+    if (remaining := len(report.unusable) - _MAX_WARNINGS) > 0:
+        print(f"warning: {path}: {remaining} more lines are invalid", file=sys.stderr)
+    if not report.usable:
+        print(f"smtp-auth: no valid users in {path}; expected lines of user:hash", file=sys.stderr)
+        return False
+    print(f"{path}: {report.usable} {'user' if report.usable == 1 else 'users'} can log in")
+    return True

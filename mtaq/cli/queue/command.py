@@ -1,0 +1,169 @@
+"""``mtaq queue`` and ``mtaq inject``: inspect queued messages and submit messages manually."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from typing import Any
+
+from mtaq.admin.inject import Injection, inject_message, prepare_injection
+from mtaq.admin.peek import preview_message, redact_properties
+from mtaq.broker.port import Broker
+from mtaq.cli.commands import COMMANDS
+from mtaq.cli.helpers import add_command, argument_type, print_rows
+from mtaq.cli.message_file import read_message
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.queue import export, move
+from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.queue.requeue import parse_limit
+from mtaq.cli.terminal import sanitize_text
+from mtaq.config import Settings
+from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.errors import BadMessage
+from mtaq.model.masking import mask_invalid_json, mask_properties
+from mtaq.model.queue_message import QueueDepth, ScannedMessage
+from mtaq.runtime import exits
+
+#: Lines of body text shown without --content.
+_PREVIEW_LINES = 8
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register ``queue``, its subcommands, and ``inject``."""
+    parser = subparsers.add_parser("queue", help=COMMANDS["queue"].summary)
+    commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    add_command(commands, "list", list_queues, "show the number of messages in each queue")
+    peek_parser = add_command(commands, "peek", _peek, "show the oldest messages in a queue without removing them")
+    peek_parser.add_argument("queue", metavar="QUEUE")
+    peek_parser.add_argument(
+        "--limit", metavar="N", type=argument_type(parse_limit), default=10, help=("number of messages; default: 10")
+    )
+    peek_parser.add_argument(
+        "--delayed", action="store_true", help="show delayed messages instead, longest delay first"
+    )
+    peek_parser.add_argument("--content", action="store_true", help="show the whole content; credentials stay masked")
+    move.add_parsers(commands)
+    export.add_parsers(commands)
+    inject_parser = add_command(subparsers, "inject", _inject, "submit JSON messages to the outbox")
+    inject_parser.add_argument(
+        "files", nargs="+", metavar="FILE", help="one JSON message per file; - reads standard input"
+    )
+
+
+def list_queues(args: argparse.Namespace) -> int:
+    """Print the number of messages in each queue and its delay queues."""
+    rows = run_with_broker(args, _fetch_depths)
+    if args.json:
+        print(json.dumps(rows, indent=2))
+    else:
+        print_rows(
+            [{name: _format_cell(value) for name, value in row.items()} for row in rows], as_json=False, empty_text=""
+        )
+    return exits.OK
+
+
+async def _fetch_depths(settings: Settings, broker: Broker) -> list[dict[str, Any]]:
+    """Return a row for each configured queue."""
+    from mtaq.broker.setup import required_queues
+
+    depths = await broker.depths([spec.name for spec in required_queues(settings)])
+    return [{"queue": name, **_depth_row(depth)} for name, depth in sorted(depths.items())]
+
+
+def _depth_row(depth: QueueDepth | None) -> dict[str, Any]:
+    if depth is None:
+        return {"ready": None, "waiting": None, "consumers": None, "rungs": {}}
+    return {
+        "ready": depth.ready,
+        "waiting": sum(depth.delayed.values()),
+        "consumers": depth.consumers,
+        "rungs": {str(delay_level): count for delay_level, count in depth.delayed.items()},
+    }
+
+
+def _format_cell(value: object) -> str:
+    if isinstance(value, dict):
+        return ", ".join(f"{delay_level}: {count}" for delay_level, count in value.items())
+    return "missing" if value is None else str(value)
+
+
+def _peek(args: argparse.Namespace) -> int:
+    human_readable = sys.stdout.isatty() and not args.json
+
+    async def operation(settings: Settings, broker: Broker) -> list[str]:
+        output: list[str] = []
+
+        def visit(message: ScannedMessage) -> None:
+            if human_readable:
+                output.append(format_message(message, full=args.content) + "\n")
+            else:
+                data = _message_to_json(message, full=args.content)
+                output.append(json.dumps(data, indent=None if args.json else 2, ensure_ascii=False))
+
+        await broker.scan(args.queue, visit, delayed=args.delayed, limit=args.limit)
+        return output
+
+    for output in run_with_broker(args, operation):
+        print(output)
+    return exits.OK
+
+
+def format_message(message: ScannedMessage, *, full: bool) -> str:
+    """Format a queued message for the terminal. The body is truncated unless *full* is true."""
+    preview = preview_message(message)
+    lines = [sanitize_text(preview.subject) or "(no subject)"]
+    lines += [f"  {name:9} {sanitize_text(value)}" for name, value in preview.facts.items()]
+    body_lines = [f"  | {sanitize_text(line)}" for line in preview.text.splitlines() if line.strip()]
+    if not full and len(body_lines) > _PREVIEW_LINES:
+        body_lines[_PREVIEW_LINES:] = [f"  | ({len(body_lines) - _PREVIEW_LINES} more lines: --content)"]
+    return "\n".join(lines + body_lines)
+
+
+def _message_to_json(message: ScannedMessage, *, full: bool) -> dict[str, Any]:
+    properties: Any = mask_properties(QueuedMail(message).properties)
+    if not full:
+        properties = redact_properties(properties)
+    if not properties:
+        properties = {"unreadable": mask_invalid_json(message.body[:1000].decode(errors="replace"))}
+    return {
+        "queue": message.queue,
+        "type": message.type,
+        "id": message.publish_id,
+        "headers": dict(message.headers),
+        "message": properties,
+    }
+
+
+def _inject(args: argparse.Namespace) -> int:
+    bodies = [read_message(file, "inject") for file in args.files]
+
+    async def operation(settings: Settings, broker: Broker) -> list[str]:
+        from mtaq.broker.setup import required_queues
+
+        injections = [_prepare_file(file, body, settings) for file, body in zip(args.files, bodies, strict=True)]
+        await broker.declare(required_queues(settings))
+        for injection in injections:
+            await inject_message(broker, settings, injection)
+        return [injection.message_id for injection in injections]
+
+    try:
+        ids = run_with_broker(args, operation)
+    except BadMessage as error:
+        print(f"mtaq inject: {error}", file=sys.stderr)
+        return exits.DATA
+    if args.json:
+        print(
+            json.dumps([{"file": file, "message-id": id} for file, id in zip(args.files, ids, strict=True)], indent=2)
+        )
+    else:
+        for file, id in zip(args.files, ids, strict=True):
+            print(f"{file} is in the outbox as {id}")
+    return exits.OK
+
+
+def _prepare_file(file: str, body: bytes, settings: Settings) -> Injection:
+    try:
+        return prepare_injection(body, settings)
+    except BadMessage as error:
+        raise BadMessage(f"{file}: {error}") from error

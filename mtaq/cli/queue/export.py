@@ -1,0 +1,214 @@
+"""``mtaq queue export`` and ``mtaq queue import``; ``mtaq.admin.queue_export`` has the format.
+
+An export removes nothing. An import skips messages that are already queued, so it can be repeated after a crash.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import stat
+import sys
+from typing import BinaryIO
+
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
+from mtaq.admin.queue_export import (
+    ExportedMessage,
+    fingerprint,
+    format_export_line,
+    parse_export_line,
+    publish_exported,
+    read_stored_content,
+    restore_stored_content,
+)
+from mtaq.broker.port import Broker
+from mtaq.cli.helpers import add_command
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all
+from mtaq.config import Settings
+from mtaq.model.errors import BadMessage, StoreError
+from mtaq.model.queue_message import ScannedMessage
+from mtaq.model.times import utc_now
+from mtaq.runtime import exits
+from mtaq.store.content import MessageStore, open_message_store
+
+#: Approximate size of each published batch, which has at least one line.
+_BATCH_BYTES = 1 << 20
+_MAX_LINE_BYTES = 1 << 30
+
+
+def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register the ``export`` and ``import`` subcommands."""
+    export_parser = add_command(
+        commands, "export", _export, "write all messages in a queue as JSON Lines, without removing them"
+    )
+    export_parser.add_argument("queue", metavar="QUEUE")
+    export_parser.add_argument("--no-store", action="store_true", help="leave out content that is in the message store")
+    import_parser = add_command(
+        commands, "import", _import, "import exported messages from standard input, skipping duplicates"
+    )
+    import_parser.add_argument("queue", metavar="QUEUE")
+    import_parser.add_argument("--no-store", action="store_true", help="do not restore or check stored content")
+
+
+def _origin(broker: Broker, queue: str) -> str:
+    return f"{os.uname().nodename} {broker.node} {queue}"
+
+
+class _StoredContent:
+    """Copies stored content for one command. A message that fails is reported and doesn't stop the others."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.failures = 0
+        self._enabled = not args.no_store
+        self._store: MessageStore | None = None
+
+    def open(self, settings: Settings) -> None:
+        self._store = open_message_store(settings.storage) if self._enabled else None
+
+    def read(self, message: ScannedMessage) -> dict[str, bytes]:
+        try:
+            return read_stored_content(message, self._store) if self._enabled else {}
+        except StoreError as error:
+            self._report(f"message {message.correlation_id or message.publish_id} exported without content: {error}")
+            return {}
+
+    def restore(self, lines: dict[int, ExportedMessage]) -> list[ExportedMessage]:
+        """Restore the content of messages, given by line number; return those that can be published."""
+        restored = []
+        for number, line in lines.items():
+            try:
+                if self._enabled:
+                    restore_stored_content(line, self._store)
+                restored.append(line)
+            except StoreError as error:
+                self._report(f"line {number} skipped: {error} (--no-store imports it anyway)")
+        return restored
+
+    def _report(self, problem: str) -> None:
+        self.failures += 1
+        print(f"mtaq: {problem}", file=sys.stderr)
+
+
+def _export(args: argparse.Namespace) -> int:
+    out = sys.stdout.buffer
+    content = _StoredContent(args)
+
+    async def operation(settings: Settings, broker: Broker) -> int:
+        content.open(settings)
+        origin = _origin(broker, args.queue)
+        progress = ProgressBar("exported", await count_messages(broker, args.queue))
+        failure: OSError | None = None
+
+        def write(message: ScannedMessage) -> None:
+            nonlocal failure
+            if failure is not None:
+                return
+            try:
+                # Blocking on the store and the reader slows down the scan, so nothing piles up in memory.
+                out.write(format_export_line(message, origin, utc_now(), content.read(message)))
+            except OSError as error:
+                failure = error
+                scan_task.cancel()
+            progress.add(1)
+
+        scan_task = asyncio.ensure_future(scan_all(broker, args.queue, write))
+        try:
+            await scan_task
+        except asyncio.CancelledError:
+            if failure is None:
+                raise
+        finally:
+            progress.finish()
+        if failure is not None:
+            raise failure
+        out.flush()
+        with contextlib.suppress(OSError):  # pipes and terminals cannot be synced
+            os.fsync(out.fileno())  # the queue may be purged next
+        return progress.count
+
+    count = run_with_broker(args, operation)
+    print(json.dumps({"exported": count}) if args.json else f"exported {count} messages", file=sys.stderr)
+    return exits.DATA if content.failures else exits.OK
+
+
+def _import(args: argparse.Namespace) -> int:
+    progress = ProgressBar("imported", 0)
+    content = _StoredContent(args)
+    duplicates = 0
+
+    async def operation(settings: Settings, broker: Broker) -> str | None:
+        nonlocal duplicates
+        content.open(settings)
+        fingerprints: set[bytes] = set()
+        origin, is_pipe = _origin(broker, args.queue), stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode)
+        number, is_first_batch = 0, True
+        while raw_lines := await asyncio.to_thread(_read_batch, sys.stdin.buffer):
+            by_line_number, error_message = {}, None
+            for text in raw_lines:
+                number += 1
+                if not text.strip():  # editors may add a trailing blank line
+                    continue
+                try:
+                    line = parse_export_line(text)
+                    if args.queue == settings.queues.rabbitmq_outbox and line.queue_message.type in NON_MAIL_TYPES:
+                        raise BadMessage(
+                            "results and reports cannot be imported into the outbox, which would send them as mail"
+                        )
+                except BadMessage as error:
+                    error_message = f"line {number}: {error}"
+                    break
+                by_line_number[number] = line
+            if is_pipe and any(line.origin == origin for line in by_line_number.values()):
+                return "cannot pipe an export into the same queue; save it to a file first"
+            if is_first_batch:
+                is_first_batch = False
+                await scan_all(
+                    broker, args.queue, lambda message: fingerprints.add(fingerprint(message.publish_id, message.body))
+                )
+            lines = await asyncio.to_thread(content.restore, by_line_number)
+            new_messages = []
+            for line in lines:
+                key = fingerprint(line.queue_message.publish_id or "", line.queue_message.body)
+                if line.queue_message.publish_id is None or key not in fingerprints:
+                    fingerprints.add(key)
+                    new_messages.append(line)
+            duplicates += len(lines) - len(new_messages)
+            await publish_exported(broker, args.queue, new_messages)
+            progress.add(len(new_messages))
+            if error_message is not None:
+                return error_message
+        return None
+
+    try:
+        error_message = run_with_broker(args, operation, audit_command=f"mtaq queue import {args.queue}")
+    except BaseException:
+        progress.finish()
+        print(
+            f"mtaq: stopped after {progress.count} messages; repeat the import to add the rest",
+            file=sys.stderr,
+        )
+        raise
+    progress.finish()
+    if args.json:
+        print(json.dumps({"imported": progress.count, "there-already": duplicates}))
+    else:
+        print(
+            f"imported {progress.count} messages" + (f"; {duplicates} were already in the queue" if duplicates else "")
+        )
+    if error_message is None:
+        return exits.DATA if content.failures else exits.OK
+    print(f"mtaq queue import: {error_message}", file=sys.stderr)
+    return exits.DATA
+
+
+def _read_batch(file: BinaryIO) -> list[bytes]:
+    lines: list[bytes] = []
+    size_bytes = 0
+    while size_bytes < _BATCH_BYTES and (line := file.readline(_MAX_LINE_BYTES)):
+        size_bytes += len(line)
+        lines.append(line)
+    return lines

@@ -1,0 +1,128 @@
+"""Helpers for the queue commands: broker connection, error handling, full scans and progress bars."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from mtaq.broker.connect import connection
+from mtaq.broker.port import Broker, ScanSelector
+from mtaq.cli.helpers import audit_operation, current_author
+from mtaq.cli.run import become_user, create_directories
+from mtaq.cli.settings import load_or_exit
+from mtaq.config import Settings
+from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
+from mtaq.model.errors import BrokerError, BrokerUnavailable, ConfigError, UnconfirmedPublish
+from mtaq.model.queue_message import ScanCounts
+from mtaq.runtime import exits
+from mtaq.runtime.loop import run_in_loop
+
+T = TypeVar("T")
+
+#: Scans skip the two shortest delay queues, whose messages reach the main queue within this time.
+_SHORT_DELAY_S, _SHORT_DELAY_LEVELS = 4.0, 2
+
+
+def run_with_broker(
+    args: argparse.Namespace, work: Callable[[Settings, Broker], Awaitable[T]], *, audit_command: str = ""
+) -> T:
+    """Run *work* with a connection to the configured broker. On failure, exit with the matching status.
+
+    Args:
+        audit_command: The command to record in the audit log; empty for read-only operations.
+    """
+    settings = load_or_exit(args)
+    try:
+        author = current_author() if audit_command else None
+        switch_to_service_user(settings)
+        result = run_in_loop(_connect_and_run(settings, work))
+        if author is not None:
+            audit_operation(settings, author, audit_command)
+        return result
+    except ConfigError as error:
+        print(f"mtaq: {error}", file=sys.stderr)
+        sys.exit(exits.CONFIG)
+    except BrokerError as error:
+        print(f"mtaq: {error}", file=sys.stderr)
+        sys.exit(exits.UNAVAILABLE if isinstance(error, BrokerUnavailable) else exits.CANNOT_CREATE)
+    except BrokenPipeError:  # handled by main()
+        raise
+    except OSError as error:
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
+        sys.exit(exits.status_for_os_error(error))
+
+
+def switch_to_service_user(settings: Settings) -> None:
+    """If running as root, switch to the service user so that the instance can write any files created."""
+    if os.geteuid() == 0:
+        create_directories(settings)
+        become_user(settings.process.user)
+
+
+async def _connect_and_run(settings: Settings, work: Callable[[Settings, Broker], Awaitable[T]]) -> T:
+    async with connection(settings) as broker:
+        return await work(settings, broker)
+
+
+async def count_messages(broker: Broker, queue: str) -> int:
+    """Return the number of messages in *queue*, including delayed ones.
+
+    Raises:
+        UnconfirmedPublish: The queue does not exist.
+    """
+    depth = (await broker.depths([queue]))[queue]
+    if depth is None:
+        raise UnconfirmedPublish(f"there is no queue {queue}")
+    return depth.ready + sum(depth.delayed.values())
+
+
+async def scan_all(broker: Broker, queue: str, choose: ScanSelector, *, to: str | None = None) -> ScanCounts:
+    """Scan delayed messages first and ready ones second, so that none is missed by becoming due in between."""
+    total = ScanCounts()
+    depth = (await broker.depths([queue]))[queue]
+    if depth is not None and depth.delayed:
+        total = await broker.scan(queue, choose, destination=to, delayed=True, republish_headers=REPUBLISH_HEADERS)
+        if min(depth.delayed) < _SHORT_DELAY_LEVELS:
+            await asyncio.sleep(_SHORT_DELAY_S)
+    return total + await broker.scan(queue, choose, destination=to, republish_headers=REPUBLISH_HEADERS)
+
+
+class ProgressBar:
+    """A progress bar, drawn only if standard error is a terminal.
+
+    Attributes:
+        count: The number of messages processed.
+    """
+
+    def __init__(self, label: str, total: int) -> None:
+        """Create a progress bar. *total* is 0 if unknown."""
+        self.count = 0
+        self._label = label
+        self._total = total
+        self._enabled = sys.stderr.isatty()
+        self._drawn_at = 0.0
+
+    def add(self, count: int) -> None:
+        """Advance by *count* messages."""
+        self.count += count
+        if self._enabled and time.monotonic() - self._drawn_at > 0.2:
+            self._draw()
+
+    def finish(self) -> None:
+        """Draw the final state and end the line."""
+        if self._enabled and self.count:
+            self._draw()
+            print(file=sys.stderr)
+
+    def _draw(self) -> None:
+        self._drawn_at = time.monotonic()
+        bar = ""
+        if self._total:
+            fraction = min(self.count / self._total, 1.0)
+            bar = f"[{'#' * int(30 * fraction):30}] {fraction:4.0%} "
+        print(f"\r{bar}{self._label} {self.count}", end="", file=sys.stderr, flush=True)

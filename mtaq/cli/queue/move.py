@@ -1,0 +1,120 @@
+"""``mtaq queue move`` and ``purge``: move or delete queued messages, including delayed ones."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
+from mtaq.broker.port import REMOVE, Broker, Removal
+from mtaq.cli.helpers import add_command, exit_with_usage_error
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all
+from mtaq.cli.queue.requeue import Selection, add_selection_arguments
+from mtaq.config import Settings
+from mtaq.deliver.intake import REDELIVERED_HEADER
+from mtaq.model.queue_message import QueueMessage, ScanCounts, ScannedMessage, copy_for_republish, is_outbox_subqueue
+from mtaq.runtime import exits
+
+
+def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register the ``move`` and ``purge`` subcommands."""
+    move_parser = add_command(
+        commands, "move", _move, "move messages to another queue; delayed messages become due immediately"
+    )
+    move_parser.add_argument("queue", metavar="QUEUE", help="the source queue")
+    move_parser.add_argument("to", metavar="QUEUE", help="the destination queue, which must exist")
+    add_selection_arguments(move_parser)
+    move_parser.add_argument("--dry-run", action="store_true", help="count the messages without moving them")
+    purge_parser = add_command(
+        commands, "purge", _purge, "permanently delete messages from a queue, after confirmation"
+    )
+    purge_parser.add_argument("queue", metavar="QUEUE")
+    add_selection_arguments(purge_parser)
+    purge_parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
+def _move(args: argparse.Namespace) -> int:
+    if args.queue == args.to or is_outbox_subqueue(args.to, args.queue) or is_outbox_subqueue(args.queue, args.to):
+        exit_with_usage_error("queue move", f"{args.queue} and {args.to} are the same queue")
+    selection = Selection(args)
+
+    async def operation(settings: Settings, broker: Broker) -> ScanCounts:
+        await count_messages(broker, args.to)  # fail early if the queue does not exist
+        progress = ProgressBar("scanned", await count_messages(broker, args.queue))
+
+        def choose(message: ScannedMessage) -> QueueMessage | None:
+            progress.add(1)
+            if args.to == settings.queues.rabbitmq_outbox and message.type in NON_MAIL_TYPES:
+                return None
+            return _copy_as_redelivered(message) if selection.select(message) and not args.dry_run else None
+
+        try:
+            return await scan_all(broker, args.queue, choose, to=args.to)
+        finally:
+            progress.finish()
+
+    audit_command = "" if args.dry_run else f"mtaq queue move {args.queue} {args.to}{selection}"
+    result = run_with_broker(args, operation, audit_command=audit_command)
+    count = selection.count if args.dry_run else result.moved
+    if args.json:
+        print(
+            json.dumps({"looked-at": result.seen, "moved": count, "refused": result.rejected, "dry-run": args.dry_run})
+        )
+    else:
+        action = "would move" if args.dry_run else "moved"
+        print(f"{action} {count} of {result.seen} messages from {args.queue} to {args.to}")
+    if result.rejected:
+        print(f"mtaq: {args.to} rejected {result.rejected} messages; they were not moved", file=sys.stderr)
+    return exits.TEMPORARY if result.rejected else exits.OK
+
+
+def _copy_as_redelivered(message: ScannedMessage) -> QueueMessage:
+    """Copy *message* and mark it as redelivered, since a crash during the move could duplicate it."""
+    return copy_for_republish(message, {**message.headers, REDELIVERED_HEADER: True})
+
+
+def _purge(args: argparse.Namespace) -> int:
+    if not args.yes:
+        if not sys.stdin.isatty():
+            exit_with_usage_error("queue purge", "cannot ask for confirmation without a terminal; use --yes")
+        count = run_with_broker(args, lambda _, broker: _count_selected(args, broker))
+        print(f"Delete {count} messages from {args.queue} permanently? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            print("nothing was deleted", file=sys.stderr)
+            return exits.FAILURE
+    selection = Selection(args)
+
+    async def operation(_: Settings, broker: Broker) -> ScanCounts:
+        progress = ProgressBar("scanned", await count_messages(broker, args.queue))
+
+        def choose(message: ScannedMessage) -> Removal | None:
+            progress.add(1)
+            return REMOVE if selection.select(message) else None
+
+        try:
+            return await scan_all(broker, args.queue, choose)
+        finally:
+            progress.finish()
+
+    result = run_with_broker(args, operation, audit_command=f"mtaq queue purge {args.queue}{selection}")
+    if args.json:
+        print(json.dumps({"looked-at": result.seen, "deleted": result.moved}))
+    else:
+        print(f"deleted {result.moved} of {result.seen} messages from {args.queue}")
+    return exits.OK
+
+
+async def _count_selected(args: argparse.Namespace, broker: Broker) -> int:
+    """Return how many messages would be deleted."""
+    total = await count_messages(broker, args.queue)
+    if not args.matches:
+        return total if args.limit is None else min(total, args.limit)
+    selection = Selection(args)
+
+    def visit(message: ScannedMessage) -> None:
+        selection.select(message)
+
+    await scan_all(broker, args.queue, visit)
+    return selection.count

@@ -1,0 +1,129 @@
+"""``mtaq requeue``: return dead letters to their original queue."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Callable
+
+from mtaq.admin.dead_letters import requeue_dead
+from mtaq.broker.port import Broker
+from mtaq.cli.helpers import add_command, argument_type, exit_with_usage_error
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.config import Settings
+from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.errors import BadMessage
+from mtaq.model.queue_message import ScanCounts, ScannedMessage
+from mtaq.runtime import exits
+
+MessagePredicate = Callable[[QueuedMail], bool]
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register the ``requeue`` command."""
+    parser = add_command(
+        subparsers,
+        "requeue",
+        _requeue,
+        "move dead letters back to the outbox, or to the script that rejected them",
+    )
+    parser.add_argument("--from", dest="source", metavar="QUEUE", help="the queue to read; default: rabbitmq-dead")
+    add_selection_arguments(parser)
+    parser.add_argument("--dry-run", action="store_true", help="count the messages without moving them")
+
+
+def add_selection_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the ``--limit`` and ``--match`` options that ``Selection`` reads."""
+    parser.add_argument("--limit", metavar="N", type=argument_type(parse_limit), help="process at most N messages")
+    parser.add_argument(
+        "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[], type=argument_type(parse_match),
+        help="only messages with this property or queue header, e.g. reason; NAME=*TEXT* matches a substring; may "
+             "be repeated",
+    )  # fmt: skip
+
+
+class Selection:
+    """Selects messages according to ``--match`` and ``--limit``.
+
+    Attributes:
+        count: The number of messages selected so far.
+    """
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.count = 0
+        self._predicates: list[MessagePredicate] = args.matches
+        self._limit: int | None = args.limit
+
+    def __str__(self) -> str:
+        """Return the options as text for the audit log."""
+        match_text = " --match …" if self._predicates else ""
+        return match_text if self._limit is None else f"{match_text} --limit {self._limit}"
+
+    def select(self, message: ScannedMessage) -> bool:
+        """Return whether *message* is selected, and if so count it toward the limit."""
+        if self.count == self._limit:
+            return False
+        mail = QueuedMail(message)
+        if not all(matches(mail) for matches in self._predicates):
+            return False
+        self.count += 1
+        return True
+
+
+def parse_limit(text: str) -> int:
+    """Parse the value of ``--limit``.
+
+    Raises:
+        ValueError: *text* is not a positive integer.
+    """
+    if not text.isdecimal() or int(text) < 1:
+        raise ValueError(f"{text!r} is not a valid limit; expected 1 or more")
+    return int(text)
+
+
+def parse_match(text: str) -> MessagePredicate:
+    """Parse a ``NAME=VALUE`` condition into a predicate.
+
+    Raises:
+        ValueError: *text* does not have that form.
+    """
+    name, separator, value = text.partition("=")
+    if not separator or not name:
+        raise ValueError(f"{text!r} is not a valid condition; expected name=value")
+    is_substring = len(value) > 1 and value.startswith("*") and value.endswith("*")
+
+    def matches(mail: QueuedMail) -> bool:
+        actual = mail.headers.get(name, mail.properties.get(name))
+        actual_text = actual if isinstance(actual, str) else json.dumps(actual)
+        return value[1:-1] in actual_text if is_substring else actual_text == value
+
+    return matches
+
+
+def _requeue(args: argparse.Namespace) -> int:
+    selection = Selection(args)
+
+    async def operation(settings: Settings, broker: Broker) -> ScanCounts:
+        queues = settings.queues
+        source = args.source or queues.rabbitmq_dead
+        return await requeue_dead(broker, source, queues.rabbitmq_outbox, selection.select, dry_run=args.dry_run)
+
+    try:
+        command = f"mtaq requeue --from {args.source}" if args.source else "mtaq requeue"
+        result = run_with_broker(args, operation, audit_command="" if args.dry_run else f"{command}{selection}")
+    except BadMessage as error:
+        exit_with_usage_error("requeue", error)
+    count = selection.count if args.dry_run else result.moved
+    if args.json:
+        print(
+            json.dumps(
+                {"looked-at": result.seen, "requeued": count, "refused": result.rejected, "dry-run": args.dry_run}
+            )
+        )
+    else:
+        print(f"{'would requeue' if args.dry_run else 'requeued'} {count} of {result.seen} messages")
+    if result.rejected:
+        print(f"mtaq: the destination queue rejected {result.rejected} messages; they were not moved", file=sys.stderr)
+    return exits.TEMPORARY if result.rejected else exits.OK

@@ -1,0 +1,223 @@
+"""The rule commands (``throttle``, ``pause``, ``local`` and so on), generated from ``mtaq.state.rules``.
+
+Every rule type has ``add``, ``list`` and ``remove``. Types with rule IDs also have ``show``, and some have ``test``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from importlib import import_module
+from typing import Any
+
+from mtaq.cli.commands import COMMANDS
+from mtaq.cli.helpers import (
+    add_command,
+    argument_type,
+    exit_with_usage_error,
+    print_removed,
+    print_rows,
+    query_database,
+    update_database,
+)
+from mtaq.cli.parser import Subparsers
+from mtaq.model.masking import mask_properties
+from mtaq.model.times import utc_now
+from mtaq.runtime import exits
+from mtaq.state.rows import to_json
+from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets
+from mtaq.state.rule_set import build_live_rules
+from mtaq.state.rules import RULE_TYPES
+
+#: Fields that are never printed.
+_SECRET_FIELDS = frozenset({"pem"})
+_JSON_NAMES = {"expires_at": "expires", "created_at": "added", "starts_at": "starts", "starts_on": "starts"}
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register a command for each rule type."""
+    for rule_type in RULE_TYPES.values():
+        summary = COMMANDS[rule_type.command].summary if rule_type.command in COMMANDS else rule_type.add_help
+        commands = subparsers.add_parser(rule_type.command, help=summary).add_subparsers(
+            metavar="COMMAND", required=True
+        )
+        _add_rule_commands(commands, rule_type)
+        if rule_type.extra_commands_module:
+            import_module(rule_type.extra_commands_module).add_commands(commands, rule_type)
+
+
+def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
+    arguments = declared_arguments(rule_type.rule_class)
+    add_subparser = add_command(commands, rule_type.add_command, lambda args: _add(args, rule_type), rule_type.add_help)
+    common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
+    add_arguments(add_subparser, arguments)
+    add_arguments(add_subparser, rule_type.arguments)
+    add_arguments(
+        add_subparser, {name: each for name, each in common_arguments.items() if name not in rule_type.exclude}
+    )
+    add_command(commands, "list", lambda args: _list(args, rule_type), "list all active rules")
+    summary = "remove rules; exit status 1 if any is not found"
+    remove_parser = add_command(commands, "remove", lambda args: _remove(args, rule_type), summary)
+    if rule_type.repeated_field:
+        each = arguments[rule_type.repeated_field]
+        add_arguments(remove_parser, {rule_type.repeated_field: Argument(each.flags, {**each.options, "nargs": "+"})})
+        add_arguments(
+            remove_parser, {name: arguments[name] for name in rule_type.key_fields if name != rule_type.repeated_field}
+        )
+    else:
+        remove_parser.add_argument("ids", nargs="+", metavar=rule_type.id_metavar, help="as shown by the list command")
+        summary = "show a rule in full; exit status 1 if it is not found"
+        show_parser = add_command(commands, "show", lambda args: _show(args, rule_type), summary)
+        show_parser.add_argument("id", metavar=rule_type.id_metavar, help="as shown by the list command")
+    if rule_type.test is not None:
+        add_arguments(
+            add_command(commands, "test", lambda args: _test(args, rule_type), rule_type.test.help),
+            rule_type.test.arguments,
+        )
+
+
+def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argument]) -> None:
+    """Add *arguments* to *parser*. Omitted options stay out of the namespace, so the rule's defaults apply."""
+    for name, (flags, options) in arguments.items():
+        parser_options = {**options, "type": argument_type(options["type"])} if "type" in options else options
+        if flags:
+            parser.add_argument(*flags, dest=name, **{"default": argparse.SUPPRESS, **parser_options})
+        else:
+            parser.add_argument(name, **parser_options)
+
+
+def build_rules(args: argparse.Namespace, rule_type: RuleType) -> list[Any]:
+    """Build rules from the command line, or exit if they are invalid."""
+    values, now = vars(args), utc_now()
+    repeated_values = values.get(rule_type.repeated_field)
+    value_sets = (
+        [{**values, rule_type.repeated_field: item} for item in dict.fromkeys(repeated_values)]
+        if isinstance(repeated_values, list)
+        else [values]
+    )
+    try:
+        return [rule_type.build_rule(item, now) for item in value_sets]
+    except ValueError as error:
+        exit_with_usage_error(rule_type.command, error)
+    except OSError as error:
+        print(f"mtaq {rule_type.command}: {exits.format_os_error(error)}", file=sys.stderr)
+        sys.exit(exits.status_for_os_error(error))
+
+
+def _add(args: argparse.Namespace, rule_type: RuleType) -> int:
+    rules = build_rules(args, rule_type)
+    if "properties" in args:
+        stored = {rule.id: rule for rule in list_rules(args, rule_type)}
+        try:
+            rules = [restore_secrets(rule, stored.get(rule.id)) for rule in rules]
+        except ValueError as error:
+            exit_with_usage_error(rule_type.command, error)
+    new_rules = update_database(args, lambda database: database.put(rules, now=utc_now()))
+    if args.json and rule_type.repeated_field:
+        _print_rules(rules, rule_type, "", as_json=True)
+        return exits.OK
+    for rule in rules:
+        if args.json:
+            return _print_details(rule_to_json(rule), as_json=True)
+        is_new = rule in new_rules
+        confirmation = f"{'added' if is_new else 'replaced'} {rule_type.singular_name} {rule.id}"
+        print(confirmation if rule_type.format_added is None else rule_type.format_added(rule, is_new))
+    return exits.OK
+
+
+def list_rules(args: argparse.Namespace, rule_type: RuleType) -> list[Any]:
+    """Return the unexpired rules of a type in display order."""
+    now = utc_now()
+    rules = query_database(args, lambda database: database.list_rules(rule_type.name))
+    return sorted((rule for rule in rules if not rule.is_expired(now)), key=rule_type.sort_key)
+
+
+def _list(args: argparse.Namespace, rule_type: RuleType) -> int:
+    _print_rules(list_rules(args, rule_type), rule_type, rule_type.empty_text, as_json=args.json)
+    return exits.OK
+
+
+def _print_rules(items: Sequence[Any], rule_type: RuleType, empty_text: str, *, as_json: bool) -> None:
+    """Print rules or rows as JSON or as a table."""
+    if as_json and items and isinstance(items[0], Rule) and not rule_type.repeated_field:
+        print(json.dumps([rule_to_json(rule) for rule in items], indent=2))
+    else:
+        rows = [_columns(item, rule_type) if isinstance(item, Rule) else item for item in items]
+        print_rows(rows, as_json=as_json, empty_text=empty_text)
+
+
+def _columns(rule: Rule, rule_type: RuleType) -> Row:
+    row = rule_type.row(rule)
+    return (
+        row if rule_type.repeated_field else {"id": rule.id, **row, "expires": rule.expires_at, "reason": rule.reason}
+    )
+
+
+def _show(args: argparse.Namespace, rule_type: RuleType) -> int:
+    rule = find_rule(args, rule_type)
+    return exits.FAILURE if rule is None else _print_details(rule_to_json(rule), as_json=args.json)
+
+
+def find_rule(args: argparse.Namespace, rule_type: RuleType) -> Any:
+    """Return the rule with the ID in *args*, or print an error and return ``None``."""
+    rule = next((rule for rule in list_rules(args, rule_type) if rule.id == args.id), None)
+    if rule is None:
+        print(f"mtaq: there is no {rule_type.singular_name} {args.id}", file=sys.stderr)
+    return rule
+
+
+def _print_details(details: Mapping[str, Any], *, as_json: bool) -> int:
+    if as_json:
+        print(json.dumps(details, indent=2))
+    else:
+        for name, value in details.items():
+            print(f"{name}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}")
+    return exits.OK
+
+
+def _remove(args: argparse.Namespace, rule_type: RuleType) -> int:
+    if rule_type.repeated_field:
+        names = {rule.id: getattr(rule, rule_type.repeated_field) for rule in build_rules(args, rule_type)}
+    else:
+        names = {id: f"{rule_type.singular_name} {id}" for id in args.ids}
+    return remove_rules(args, rule_type, names)
+
+
+def remove_rules(args: argparse.Namespace, rule_type: RuleType, names: Mapping[str, str]) -> int:
+    """Remove rules, print the outcome and return the exit status. *names* maps rule IDs to display names."""
+    removed = update_database(args, lambda database: database.remove(rule_type.name, names, now=utc_now()))
+    missing = [name for id, name in names.items() if id not in removed]
+    return print_removed(
+        [names[id] if rule_type.repeated_field else id for id in removed], missing, action="removed", as_json=args.json
+    )
+
+
+def _test(args: argparse.Namespace, rule_type: RuleType) -> int:
+    assert rule_type.test is not None, "the test command is only registered for types that define it"
+    _, rules_by_type = query_database(args, lambda database: database.read())
+    result = rule_type.test.run(build_live_rules(rules_by_type, utc_now), vars(args))
+    if isinstance(result, Mapping) and (result or args.json):
+        _print_details(result, as_json=args.json)
+    else:
+        _print_rules(list(result), rule_type, rule_type.test.empty_text or rule_type.empty_text, as_json=args.json)
+    return exits.FAILURE if rule_type.test.is_failure(result) else exits.OK
+
+
+def rule_to_json(rule: Rule) -> dict[str, Any]:
+    """Return a rule as JSON output, without secrets. The ID comes first and the common fields last."""
+    data = {name: value for name, value in to_json(rule, complete=True).items() if name not in _SECRET_FIELDS}
+    common = {each.name: data.pop(each.name) for each in fields(Rule)}
+    # Property names are user-defined and must not be renamed.
+    properties = {"properties": mask_properties(data.pop("properties"))} if "properties" in data else {}
+    return _hyphenate_keys({"id": common.pop("id")} | data | common) | properties
+
+
+def _hyphenate_keys(data: dict[str, Any]) -> dict[str, Any]:
+    """Convert field names to their hyphenated JSON names, recursively."""
+    return {
+        _JSON_NAMES.get(name, name.replace("_", "-")): _hyphenate_keys(value) if isinstance(value, dict) else value
+        for name, value in data.items()
+    }

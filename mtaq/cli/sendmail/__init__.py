@@ -1,0 +1,1 @@
+"""``mtaq send``, the sendmail-compatible submission command."""

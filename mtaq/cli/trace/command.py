@@ -1,0 +1,167 @@
+"""``mtaq trace``: show the history of a message and a reply for the customer."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from mtaq.broker.port import Broker
+from mtaq.cli.helpers import read_database
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.settings import load_or_exit
+from mtaq.cli.terminal import sanitize_text
+from mtaq.cli.trace.log_search import list_rotated_files, search
+from mtaq.cli.trace.output import print_traces
+from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
+from mtaq.config import Settings
+from mtaq.deliver.delays.parking import UNTIL_HEADER
+from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.queue_message import ScannedMessage
+from mtaq.model.times import utc_now
+from mtaq.runtime import exits
+from mtaq.runtime.logs import history_directory
+from mtaq.smtp.grammar import parse_mailbox
+from mtaq.state.suppression_store import SuppressionStore
+from mtaq.state.values import normalize_address
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.history import WRITE_INTERVAL_S
+from mtaq.telemetry.lookup import find_traces, newest_messages, search_strings
+from mtaq.telemetry.message_trace import MessageTrace, build_traces
+from mtaq.telemetry.query import Query
+
+MAX_TRACES = 20
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register the ``trace`` command."""
+    parser = add_search_command(
+        subparsers, "trace", _trace, "show the full history of a message; exit status 1 if it is not found"
+    )
+    parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, a message ID or other search terms")
+    parser.add_argument("--queues", action="store_true", help="also scan the outbox, delay and dead-letter queues")
+    parser.add_argument(
+        "--log", dest="logs", metavar="FILE", action="append", default=[], help=("also search this log file")
+    )
+
+
+def _trace(args: argparse.Namespace) -> int:
+    query = parse_query_or_exit("trace", args.words, now=utc_now())
+    settings = load_or_exit(args)
+    if not query.terms:
+        print("mtaq trace: expected an address or a message ID", file=sys.stderr)
+        return exits.USAGE
+    directory = history_directory(settings)
+    history = find_traces(directory, query, limit=MAX_TRACES)
+    if not history.traces:  # a very recent event may not have been written yet
+        time.sleep(1.2 * WRITE_INTERVAL_S)
+        history = find_traces(directory, query, limit=MAX_TRACES)
+    traces, lines = list(history.traces), [{"file": str(directory), **record} for record in history.records]
+    paths: list[Path] = []
+    if args.logs or not traces:
+        paths = [path for log in [*log_files(settings), *map(Path, args.logs)] for path in list_rotated_files(log)]
+        log_records = _search_logs(paths, query)
+        lines = log_records + lines
+        traces = traces or build_traces(log_records)[-MAX_TRACES:]
+    queued = (
+        run_with_broker(args, lambda settings, broker: _search_queues(settings, broker, query)) if args.queues else []
+    )
+    recipients = sorted({*(trace.recipient for trace in traces), *(row["recipient"] for row in queued)} - {""})
+    suppressed = [name for name in recipients if _is_suppressed(settings, name)]
+    if args.json:
+        traces_json = [_trace_to_json(trace) for trace in traces]
+        report = {"stories": traces_json, "lines": lines, "waits": queued, "suppressed": suppressed}
+        print(json.dumps(report, indent=2, ensure_ascii=False, default=datetime.isoformat))
+    else:
+        notes = [
+            f"{each['message-id']} for {each['recipient']} is waiting in {_format_location(each)}" for each in queued
+        ]
+        print_traces(traces, [*notes, *(f"{name} is on the suppression list" for name in suppressed)])
+        if history.is_truncated:
+            print("mtaq: there may be older matches; narrow the search with a term such as since:2d", file=sys.stderr)
+        if not traces and not queued:
+            searched = ", ".join(map(str, [directory, *paths]))
+            print(
+                sanitize_text(f"mtaq: no messages found for {' '.join(args.words)} (searched {searched})"),
+                file=sys.stderr,
+            )
+    return exits.OK if traces or queued else exits.FAILURE
+
+
+def _trace_to_json(trace: MessageTrace) -> dict[str, Any]:
+    steps = [step._asdict() | {"changed": [each._asdict() for each in step.changed]} for step in trace.steps]
+    return trace._asdict() | {"steps": steps}
+
+
+def log_files(settings: Settings) -> list[Path]:
+    """Return the paths of the configured log files."""
+    return [Path(target) for target in settings.log.application_log if target.startswith("/")]
+
+
+def _search_logs(paths: Sequence[Path], query: Query) -> list[Record]:
+    """Return all log records of the newest messages that match *query*."""
+    hits = search(paths, search_strings(query), query.matches)
+    _, ids = newest_messages([line.record for line in hits.lines], MAX_TRACES)
+    related = search(paths, ids) if ids else hits
+    for problem in dict.fromkeys([*hits.problems, *related.problems]):
+        print(f"mtaq: {problem}", file=sys.stderr)
+    rejected = [line for line in hits.lines if not line.record.get("message_id")]
+    return [{"file": line.file, **line.record} for line in [*rejected, *(related.lines if ids else ())]]
+
+
+async def _search_queues(settings: Settings, broker: Broker, query: Query) -> list[dict[str, Any]]:
+    """Find matching messages in the outbox, its delay queues and the dead-letter queue."""
+    outbox, dead = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
+    rows: list[dict[str, Any]] = []
+    texts = [text.encode() for text in search_strings(query)]
+
+    def visit(message: ScannedMessage) -> None:
+        raw = message.body.lower() + message.correlation_id.lower().encode()
+        if not any(text in raw for text in texts):
+            return
+        mail = QueuedMail(message)
+        known_fields = {
+            "message_id": mail.id,
+            "forward_path": mail.recipient,
+            "reverse_path": mail.properties.get("envelope"),
+        }
+        if query.matches({"at": utc_now(), **known_fields}):
+            rows.append(_queued_row(mail))
+
+    await broker.scan(outbox, visit, delayed=True)
+    await broker.scan(outbox, visit)
+    await broker.scan(dead, visit)
+    return rows
+
+
+def _queued_row(mail: QueuedMail) -> dict[str, Any]:
+    next_attempt = mail.properties.get("nextattempt")
+    until = mail.headers.get(UNTIL_HEADER) or (next_attempt.get("time") if isinstance(next_attempt, dict) else None)
+    return {
+        "queue": mail.raw.queue,
+        "message-id": mail.id,
+        "recipient": mail.recipient,
+        "cause": mail.cause,
+        "until": until,
+        "attempts": len(mail.properties.get("results") or ()),
+        "reason": mail.headers.get("reason"),
+    }
+
+
+def _format_location(row: dict[str, Any]) -> str:
+    return f"{row['queue']}: {row['reason'] or row['cause']}" + (f" until {row['until']}" if row["until"] else "")
+
+
+def _is_suppressed(settings: Settings, recipient: str) -> bool:
+    """Return whether any suppression matches *recipient*, regardless of sender and tag."""
+    try:
+        address = normalize_address(parse_mailbox(recipient, strict=False, smtputf8=True))
+    except ValueError:
+        return False
+    return read_database(settings, lambda database: bool(SuppressionStore(database).find_matching(address, utc_now())))

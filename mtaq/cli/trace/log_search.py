@@ -1,0 +1,106 @@
+"""Search log files and their rotated copies (``.1``, ``.2.gz`` and so on) for a message.
+
+Files are streamed, newest first, until a limit is reached. Only JSON lines can match. Unreadable files are reported and
+skipped.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+#: Search limits. The total counts uncompressed bytes across all files.
+MAX_BYTES = 4 * 1024**3
+MAX_LINE_BYTES = 1024 * 1024
+MAX_MATCHES = 1000
+MAX_ROTATED_FILES = 60
+
+
+class Line(NamedTuple):
+    """A matching log record and the file that it came from."""
+
+    file: str
+    record: dict[str, Any]
+
+
+class LogSearchResult(NamedTuple):
+    """The result of a log search.
+
+    Attributes:
+        lines: The matches in chronological order.
+        problems: A message for each file that could not be read completely.
+    """
+
+    lines: list[Line]
+    problems: list[str]
+
+
+def list_rotated_files(path: Path) -> list[Path]:
+    """Return *path* and its rotated copies, newest first."""
+    pattern = f"{path.name}.*"
+    copies = [file for file in path.parent.glob(pattern) if file.is_file()] if path.parent.is_dir() else []
+    copies.sort(key=lambda file: file.stat().st_mtime, reverse=True)
+    return [file for file in (path, *copies[:MAX_ROTATED_FILES]) if file.is_file()]
+
+
+def search(
+    paths: Sequence[Path], texts: Sequence[str], predicate: Callable[[dict[str, Any]], bool] | None = None
+) -> LogSearchResult:
+    """Find the lines that contain one of *texts*, ignoring case, and satisfy *predicate*.
+
+    Without a predicate, *texts* are message or transaction IDs, and a line must belong to one of them.
+    """
+    needles = [_transaction_id(text).lower().encode() for text in texts]
+    lines: list[Line] = []
+    problems: list[str] = []
+    remaining_bytes = MAX_BYTES
+    for path in paths:
+        try:
+            for raw in _read_lines(path):
+                remaining_bytes -= len(raw)
+                lowered = raw.lower()
+                if any(needle in lowered for needle in needles):
+                    record = _parse_record(raw)
+                    if record is not None and (predicate(record) if predicate else belongs_to(record, texts)):
+                        lines.append(Line(str(path), record))
+                if remaining_bytes < 0 or len(lines) >= MAX_MATCHES:
+                    break
+        except (OSError, EOFError, zlib.error) as error:
+            problems.append(f"{path}: {error}")
+        if remaining_bytes < 0 or len(lines) >= MAX_MATCHES:
+            problems.append(f"{path}: not read to the end; older lines were not searched")
+            break
+    lines.sort(key=lambda line: str(line.record.get("at", "")))
+    return LogSearchResult(lines, problems)
+
+
+def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
+    """Return whether *record* belongs to one of *ids*. Inbound events carry only the transaction ID."""
+    message_id = record.get("message_id")
+    if not isinstance(message_id, str) or not message_id:
+        return False
+    return any(message_id == id or message_id.startswith(f"{id}.") or _transaction_id(id) == message_id for id in ids)
+
+
+def _transaction_id(id: str) -> str:
+    """Return *id* without its recipient number suffix, if it has one."""
+    prefix, _, number = id.rpartition(".")
+    return prefix if prefix and number.isdecimal() else id
+
+
+def _parse_record(raw: bytes) -> dict[str, Any] | None:
+    try:
+        record = json.loads(raw)
+    except ValueError:
+        return None
+    return record if isinstance(record, dict) else None
+
+
+def _read_lines(path: Path) -> Iterator[bytes]:
+    with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as file:
+        while raw := file.readline(MAX_LINE_BYTES):
+            yield raw

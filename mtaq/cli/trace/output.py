@@ -1,0 +1,64 @@
+"""Terminal output for message traces: a summary line for each, then the newest in full.
+
+The last line is the reply for the customer.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Sequence
+
+from mtaq.cli.terminal import sanitize_text
+from mtaq.telemetry.message_trace import MessageTrace, TraceStep
+from mtaq.telemetry.status_text import shorten_subject
+
+_SYMBOLS = {"delivered": "✓", "deferred": "…", "waiting": "…", "failed": "✗", "refused": "✗", "dropped": "✗"}
+_WIDTH = 110
+_INDENT = 14
+
+
+def print_traces(traces: Sequence[MessageTrace], notes: Sequence[str]) -> None:
+    """Print *traces*, the newest in full, with *notes* about the current state."""
+    for line in format_traces(traces, notes):
+        print(sanitize_text(line))
+
+
+def format_traces(traces: Sequence[MessageTrace], notes: Sequence[str]) -> Iterator[str]:
+    """Yield the lines that ``print_traces`` prints."""
+    if len(traces) > 1:
+        for trace in traces:
+            yield _format_summary(trace)
+        yield ""
+    if traces:
+        yield from _format_full_trace(traces[-1])
+    for note in notes:
+        yield f"now: {note}"
+    if traces:
+        yield ""
+        yield traces[-1].answer
+
+
+def _format_summary(trace: MessageTrace) -> str:
+    timestamp = f"{trace.steps[0].at:%Y-%m-%d %H:%M:%S}"
+    subject = f"“{shorten_subject(trace.subject)}” " if trace.subject else ""
+    addresses = f"{trace.sender or '<>'} to {trace.recipient or '?'}"
+    return (
+        f"{_SYMBOLS.get(trace.outcome, ' ')} {timestamp}  {trace.outcome:<9}  {subject}{addresses}  {trace.message_id}"
+    ).rstrip()
+
+
+def _format_full_trace(trace: MessageTrace) -> Iterator[str]:
+    yield trace.subject or "(subject unknown)"
+    yield f"from {trace.sender or '<>'} to {trace.recipient or '?'}  {trace.message_id}".rstrip()
+    yield trace.headline
+    yield ""
+    for step in trace.steps:
+        yield from _format_step(step)
+
+
+def _format_step(step: TraceStep) -> Iterator[str]:
+    yield f"{step.at:%H:%M:%S.%f}"[:12].ljust(_INDENT) + step.title
+    for line in textwrap.wrap(step.text, _WIDTH - _INDENT):
+        yield " " * _INDENT + line
+    for milliseconds, mark, text in step.dialogue:
+        yield f"{milliseconds:>{_INDENT + 6}} {mark} {text}"

@@ -1,0 +1,92 @@
+"""Route classes that run a POST only once per ``Idempotency-Key``; see ``idempotency_store``."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import Callable, Coroutine
+from typing import Annotated, Any
+
+import orjson
+from fastapi import Header, Request, Response
+from fastapi.routing import APIRoute
+
+from mtaq.console.api.idempotency_store import IDEMPOTENCY_HEADER, IdempotencyStore, StoredResponse
+from mtaq.console.auth.viewer import viewer
+from mtaq.model.coercion import coerce_address
+
+MAX_KEY_LENGTH = 200
+
+IdempotencyKey = Annotated[
+    str,
+    Header(
+        alias=IDEMPOTENCY_HEADER, max_length=MAX_KEY_LENGTH,
+        description="Makes retries safe: a repeated request with this key is not run again and gets the original "
+                    "response.",
+    ),
+]  # fmt: skip
+
+
+class IdempotentRoute(APIRoute):
+    """A route that runs at most once per idempotency key.
+
+    Attributes:
+        shares_keys: Whether a key may be reused for other recipients.
+    """
+
+    shares_keys = False
+
+    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+        """Wrap the route handler with the idempotency check."""
+        handler = super().get_route_handler()
+
+        async def idempotent_handler(request: Request) -> Response:
+            key = request.headers.get(IDEMPOTENCY_HEADER, "")
+            if not key or len(key) > MAX_KEY_LENGTH or request.method != "POST":
+                return await handler(request)
+            store: IdempotencyStore = request.app.state.once
+            caller = viewer.get()
+            identity = "\0".join((caller.name, str(caller.is_api_client), request.url.path, request.url.query, key))
+            content = await request.body()
+            request_id = hashlib.sha256(identity.encode()).digest()
+            legacy_id = None
+            if self.shares_keys:
+                if request.query_params.get("dry_run", "0").lower() not in ("0", "f", "false", "n", "no", "off"):
+                    return await handler(request)
+                legacy_id = hashlib.sha256(identity.encode() + content).digest()
+                recipient, content = await asyncio.to_thread(_normalize_message, content)
+                request_id = hashlib.sha256(
+                    ascii((caller.name, caller.is_api_client, key, recipient)).encode()
+                ).digest()
+            stored = await asyncio.to_thread(store.begin, request_id, content, legacy_id)
+            if stored is not None:
+                return Response(stored.body, stored.status, media_type="application/json")
+            try:
+                response = await handler(request)
+            except Exception:
+                await asyncio.to_thread(store.discard, request_id)
+                raise
+            await asyncio.to_thread(
+                store.finish, request_id, StoredResponse(response.status_code, bytes(response.body))
+            )
+            return response
+
+        return idempotent_handler
+
+
+class SharedKeyRoute(IdempotentRoute):
+    """An operation whose keys are per recipient: one newsletter, many recipients."""
+
+    shares_keys = True
+
+
+def _normalize_message(body: bytes) -> tuple[str, bytes]:
+    """Return a message's recipient, and a digest that does not depend on the JSON's formatting."""
+    try:
+        message = json.loads(body)  # the endpoint's parser, which also accepts UTF-16
+        local_part, _, domain = str(coerce_address(message["recipient"])).rpartition("@")
+        digest = hashlib.sha256(orjson.dumps(message, option=orjson.OPT_SORT_KEYS)).digest()
+    except (ValueError, TypeError, KeyError, RecursionError):  # the endpoint reports the error
+        return "", body
+    return f"{local_part}@{domain.lower()}", digest

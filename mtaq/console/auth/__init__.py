@@ -1,0 +1,1 @@
+"""Authentication and authorization for the console and API."""

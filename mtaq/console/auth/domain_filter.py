@@ -1,0 +1,53 @@
+"""Filter events for users who may only see mail from or to certain domains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+Record = Mapping[str, Any]
+
+
+def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None:
+    """Return the event without foreign recipients, or ``None`` if it is not about *domains*.
+
+    The sender's domain sees all recipients. *domains* is ``None`` for an unrestricted user.
+    """
+    if domains is None or _is_visible(str(record.get("reverse_path") or ""), domains):
+        return record
+    visible = [address for address in _recipients(record) if _is_visible(address, domains)]
+    if not visible:
+        return None
+    count = {"recipients": len(visible)} if "recipients" in record else {}
+    return {**record, "forward_path": " ".join(visible), **count}
+
+
+def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str) -> list[dict[str, Any]]:
+    """Remove foreign recipients, with their attempts and SMTP transcripts, from the events of *sender*'s message."""
+    filtered: list[Record] = []
+    hidden_attempts = set()
+    for record in records:
+        recipients = _recipients(record)
+        if not recipients or _is_visible(str(record.get("reverse_path", sender)), domains):
+            filtered.append(record)
+        elif record.get("event") == "message.accepted" and (record.get("reverse_path") or "").lower() == sender:
+            # Placeholders keep the positions, from which the recipients' message IDs are derived.
+            masked = [each if _is_visible(each, domains) else f"(hidden-{n})" for n, each in enumerate(recipients, 1)]
+            filtered.append({**record, "forward_path": " ".join(masked)})
+        elif (visible := filter_event(record, domains)) is not None:
+            filtered.append(visible)
+        else:
+            hidden_attempts.add(_attempt_key(record))
+    return [dict(record) for record in filtered if "event" in record or _attempt_key(record) not in hidden_attempts]
+
+
+def _attempt_key(record: Record) -> tuple[Any, Any]:
+    return record.get("message_id"), record.get("attempt")
+
+
+def _recipients(record: Record) -> list[str]:
+    return str(record.get("forward_path") or "").split()
+
+
+def _is_visible(address: str, domains: Sequence[str]) -> bool:
+    return any(address.lower().endswith(f"@{domain}") for domain in domains)

@@ -1,0 +1,119 @@
+"""Login and logout using the ``www-auth`` backends. Failed logins are delayed and limited per client."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections import deque
+from typing import Annotated
+
+from fastapi import APIRouter, Form, Request, Response
+from fastapi.responses import RedirectResponse
+
+from mtaq.config.console import ConsoleOptions
+from mtaq.console.auth.access import viewer_for_user
+from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
+from mtaq.console.problems import problem_response
+from mtaq.console.standalone_pages import render_standalone_page
+from mtaq.model.login import AuthVerdict
+from mtaq.smtpauth.build import build_authenticator
+from mtaq.telemetry.event_types import (
+    LOGIN_ACCEPTED,
+    LOGIN_BACK_END_LOST,
+    LOGIN_REFUSED,
+    LOGIN_UNAVAILABLE,
+    Event,
+    Fields,
+)
+from mtaq.telemetry.events import EventLog
+
+FAILURE_DELAY_S = 1.0
+#: A client is locked out after this many failures within the window.
+MAX_FAILURES, FAILURE_WINDOW_S = 10, 600.0
+_MAX_CLIENTS = 10_000
+
+
+class LoginFailures:
+    """Tracks failed logins per client."""
+
+    def __init__(self) -> None:
+        self._clients: dict[str, deque[float]] = {}
+
+    def add(self, client: str, now: float) -> None:
+        """Record a failed login."""
+        if len(self._clients) >= _MAX_CLIENTS:
+            del self._clients[next(iter(self._clients))]
+        self._clients.setdefault(client, deque(maxlen=MAX_FAILURES)).append(now)
+
+    def is_locked_out(self, client: str, now: float) -> bool:
+        """Return whether *client* has too many recent failures."""
+        failures = self._clients.get(client)
+        return failures is not None and len(failures) == MAX_FAILURES and now - failures[0] < FAILURE_WINDOW_S
+
+
+def build_login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) -> APIRouter:
+    """Build the ``/login`` and ``/logout`` routes."""
+    router, failures = APIRouter(), LoginFailures()
+    authenticator = build_authenticator(
+        options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32), cache_ttl_s=0,
+        on_unavailable=lambda form, reason: events.write(LOGIN_BACK_END_LOST, form=form, reason=reason),
+    )  # fmt: skip
+
+    def form(then: str, mistake: str = "", status: int = 200) -> Response:
+        return render_standalone_page("login.html", status, then=_safe_redirect_path(then), mistake=mistake)
+
+    def log_login(event: Event, client: str, user: str | None = None) -> None:
+        fields: Fields = {"peer_ip": client, "mechanism": "console", "user": user}
+        events.write(event, **fields)
+
+    @router.get("/login", name="login")
+    async def show(then: str = "/") -> Response:
+        return form(then)
+
+    @router.post("/login")
+    async def log_in(
+        request: Request, user: Annotated[str, Form()] = "", password: Annotated[str, Form()] = "",
+        then: Annotated[str, Form()] = "/",
+    ) -> Response:  # fmt: skip
+        client = request.client.host if request.client else ""
+        if failures.is_locked_out(client, time.monotonic()):
+            return form(then, "Too many failed logins from your address. Try again in ten minutes.", 429)
+        verdict = await authenticator.check(user, password, client_ip=client)
+        if verdict is AuthVerdict.UNAVAILABLE:
+            log_login(LOGIN_UNAVAILABLE, client)
+            return form(then, "The authentication backend is unavailable. Try again later.", 503)
+        if verdict is not AuthVerdict.ACCEPTED:
+            log_login(LOGIN_REFUSED, client)
+            failures.add(client, time.monotonic())
+            await asyncio.sleep(FAILURE_DELAY_S)
+            return form(then, "Incorrect username or password.", 401)
+        if viewer_for_user(user, options) is None:
+            return form(then, f"{user} has no role. An administrator can assign one with www-roles.", 403)
+        log_login(LOGIN_ACCEPTED, client, user)
+        response = RedirectResponse(_safe_redirect_path(then), status_code=303)
+        response.set_cookie(
+            SESSION_COOKIE, sessions.create(user, time.time()), max_age=SESSION_TTL_S, httponly=True, samesite="lax",
+            secure=request.url.scheme == "https",
+        )  # fmt: skip
+        return response
+
+    @router.post("/logout", name="logout")
+    async def log_out(request: Request) -> Response:
+        response: Response = RedirectResponse("/login", status_code=303)
+        try:
+            sessions.revoke(request.cookies.get(SESSION_COOKIE, ""), time.time())
+        except OSError as error:
+            response = problem_response(
+                503, f"You are logged out, but the logout could not be saved: {error.strerror}."
+            )
+        response.delete_cookie(SESSION_COOKIE)
+        return response
+
+    return router
+
+
+def _safe_redirect_path(path: str) -> str:
+    """Return *path* if it is local and ``/`` otherwise, to prevent open redirects."""
+    is_local = path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable()
+    return path if is_local else "/"

@@ -1,0 +1,41 @@
+"""The permissions for all pages and API routes, defined centrally so that new routes are protected by default."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+Scope = Literal["view", "send", "inject", "operate", "admin"]
+"""Permissions: read, send mail, send mail with any property, change rules and queues, manage tokens and keys."""
+
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
+
+_PUBLIC_PATHS = re.compile(r"/(login|static/.*|live|ready)")
+"""Paths that need no login because they reveal nothing about mail."""
+
+_SELF_SERVICE_PATHS = re.compile(r"/(logout|preferences)")
+"""Paths that any logged-in user may post to."""
+
+_INJECT_PATHS = re.compile(r"(/api/v1)?/inject")
+_ADMIN_PATHS = re.compile(r"(/api/v1)?/(tokens|dkim-keys)(/.*)?|/signing(/.*)?")
+_DOMAIN_USER_PATHS = re.compile(r"(/api/v1)?/(messages(/.*)?|tail|frame|keys|preferences|logout)|/login|/static/.*")
+"""Paths open to domain-restricted users. Each must filter its response by the user's domains."""
+
+
+def is_public(path: str) -> bool:
+    """Return whether *path* is accessible without authentication."""
+    return _PUBLIC_PATHS.fullmatch(path) is not None
+
+
+def required_scope_for(method: str, path: str) -> Scope:
+    """Return the scope that a request requires."""
+    if method in SAFE_METHODS or _SELF_SERVICE_PATHS.fullmatch(path):
+        return "view"
+    if _INJECT_PATHS.fullmatch(path):
+        return "send"
+    return "admin" if _ADMIN_PATHS.fullmatch(path) else "operate"
+
+
+def allows_domain_users(path: str) -> bool:
+    """Return whether a domain-restricted user may access *path*."""
+    return _DOMAIN_USER_PATHS.fullmatch(path) is not None

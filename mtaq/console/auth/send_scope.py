@@ -1,0 +1,25 @@
+"""The message properties that a token with only the scope ``send`` may not set."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from mtaq.console.problems import FieldError
+from mtaq.model.codec import STORED_PROPERTIES
+from mtaq.templating.render import attachment_keys
+
+_ROUTING = ("smarthost", "ips", "security", "queues")
+_IDENTITY = ("message-id", "idempotency-scope")
+_RECORDED = ("connection", "spool", "hostname", "received", "checks", "extracted", "report", "results", "seen")
+PRIVILEGED_PROPERTIES = (*_ROUTING, *STORED_PROPERTIES, *_IDENTITY, *_RECORDED)
+
+
+def check_send_scope(message: Mapping[str, Any]) -> None:
+    """Raise ``FieldError`` if *message* chooses its route, reads the message store or poses as another message."""
+    for name in PRIVILEGED_PROPERTIES:
+        if message.get(name) is not None:
+            raise FieldError(name, f"Setting {name} requires the scope inject.", 403)
+    mime = message.get("mime")
+    if isinstance(mime, Mapping) and attachment_keys(mime):
+        raise FieldError("mime.attachments", "Attaching from the message store requires the scope inject.", 403)

@@ -1,0 +1,1 @@
+"""The dashboard, its alerts and the monitoring endpoints."""

@@ -1,0 +1,1 @@
+"""Message search, traces and bulk actions."""

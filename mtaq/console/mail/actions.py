@@ -1,0 +1,223 @@
+"""Actions on search results: resend messages or suppress their recipients.
+
+Messages are selected by ID or by query, and only among those that the current user may see.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from mtaq.admin.resend import ResendResult, resend_messages
+from mtaq.console.auth.viewer import current_author
+from mtaq.console.formatting import spell_count
+from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
+from mtaq.console.pages.forms import parse_arguments
+from mtaq.console.problems import FieldError
+from mtaq.console.queues.actions import require_broker
+from mtaq.console.schemas import Chip, Effect, MessageList, MessageRow
+from mtaq.console.snapshot import ConsoleState
+from mtaq.model.times import utc_now
+from mtaq.state.blocking import run_in_thread
+from mtaq.state.database import Database
+from mtaq.state.rule import build_from_arguments, declared_arguments
+from mtaq.state.suppression_store import SuppressionStore
+from mtaq.state.suppressions import Suppression
+from mtaq.state.values import normalize_address, parse_address
+
+QUERY_TIMEOUT_S = 10.0
+
+_SUPPRESSION_ARGUMENTS = {name: declared_arguments(Suppression)[name] for name in ("reason", "expires_at")}
+
+MessageSearch = Callable[..., Awaitable[MessageList]]
+"""The signature of ``Console.messages``."""
+
+AuditRecorder = Callable[[Effect], Awaitable[Effect]]
+"""The signature of ``AuditLog.record``."""
+
+
+class SuppressionChange(NamedTuple):
+    """Added suppressions and those that they replaced, for undo."""
+
+    added: Sequence[Suppression]
+    replaced: Sequence[Suppression]
+
+
+class MailActions:
+    """Resend and suppress actions for selected messages."""
+
+    def __init__(self, state: ConsoleState, search: MessageSearch, audit: AuditRecorder) -> None:
+        self._state = state
+        self._search = search
+        self._audit = audit
+
+    async def _select_rows(self, selection: MessageSelection) -> list[MessageRow]:
+        """Return the selected messages.
+
+        Raises:
+            FieldError: The selection is empty or too large.
+        """
+        if bool(selection.ids) == bool(selection.query):
+            raise FieldError("ids", "Specify either message IDs or a query.")
+        rows: dict[tuple[str, str], MessageRow] = {}
+        for query in [f"id:{id}" for id in selection.ids] or [selection.query]:
+            cursor = None
+            while True:
+                page = await self._search(query, outcome=selection.outcome, cursor=cursor)
+                rows |= {
+                    (row.id, row.recipient): row for row in page.rows if not selection.ids or row.id in selection.ids
+                }
+                cursor = page.next
+                if len(rows) > MAX_SELECTED_MESSAGES:
+                    raise FieldError(
+                        "query",
+                        f"The query matches more than {MAX_SELECTED_MESSAGES} messages. "
+                        "Add a search term, such as since:2h.",
+                    )
+                if cursor is None or selection.ids:
+                    break
+        if not rows:
+            raise FieldError("ids" if selection.ids else "query", "No matching message was found.", 404)
+        return list(rows.values())
+
+    async def resend(self, selection: MessageSelection, *, dry_run: bool) -> Effect:
+        """Resend the selected messages whose content was retained.
+
+        Raises:
+            FieldError: None of them can be resent.
+            BrokerError: The queues cannot be read.
+        """
+        rows = {row.id: row for row in await self._select_rows(selection)}
+        require_broker(self._state)
+        waiting = [id for id, row in rows.items() if row.outcome == "waiting"]
+        results = await resend_messages(
+            self._state.queues.broker, self._state.settings, rows, unfinished=waiting, dry_run=dry_run
+        )
+        sent = [each for each in results if each.new_id]
+        skip_reasons = Counter(_skip_reason(each, rows[each.id]) for each in results if not each.new_id)
+        if not sent:
+            raise FieldError(
+                "ids",
+                " ".join(_describe_skipped(number, cause, len(results)) for cause, number in skip_reasons.items()),
+                409,
+            )
+        sentences = [Chip(text=_describe_resent(sent, rows, dry_run=dry_run), tone="plain")]
+        duplicates = sum(rows[each.id].outcome == "delivered" for each in sent)
+        if duplicates:
+            text = spell_count(duplicates, "of them was", "of them were") if len(sent) > 1 else "It was"
+            sentences.append(Chip(text=f"{text} already delivered and will arrive twice.", tone="later"))
+        sentences += [
+            Chip(text=f"{spell_count(number, 'message')}: {note}.")
+            for note, number in Counter(e.note for e in sent).items()
+            if note
+        ]
+        sentences += [
+            Chip(text=_describe_skipped(number, cause, len(results)), tone="lost")
+            for cause, number in skip_reasons.items()
+        ]
+        if dry_run:
+            sentences.append(Chip(text="Sending cannot be undone."))
+        command = f"mtaq resend {' '.join(each.id for each in sent)}"
+        return await self._audit(
+            Effect(sentences=sentences, command=command, done=not dry_run, ids=[each.new_id for each in sent])
+        )
+
+    async def suppress(
+        self, selection: MessageSelection, texts: Mapping[str, str], *, dry_run: bool
+    ) -> tuple[Effect, SuppressionChange]:
+        """Suppress the selected messages' recipients. *texts* holds the unparsed ``reason`` and ``expires_at``.
+
+        Raises:
+            FieldError: A value is invalid, or no message has a valid recipient.
+            StateUnavailable: The database is unreachable.
+        """
+        parsed = parse_arguments(_SUPPRESSION_ARGUMENTS, {name: text for name, text in texts.items() if text})
+        if parsed.errors:
+            raise FieldError(*next(iter(parsed.errors.items())))
+        addresses = {}
+        for row in await self._select_rows(selection):
+            with contextlib.suppress(ValueError):
+                addresses[normalize_address(parse_address(row.recipient))] = row.recipient
+        if not addresses:
+            raise FieldError("ids", "None of these messages has a recipient that could be suppressed.", 409)
+        now = utc_now()
+        entries = [
+            build_from_arguments(Suppression, parsed.values | {"pattern": each}, created_at=now) for each in addresses
+        ]
+        reason, expires_at = entries[0].reason, entries[0].expires_at
+
+        def work() -> SuppressionChange:
+            database = Database(self._state.settings.database_address, author=current_author())
+            database.open()
+            with contextlib.closing(database):
+                store = SuppressionStore(database)
+                replaced = [existing for entry in entries if (existing := store.find(entry, now)) is not None]
+                if not dry_run:
+                    store.put(entries, now=now)
+                return SuppressionChange(entries, replaced)
+
+        change = await run_in_thread(work, timeout_s=QUERY_TIMEOUT_S)
+        names = list(addresses)
+        recipients_text = names[0] if len(names) == 1 else spell_count(len(names), "recipient")
+        expiry_text = (
+            "until the suppression is removed" if expires_at is None else f"until {expires_at:%d %B %Y, %H:%M} UTC"
+        )
+        sentences = [Chip(text=f"{recipients_text} will receive no more mail {expiry_text}.", tone="held")]
+        if change.replaced:
+            sentences.append(
+                Chip(
+                    text=(
+                        "This replaces "
+                        f"{spell_count(len(change.replaced), 'existing entry', 'existing entries').lower()}."
+                    )
+                )
+            )
+        waiting = await self._count_queued(names)
+        if waiting:
+            text = f"{spell_count(waiting, 'queued message')} for them will fail."
+            sentences.append(Chip(text=text, tone="later"))
+        option = f" --reason {shlex.quote(reason)}" if reason else ""
+        command = f"mtaq suppress add {' '.join(map(shlex.quote, names))}{option}"
+        return Effect(sentences=sentences, command=command, done=not dry_run, ids=names), change
+
+    async def _count_queued(self, addresses: Sequence[str]) -> int:
+        matches = await self._search(" ".join(f"to:{address}" for address in addresses[:50]), outcome="waiting")
+        return matches.counts["waiting"]
+
+    async def undo(self, change: SuppressionChange) -> None:
+        """Remove the added suppressions and restore those that they replaced."""
+
+        def work() -> None:
+            database, now = Database(self._state.settings.database_address, author=current_author()), utc_now()
+            database.open()
+            with contextlib.closing(database):
+                SuppressionStore(database).remove(change.added, now=now)
+                SuppressionStore(database).put(change.replaced, now=now)
+
+        await run_in_thread(work, timeout_s=QUERY_TIMEOUT_S)
+
+
+def _describe_resent(sent: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
+    verb = "will be sent" if dry_run else "was sent"
+    if len(sent) > 1:
+        return f"{spell_count(len(sent), 'message')} {'will be' if dry_run else 'were'} sent to their recipients again."
+    row = rows[sent[0].id]
+    subject = f"“{row.subject}”" if row.subject else "The message"
+    return f"{subject} {verb} to {row.recipient} again."
+
+
+def _skip_reason(result: ResendResult, row: MessageRow) -> str:
+    if row.outcome == "refused":
+        return "it was rejected by the SMTP server and never stored"
+    return result.note
+
+
+def _describe_skipped(number: int, cause: str, total: int) -> str:
+    return (
+        f"It cannot be sent again: {cause}."
+        if total == 1
+        else f"{spell_count(number, 'message')} cannot be sent again: {cause}."
+    )

@@ -1,0 +1,89 @@
+"""Aggregate statistics from the message index: backlog by site and cause, and delivery latency."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from mtaq.console.mail.index import DELIVERED, WAITING, MailIndex
+
+#: The sample size and time window for latency percentiles.
+_MAX_LATENCY_SAMPLES, _LATENCY_WINDOW_S = 5000, 600
+
+HOLD_CAUSES = frozenset({"throttle", "full", "pause", "warm-up"})
+"""The causes of delay that mtaq imposes itself."""
+
+
+@dataclass(slots=True)
+class SiteBacklog:
+    """The messages waiting for one site.
+
+    Attributes:
+        causes: Message counts by cause.
+        total: The total count.
+        oldest_at: The Unix time at which the oldest message arrived.
+    """
+
+    causes: dict[str, int] = field(default_factory=dict)
+    total: int = 0
+    oldest_at: float = 0.0
+
+
+@dataclass(slots=True)
+class MailDigest:
+    """A snapshot of aggregate statistics.
+
+    Attributes:
+        at: The time of the snapshot.
+        sites: The backlog by site, excluding messages waiting for the consumer script.
+        causes: Message counts by cause.
+        last_at: The latest scheduled attempt for each cause.
+        due: Message counts by cause and minutes until due.
+        latencies_s: The sorted latencies of recent deliveries.
+        kept_since: The time of the oldest indexed message, or ``None`` if there is none.
+    """
+
+    at: float = 0.0
+    sites: dict[str, SiteBacklog] = field(default_factory=dict)
+    causes: dict[str, int] = field(default_factory=dict)
+    last_at: dict[str, float] = field(default_factory=dict)
+    due: dict[str, dict[int, int]] = field(default_factory=dict)
+    latencies_s: list[float] = field(default_factory=list)
+    kept_since: float | None = None
+
+    def latency_s(self, quantile: float) -> float | None:
+        """Return the delivery latency at *quantile* (0 to 1), or ``None`` without samples."""
+        return self.latencies_s[int(quantile * (len(self.latencies_s) - 1))] if self.latencies_s else None
+
+
+def build_digest(index: MailIndex, now: float) -> MailDigest:
+    """Compute a snapshot from *index*. This takes milliseconds, or longer with a large backlog."""
+    digest = MailDigest(at=now)
+    rows = index.query(
+        "SELECT name, cause, count(*), min(at), max(next_at) FROM messages LEFT JOIN sites ON sites.id = site"
+        " WHERE state = ? AND cause <> 'script' GROUP BY site, cause",
+        (WAITING,),
+    )
+    for name, raw_cause, number, oldest_at, last_at in rows:
+        cause, backlog = raw_cause or "other", digest.sites.setdefault(name or "", SiteBacklog())
+        backlog.causes[cause] = number
+        backlog.total += number
+        backlog.oldest_at = min(backlog.oldest_at or oldest_at, oldest_at)
+        digest.causes[cause] = digest.causes.get(cause, 0) + number
+        if last_at is not None:
+            digest.last_at[cause] = max(digest.last_at.get(cause, 0.0), last_at)
+    rows = index.query(
+        "SELECT cause, max(0, CAST((coalesce(next_at, ?1) - ?1) / 60 AS INTEGER)) AS minutes, count(*) FROM messages"
+        " WHERE state = 0 AND cause <> 'script' GROUP BY cause, minutes",
+        (now,),
+    )
+    for cause, minutes, number in rows:
+        digest.due.setdefault(cause or "other", {})[minutes] = number
+    first = index.first_since(now - _LATENCY_WINDOW_S)
+    rows = index.query(
+        "SELECT last - at FROM messages WHERE number >= ? AND state = ? ORDER BY number DESC LIMIT ?",
+        (first, DELIVERED, _MAX_LATENCY_SAMPLES),
+    )
+    digest.latencies_s = sorted(row[0] for row in rows)
+    oldest = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
+    digest.kept_since = oldest[0][0] if oldest else None
+    return digest

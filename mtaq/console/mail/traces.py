@@ -1,0 +1,91 @@
+"""Message traces and SMTP transcripts for the console, with the time spent in each stage."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from mtaq.console.auth.domain_filter import filter_trace
+from mtaq.console.mail.index import SYNTHETIC_ID_PREFIX, MailIndex
+from mtaq.console.mail.query import build_conditions
+from mtaq.console.mail.search import search
+from mtaq.console.mail.status import build_message_row
+from mtaq.console.schemas import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
+from mtaq.telemetry.history_files import HistorySearch
+from mtaq.telemetry.message_trace import MessageTrace, TraceStep, build_traces, transaction_id_of
+from mtaq.telemetry.query import Query, Term
+
+#: Results and bounces are logged within this time after a message's last attempt.
+LOG_DELAY_MARGIN = timedelta(seconds=10)
+SEARCH_TIMEOUT_S = 8.0
+
+_NO_TRACE_REASONS = (
+    "The history of this message has expired.",
+    "The message has no message-id, so its history cannot be found.",
+)
+
+_SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
+
+
+def find_trace(
+    index: MailIndex, directory: Path, id: str, domains: Sequence[str] | None, now: datetime
+) -> tuple[MessageStory, list[TraceStep]] | None:
+    """Return the trace of message *id* and its raw steps, or ``None`` if it is not found."""
+    rows, _, _ = search(index, build_conditions(Query((Term("id", id.lower()),)), domains))
+    if not rows:
+        return None
+    row = rows[0]
+    started_at, ended_at = (datetime.fromtimestamp(row[name], UTC) for name in ("at", "last"))
+    history = HistorySearch(directory, timeout_s=SEARCH_TIMEOUT_S, time_range=(started_at, ended_at + LOG_DELAY_MARGIN))
+    records = history.find([transaction_id_of(row["id"])])
+    traces = build_traces(records if domains is None else filter_trace(records, domains, row["sender"]))
+    match = next((trace for trace in traces if trace.message_id == row["id"]), traces[-1] if traces else None)
+    message = build_message_row(row, now)
+    if match is None:
+        note = Headline(
+            text=f"{message.answer}.",
+            more=_NO_TRACE_REASONS[row["id"].startswith(SYNTHETIC_ID_PREFIX)],
+            tone=message.tone,
+        )
+        return MessageStory(headline=note, message=message, spans=[], steps=[]), []
+    response = MessageStory(
+        headline=Headline(text=match.headline, tone=message.tone), message=message, spans=_time_per_stage(match),
+        steps=[_convert_step(step) for step in match.steps],
+    )  # fmt: skip
+    return response, list(match.steps)
+
+
+def _convert_step(step: TraceStep) -> StoryStep:
+    changes = {change.name: change.after for change in step.changed} or None
+    return StoryStep(
+        at=step.at, title=step.title, text=step.text, tone=step.tone or "plain", attempt=step.attempt, changes=changes
+    )
+
+
+_WAIT_LABELS: dict[str, tuple[str, Tone]] = {
+    "later": ("Deferred by the remote server", "later"),
+    "held": ("Held by mtaq", "held"),
+}
+
+
+def _time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
+    """Total the time per stage. Each interval is attributed to the step that precedes it."""
+    spans: dict[str, TimeSpan] = {}
+    for before, after in zip(trace.steps, trace.steps[1:], strict=False):
+        text, tone = _WAIT_LABELS.get(before.tone, ("Processing", "plain"))
+        seconds = (after.at - before.at).total_seconds()
+        previous = spans.get(text)
+        spans[text] = TimeSpan(text=text, seconds=seconds + (previous.seconds if previous else 0.0), tone=tone)
+    return [span for span in spans.values() if span.seconds > 0]
+
+
+def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialogue | None:
+    """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
+    step = next((step for step in steps if step.attempt == attempt), None)
+    if step is None:
+        return None
+    lines = [DialogueLine(ms=ms, side=_SIDES[mark], text=text) for ms, mark, text in step.dialogue]
+    note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."
+    return Dialogue(id=id, attempt=attempt, lines=lines, note=note)

@@ -1,0 +1,275 @@
+"""The rule pages. Every rule type gets a list, an editor and, if it supports one, a test form."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from fastapi import APIRouter, Request
+from fastapi.responses import HTMLResponse, Response
+
+from mtaq.console import formatting
+from mtaq.console.pages.forms import (
+    ParsedForm,
+    build_test_fields,
+    form_fields,
+    form_values,
+    format_command,
+    format_error,
+    parse_arguments,
+    parse_rule_form,
+)
+from mtaq.console.pages.side_panels import build_status_panel
+from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
+from mtaq.console.pages.view import link, render_page
+from mtaq.console.rules.editing import build_rule, format_rule_row
+from mtaq.console.schemas import Chip, EntryList, EntryRow
+from mtaq.model.times import utc_now
+from mtaq.state.rule import RuleType
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.store import TooManyRules
+
+router = APIRouter()
+
+
+class RulePage(NamedTuple):
+    """A rule page: its title, and the tab label of each rule type on it."""
+
+    name: str
+    tabs: Mapping[str, str]
+
+
+PAGES = {
+    "limits": RulePage("Limits and warm-up", {"throttles": "Limits", "warm_ups": "Warm-up"}),
+    "pauses": RulePage("Pauses", {"pauses": "Pauses"}),
+    "replies": RulePage("Reply patterns", {"flood_patterns": "Backoff (flood)", "response_patterns": "Responses"}),
+    "rewrites": RulePage("Rewrites", {"rewrite_rules": "Rewrites"}),
+    "errors": RulePage("Forced errors", {"forced_errors": "Forced errors"}),
+    "sources": RulePage("Sources and pools", {"sources": "EHLO names", "pools": "Pools"}),
+    "signing": RulePage("TLS and DNS", {"tls_levels": "TLS", "dns_overrides": "DNS"}),
+    "clients": RulePage("Clients", {"blocks": "Blocked", "local_addresses": "Local addresses"}),
+}
+
+#: The menu item to highlight for pages that have none of their own.
+_MENU = {"errors": "suppressed"}
+
+#: Omitted from the type-specific columns, since every list ends with the expiry and reason.
+_COMMON_COLUMNS = frozenset({"reason", "expires", "added", "set", "automatic", "comment"})
+
+
+class RulePageRequest(NamedTuple):
+    """The rule list and rule that a request refers to.
+
+    Attributes:
+        group: A key of ``PAGES``.
+        rule_type: The rule type being listed.
+        edited: The rule open in the editor.
+        base_query: The query parameters that select the rule type.
+    """
+
+    group: str
+    rule_type: RuleType
+    listing: EntryList
+    edited: EntryRow | None
+    base_query: Mapping[str, str]
+
+
+async def _parse_request(request: Request, group: str) -> RulePageRequest:
+    tabs, query = PAGES[group].tabs, request.query_params
+    first = next(iter(tabs))
+    name = query["kind"] if query.get("kind") in tabs else first
+    listing = await request.app.state.console.list_rules(name)
+    edited = next((row for row in listing.rows if row.id == query.get("edit")), None)
+    return RulePageRequest(group, RULE_TYPES[name], listing, edited, {} if name == first else {"kind": name})
+
+
+async def render_rule_page(
+    request: Request,
+    selection: RulePageRequest,
+    texts: Mapping[str, str] | None = None,
+    error_message: str = "",
+    status: int = 200,
+) -> HTMLResponse:
+    """Render the page. *texts* holds the editor's input and *error_message* any form-level error."""
+    group, rule_type, listing, edited, base_query = selection
+    console, query = request.app.state.console, request.query_params
+    if texts is None and (edited is not None or "new" in query):
+        texts = dict(query) if edited is None else form_values(rule_type, edited)
+    columns = _columns(listing)
+    view = {
+        "name": PAGES[group].name,
+        "one": rule_type.singular_name or "rule",
+        "href": link(request, group, base_query),
+        "new": link(request, group, {**base_query, "new": "1"}),
+        "kinds": [
+            {"name": name, "href": link(request, group, {"kind": each}), "is_here": each == rule_type.name}
+            for each, name in PAGES[group].tabs.items()
+        ],
+        "columns": [*(name.replace("_", " ").capitalize() for name in columns), "Expires", "Reason"],
+        "rows": [_row(request, selection, columns, row) for row in listing.rows],
+        "what": f"{rule_type.add_help[0].upper()}{rule_type.add_help[1:]}.",
+        "editor": None if texts is None else _editor_context(request, selection, texts, error_message),
+        "test": await _test_context(request, selection),
+        "beside": await build_status_panel(request, group),
+    }
+    return render_page(
+        request,
+        "entries.html",
+        await console.frame(),
+        _MENU.get(group, group),
+        status=status,
+        answer=listing,
+        view=view,
+    )
+
+
+def _columns(listing: EntryList) -> list[str]:
+    """Return the non-empty columns, with the destination first."""
+    names = [name for name in (listing.rows[0].cells if listing.rows else ()) if name not in _COMMON_COLUMNS]
+    columns = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in listing.rows)]
+    return sorted(columns, key=lambda name: name != "to")
+
+
+def _row(request: Request, selection: RulePageRequest, columns: Sequence[str], row: EntryRow) -> dict[str, Any]:
+    cells = [
+        "everything" if name == "to" and row.cells[name] == "*" else _format_cell(row.cells[name]) for name in columns
+    ]
+    until = "never" if row.expires_at is None else formatting.format_time(row.expires_at, now=utc_now())
+    reason = row.reason or str(row.cells.get("comment") or "")
+    return {
+        "cells": [*cells, until, f"Automatic: {reason}" if row.automatic else reason],
+        "href": link(request, selection.group, {**selection.base_query, "edit": row.id}),
+        "is_open": selection.edited is not None and row.id == selection.edited.id,
+    }
+
+
+def _format_cell(value: str | bool | datetime | None) -> str:
+    if value in (None, "", "*"):
+        return "any"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return formatting.format_time(value, now=utc_now()) if isinstance(value, datetime) else str(value)
+
+
+def _editor_context(
+    request: Request, selection: RulePageRequest, texts: Mapping[str, str], error_message: str
+) -> dict[str, Any]:
+    """Return the editor's template context: its fields, a preview and the equivalent command."""
+    rule_type, edited = selection.rule_type, selection.edited
+    parsed, noun = parse_rule_form(rule_type, texts), rule_type.singular_name or "rule"
+    is_untouched = not error_message and "do" not in texts
+    main_fields, advanced_fields = form_fields(rule_type)
+    return {
+        "title": f"New {noun}" if edited is None else f"{noun[0].upper()}{noun[1:]} {edited.id}",
+        "action": link(
+            request, selection.group, {**selection.base_query, "edit": edited.id if edited else None, "new": "1"}
+        ),
+        "is_new": edited is None,
+        "fields": main_fields,
+        "others": advanced_fields,
+        "texts": texts,
+        "mistakes": {} if is_untouched else parsed.errors | ({"": error_message} if error_message else {}),
+        "command": format_command(rule_type, parsed.texts),
+        "effects": [] if is_untouched and edited is None else _preview_effects(request, selection, parsed),
+        "is_open": any(field.name in parsed.errors or texts.get(field.name) for field in advanced_fields),
+    }
+
+
+def _preview_effects(request: Request, selection: RulePageRequest, parsed: ParsedForm) -> list[Chip]:
+    """Describe the effect of saving, or the errors that prevent it."""
+    if parsed.errors:
+        return [Chip(text=text, tone="lost") for text in parsed.errors.values()]
+    try:
+        rule = build_rule(selection.rule_type, parsed.values)
+    except ValueError as error:
+        return [Chip(text=format_error(error), tone="lost")]
+    new = format_rule_row(selection.rule_type, rule)
+    existing = next((row for row in selection.listing.rows if row.id == new.id), None)
+    before = selection.edited or existing
+    sentences = []
+    if before is not None:
+        sentences = [
+            Chip(
+                text=(
+                    f"{name.replace('_', ' ').capitalize()}: "
+                    f"{_format_cell(value)} (was {_format_cell(before.cells.get(name))})."
+                )
+            )
+            for name, value in new.cells.items()
+            if name not in _COMMON_COLUMNS and value != before.cells.get(name)
+        ]
+    if existing is not None and selection.edited is not None and existing.id != selection.edited.id:
+        sentences.append(Chip(text="This replaces another rule with the same conditions.", tone="later"))
+    elif existing is not None and selection.edited is None:
+        sentences.append(Chip(text="This replaces an existing rule.", tone="later"))
+    if before is None or new.expires_at != before.expires_at:
+        end = "until removed" if new.expires_at is None else f"until {_format_cell(new.expires_at)} UTC"
+        sentences.append(Chip(text=f"Applies {end}."))
+    if not sentences:
+        return [Chip(text="No changes.")]
+    return [*sentences, *request.app.state.console.describe_affected_mail(selection.rule_type.name, rule)]
+
+
+async def _test_context(request: Request, selection: RulePageRequest) -> dict[str, Any] | None:
+    """Return the test form's template context, with results if it was submitted."""
+    test, query = selection.rule_type.test, request.query_params
+    if test is None:
+        return None
+    texts = {name: text for name, text in query.items() if text.strip()} if "test" in query else {}
+    parsed = parse_arguments(test.arguments, texts)
+    rows = None
+    if "test" in query and not parsed.errors:
+        why = {"why": True} if "why" in test.arguments else {}  # the console always explains the result
+        rows = await request.app.state.console.test_rule_values(selection.rule_type.name, parsed.values | why)
+    return {
+        "title": _TEST_TITLES.get(selection.rule_type.name, "Test the rules"),
+        "fields": [field for field in build_test_fields(test) if field.name != "why"],
+        "texts": texts,
+        "mistakes": parsed.errors if "test" in query else {},
+        "columns": [name.replace("_", " ").capitalize() for name in rows[0]] if rows else [],
+        "rows": None if rows is None else [[_format_cell(value) for value in row.values()] for row in rows],
+        "nothing": format_error(test.empty_text or selection.rule_type.empty_text),
+        "kind": selection.rule_type.name,
+    }
+
+
+_TEST_TITLES = {"throttles": "Show effective limits", "local_addresses": "Test an address"}
+
+
+async def handle_editor_form(request: Request, selection: RulePageRequest) -> Response:
+    """Handle the editor's save, preview or remove button."""
+    form = {name: str(value) for name, value in (await request.form()).items()}
+    rule_type, edited = selection.rule_type, selection.edited
+    return_url, noun = link(request, selection.group, selection.base_query), rule_type.singular_name or "rule"
+    if form.get("do") == "remove":
+        if edited is None:  # expired or removed while the page was open
+            return redirect_with_flash(request, f"This {noun} no longer exists.", None, return_url)
+        return await change_rules_with_undo(
+            request, rule_type.name, f"Removed {noun} {edited.id}.", return_url, remove=[edited.id]
+        )
+    parsed = parse_rule_form(rule_type, form)
+    if form.get("do") != "save" or parsed.errors:
+        return await render_rule_page(request, selection, form, status=422 if parsed.errors else 200)
+    try:
+        rule = build_rule(rule_type, parsed.values)
+        replaced_ids = [edited.id] if edited is not None and edited.id != rule.id else []
+        return await change_rules_with_undo(
+            request, rule_type.name, f"Saved {noun} {rule.id}.", return_url, [rule], replaced_ids
+        )
+    except (ValueError, TooManyRules) as error:
+        return await render_rule_page(request, selection, form, format_error(error), status=422)
+
+
+def _add_routes(group: str) -> None:
+    @router.get(f"/{group}", name=f"page:{group}")
+    async def read_entries(request: Request) -> Response:
+        return await render_rule_page(request, await _parse_request(request, group))
+
+    @router.post(f"/{group}", name=f"page:save_{group}")
+    async def change_entries(request: Request) -> Response:
+        return await handle_editor_form(request, await _parse_request(request, group))
+
+
+for _group in PAGES:
+    _add_routes(_group)

@@ -1,0 +1,64 @@
+"""The message trace page."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from fastapi import APIRouter, Request
+from fastapi.responses import HTMLResponse, Response
+
+from mtaq.console.pages.traffic import join_sentences
+from mtaq.console.pages.undo import redirect_with_flash
+from mtaq.console.pages.view import link, render_page
+from mtaq.console.schemas import TimeSpan
+
+router = APIRouter()
+
+#: The minimum width of a time span, so that it stays visible.
+_MIN_SPAN_WIDTH = 0.8
+
+
+class SpanSegment(NamedTuple):
+    """A segment of the timeline bar, with its colour and width."""
+
+    text: str
+    seconds: float
+    tone: str
+    part: tuple[str, float]
+
+
+def lay_out_spans(spans: Sequence[TimeSpan]) -> list[SpanSegment]:
+    """Lay out *spans* in proportion to their duration, with a minimum width."""
+    total_s = sum(span.seconds for span in spans) or 1
+    widths = [max(span.seconds / total_s * 100, _MIN_SPAN_WIDTH) for span in spans]
+    scale = 100 / sum(widths) if widths else 1
+    return [
+        SpanSegment(span.text, span.seconds, span.tone, (span.tone, width * scale - 0.4))
+        for span, width in zip(spans, widths, strict=True)
+    ]
+
+
+@router.get("/messages/{id}", name="page:message")
+async def message(request: Request, id: str, attempt: int | None = None) -> HTMLResponse:
+    """Show a message's trace and the SMTP transcript of one attempt."""
+    console = request.app.state.console
+    trace, frame = await console.message(id), await console.frame()
+    if trace is None:
+        return render_page(request, "nothing.html", frame, "messages", 404, what=f"Message {id} was not found.")
+    attempts = [step.attempt for step in trace.steps if step.attempt is not None]
+    last = attempts[-1] if attempts else None
+    selected = attempt if attempt in attempts else last
+    transcript = None if selected is None else await console.transcript(id, selected)
+    return render_page(
+        request, "message.html", frame, "messages",
+        answer=trace, spans=lay_out_spans(trace.spans), attempt=selected, last_attempt=last,
+        dialogue=transcript, json_href=f"/api/v1/messages/{id}",
+    )  # fmt: skip
+
+
+@router.post("/messages/{id}/flush", name="page:flush_message")
+async def flush_message(request: Request, id: str) -> Response:
+    """Retry a deferred message now."""
+    effect = await request.app.state.console.flush(ids=[id])
+    return redirect_with_flash(request, join_sentences(effect), None, link(request, "message", id=id))

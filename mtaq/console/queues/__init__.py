@@ -1,0 +1,1 @@
+"""Queue monitoring and queue operations."""

@@ -1,0 +1,110 @@
+"""Poll queue depths and derive their growth, trend and message age."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+
+from mtaq.broker.port import Broker
+from mtaq.broker.setup import create_broker, required_queues
+from mtaq.config import Settings
+from mtaq.model.errors import BrokerError, BrokerUnavailable
+from mtaq.model.queue_message import BrokerState, QueueDepth
+
+POLL_INTERVAL_S = 5
+RECONNECT_DELAY_S = 2.0
+_HISTORY_MINUTES = 60
+
+
+class QueueMonitor:
+    """Polls the depths of the configured queues.
+
+    Attributes:
+        broker: The console's broker connection, also used for queue operations.
+        names: The queue names.
+        depths: The depth of each queue; empty before the first poll.
+        unavailable_since: When the broker became unreachable, or ``None`` if it is up.
+        last_error: The reason for the latest outage.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.broker: Broker = create_broker(settings, "console")
+        self.depths: Mapping[str, QueueDepth | None] = {}
+        self.unavailable_since: float | None = None
+        self.last_error = ""
+        self.names = [spec.name for spec in required_queues(settings)]
+        self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=_HISTORY_MINUTES * 60 // POLL_INTERVAL_S)
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        try:
+            await self._connect()
+            while True:
+                try:
+                    if self.broker.state is BrokerState.DOWN:
+                        raise BrokerUnavailable(self.broker.failure_reason)
+                    self.depths = await self.broker.depths(self.names)
+                    self.unavailable_since = None
+                    self._samples.append(
+                        (time.time(), {name: total_depth(depth) for name, depth in self.depths.items()})
+                    )
+                except BrokerError as error:
+                    self._mark_unavailable(str(error))
+                await asyncio.sleep(POLL_INTERVAL_S)
+        finally:
+            with contextlib.suppress(BrokerError):
+                await self.broker.close()
+
+    async def _connect(self) -> None:
+        while True:
+            try:
+                await self.broker.start()
+                return
+            except BrokerError as error:
+                self._mark_unavailable(str(error))
+                await asyncio.sleep(RECONNECT_DELAY_S)
+
+    def _mark_unavailable(self, reason: str) -> None:
+        self.unavailable_since = self.unavailable_since or time.time()
+        self.last_error = reason
+
+    def growth(self, name: str, seconds: int = 60) -> int | None:
+        """Return the change in a queue's depth over the last *seconds*, or ``None`` if unknown."""
+        if not self._samples or self._samples[0][0] > time.time() - seconds / 2:
+            return None
+        before = min(self._samples, key=lambda sample: abs(sample[0] - (self._samples[-1][0] - seconds)))
+        return self._samples[-1][1].get(name, 0) - before[1].get(name, 0)
+
+    def trend(self, name: str, minutes: int = _HISTORY_MINUTES) -> list[int | None]:
+        """Return a queue's depth for each of the last *minutes*."""
+        now = time.time()
+        values: list[int | None] = [None] * minutes
+        for at, depths in self._samples:
+            index = minutes - 1 - int((now - at) // 60)
+            if 0 <= index < minutes:
+                values[index] = depths.get(name)
+        return values
+
+
+def total_depth(depth: QueueDepth | None) -> int:
+    """Return the number of messages in a queue, including delayed ones."""
+    return 0 if depth is None else depth.ready + sum(depth.delayed.values())
+
+
+def age_of_oldest(count: int, arrivals: Sequence[int], step_s: int) -> int | None:
+    """Estimate the age in seconds of the oldest of *count* messages in a FIFO queue.
+
+    This is the time in which the last *count* messages arrived, or ``None`` if *arrivals* is too short.
+
+    Args:
+        arrivals: The number of arrivals per step, oldest first.
+        step_s: The duration of a step.
+    """
+    for steps, arrived in enumerate(reversed(arrivals)):
+        if count <= 0:
+            return steps * step_s
+        count -= arrived
+    return None if count > 0 else len(arrivals) * step_s

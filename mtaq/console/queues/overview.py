@@ -1,0 +1,164 @@
+"""The queue overview: depths, the retry schedule and dead letters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import UTC, datetime
+from typing import Literal
+
+from mtaq.console.formatting import pluralize, spell_count
+from mtaq.console.health.alerts import estimate_inbox_age_s
+from mtaq.console.health.dashboard import count_delayed_messages
+from mtaq.console.mail.digest import HOLD_CAUSES
+from mtaq.console.queues.monitor import total_depth
+from mtaq.console.schemas import DeadGroup, DueBucket, Headline, QueueAnswer, QueueList, Tone
+from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.site_names import display_name
+from mtaq.model.queue_message import QueueDepth, ScannedMessage
+
+#: Bucket boundaries of the retry schedule. A final bucket holds everything later.
+_DUE_MINUTES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
+
+#: The number of dead letters sampled for their reasons.
+MAX_DEAD_LETTERS_SAMPLED = 1000
+
+QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
+
+
+def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> QueueList:
+    """Return the status of all configured queues. *dead* holds the dead letters grouped by reason."""
+    names = state.settings.queues
+    rows: list[QueueAnswer] = []
+    for name, depth in state.queues.depths.items():
+        rows.append(_build_queue_row(state, name, depth, now))
+        if name == names.rabbitmq_outbox:
+            rows.append(_build_delayed_row(state, depth, now))
+    order = ("inbox", "outbox", "waiting", "results", "other", "dead")
+    rows.sort(key=lambda row: order.index(row.role))
+    return QueueList(headline=_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead)
+
+
+def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:
+    names, growth = state.settings.queues, state.queues.growth(name)
+    role, note = _describe_role(state, name)
+    total = state.traffic.all
+    in_rate = {
+        "inbox": total.total("received", now, 60),
+        "results": total.total("delivered", now, 60) + total.total("failed", now, 60),
+    }.get(role)
+    out_rate = None if in_rate is None or growth is None else max(0, in_rate - growth)
+    if role == "outbox":
+        out_rate = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
+        in_rate = (
+            None
+            if growth is None
+            else max(0, growth + total.total("delivered", now, 60) + total.total("failed", now, 60))
+        )
+    ready = None if depth is None else depth.ready
+    tone: Tone = "plain"
+    if role == "dead" and ready:
+        tone = "lost"
+    elif role == "inbox" and ready and depth is not None and not depth.consumers:
+        tone, note = "lost", "No consumers"
+    return QueueAnswer(
+        name=name, role=role, note=note, messages=ready, in_per_minute=in_rate, out_per_minute=out_rate,
+        oldest_s=estimate_inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
+        readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
+    )  # fmt: skip
+
+
+def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
+    names = state.settings.queues
+    if name == names.rabbitmq_outbox:
+        return "outbox", "Consumed by delivery"
+    if name == names.rabbitmq_inbox:
+        return "inbox", "Consumed by your script"
+    if name == names.rabbitmq_dead:
+        return "dead", "No consumer required"
+    if name == names.rabbitmq_results:
+        return "results", "Consumed by your application"
+    return "other", "Consumed by your application"
+
+
+def _build_delayed_row(state: ConsoleState, depth: QueueDepth | None, now: int) -> QueueAnswer:
+    """Combine the outbox's delay queues into one row."""
+    oldest = min((each.oldest_at for each in state.history.digest.sites.values() if each.total), default=None)
+    number = count_delayed_messages(state)
+    return QueueAnswer(
+        name=f"{state.settings.queues.rabbitmq_outbox}, waiting", role="waiting", note="Retried automatically",
+        messages=number, in_per_minute=None, out_per_minute=None,
+        oldest_s=None if oldest is None or not number else int(now - oldest), readers=None, trend=[],
+        tone="later" if number else "plain",
+    )  # fmt: skip
+
+
+def _headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
+    if not rows:
+        return Headline(text=f"{state.broker_name()} is unavailable.", more=state.queues.last_error, tone="lost")
+    inbox = next((row for row in rows if row.role == "inbox"), None)
+    number = count_delayed_messages(state) or 0
+    delayed_text = f"{spell_count(number, 'message is', 'messages are')} queued for later."
+    digest = state.history.digest
+    top_site = max(digest.sites, key=lambda site: digest.sites[site].total, default="")
+    detail = f"The largest backlog is for {display_name(top_site)}." if top_site and number else ""
+    if inbox is not None and inbox.tone == "lost":
+        return Headline(
+            text=f"{pluralize(inbox.messages or 0, 'message')} in {inbox.name}, which has no consumer.", tone="lost"
+        )
+    if inbox is not None and (state.queues.growth(inbox.name) or 0) > 0 and (inbox.oldest_s or 0) > 30:
+        return Headline(text="Your script is falling behind.", more=delayed_text, tone="later")
+    return Headline(
+        text=f"Your consumers are keeping up. {delayed_text if number else ''}".strip(), more=detail, tone="gone"
+    )
+
+
+def _build_due_buckets(state: ConsoleState) -> list[DueBucket]:
+    """Group waiting messages by due time and by whether they are deferred, held or scheduled."""
+    due = state.history.digest.due
+    if not due:
+        return []
+    buckets, low = [], 0
+    for high in (*_DUE_MINUTES, None):
+        counts: Counter[str] = Counter()
+        for cause, minutes in due.items():
+            category = "held" if cause in HOLD_CAUSES else "scheduled" if cause == "scheduled" else "later"
+            counts[category] += sum(
+                n for minute, n in minutes.items() if low <= minute and (high is None or minute < high)
+            )
+        buckets.append(
+            DueBucket(within_s=None if high is None else high * 60, **{name: counts[name] for name in _DUE_CATEGORIES})
+        )
+        low = high or low
+    return buckets
+
+
+_DUE_CATEGORIES = ("later", "held", "scheduled")
+
+
+async def group_dead_letters(state: ConsoleState) -> list[DeadGroup]:
+    """Group the messages in ``rabbitmq-dead`` by reason, most frequent first.
+
+    Raises:
+        BrokerError: The queue cannot be read.
+    """
+    name = state.settings.queues.rabbitmq_dead
+    if not total_depth(state.queues.depths.get(name)):
+        return []
+    reasons: Counter[str] = Counter()
+
+    def count_reason(message: ScannedMessage) -> None:
+        reasons[str(message.headers.get("reason") or "no reason is given")] += 1
+
+    await state.queues.broker.scan(name, count_reason, limit=MAX_DEAD_LETTERS_SAMPLED)
+    since = {
+        str(note.fields.get("reason")): note.at
+        for note in reversed(state.traffic.events)
+        if note.event == "outbox.dead"
+    }
+    return [
+        DeadGroup(
+            reason=reason, messages=number,
+            since=datetime.fromtimestamp(since[reason], UTC) if reason in since else None,
+        )
+        for reason, number in reasons.most_common()
+    ]  # fmt: skip

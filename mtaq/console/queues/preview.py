@@ -1,0 +1,99 @@
+"""Preview the first messages in a queue without removing them.
+
+Read-only users see the envelope and status. Content may contain password reset links, so it requires the ``operate``
+role.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import orjson
+
+from mtaq.admin.peek import preview_message, redact_properties
+from mtaq.console.formatting import pluralize, spell_count
+from mtaq.console.queues.actions import require_broker
+from mtaq.console.schemas import Headline, QueuedMessage, QueueMessages
+from mtaq.console.snapshot import ConsoleState
+from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.queue_message import QueueDepth, ScannedMessage
+
+#: Display limits for the body and the JSON of a message.
+MAX_BODY_CHARS, MAX_JSON_BYTES = 10_000, 50_000
+#: Display limit for each string in the JSON.
+MAX_VALUE_CHARS = 1_000
+BROKER_TIMEOUT_S = 10.0
+
+
+async def read_queue(
+    state: ConsoleState, name: str, *, delayed: bool, limit: int, include_content: bool
+) -> QueueMessages | None:
+    """Return the first *limit* messages in a queue, or ``None`` if the queue is not configured.
+
+    Args:
+        delayed: Whether to read delayed messages instead of ready ones.
+        include_content: Whether to include the body, its message store key and all properties.
+
+    Raises:
+        BrokerError: The queue cannot be read.
+        TimeoutError: The broker did not respond in time.
+    """
+    require_broker(state)
+    if name not in state.queues.names:
+        return None
+    messages: list[QueuedMessage] = []
+
+    def collect(queued: ScannedMessage) -> None:
+        messages.append(_build_preview(queued, include_content=include_content))
+
+    async with asyncio.timeout(BROKER_TIMEOUT_S):
+        depth = (await state.queues.broker.depths([name]))[name]
+        await state.queues.broker.scan(name, collect, delayed=delayed, limit=limit)
+    option = " --delayed" if delayed else ""
+    return QueueMessages(
+        queue=name, headline=_headline(name, len(messages), depth, delayed=delayed), messages=messages,
+        command=f"mtaq queue peek {name} --limit {limit}{option}",
+    )  # fmt: skip
+
+
+def _headline(name: str, shown_count: int, depth: QueueDepth | None, *, delayed: bool) -> Headline:
+    total = 0 if depth is None else sum(depth.delayed.values()) if delayed else depth.ready
+    label = f"{name} (delayed)" if delayed else name
+    if not shown_count:
+        return Headline(text=f"No messages in {label}.")
+    text = f"{spell_count(shown_count, 'message is', 'messages are')} waiting in {label}."
+    if total > shown_count:
+        text = f"The first {shown_count} of {pluralize(total, 'message')} in {label}."
+    return Headline(text=text, more="Viewing messages does not remove them.")
+
+
+def _build_preview(queued: ScannedMessage, *, include_content: bool) -> QueuedMessage:
+    mail, preview = QueuedMail(queued), preview_message(queued)
+    properties = _truncate_strings(redact_properties(mail.properties)) if include_content else None
+    is_truncated = include_content and (
+        len(preview.text) > MAX_BODY_CHARS or len(orjson.dumps(properties)) > MAX_JSON_BYTES
+    )
+    if is_truncated and len(orjson.dumps(properties)) > MAX_JSON_BYTES:
+        properties = None
+    return QueuedMessage(
+        id=mail.id,
+        subject=preview.subject[:MAX_VALUE_CHARS],
+        facts={
+            name: value[:MAX_VALUE_CHARS]
+            for name, value in preview.facts.items()
+            if include_content or name != "content"
+        },
+        text="\n".join(preview.text[:MAX_BODY_CHARS].splitlines()) if include_content else None,
+        properties=properties,
+        is_cut=is_truncated,
+    )
+
+
+def _truncate_strings(value: Any) -> Any:
+    """Truncate the long strings in a JSON value."""
+    if isinstance(value, dict):
+        return {name: _truncate_strings(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [_truncate_strings(each) for each in value]
+    return f"{value[:MAX_VALUE_CHARS]}…" if isinstance(value, str) and len(value) > MAX_VALUE_CHARS else value

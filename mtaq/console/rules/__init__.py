@@ -1,0 +1,1 @@
+"""Rule editing, the suppression list and the audit log."""

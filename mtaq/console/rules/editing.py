@@ -1,0 +1,199 @@
+"""List, change and test rules of any type. New types in ``mtaq.state.rules`` need no code here."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple, TypeVar
+
+from mtaq.console.auth.viewer import current_author
+from mtaq.console.formatting import spell_count
+from mtaq.console.schemas import EntryField, EntryList, EntryRow, Headline
+from mtaq.model.masking import mask_properties
+from mtaq.model.times import utc_now
+from mtaq.state.blocking import run_in_thread
+from mtaq.state.database import Database, Versions
+from mtaq.state.rows import to_json
+from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets
+from mtaq.state.rule_set import build_live_rules
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.dkim import generate, parse_key_fields
+from mtaq.state.scopes import DeliveryPath
+
+T = TypeVar("T")
+
+RulesByType = dict[str, list[Any]]
+"""Rules by the name of their type."""
+
+#: Database timeout.
+QUERY_TIMEOUT_S = 10.0
+
+#: Rule fields that are never displayed.
+SECRET_FIELDS = frozenset({"pem", "sha256"})
+
+
+class RuleUpdate(NamedTuple):
+    """The arguments of one ``RuleService.change`` call."""
+
+    type_name: str
+    put: tuple[Rule, ...]
+    remove: tuple[str, ...]
+
+
+class RuleService:
+    """Access to the rule database at *address*.
+
+    All methods raise ``StateUnavailable`` or ``TimeoutError`` if the database is unreachable.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+
+    async def list(self, type_name: str) -> EntryList:
+        """Return the unexpired rules of one type, formatted for display."""
+        now, rule_type = utc_now(), RULE_TYPES[type_name]
+        stored = await self._with_database(lambda database: database.list_rules(type_name))
+        rules = sorted((rule for rule in stored if not rule.is_expired(now)), key=rule_type.sort_key)
+        return EntryList(
+            kind=type_name,
+            verb=rule_type.command,
+            headline=Headline(text=_headline(rule_type, len(rules))),
+            rows=[format_rule_row(rule_type, rule) for rule in rules],
+            fields=list_input_fields(rule_type),
+            test=None if rule_type.test is None else [_build_field(*each) for each in rule_type.test.arguments.items()],
+        )
+
+    async def read(self, *type_names: str) -> Mapping[str, Sequence[Rule]]:
+        """Return the unexpired rules of the given types."""
+        now = utc_now()
+        _, contents = await self._with_database(lambda database: database.read(type_names))
+        return {
+            type_name: [rule for rule in rules if not rule.is_expired(now)] for type_name, rules in contents.items()
+        }
+
+    async def read_changed(
+        self, type_names: Sequence[str], known_versions: Versions | None
+    ) -> tuple[Versions, RulesByType]:
+        """Return the version counters and the rules, expired or not, of types changed since *known_versions*."""
+        return await self._with_database(lambda database: database.read(type_names, known_versions=known_versions))
+
+    async def list_site_pauses(self, site: str) -> Sequence[EntryRow]:
+        """Return the pauses that apply to all mail for *site*, regardless of sender."""
+        rules = build_live_rules(await self.read("pauses"), utc_now)
+        if "pauses" not in rules.tables:
+            return []
+        path = DeliveryPath(site[1:]) if site.startswith("@") else DeliveryPath("", site)
+        return [format_rule_row(RULE_TYPES["pauses"], pause) for pause in rules.find_matching("pauses", path)]
+
+    async def change(self, type_name: str, put: Sequence[Rule] = (), remove: Sequence[str] = ()) -> RuleUpdate:
+        """Add or replace the rules in *put*, delete those in *remove*, and return the inverse update.
+
+        Raises:
+            TooManyRules: Nothing was changed.
+            ValueError: A masked password cannot be restored; nothing was changed.
+        """
+        changed = {*remove, *(rule.id for rule in put)}
+
+        def work(database: Database) -> RuleUpdate:
+            now = utc_now()
+            existing = [
+                rule for rule in database.list_rules(type_name) if rule.id in changed and not rule.is_expired(now)
+            ]
+            if put:
+                stored = {rule.id: rule for rule in existing}
+                # Editing a rule's conditions changes its ID, so the old version is the one being removed.
+                restored = [restore_secrets(rule, stored.get(remove[0] if remove else rule.id)) for rule in put]
+                database.put(restored, now=now)
+            if remove:
+                database.remove(type_name, remove, now=now)
+            return RuleUpdate(type_name, tuple(existing), tuple(changed - {rule.id for rule in existing}))
+
+        return await self._with_database(work)
+
+    async def test(self, type_name: str, values: Mapping[str, Any]) -> Sequence[Row]:
+        """Run the test command of a rule type on *values* and return its rows."""
+        rule_type = RULE_TYPES[type_name]
+        assert rule_type.test is not None, "only called for rule types that have a test"
+        _, contents = await self._with_database(lambda database: database.read())
+        result = rule_type.test.run(build_live_rules(contents, utc_now), values)
+        results = [result] if isinstance(result, Mapping) else list(result)
+        return [{"id": each.id, **rule_type.row(each)} if isinstance(each, Rule) else each for each in results]
+
+    async def _with_database(self, work: Callable[[Database], T]) -> T:
+        def run_query() -> T:
+            database = Database(self._address, author=current_author())
+            database.open()
+            with contextlib.closing(database):
+                return work(database)
+
+        return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
+
+
+def _headline(rule_type: RuleType, number: int) -> str:
+    if not number:
+        return f"{rule_type.empty_text[0].upper()}{rule_type.empty_text[1:]}."
+    plural = f"{rule_type.singular_name}s" if rule_type.singular_name else rule_type.name.replace("_", " ")
+    return f"{spell_count(number, rule_type.singular_name or 'rule', plural)} {'is' if number == 1 else 'are'} active."
+
+
+def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:
+    """Build a rule from parsed form values.
+
+    Unlike on the command line, a DKIM ``key`` is the PEM text, because remote users must not be able to read local
+    files. If it is omitted, a key is generated.
+
+    Raises:
+        ValueError: The combination of values is invalid.
+    """
+    if rule_type.name == "dkim_keys":
+        options = dict(values)
+        pem = str(options.pop("key", None) or generate("rsa-sha256"))
+        values = options | parse_key_fields(pem)
+    return rule_type.build_rule(values, utc_now())
+
+
+def format_rule_row(rule_type: RuleType, rule: Any) -> EntryRow:
+    """Format *rule* as a row of a listing."""
+    columns: dict[str, str | bool | datetime | None] = dict(rule_type.row(rule))
+    values = {name: value for name, value in _flatten(to_json(rule)).items() if name not in SECRET_FIELDS}
+    if "properties" in values:
+        values["properties"] = mask_properties(values["properties"])
+    return EntryRow(
+        id=rule.id, cells=columns, values=values, expires_at=rule.expires_at, reason=rule.reason,
+        automatic=rule.automatic, created_at=rule.created_at,
+    )  # fmt: skip
+
+
+def _flatten(values: dict[str, Any]) -> dict[str, Any]:
+    """Flatten nested fields to match the names of the command-line arguments."""
+    flat: dict[str, Any] = {}
+    for name, value in values.items():
+        flat |= _flatten(value) if isinstance(value, dict) and name != "properties" else {name: value}
+    return flat
+
+
+def list_input_fields(rule_type: RuleType) -> list[EntryField]:
+    """Return the input fields of a rule type, with the common fields last."""
+    arguments = declared_arguments(rule_type.rule_class)
+    common = {name: arguments.pop(name) for name in declared_arguments(Rule)}
+    all_arguments = (
+        arguments
+        | dict(rule_type.arguments)
+        | {name: each for name, each in common.items() if name not in rule_type.exclude}
+    )
+    return [_build_field(name, each) for name, each in all_arguments.items()]
+
+
+def _build_field(name: str, argument: Argument) -> EntryField:
+    options = argument.options
+    return EntryField(
+        name=name,
+        flag=argument.flags[0] if argument.flags else "",
+        help=options["help"],
+        metavar=options.get("metavar") or "",
+        choices=list(options.get("choices", ())),
+        required=options.get("required", not argument.flags),
+        several=options.get("action") == "append" or options.get("nargs") == "+",
+        is_switch=options.get("action") == "store_true",
+    )

@@ -1,0 +1,56 @@
+"""Preview the effect of a rule: which mail it affects, when it applies and when it expires."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from mtaq.console.formatting import pluralize
+from mtaq.console.schemas import Chip
+from mtaq.console.snapshot import ConsoleState
+from mtaq.deliver.delays.requeue import matches_site
+from mtaq.state.rule import Rule, RuleType
+from mtaq.state.scopes import Scope
+
+#: Rule changes reach all processes within this time.
+PROPAGATION_DELAY_S = 2
+
+
+def describe_effects(state: ConsoleState, rule_type: RuleType, rule: Rule, now: int) -> list[Chip]:
+    """Describe the effect of adding *rule*."""
+    exists = any(each.id == rule.id for each in state.rules.get(rule_type.name, ()))
+    name = rule_type.singular_name or "rule"
+    sentences = [
+        Chip(text=f"Replaces the existing {name} with the same conditions." if exists else f"Adds a new {name}.")
+    ]
+    sentences += describe_affected_mail(state, rule_type, rule, now)
+    if rule.expires_at is not None:
+        sentences.append(Chip(text=f"Expires at {rule.expires_at:%H:%M on %d %B} UTC."))
+    elif "expires_at" not in rule_type.exclude:
+        sentences.append(Chip(text="Never expires."))
+    return sentences
+
+
+def describe_affected_mail(state: ConsoleState, rule_type: RuleType, rule: Rule, now: int) -> list[Chip]:
+    """Describe how much mail *rule* affects, if it has a scope."""
+    scope: Any = getattr(rule, "scope", None)
+    return [_describe_traffic(state, rule_type, scope, now)] if isinstance(scope, Scope) else []
+
+
+def _describe_traffic(state: ConsoleState, rule_type: RuleType, scope: Scope, now: int) -> Chip:
+    """Describe the current traffic within *scope*."""
+    is_pause = rule_type.name == "pauses"
+    if scope.domain is not None or scope.pool is not None:
+        return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s.", tone="held" if is_pause else "plain")
+    sites = [site for site in state.traffic.sites() if scope.site is None or matches_site(scope.site, site)]
+    delivered = waiting = 0
+    for site in sites:
+        counts = state.traffic.counts_by_source(site).get(scope.source) if scope.source else state.traffic.site(site)
+        delivered += 0 if counts is None else counts.total("delivered", now, 60)
+        backlog = state.history.digest.sites.get(site)
+        waiting += 0 if backlog is None else backlog.total
+    rate_text = f"{pluralize(delivered, 'message')} per minute"
+    if is_pause:
+        return Chip(
+            text=f"Stops {rate_text} within {PROPAGATION_DELAY_S} s and holds {waiting:,} already queued.", tone="held"
+        )
+    return Chip(text=f"Affects {rate_text} within {PROPAGATION_DELAY_S} s.")

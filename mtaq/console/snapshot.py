@@ -1,0 +1,58 @@
+"""The console's current view of the system, from which responses are built."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from mtaq.config import Settings
+from mtaq.console.health.expiry import ResourceMonitor
+from mtaq.console.mail.history_reader import HistoryReader
+from mtaq.console.queues.monitor import QueueMonitor
+from mtaq.console.stats.limits import SharedCounters, reopen_if_replaced
+from mtaq.console.stats.traffic import SILENT_AFTER_S, ProcessStatus, TrafficStats
+from mtaq.state.rule import Rule
+
+
+@dataclass
+class ConsoleState:
+    """The data sources shared by the console's modules.
+
+    Attributes:
+        traffic: Counters reported by the processes.
+        queues: Queue depths.
+        history: Statistics from the message history.
+        resources: Certificate expiry and disk space.
+        rules: Rules by type, refreshed every few seconds.
+        site_ranking: The time and result of the last ``sites.rank_sites``.
+    """
+
+    settings: Settings
+    traffic: TrafficStats
+    queues: QueueMonitor
+    history: HistoryReader
+    resources: ResourceMonitor
+    rules: Mapping[str, Sequence[Rule]] = field(default_factory=dict)
+    site_ranking: tuple[int, list[str]] = (0, [])
+    _gauges: SharedCounters | None = None
+
+    def gauges(self) -> SharedCounters | None:
+        """Return the shared usage counters of delivery limits, or ``None`` if they cannot be read."""
+        self._gauges = reopen_if_replaced(self._gauges, self.settings)
+        return self._gauges
+
+    def workers(self, now: int) -> list[ProcessStatus]:
+        """Return this instance's mail workers that have reported recently."""
+        processes = self.traffic.nodes(now).get(self.settings.process.server_id, [])
+        return [
+            process for process in processes if process.broker is not None and now - process.seen_at <= SILENT_AFTER_S
+        ]
+
+    def is_silent(self, node: str, now: int) -> bool:
+        """Return whether no process of *node* has reported recently."""
+        return all(now - process.seen_at > SILENT_AFTER_S for process in self.traffic.nodes(now).get(node, []))
+
+    def broker_name(self) -> str:
+        """Return the broker's display name."""
+        is_embedded = self.settings.queues.rabbitmq_address[0].startswith("embedded:")
+        return "The queue" if is_embedded else "RabbitMQ"

@@ -1,0 +1,1 @@
+"""Traffic statistics for charts, site pages and reports."""

@@ -1,0 +1,188 @@
+"""A site's delivery limits and their usage, read from the workers' shared counters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from mtaq.config import Settings
+from mtaq.console.schemas import LimitUse
+from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.scheduler.limiter import limit_wait_s, recent_usage
+from mtaq.net.slots import SLOTS_FILE, open_slots
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.throttle import Limit, Throttle, limits_for
+from mtaq.state.rules.warm_up import daily_cap
+from mtaq.state.scopes import DeliveryPath
+
+LIMIT_LABELS = {
+    "connections": "Connections",
+    "messages_per_minute": "Messages a minute",
+    "connections_per_minute": "Opened a minute",
+    "bytes_per_minute": "Bytes a minute",
+    "messages_per_connection": "Messages per connection",
+}
+#: A limit counts as reached at this fraction.
+REACHED_FRACTION = 0.98
+
+LIMIT_RULE_TYPES = ("throttles", "warm_ups", "pools")
+"""The rule types that ``get_limit_usage`` needs."""
+
+
+class ConnectionUsage(NamedTuple):
+    """The usage of the connection limit set by the configuration key ``key``."""
+
+    key: str
+    used: int
+    limit: int
+
+
+class SharedCounters:
+    """Read-only access to the counters that an instance's processes share.
+
+    Attributes:
+        meters: The rate counters, or ``None`` if delivery does not run on this host.
+        inode: The inode of the connection table, which changes when the instance restarts.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        """Open the shared counter files.
+
+        Raises:
+            OSError: The files are missing or belong to another user.
+        """
+        directory = Path(settings.process.run_directory)
+        self.inode = (directory / SLOTS_FILE).stat().st_ino  # only workers may create this file
+        self.slots = open_slots(settings, "out")
+        self.meters = (
+            DeliveryCounters(directory, Path(settings.process.data_directory))
+            if DeliveryCounters.exist_in(directory)
+            else None
+        )
+        self._listen = settings.listen
+
+    def close(self) -> None:
+        """Close the counter files."""
+        self.slots.close()
+        if self.meters is not None:
+            self.meters.close()
+
+    def connection_usage(self) -> Iterator[ConnectionUsage]:
+        """Yield each instance-wide connection limit and its usage."""
+        listen = self._listen
+        yield ConnectionUsage("smtp-connections", self.slots.in_use(), listen.smtp_connections)
+        if listen.smtp_connections_in is not None:
+            yield ConnectionUsage("smtp-connections-in", self.slots.in_use("in"), listen.smtp_connections_in)
+        if listen.smtp_connections_out is not None:
+            yield ConnectionUsage("smtp-connections-out", self.slots.in_use("out"), listen.smtp_connections_out)
+
+
+def reopen_if_replaced(gauges: SharedCounters | None, settings: Settings) -> SharedCounters | None:
+    """Return *gauges*, reopened if the files were replaced, or ``None`` if they cannot be read."""
+    try:
+        if gauges is not None and gauges.inode == (Path(settings.process.run_directory) / SLOTS_FILE).stat().st_ino:
+            return gauges
+        if gauges is not None:
+            gauges.close()
+        return SharedCounters(settings)
+    except OSError:
+        return None
+
+
+def get_limit_usage(
+    rules: LiveRules,
+    gauges: SharedCounters | None,
+    site: str,
+    sources: Sequence[str],
+    default_connections: int,
+    *,
+    is_held: bool,
+) -> list[LimitUse]:
+    """Return each limit for *site*, with the highest usage among *sources*.
+
+    Args:
+        gauges: The shared counters; with ``None``, usage is reported as unknown.
+        sources: The source IPs that recently sent to the site.
+        default_connections: The default connection limit, used if no throttle sets one.
+        is_held: Whether throttled mail is waiting. If so, the limit with the latest next slot is reported as reached
+            regardless of its usage, because slots are spread over the minute.
+    """
+    scopes = {rule.id: rule.scope for rule in rules.list_rules("throttles") if isinstance(rule, Throttle)}
+    usage: dict[str, list[LimitUse]] = {name: [] for name in (*LIMIT_LABELS, "today")}
+    next_slots: list[tuple[float, str, int]] = []
+    site_path = _path_for_site(site)
+    for source in ("", *sources):  # "" is for connections where the kernel picks the source IP
+        path = site_path._replace(source=source or None)
+        limits = limits_for(rules, path)
+        for name, label in LIMIT_LABELS.items():
+            limit: Limit | None = getattr(limits, name)
+            if limit is not None and limit.amount:  # 0 means unlimited
+                throttle = limit.counter.split(b":")[1].decode()
+                scope = scopes.get(throttle)
+                scope_label = "everything" if scope is None else scope.site or scope.domain or "everything"
+                usage[name].append(
+                    _build_limit_use(
+                        label, _read_usage(gauges, name, limit), limit.amount, scope_label, source, throttle
+                    )
+                )
+                if is_held and gauges is not None and gauges.meters is not None:
+                    next_slots.append((limit_wait_s(gauges.meters, name, limit), name, len(usage[name]) - 1))
+        if limits.connections is None:
+            number = None if gauges is None else gauges.slots.count_claimed(b"site " + site.encode())
+            usage["connections"].append(
+                _build_limit_use("Connections", number, default_connections, "every site", "", "")
+            )
+        daily = daily_cap(rules, path, today=datetime.now(UTC).date())
+        if daily is not None:
+            number = (
+                None if gauges is None or gauges.meters is None else gauges.meters.daily_counts.count(daily.counter)
+            )
+            usage["today"].append(_build_limit_use("Messages today", number, daily.messages, "warm-up", source, ""))
+    longest_wait_s, name, number = max(next_slots, default=(0.0, "", 0))
+    if longest_wait_s > 0:
+        usage[name][number] = usage[name][number].model_copy(update={"full": True})
+    return [
+        max(candidates, key=lambda use: (use.full, (use.used or 0) / use.amount))
+        for candidates in usage.values()
+        if candidates
+    ]
+
+
+def get_warm_up_usage(
+    rules: LiveRules, gauges: SharedCounters | None, site: str, sources: Sequence[str]
+) -> dict[str, float]:
+    """Return the used fraction of today's warm-up cap to *site*, for each source IP that has one."""
+    if gauges is None or gauges.meters is None:
+        return {}
+    site_path, today = _path_for_site(site), datetime.now(UTC).date()
+    caps = {source: daily_cap(rules, site_path._replace(source=source), today=today) for source in sources}
+    count = gauges.meters.daily_counts.count
+    return {source: min(1.0, count(cap.counter) / cap.messages) for source, cap in caps.items() if cap is not None}
+
+
+def _path_for_site(site: str) -> DeliveryPath:
+    return DeliveryPath(site[1:]) if site.startswith("@") else DeliveryPath("", site)
+
+
+def _read_usage(gauges: SharedCounters | None, name: str, limit: Limit) -> int | None:
+    if gauges is None:
+        return None
+    if name == "connections":
+        return gauges.slots.count_claimed(b"connections " + limit.counter)
+    return None if gauges.meters is None else recent_usage(gauges.meters, name, limit)
+
+
+def _build_limit_use(
+    label: str, number: int | None, amount: float, scope_label: str, source: str, throttle: str
+) -> LimitUse:
+    return LimitUse(
+        limit=label,
+        used=None if number is None else min(number, amount),
+        amount=amount,
+        set_for=scope_label,
+        source=source,
+        throttle=throttle,
+        full=number is not None and number >= REACHED_FRACTION * amount,
+    )

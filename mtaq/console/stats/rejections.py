@@ -1,0 +1,47 @@
+"""A bounded record of recently rejected clients."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+
+#: The number of (client, reason) pairs tracked, and how long each is kept after its last rejection.
+MAX_TRACKED = 2000
+RETENTION_S = 3600
+
+
+@dataclass(slots=True)
+class ClientRejections:
+    """The rejections of one client for one reason.
+
+    Attributes:
+        count: The number of rejections; resets after a gap of ``RETENTION_S``.
+    """
+
+    client: str
+    reason: str
+    count: int
+    last_at: int
+
+
+class RejectionTracker:
+    """Aggregates the rejected sessions and failed logins that workers report."""
+
+    def __init__(self) -> None:
+        self._rejections: OrderedDict[tuple[str, str], ClientRejections] = OrderedDict()
+
+    def add(self, at: int, client: str, reason: str, count: int) -> None:
+        """Record *count* rejections. *client* is empty if there were too many clients to track."""
+        entry = self._rejections.pop((client, reason), None)
+        if entry is None or at - entry.last_at > RETENTION_S:
+            entry = ClientRejections(client, reason, 0, at)
+        entry.count += count
+        entry.last_at = at
+        self._rejections[client, reason] = entry
+        while len(self._rejections) > MAX_TRACKED:
+            self._rejections.popitem(last=False)
+
+    def recent(self, now: int) -> list[ClientRejections]:
+        """Return recent rejections, most frequent first."""
+        recent = [each for each in self._rejections.values() if now - each.last_at <= RETENTION_S]
+        return sorted(recent, key=lambda each: (-each.count, each.client, each.reason))

@@ -1,0 +1,106 @@
+"""Totals from DMARC and TLS aggregate reports, copied from the history into the message index."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from mtaq.console.formatting import format_percent, spell_count
+from mtaq.console.schemas import Headline, ReportAnswer
+
+if TYPE_CHECKING:
+    from mtaq.console.mail.index import MailIndex
+
+SCHEMA = """
+CREATE TABLE report_counts (
+  id TEXT NOT NULL, domain TEXT NOT NULL, kind TEXT NOT NULL, at REAL NOT NULL, passed INTEGER NOT NULL,
+  failed INTEGER NOT NULL, why TEXT NOT NULL, PRIMARY KEY (id, domain)
+) WITHOUT ROWID;
+"""
+
+#: The report kind for each event. If it is empty, the event's own field gives the kind.
+EVENTS = {"report.recognised": "", "tls.reported": "ours"}
+
+#: Enough to compare one day with the seven before it.
+RETENTION_S = 8 * 86_400
+MAX_STORED_ROWS = 200_000
+#: Rows per report; those with the most failures come first.
+MAX_REPORT_ROWS = 500
+_DAY_S = 86_400
+
+
+def rows_from_event(record: Mapping[str, Any]) -> list[tuple[object, ...]]:
+    """Convert the report counts in a history event to table rows."""
+    kind = EVENTS[record["event"]] or str(record.get("report"))
+    at = datetime.fromisoformat(record["at"]).timestamp()
+    id = str(record.get("message_id") or f"{record['at']} {record.get('domain')}")
+    return [
+        (id, domain, kind, at, passed, failed, reason) for domain, passed, failed, reason in record.get("counts", ())
+    ]
+
+
+def insert_rows(db: sqlite3.Connection, rows: Iterable[tuple[object, ...]]) -> None:
+    """Insert rows, ignoring reports that are already stored."""
+    db.executemany("INSERT OR IGNORE INTO report_counts VALUES (?, ?, ?, ?, ?, ?, ?)", rows)
+
+
+def prune(db: sqlite3.Connection, not_before: float) -> None:
+    """Delete old rows, and cap the total because anyone can send reports."""
+    statement = "SELECT at FROM report_counts ORDER BY at DESC LIMIT 1 OFFSET ?"
+    last = db.execute(statement, (MAX_STORED_ROWS,)).fetchone()
+    db.execute("DELETE FROM report_counts WHERE at < ?", (max(not_before, last[0] if last else 0.0),))
+
+
+_SUMS = """
+SELECT domain, kind, sum(iif(at >= ?2, passed, 0)) AS passed, sum(iif(at >= ?2, failed, 0)) AS failed,
+  sum(iif(at < ?2, passed, 0)) / ?3 AS passed_before, sum(iif(at < ?2, failed, 0)) / ?3 AS failed_before,
+  max(iif(at >= ?2 AND failed > 0, printf('%012d', failed) || why, '')) AS worst
+FROM report_counts WHERE kind IN (?4, ?5) AND at >= ?1
+GROUP BY domain, kind ORDER BY failed DESC, passed DESC, domain LIMIT ?6
+"""
+
+
+def _query_totals(index: MailIndex, now: datetime, *kinds: str) -> list[sqlite3.Row]:
+    day = now.timestamp() - _DAY_S
+    first = index.query("SELECT min(at) AS at FROM report_counts")[0]["at"] or day
+    days = None if first >= day else min(max((day - first) / _DAY_S, 1.0), 7.0)  # None yields NULL (unknown), not 0
+    return index.query(_SUMS, (day - 7 * _DAY_S, day, days, kinds[0], kinds[-1], MAX_REPORT_ROWS))
+
+
+def build_dmarc_report(index: MailIndex, now: datetime) -> ReportAnswer:
+    """Summarize the DMARC reports received for our domains."""
+    rows = _query_totals(index, now, "dmarc")
+    passed, failed = (sum(row[name] for row in rows) for name in ("passed", "failed"))
+    text = "No DMARC reports in the last 24 hours."
+    if passed + failed:
+        text = f"{format_percent(passed / (passed + failed))} of {passed + failed:,} reported messages passed DMARC."
+    detail = "" if rows else "To receive reports, publish a local address in the rua= tag of your DMARC record."
+    return ReportAnswer(
+        kind="dmarc", headline=Headline(text=text, more=detail),
+        columns=["Domain", "Passed", "Failed", "Passed a day before", "Failed a day before", "Most failures from"],
+        rows=[[row["domain"], *_count_columns(row), row["worst"][12:]] for row in rows],
+    )  # fmt: skip
+
+
+def build_tls_report(index: MailIndex, now: datetime) -> ReportAnswer:
+    """Summarize the TLS reports received and sent."""
+    rows = _query_totals(index, now, "tlsrpt", "ours")
+    failed = sum(row["failed"] for row in rows)
+    text = "No TLS reports in the last 24 hours."
+    if any(row["passed"] + row["failed"] for row in rows):
+        text = f"{spell_count(failed, 'TLS session')} failed, according to reports from the last 24 hours."
+    return ReportAnswer(
+        kind="tls", headline=Headline(text=text),
+        columns=["Domain", "Told by", "Safe", "Failed", "Safe a day before", "Failed a day before", "Mostly"],
+        rows=[
+            [row["domain"], "us" if row["kind"] == "ours" else "others", *_count_columns(row), row["worst"][12:]]
+            for row in rows
+        ],
+    )  # fmt: skip
+
+
+def _count_columns(row: sqlite3.Row) -> list[int | float | None]:
+    baseline = [row[name] for name in ("passed_before", "failed_before")]
+    return [row["passed"], row["failed"], *(None if number is None else round(number, 1) for number in baseline)]

@@ -1,0 +1,79 @@
+"""Delivery and failure reports, which compare the last 24 hours with the previous week."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+
+from mtaq.console.formatting import format_percent, spell_count
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.schemas import Headline, ReportAnswer
+from mtaq.console.stats import report_counts
+
+#: Rows per report; those with the most messages come first.
+MAX_REPORT_ROWS = 500
+
+_FAILURES = """
+SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name, code, enhanced, min(answer) AS said,
+  sum(iif(hour >= ?2, number, 0)) AS today, sum(iif(hour < ?2, number, 0)) / ?3 AS before
+FROM site_failures WHERE hour >= ?1 GROUP BY site, code, enhanced ORDER BY today DESC, before DESC LIMIT ?4
+"""
+_SITES = """
+SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name,
+  sum(iif(hour >= ?2, delivered, 0)) AS delivered, sum(iif(hour >= ?2, failed, 0)) AS failed,
+  sum(iif(hour < ?2, delivered, 0)) / ?3 AS delivered_before, sum(iif(hour < ?2, failed, 0)) / ?3 AS failed_before
+FROM site_hours WHERE hour >= ?1 AND site > 0 GROUP BY site ORDER BY delivered + failed DESC LIMIT ?4
+"""
+_SUMS = "SELECT sum(delivered) AS delivered, sum(failed) AS failed FROM site_hours WHERE hour >= ?"
+
+
+def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
+    """Report permanent failures by site and reply."""
+    window = index.report_window(now.timestamp())
+    rows = index.query(_FAILURES, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
+    failed = index.query(_SUMS, (window.day_start,))[0]["failed"] or 0
+    text = (
+        f"{spell_count(failed, 'message')} failed in the last 24 hours."
+        if failed
+        else "No failures in the last 24 hours."
+    )
+    return ReportAnswer(
+        kind="failures", headline=Headline(text=text),
+        columns=["Site", "Code", "Reply", "Last 24 hours", "A day in the week before"],
+        rows=[
+            [row["site_name"] or "", f"{row['code'] or ''} {row['enhanced']}".strip(), row["said"] or "",
+             row["today"], round(row["before"], 1)]
+            for row in rows
+        ],
+    )  # fmt: skip
+
+
+def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
+    """Report delivered and failed messages by site."""
+    window = index.report_window(now.timestamp())
+    rows = index.query(_SITES, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
+    sums = index.query(_SUMS, (window.day_start,))[0]
+    delivered, total = sums["delivered"] or 0, (sums["delivered"] or 0) + (sums["failed"] or 0)
+    text = (
+        f"{format_percent(delivered / total)} of {total:,} messages were delivered in 24 hours."
+        if total
+        else "No mail went out."
+    )
+    return ReportAnswer(
+        kind="sites", headline=Headline(text=text),
+        columns=["Site", "Delivered", "Failed", "Delivered a day before", "Failed a day before"],
+        rows=[
+            [row["site_name"] or "", row["delivered"], row["failed"], round(row["delivered_before"], 1),
+             round(row["failed_before"], 1)]
+            for row in rows
+        ],
+    )  # fmt: skip
+
+
+REPORTS: dict[str, Callable[[MailIndex, datetime], ReportAnswer]] = {
+    "failures": build_failure_report,
+    "sites": build_site_report,
+    "dmarc": report_counts.build_dmarc_report,
+    "tls": report_counts.build_tls_report,
+}
+"""The function that builds each report, by name."""

@@ -1,0 +1,130 @@
+"""Hourly counts of delivered, deferred and failed attempts per site.
+
+The tables are part of the message index and are updated in its transactions. Counts older than a day are merged into
+daily rows.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable
+from typing import NamedTuple
+
+SCHEMA = """
+CREATE TABLE site_hours (
+  hour INTEGER NOT NULL, site INTEGER NOT NULL, delivered INTEGER NOT NULL, deferred INTEGER NOT NULL,
+  failed INTEGER NOT NULL, PRIMARY KEY (site, hour)
+) WITHOUT ROWID;
+CREATE TABLE site_failures (
+  hour INTEGER NOT NULL, site INTEGER NOT NULL, code INTEGER NOT NULL, enhanced TEXT NOT NULL, number INTEGER NOT NULL,
+  answer TEXT, PRIMARY KEY (site, code, enhanced, hour)
+) WITHOUT ROWID;
+"""
+"""Hours count from the Unix epoch; a site or code of 0 means none. Queries group by site, so it leads the key."""
+
+HOUR_S = 3600
+#: Older hours are merged into daily rows.
+_HOURLY_ROWS = 25
+#: Covers the last 24 hours and the preceding week, rounded up to whole days.
+RETENTION_S = 9 * 86_400
+#: A site needs this many attempts in a week to have a baseline failure rate.
+MIN_ATTEMPTS = 100
+
+_ADD = """
+INSERT INTO site_hours VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET delivered = delivered + excluded.delivered,
+  deferred = deferred + excluded.deferred, failed = failed + excluded.failed
+"""
+_ADD_FAILURE = (
+    "INSERT INTO site_failures VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET number = number + excluded.number"
+)
+_DAILY_TOTALS = (
+    "SELECT hour / 24 * 24, site, sum(delivered), sum(deferred), sum(failed) FROM site_hours"
+    " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2"
+)
+_DAILY_FAILURES = (
+    "SELECT hour / 24 * 24, site, code, enhanced, sum(number), min(answer) FROM site_failures"
+    " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2, 3, 4"
+)
+
+
+class CountedAttempt(NamedTuple):
+    """The details of a delivery attempt that the counts need.
+
+    Attributes:
+        event: ``delivered``, ``deferred`` or ``failed``.
+    """
+
+    at: float
+    event: str
+    site: int | None
+    code: int | None
+    enhanced: str | None
+    reply_text: str | None
+
+
+def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -> None:
+    """Add *attempts* to the hourly counts."""
+    sites: dict[tuple[int, int], list[int]] = {}
+    failures: dict[tuple[int, int, int, str], list[str | None]] = {}
+    for at, event, site, code, enhanced, reply_text in attempts:
+        key = int(at // HOUR_S), site or 0
+        counts = sites.setdefault(key, [0, 0, 0])
+        if event == "delivered":
+            counts[0] += 1
+        elif event == "deferred":
+            counts[1] += 1
+        else:
+            counts[2] += 1
+            failures.setdefault((*key, code or 0, enhanced or ""), []).append(reply_text)
+    db.executemany(_ADD, [(*key, *counts) for key, counts in sites.items()])
+    db.executemany(_ADD_FAILURE, [(*key, len(replies), replies[0]) for key, replies in failures.items()])
+
+
+def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:
+    """Merge old hourly rows into daily ones and delete rows before *not_before*."""
+    cutoff_hour, oldest = int(now // HOUR_S) - _HOURLY_ROWS, int(not_before // HOUR_S) // 24 * 24
+    db.execute("BEGIN IMMEDIATE")
+    try:
+        for table, days, add in (("site_hours", _DAILY_TOTALS, _ADD), ("site_failures", _DAILY_FAILURES, _ADD_FAILURE)):
+            rows = db.execute(days, (cutoff_hour,)).fetchall()
+            if rows:
+                # Constant names.
+                db.execute(f"DELETE FROM {table} WHERE hour < ? AND hour % 24 > 0", (cutoff_hour,))  # noqa: S608
+                db.executemany(add, rows)
+            db.execute(f"DELETE FROM {table} WHERE hour < ?", (oldest,))  # noqa: S608 - constant names
+    except BaseException:
+        db.execute("ROLLBACK")
+        raise
+    db.execute("COMMIT")
+
+
+class ReportWindow(NamedTuple):
+    """The first hour of the last day, the first hour of the week before, and that week's days with data."""
+
+    day_start: int
+    week_start: int
+    days: float
+
+
+def report_window(db: sqlite3.Connection, now: float) -> ReportWindow:
+    """Return the time ranges for a report generated at *now*."""
+    day = int(now // HOUR_S) - 24
+    first = (day - 7 * 24) // 24 * 24
+    oldest = db.execute("SELECT min(hour) FROM site_hours").fetchone()[0]
+    return ReportWindow(day, first, max((day - max(first, oldest or 0)) / 24, 1))
+
+
+def baseline_failure_rates(db: sqlite3.Connection, now: float) -> dict[str, float]:
+    """Return each site's failure rate over the last week, excluding the current hour.
+
+    Sites with too few attempts or no failures are omitted.
+    """
+    hour = int(now // HOUR_S)
+    return dict(
+        db.execute(
+            "SELECT name, 1.0 * sum(failed) / sum(delivered + deferred + failed) FROM site_hours"
+            " JOIN sites ON sites.id = site WHERE hour >= ? AND hour < ? GROUP BY site"
+            " HAVING sum(failed) > 0 AND sum(delivered + deferred + failed) >= ?",
+            (hour - 7 * 24, hour, MIN_ATTEMPTS),
+        )
+    )

@@ -1,0 +1,233 @@
+"""Per-site delivery statistics and causes of delay."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+
+from mtaq.console.formatting import format_duration, format_percent, pluralize, spell_count
+from mtaq.console.mail.digest import HOLD_CAUSES, SiteBacklog
+from mtaq.console.problems import parse_cursor
+from mtaq.console.schemas import (
+    Chip,
+    EntryRow,
+    Headline,
+    LimitUse,
+    ReplyGroup,
+    SiteAnswer,
+    SiteList,
+    SiteRow,
+    SiteSource,
+    Tone,
+)
+from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.rates import HOUR_S, Span, build_rates
+from mtaq.console.stats.rings import TimeSeriesCounters
+from mtaq.console.stats.site_names import abbreviate_hosts, display_name, provider_name
+from mtaq.console.stats.traffic import SITE_COUNTERS, ratio
+
+PAGE_SIZE = 50
+RANKING_TTL_S = 3
+
+_HOLD_LABELS = {"throttle": "Limit", "full": "Busy", "pause": "Paused", "warm-up": "Warm-up", "scheduled": "Scheduled"}
+_EMPTY_COUNTS = TimeSeriesCounters(SITE_COUNTERS, ((60, 60), (144, 600)))
+
+
+def rank_sites(state: ConsoleState, now: int) -> list[str]:
+    """Return all site names, largest backlog first. The order is cached for a few seconds."""
+    sorted_at, names = state.site_ranking
+    if abs(now - sorted_at) >= RANKING_TTL_S:
+        names = _sort_by_backlog(state, now)
+        state.site_ranking = now, names
+    return names
+
+
+def _sort_by_backlog(state: ConsoleState, now: int) -> list[str]:
+    backlogs = state.history.digest.sites
+
+    def sort_key(site: str) -> tuple[int, int, str]:
+        backlog, counts = backlogs.get(site), state.traffic.site(site)
+        return (
+            0 if backlog is None else -backlog.total,
+            0 if counts is None else -counts.total("delivered", now, 60),
+            site,
+        )
+
+    return sorted(filter(None, dict.fromkeys([*backlogs, *state.traffic.sites()])), key=sort_key)
+
+
+def build_site_rows(state: ConsoleState, sites: Iterable[str], now: int) -> list[SiteRow]:
+    """Return a row for each of *sites*."""
+    return [_build_row(state, site, state.history.digest.sites.get(site), now) for site in sites]
+
+
+def _build_row(state: ConsoleState, site: str, backlog: SiteBacklog | None, now: int) -> SiteRow:
+    counts = state.traffic.site(site) or _EMPTY_COUNTS
+    return SiteRow(
+        site=site, name=provider_name(site), hosts=abbreviate_hosts(site),
+        trend=list(counts.series("delivered", now, HOUR_S, 60)),
+        per_minute=counts.total("delivered", now, 60),
+        first_try=ratio(counts, "first_delivered", "first", now, HOUR_S),
+        waiting=0 if backlog is None else backlog.total,
+        oldest_s=None if backlog is None else int(now - backlog.oldest_at),
+        holds=_main_delay_cause(state, site, backlog),
+    )  # fmt: skip
+
+
+def _main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog | None) -> Chip | None:
+    """Return the most common reason that a site's mail is waiting."""
+    if backlog is None or not backlog.total:
+        return None
+    cause = max(backlog.causes, key=lambda each: backlog.causes[each])
+    if cause in _HOLD_LABELS:
+        return Chip(text=_HOLD_LABELS[cause], tone="held" if cause in HOLD_CAUSES else "plain")
+    replies = [reply for reply in state.history.replies.for_site(site) if reply.event == "deferred"]
+    return Chip(text=(replies[0].text if replies else "") or "Retry", tone="later")
+
+
+def list_sites(state: ConsoleState, now: int, cursor: str | None) -> SiteList:
+    """Return a page of sites. *cursor* is the previous page's ``next``.
+
+    Raises:
+        FieldError: The cursor is invalid.
+    """
+    names, backlogs = rank_sites(state, now), state.history.digest.sites
+    waiting = len(backlogs)
+    text = f"Mail is queued for {pluralize(waiting, 'site')}." if waiting else "No mail is queued for any site."
+    top_site = next((name for name in names if name in backlogs), "")
+    detail = (
+        f"{display_name(top_site)} has the largest backlog: {pluralize(backlogs[top_site].total, 'message')}."
+        if top_site
+        else ""
+    )
+    if not names:
+        text = "No mail has been sent yet."
+    start = parse_cursor(cursor) or 0  # an offset, so that paging ends even though the order keeps changing
+    page, next_cursor = names[start : start + PAGE_SIZE], start + PAGE_SIZE
+    return SiteList(
+        headline=Headline(text=text, more=detail, tone="later" if waiting else "gone"),
+        sites=build_site_rows(state, page, now),
+        total=len(names),
+        next=str(next_cursor) if next_cursor < len(names) else None,
+    )
+
+
+def build_site_details(
+    state: ConsoleState,
+    site: str,
+    limits: list[LimitUse],
+    warm_ups: Mapping[str, float],
+    now: int,
+    span: Span = "hour",
+    pauses: Sequence[EntryRow] = (),
+) -> SiteAnswer | None:
+    """Return the details of a site, or ``None`` if it has had no mail.
+
+    Args:
+        warm_ups: The used fraction of today's warm-up cap, by source IP.
+        span: The period of the rates.
+        pauses: The pauses that apply to all mail for the site.
+    """
+    counts, backlog = state.traffic.site(site), state.history.digest.sites.get(site)
+    if counts is None and backlog is None:
+        return None
+    counts = counts or _EMPTY_COUNTS
+    row = _build_row(state, site, backlog, now)
+    hour = {name: float(counts.total_until_now(name, now, HOUR_S)) for name in ("delivered", "deferred", "failed")}
+    figures: dict[str, float | None] = {**hour, "first_try": row.first_try}
+    return SiteAnswer(
+        headline=_headline(state, row, backlog, figures, limits, now, is_paused=bool(pauses)),
+        row=row,
+        rates=build_rates(counts, state, now, ("delivered", "deferred", "failed", "held"), span, site),
+        hour=figures,
+        limits=limits,
+        replies=list_replies(state, site),
+        sources=_build_source_rows(state, site, warm_ups, now),
+        pauses=[*pauses],
+    )
+
+
+def _headline(
+    state: ConsoleState,
+    row: SiteRow,
+    backlog: SiteBacklog | None,
+    hour: dict[str, float | None],
+    limits: list[LimitUse],
+    now: int,
+    *,
+    is_paused: bool,
+) -> Headline:
+    name = display_name(row.site)
+    attempts = sum(hour[event] or 0 for event in ("delivered", "deferred", "failed"))
+    detail = ""
+    if backlog is not None and backlog.total:
+        oldest = format_duration(now - backlog.oldest_at)
+        detail = f"{spell_count(backlog.total, 'message is', 'messages are')} waiting, the oldest for {oldest}."
+    if is_paused:
+        return Headline(text=f"Delivery to {name} is paused.", more=detail, tone="held")
+    held = 0 if backlog is None else sum(number for cause, number in backlog.causes.items() if cause in HOLD_CAUSES)
+    failure_rate = (hour["failed"] or 0) / attempts if attempts else 0.0
+    deferral_rate = (hour["deferred"] or 0) / attempts if attempts else 0.0
+    if backlog is not None and held * 2 > backlog.total:
+        cause = max(HOLD_CAUSES & backlog.causes.keys(), key=lambda each: backlog.causes[each])
+        hold_reasons = {
+            "pause": "Delivery is paused",
+            "warm-up": "The warm-up cap has been reached",
+            "full": "The site's ready queue is full",
+        }
+        prefix = f"{name} is accepting mail. " if hour["delivered"] else ""
+        reached = next((limit for limit in limits if limit.full), None)
+        if reached is not None:
+            detail = f"{reached.limit}: {reached.amount:,.12g} at most. {detail}"
+        return Headline(
+            text=f"{prefix}{hold_reasons.get(cause, 'A throttle is limiting delivery')}.", more=detail, tone="held"
+        )
+    if deferral_rate > 0.1:
+        return Headline(text=f"{name} defers {format_percent(deferral_rate)} of attempts.", more=detail, tone="later")
+    if failure_rate > 0.02:
+        return Headline(text=f"{name} rejects {format_percent(failure_rate)} of attempts.", more=detail, tone="lost")
+    if hour["delivered"]:
+        return Headline(text=f"{name} is accepting mail.", more=detail, tone="gone")
+    if backlog is not None and backlog.total:
+        return Headline(text=f"Mail is queued for {name}.", more=detail, tone="later")
+    return Headline(text=f"No mail went to {name} in the last hour.", more=detail)
+
+
+_TONES: dict[str, Tone] = {"delivered": "gone", "deferred": "later", "failed": "lost"}
+
+
+def list_replies(state: ConsoleState, site: str) -> list[ReplyGroup]:
+    """Return a site's SMTP replies in the last hour, most frequent first."""
+    return [
+        ReplyGroup(
+            code=reply.code, enhanced=reply.enhanced, text=reply.text, tone=_TONES.get(reply.event, "plain"),
+            meaning=reply.failure_scope, count=number,
+        )
+        for reply, number in state.history.replies.for_site(site).items()
+    ]  # fmt: skip
+
+
+def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, float], now: int) -> list[SiteSource]:
+    names = {getattr(rule, "ip", ""): getattr(rule, "ehlo_name", "") for rule in state.rules.get("sources", ())}
+    rows = []
+    for source, counts in state.traffic.counts_by_source(site).items():
+        rejected_at = _last_rejected_at(state, site, source)
+        rows.append(
+            SiteSource(
+                source=source, name=names.get(source, ""), connections=None,
+                per_minute=counts.total("delivered", now, 60),
+                first_try=ratio(counts, "first_delivered", "first", now, HOUR_S),
+                standing=Chip(text="Recently rejected", tone="later") if rejected_at else Chip(text="In use"),
+                warm_up=warm_ups.get(source),
+            )
+        )  # fmt: skip
+    return sorted(rows, key=lambda each: (-each.per_minute, each.source))
+
+
+def _last_rejected_at(state: ConsoleState, site: str, source: str) -> datetime | None:
+    """Return when *site* last rejected a session from *source*, if that was logged recently."""
+    for note in reversed(state.traffic.events):
+        fields = note.fields
+        if note.event == "delivery.unwelcome" and fields.get("site") == site and fields.get("egress_source") == source:
+            return datetime.fromtimestamp(note.at, UTC)
+    return None

@@ -1,0 +1,98 @@
+"""The last day's restarts, outages, reloads and rule changes, for annotating charts."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from mtaq.console.schemas import Mark
+from mtaq.console.stats.site_names import display_name
+from mtaq.deliver.delays.requeue import matches_site
+from mtaq.state.rule import Rule
+from mtaq.state.scopes import Scope
+
+DAY_S = 86_400
+MAX_EVENTS = 300
+
+#: Labels by log event.
+_EVENT_LABELS = {
+    "broker.lost": "Broker down",
+    "broker.restored": "Broker restored",
+    "journal.lost": "Journal down",
+    "journal.restored": "Journal restored",
+}
+#: Label prefixes for an added, changed and removed rule, by rule type.
+_RULE_LABELS = {
+    "pauses": ("Paused", "Pause changed:", "Resumed"),
+    "throttles": ("Limited", "Limit changed:", "Limit removed:"),
+    "warm_ups": ("Warm-up of", "Warm-up changed:", "Warm-up ended:"),
+}
+TIMELINE_RULE_TYPES = tuple(_RULE_LABELS)
+
+_RulesByType = Mapping[str, Sequence[Rule]]
+
+
+class _TimelineEvent(NamedTuple):
+    """An event on the timeline. ``scope`` is ``None`` if it affects all mail."""
+
+    at: float
+    text: str
+    scope: Scope | None
+
+
+class Timeline:
+    """A bounded list of recent events."""
+
+    def __init__(self) -> None:
+        self._events: deque[_TimelineEvent] = deque(maxlen=MAX_EVENTS)
+        self._rules: _RulesByType = {}
+
+    def add_event(self, at: int, event: str, fields: Mapping[str, Any]) -> None:
+        """Add a log event if it is relevant to charts."""
+        scope, text = None, _EVENT_LABELS.get(event, "")
+        if event == "config.loaded" and fields.get("changed"):
+            text = "Configuration changed"
+        elif event == "delivery.flood":
+            scope = Scope(site=str(fields.get("site", "")))
+            text = f"{display_name(scope.site or '')} throttled"
+        if text:
+            self._events.append(_TimelineEvent(at, text, scope))
+
+    def add_restart(self, at: int, node: str) -> None:
+        """Record that an instance's supervisor has restarted."""
+        self._events.append(_TimelineEvent(at, f"{node} restarted", None))
+
+    def add_rule_changes(self, rules: _RulesByType, now: float) -> None:
+        """Record how *rules* differ from the last call. Automatic rules are skipped; they have log events."""
+        for type_name, labels in _RULE_LABELS.items():
+            before = {rule.id: rule for rule in self._rules.get(type_name, ()) if not rule.automatic}
+            after = {rule.id: rule for rule in rules.get(type_name, ()) if not rule.automatic}
+            for id, rule in after.items():
+                at = rule.created_at.timestamp()
+                if (id not in before or before[id].created_at != rule.created_at) and now - at < DAY_S:
+                    self._add(at, labels[id in before], rule)
+            for id in before.keys() - after.keys():
+                expires_at = before[id].expires_at
+                self._add(now if expires_at is None else min(now, expires_at.timestamp()), labels[2], before[id])
+        self._rules = rules
+
+    def _add(self, at: float, prefix: str, rule: Any) -> None:
+        scope: Scope = rule.scope
+        target = (scope.site and display_name(scope.site)) or scope.domain or scope.source or scope.pool or "all mail"
+        self._events.append(_TimelineEvent(at, f"{prefix} {target}", scope))
+
+    def marks(self, since: float, step_s: int, limit: int, site: str | None = None) -> list[Mark]:
+        """Return the last *limit* marks, optionally for one *site*. Duplicates within *step_s* are merged."""
+        marks: dict[tuple[str, int], Mark] = {}
+        for at, text, scope in sorted(self._events, key=lambda each: each.at):
+            if at >= since and (site is None or scope is None or _applies_to_site(scope, site)):
+                marks.setdefault((text, int(at // step_s)), Mark(at=datetime.fromtimestamp(at, UTC), text=text))
+        return list(marks.values())[-limit:]
+
+
+def _applies_to_site(scope: Scope, site: str) -> bool:
+    if scope.site is not None:
+        return matches_site(scope.site, site)
+    return scope.domain is None or site == f"@{scope.domain}"

@@ -1,0 +1,236 @@
+"""Decide when to send a bounce or other DSN, and build its outbox message (RFC 3461, RFC 3464).
+
+``DsnPlanner.plan`` returns the DSN's inputs, which are saved in the journal. ``build_dsn`` is deterministic, so a DSN
+rebuilt after a crash has the same IDs and is recognized as a duplicate.
+
+Each event produces at most one DSN, and none for the null sender or NOTIFY=NEVER. Success DSNs are left to the remote
+server if it advertises DSN. ``mtaq.reports`` composes the content.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from hashlib import sha256
+from typing import Any, NamedTuple, cast
+
+import orjson
+
+from mtaq.config import DeliverOptions
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.classify import LAST_ERROR_SEPARATOR, id_seed
+from mtaq.deliver.delays.schedule import Schedule
+from mtaq.deliver.names import DeliveryNames
+from mtaq.mime.headers import body_start
+from mtaq.model.codec import encode_content
+from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
+from mtaq.model.message import OutboxMessage
+from mtaq.model.outcome import Outcome
+from mtaq.model.times import format_time, parse_time
+from mtaq.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
+from mtaq.reports.dsn_input import DsnAction, DsnType, OriginalMessage, RecipientStatus
+from mtaq.smtp.grammar import parse_mailbox
+
+_ACTIONS: Mapping[DsnType, DsnAction] = {"failure": "failed", "delay": "delayed", "success": "relayed"}
+#: Defaults for attempts without a status code of the matching class.
+_DEFAULT_STATUSES: Mapping[DsnType, str] = {"failure": "5.0.0", "delay": "4.0.0", "success": "2.0.0"}
+#: Reply and error texts in a DSN are truncated to this length.
+MAX_TEXT_CHARS = 1000
+#: RFC 3463 §3.5: delivery time expired.
+_EXPIRED_STATUS = "5.4.7"
+_REPORT_HEADER = re.compile(rb"^content-type:\s*multipart/report\b", re.IGNORECASE | re.MULTILINE)
+
+
+class DsnMessage(NamedTuple):
+    """A DSN that is ready to publish."""
+
+    body: bytes
+    message_id: str
+
+
+class DsnPlanner:
+    """Decides which outcomes need a DSN.
+
+    Attributes:
+        options: May be replaced at any time.
+    """
+
+    def __init__(self, options: DeliverOptions, names: DeliveryNames) -> None:
+        self.options = options
+        self._names = names
+
+    def plan(
+        self,
+        outcome: Outcome,
+        result: AttemptResult,
+        message: OutboxMessage,
+        schedule: Schedule,
+        key: bytes,
+        now: datetime,
+    ) -> dict[str, str] | None:
+        """Return the DSN fields to save in the journal, or ``None`` if no DSN is needed.
+
+        Args:
+            message: The outbox message, before rewriting.
+            key: The message's journal key.
+        """
+        dsn_type = self._select_type(outcome, result, message, now - schedule.seen_at)
+        queue = message.queues.get("dsn", self._names.dsn)
+        if queue is None or dsn_type is None or not _is_address(message.envelope):
+            return None
+        if "dsn" not in message.queues and not self._names.may_bounce(message.properties):
+            return None
+        hostname = self._names.ehlo_name(None)
+        entropy = sha256(id_seed(key, outcome) + b"notice").digest()[:RANDOM_BYTES]
+        dsn_fields = {
+            "kind": dsn_type,
+            "queue": queue,
+            "message-id": recipient_id(transaction_id(self._names.server_id, now=now, random=entropy), 1),
+            "hostname": hostname,
+            "from": self.options.dsn_from or f"MAILER-DAEMON@{hostname}",
+            "ret": message.dsn.ret or self.options.dsn_ret,
+            "until": format_time(schedule.expires_at),
+            **_status_fields(dsn_type, outcome, result, message),
+        }
+        return {name: value[:MAX_TEXT_CHARS] for name, value in dsn_fields.items() if value is not None}
+
+    def _select_type(
+        self, outcome: Outcome, result: AttemptResult, message: OutboxMessage, age: timedelta
+    ) -> DsnType | None:
+        if not message.envelope or result.suppress_dsn:
+            return None
+        notify = message.dsn.notify or self.options.dsn_notify
+        if outcome["outcome"] == "delivered":
+            remote_sends_dsn = result.peer is not None and result.peer.dsn
+            return "success" if "SUCCESS" in notify and not remote_sends_dsn else None
+        if outcome["outcome"] == "failed":
+            return "failure" if "FAILURE" in notify else None
+        is_late = age >= timedelta(seconds=self.options.dsn_delay_after)
+        return "delay" if "DELAY" in notify and is_late and not _was_notified(message, "delay") else None
+
+
+def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
+    """Return whether *message* is a DSN that failed permanently. It has no sender to notify."""
+    if outcome["outcome"] != "failed" or message.envelope:
+        return False
+    return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None
+
+
+def _was_notified(message: OutboxMessage, dsn_type: DsnType) -> bool:
+    """Return whether an earlier attempt produced a DSN of this type."""
+    results = message.properties.get("results") or []
+    return any(isinstance(item, Mapping) and item.get("notice") == dsn_type for item in results)
+
+
+def _is_address(envelope: str) -> bool:
+    try:
+        parse_mailbox(envelope, strict=False, smtputf8=True)
+    except ValueError:
+        return False
+    return True
+
+
+def _status_fields(
+    dsn_type: DsnType, outcome: Outcome, result: AttemptResult, message: OutboxMessage
+) -> dict[str, str | None]:
+    """Return the DSN's status and diagnostic fields, quoting the remote reply if there was one."""
+    peer = result.peer
+    reply = " ".join(part for part in (str(result.code), result.status, result.description) if part)
+    status = result.status or ""
+    if not status.startswith(_DEFAULT_STATUSES[dsn_type][0]):
+        status = _EXPIRED_STATUS if dsn_type == "failure" and not result.final else _DEFAULT_STATUSES[dsn_type]
+    return {
+        "status": status,
+        "remote-mta": peer.host if peer is not None and result.has_remote_reply else None,
+        "diagnostic": reply if result.has_remote_reply and dsn_type != "success" else None,
+        "explanation": None if dsn_type == "success" else _explain_failure(dsn_type, outcome, result, message),
+    }
+
+
+def _explain_failure(dsn_type: DsnType, outcome: Outcome, result: AttemptResult, message: OutboxMessage) -> str | None:
+    """Explain why delivery was abandoned, or describe a failure that had no remote reply."""
+    if dsn_type == "failure" and not result.final:
+        give_up_reason = outcome["result"].get("description", "").partition(LAST_ERROR_SEPARATOR)[0]
+        return give_up_reason if result.has_remote_reply else f"{give_up_reason}; {result.description}"
+    if result.has_remote_reply:
+        return None
+    last_result = (message.properties.get("results") or [None])[-1]
+    if result.state == "process" and result.result == "timeout" and isinstance(last_result, Mapping):
+        return f"{result.description}; last error: {last_result.get('description') or last_result.get('result')}"
+    return result.description
+
+
+def build_dsn(message: OutboxMessage, outcome: Outcome, *, with_content: bool = True) -> DsnMessage:
+    """Build the DSN recorded in *outcome*.
+
+    Args:
+        with_content: Whether the original body may be returned; false if the broker rejected the full DSN.
+    """
+    dsn_fields = outcome["notice"]
+    original = _build_original(message, dsn_fields)
+    recipient = _build_recipient_status(message, dsn_fields, outcome["result"])
+    content = compose_dsn(
+        cast(DsnType, dsn_fields["kind"]),
+        original,
+        [recipient],
+        hostname=dsn_fields["hostname"],
+        sender=dsn_fields["from"],
+        unique_id=dsn_fields["message-id"],
+        now=parse_time(outcome["result"]["time"]),
+        max_return_bytes=MAX_RETURN_BYTES if with_content else 0,
+    )
+    name, text = encode_content(content)
+    properties: dict[str, Any] = {
+        "message-id": dsn_fields["message-id"],
+        "envelope": "",
+        "recipient": message.envelope,
+        "dsn": {"notify": "NEVER"},
+        name: text,
+    }
+    if needs_smtputf8(original, [recipient]):
+        properties["smtputf8"] = True
+    if message.requiretls:
+        properties["requiretls"] = True
+    return DsnMessage(orjson.dumps(properties), dsn_fields["message-id"])
+
+
+def _build_original(message: OutboxMessage, dsn_fields: Mapping[str, Any]) -> OriginalMessage:
+    connection = message.properties.get("connection")
+    helo = connection.get("helo") if isinstance(connection, Mapping) else None
+    return OriginalMessage(
+        envelope=message.envelope,
+        content=message.content,
+        # Return only headers for REQUIRETLS (RFC 8689 §5) and for stored content, which is too large.
+        ret="HDRS" if message.requiretls or message.key is not None else dsn_fields["ret"],
+        envelope_id=message.dsn.envid,
+        arrived_at=_parse_optional_time(message.properties.get("received")),
+        received_from=helo if isinstance(helo, str) else None,
+        smtputf8=message.smtputf8,
+    )
+
+
+def _build_recipient_status(
+    message: OutboxMessage, dsn_fields: Mapping[str, Any], result: Mapping[str, Any]
+) -> RecipientStatus:
+    dsn_type = cast(DsnType, dsn_fields["kind"])
+    return RecipientStatus(
+        recipient=message.recipient,
+        action=_ACTIONS[dsn_type],
+        status=dsn_fields["status"],
+        original_recipient=message.dsn.orcpt,
+        diagnostic=dsn_fields.get("diagnostic"),
+        remote_mta=dsn_fields.get("remote-mta"),
+        explanation=dsn_fields.get("explanation"),
+        last_attempt_at=parse_time(result["time"]),
+        will_retry_until=parse_time(dsn_fields["until"]),
+    )
+
+
+def _parse_optional_time(value: object) -> datetime | None:
+    if not isinstance(value, str):
+        return None
+    try:
+        return parse_time(value)
+    except ValueError:
+        return None

@@ -1,0 +1,387 @@
+"""Connect to a site, trying its MX addresses in order until one accepts EHLO and meets the TLS policy.
+
+The next address is tried after a connection failure, a missing greeting, a rejection up to EHLO, or a TLS policy
+failure. The search stops after two rejections, or one that concerns our IP. If the policy allows it, a failed handshake
+is retried on a new connection with weaker security (RFC 7435 §3), but passwords are never sent in plaintext. Handshakes
+are recorded as ``TlsSession``.
+
+The caller charges the first connection to the rate limit; further ones are charged here. If all addresses fail, a
+transient failure takes precedence, because an unreachable host might still accept the mail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+
+from mtaq.config import DeliverOptions
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure, PeerInfo, result_from_reply
+from mtaq.deliver.category import is_site_wide_rejection
+from mtaq.deliver.connection import OutboundConnection, UntrustedCertificate
+from mtaq.deliver.routing.offline import OfflineAddresses
+from mtaq.deliver.routing.router import NetworkContext, Route, Router, SmarthostCredentials, Target, is_ip
+from mtaq.deliver.tls.policy import TlsCheck, TlsPlan, TlsPolicies, TlsPolicyViolation, TlsRequirement
+from mtaq.deliver.tls.session import TlsProblem, TlsSession, classify_handshake_error, count_session
+from mtaq.model.errors import OutOfFiles, SourceUnusable, is_out_of_files
+from mtaq.net.connect import connect
+from mtaq.smtp.client_commands import NO_REQUIRETLS
+from mtaq.smtp.client_session import ClientSession
+from mtaq.telemetry.transcript import NOTE, Chunk
+
+#: How often to recheck while waiting for the connection rate limit.
+RATE_LIMIT_POLL_S = 1.0
+#: Stop trying a site's hosts after this many rejections; more connections only prolong a block.
+MAX_REJECTIONS = 2
+
+_STARTTLS_NOT_OFFERED = TlsProblem("starttls-not-supported", "the server does not offer STARTTLS")
+
+
+@dataclass(slots=True)
+class _ConnectionBudget:
+    """Connection rate limit state; the caller has already paid for the first connection."""
+
+    try_acquire: Callable[[], float]
+    used: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """An MX address to try, with its connection parameters."""
+
+    target: Target
+    source: str | None
+    tls_plan: TlsPlan
+    deadline: float
+    budget: _ConnectionBudget
+    implicit_tls: bool
+    transcript: list[Chunk]
+
+
+class Connector:
+    """Opens outbound SMTP connections.
+
+    Attributes:
+        options: May be replaced at any time.
+    """
+
+    def __init__(
+        self,
+        options: DeliverOptions,
+        *,
+        router: Router,
+        network: NetworkContext,
+        ehlo_name: Callable[[str | None], str],
+        now: Callable[[], float],
+        offline: OfflineAddresses,
+        tls: TlsPolicies,
+    ) -> None:
+        self.options = options
+        self._router = router
+        self._network = network
+        self._ehlo_name = ehlo_name
+        self._now = now
+        self._offline = offline
+        self._tls = tls
+
+    async def open(
+        self, route: Route, source: str | None, tls: TlsRequirement, try_acquire: Callable[[], float] = lambda: 0.0
+    ) -> OutboundConnection:
+        """Return a connection that is ready for a transaction.
+
+        Args:
+            source: The source IP, or ``None`` to let the kernel choose.
+            try_acquire: Rate-limits connections after the first. Returns 0 to proceed, the seconds to wait, or ``inf``
+                to give up.
+
+        Raises:
+            HostFailure: No host is usable now, or none is reachable from *source* (``try_next_source``).
+            OutOfFiles: No file descriptor is available for a connection or lookup.
+        """
+        if source is not None and not is_ip(source):
+            raise HostFailure(_bind_failure_result(f"{source} is not an IP address"))
+        targets = await self._router.resolve_targets(route)
+        usable_targets = [
+            target for target in targets if source is None or _ip_version(target.address) == _ip_version(source)
+        ]
+        if not usable_targets:
+            raise HostFailure(_wrong_family_result(route, source))
+        usable_targets = self._offline.filter_online(usable_targets, source)
+        if not usable_targets:
+            raise HostFailure(_all_offline_result(route))
+        deadline = self._now() + self.options.delivery_attempt_timeout
+        failures: list[AttemptResult] = []
+        sessions: list[TlsSession] = []
+        transcript: list[Chunk] = []
+        budget = _ConnectionBudget(try_acquire)
+        rejections = 0
+        for target in usable_targets:
+            try:
+                connection = await self._open_one(
+                    target, source, tls, route.credentials, deadline, sessions, budget, transcript
+                )
+            except HostFailure as failure:
+                failures.append(failure.result)
+                if _is_unreachable(failure.result):
+                    self._offline.record_failure(source, target, failure.result.description)
+                rejections += _is_session_rejection(failure.result)
+                should_stop = (
+                    rejections >= MAX_REJECTIONS or is_site_wide_rejection(failure.result) or self._now() >= deadline
+                )
+                if failure.result.try_next_source or should_stop:
+                    break
+            else:
+                connection.set_tls_sessions(tuple(sessions))
+                return connection
+        raise HostFailure(_attach_tls_sessions(sessions, _select_failure(failures)))
+
+    async def _open_one(
+        self,
+        target: Target,
+        source: str | None,
+        tls: TlsRequirement,
+        credentials: SmarthostCredentials | None,
+        deadline: float,
+        sessions: list[TlsSession],
+        budget: _ConnectionBudget,
+        transcript: list[Chunk],
+    ) -> OutboundConnection:
+        """Resolve the TLS policy for one address, then connect, start TLS and authenticate."""
+        try:
+            tls_plan = await self._tls.build_plan(tls, target)
+        except TlsPolicyViolation as rejection:
+            sessions.append(rejection.session)
+            raise
+        implicit_tls = target.port in self.options.delivery_secure_port
+        if implicit_tls:  # no plaintext fallback on an implicit TLS port
+            tls_plan = replace(
+                tls_plan, checks=tls_plan.checks or (TlsCheck(server_name=target.host),), allow_plaintext=False
+            )
+        candidate = _Candidate(target, source, tls_plan, deadline, budget, implicit_tls, transcript)
+        connection = await self._connect_with_tls(candidate, sessions)
+        async with _close_on_failure(connection):
+            if tls.requiretls and not connection.offers_requiretls:
+                raise HostFailure(_requiretls_unsupported_result(connection.peer_info))
+            if credentials is not None and not connection.is_secure:
+                raise HostFailure(_tls_unavailable_result(candidate))
+            if credentials is not None:
+                await connection.authenticate(credentials, deadline)
+        return connection
+
+    async def _connect_with_tls(self, candidate: _Candidate, sessions: list[TlsSession]) -> OutboundConnection:
+        """Try each TLS check that the policy allows, reconnecting after a failed handshake."""
+        failure: HostFailure | None = None
+        for check in candidate.tls_plan.checks:
+            connection = await self._connect(candidate)
+            try:
+                async with _close_on_failure(connection):
+                    tls_started = await self._start_tls(connection, check, candidate)
+            except HostFailure as error:
+                if error.result.code is not None:
+                    if failure is None and connection.is_secure:
+                        sessions.append(_record_tls_session(candidate, connection, None))
+                    raise
+                # TLS 1.3 servers send alerts after the handshake, so a connection lost at EHLO is a TLS failure too.
+                if failure is None:
+                    sessions.append(_record_tls_session(candidate, connection, _describe_tls_failure(error)))
+                failure = HostFailure(_classify_tls_failure(error, candidate))
+            else:
+                if failure is None:
+                    sessions.append(
+                        _record_tls_session(candidate, connection, None if tls_started else _STARTTLS_NOT_OFFERED)
+                    )
+                if tls_started or candidate.tls_plan.allow_plaintext:
+                    return connection
+                await connection.close()
+                raise HostFailure(_tls_unavailable_result(candidate))
+        if failure is None or candidate.tls_plan.allow_plaintext:
+            return await self._connect(candidate)
+        raise failure
+
+    async def _start_tls(self, connection: OutboundConnection, check: TlsCheck, candidate: _Candidate) -> bool:
+        """Start TLS; return false if the server does not offer it."""
+        network = self._network
+        context = network.verified_tls if check.verify_pki else network.unverified_tls
+        if candidate.implicit_tls:
+            await connection.handshake(context, check, candidate.deadline, now=self._tls.clock())
+            await connection.greet(candidate.deadline)
+            self._offline.record_success(candidate.source, candidate.target)
+            return True
+        if not connection.offers_tls:
+            return False
+        return await connection.start_tls(context, check, candidate.deadline, now=self._tls.clock())
+
+    async def _connect(self, candidate: _Candidate) -> OutboundConnection:
+        """Wait for the rate limit, connect, and exchange greetings unless the port uses implicit TLS."""
+        target, source = candidate.target, candidate.source
+        candidate.budget.used += 1
+        while candidate.budget.used > 1 and (wait_s := candidate.budget.try_acquire()) > 0:
+            if self._now() + wait_s >= candidate.deadline:
+                raise HostFailure(_rate_limit_timeout_result(target))
+            await asyncio.sleep(min(wait_s, RATE_LIMIT_POLL_S))
+        peer_info = PeerInfo(
+            host=target.host,
+            source=source,
+            destination=target.address,
+            tls_policy=candidate.tls_plan.label,
+            transcript=candidate.transcript,
+        )
+        timeouts = self.options.delivery_timeouts
+        try:
+            async with asyncio.timeout_at(min(candidate.deadline, self._now() + timeouts.connect)):
+                stream = await connect(target.address, target.port, source=source)
+        except SourceUnusable as error:
+            raise HostFailure(_bind_failure_result(str(error))) from error
+        except OSError as error:
+            if is_out_of_files(error):
+                raise OutOfFiles(f"cannot connect to {target.host}: {error.strerror}") from error
+            result = _connect_failure_result(error, peer_info)
+            candidate.transcript.append((self._now(), NOTE, result.description))
+            raise HostFailure(result) from error
+        endpoints = f"{target.host} [{stream.remote_ip}]:{target.port} from {stream.local_ip}"
+        candidate.transcript.append((self._now(), NOTE, f"connected to {endpoints}"))
+        session = ClientSession(self._ehlo_name(stream.local_ip or source))
+        connection = OutboundConnection(stream, session, timeouts, peer_info, candidate.transcript)
+        if not candidate.implicit_tls:
+            async with _close_on_failure(connection):
+                await connection.greet(candidate.deadline)
+            self._offline.record_success(source, target)
+        return connection
+
+
+@asynccontextmanager
+async def _close_on_failure(connection: OutboundConnection) -> AsyncIterator[None]:
+    """Close the connection with QUIT on ``HostFailure``, and abort it on any other exception."""
+    try:
+        yield
+    except HostFailure:
+        await connection.close()
+        raise
+    except BaseException:
+        connection.abort()
+        raise
+
+
+def _record_tls_session(
+    candidate: _Candidate, connection: OutboundConnection, problem: TlsProblem | None
+) -> TlsSession:
+    peer_info, tls_plan = connection.peer_info, candidate.tls_plan
+    problem = problem or tls_plan.policy_problem
+    return count_session(
+        tls_plan.label,
+        TlsSession(
+            applied_policy=tls_plan.applied_policy,
+            mx_host=peer_info.host,
+            mx_helo=peer_info.mta or "",
+            remote_ip=peer_info.destination or "",
+            local_ip=peer_info.source or "",
+            failure=problem.result_type if problem is not None else None,
+            reason=problem.text if problem is not None else "",
+        ),
+    )
+
+
+def _describe_tls_failure(failure: HostFailure) -> TlsProblem:
+    """Describe a failed handshake for TLS-RPT."""
+    if isinstance(failure, UntrustedCertificate):
+        return failure.problem
+    return TlsProblem(classify_handshake_error(failure.__cause__), failure.result.description)
+
+
+def _classify_tls_failure(failure: HostFailure, candidate: _Candidate) -> AttemptResult:
+    """Make a verification failure permanent if the policy requires it; handshake errors stay transient."""
+    is_untrusted = isinstance(failure, UntrustedCertificate) or isinstance(
+        failure.__cause__, ssl.SSLCertVerificationError
+    )
+    return _make_permanent(failure.result) if is_untrusted and candidate.tls_plan.final else failure.result
+
+
+def _make_permanent(result: AttemptResult) -> AttemptResult:
+    return replace(result, code=550, status="5.7.10", final=True)
+
+
+def _attach_tls_sessions(sessions: list[TlsSession], result: AttemptResult) -> AttemptResult:
+    """Return *result* with the preceding TLS sessions attached."""
+    if not sessions:
+        return result
+    peer = result.peer or PeerInfo(host=sessions[-1].mx_host)
+    return replace(result, peer=peer._replace(sessions=tuple(sessions)))
+
+
+def _ip_version(ip: str) -> int:
+    return 6 if ":" in ip else 4
+
+
+def _is_session_rejection(result: AttemptResult) -> bool:
+    """Return whether the server rejected the session rather than a message."""
+    return result.state in ("intro", "ehlo", "auth") and result.code is not None
+
+
+def _select_failure(failures: Sequence[AttemptResult]) -> AttemptResult:
+    """Return the last transient failure, preferring one with a server reply; otherwise the last failure."""
+    transient = [result for result in reversed(failures) if not result.final]
+    return next(filter(_is_session_rejection, transient), transient[0] if transient else failures[-1])
+
+
+def _is_unreachable(result: AttemptResult) -> bool:
+    """Return whether the connection failed or no greeting arrived."""
+    return (
+        result.state in ("connect", "intro") and result.code is None and result.result in ("error", "timeout", "lost")
+    )
+
+
+def _all_offline_result(route: Route) -> AttemptResult:
+    text = f"all MX hosts of {route.site} are temporarily marked offline after repeated connection failures"
+    return AttemptResult(state="connect", result="error", status="4.4.1", description=text)
+
+
+def _connect_failure_result(error: OSError, peer_info: PeerInfo) -> AttemptResult:
+    timed_out = isinstance(error, TimeoutError)
+    text = f"no connection to {peer_info.host} [{peer_info.destination}]"
+    return AttemptResult(
+        state="connect",
+        result="timeout" if timed_out else "error",
+        status="4.4.1",
+        description=f"{text} in time" if timed_out else f"{text}: {error.strerror or error}",
+        peer=peer_info,
+    )
+
+
+def _rate_limit_timeout_result(target: Target) -> AttemptResult:
+    text = f"timed out waiting for the connection rate limit to allow {target.host} [{target.address}]"
+    return AttemptResult(state="process", result="timeout", status="4.4.5", description=text)
+
+
+def _tls_unavailable_result(candidate: _Candidate) -> AttemptResult:
+    text = f"TLS is required, but {candidate.target.host} does not offer it"
+    peer = PeerInfo(
+        host=candidate.target.host,
+        destination=candidate.target.address,
+        tls_policy=candidate.tls_plan.label,
+        transcript=candidate.transcript,
+    )
+    result = AttemptResult(state="starttls", result="error", status="4.7.4", description=text, peer=peer)
+    return _make_permanent(result) if candidate.tls_plan.final else result
+
+
+def _requiretls_unsupported_result(peer_info: PeerInfo) -> AttemptResult:
+    """Return the failure for a host without REQUIRETLS; the next host may support it (RFC 8689 §4.2.1)."""
+    return replace(result_from_reply("mailfrom", NO_REQUIRETLS, peer_info), is_local=True)
+
+
+def _bind_failure_result(description: str) -> AttemptResult:
+    return AttemptResult(
+        state="bind", result="error", status="5.3.5", description=description, final=True, try_next_source=True
+    )
+
+
+def _wrong_family_result(route: Route, source: str | None) -> AttemptResult:
+    text = f"no MX host of {route.site} has an address in the same family (IPv4 or IPv6) as source IP {source}"
+    return AttemptResult(state="connect", result="error", status="4.4.4", description=text, try_next_source=True)
+
+
+def is_source_unusable(result: AttemptResult) -> bool:
+    """Return whether the source IP could not be bound, or the destination has no address of its family."""
+    return result.state == "bind" or (result.state == "connect" and result.status == "4.4.4")

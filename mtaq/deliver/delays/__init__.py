@@ -1,0 +1,1 @@
+"""Delayed mail: decide when a message is due, park it, and requeue it early."""

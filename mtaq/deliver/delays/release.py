@@ -1,0 +1,133 @@
+"""Decide which parked messages to release after a pause is lifted or a limit is raised.
+
+Queue scans are expensive, so ``ReleasePolicy`` requests one only when a rule was relaxed. It then re-evaluates the
+condition that parked each message. ``auto_requeue`` runs the scans.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from typing import Any
+
+from mtaq.config import DeliverOptions
+from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.delays.parking import RESERVATION_HEADER
+from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
+from mtaq.deliver.intake import parse_envelope
+from mtaq.deliver.rules import DeliveryRules
+from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.scheduler.limiter import PathLimiter
+from mtaq.model.errors import BadMessage
+from mtaq.model.outbox import decode_outbox
+from mtaq.model.queue_message import QueueMessage, ScannedMessage
+from mtaq.state.rule import Rule
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.throttle import Throttle, limits_for
+from mtaq.state.rules.warm_up import WarmUp, daily_cap
+from mtaq.state.scopes import DeliveryPath
+
+#: Rule types whose changes can release parked mail.
+RELEASING_RULE_TYPES = frozenset({"throttles", "pauses", "warm_ups"})
+
+_RATE_LIMITS = ("messages_per_minute", "bytes_per_minute", "connections_per_minute")
+
+
+class ReleasePolicy:
+    """Selects parked messages for automatic requeuing."""
+
+    def __init__(
+        self,
+        options: DeliverOptions,
+        *,
+        rules: LiveRules,
+        delivery_rules: DeliveryRules,
+        counters: DeliveryCounters,
+        clock: Callable[[], datetime],
+    ) -> None:
+        self._options = options
+        self._rules = rules
+        self._delivery_rules = delivery_rules
+        self._counters = counters
+        self._clock = clock
+        self._snapshot = self._snapshot_rules()
+
+    def poll_changes(self) -> bool:
+        """Return whether a rule change or expiry since the last call may have released mail."""
+        before, self._snapshot = self._snapshot, self._snapshot_rules()
+        return any(_is_relaxed(rule, self._snapshot.get(id)) for id, rule in before.items()) or any(
+            not rule.automatic and isinstance(rule, Throttle)  # a more specific throttle may allow more
+            for id, rule in self._snapshot.items()
+            if id not in before
+        )
+
+    def next_expiry(self) -> datetime | None:
+        """Return when the next limit expires. Pauses are excluded because paused mail already tracks their expiry."""
+        expiry_times = [
+            rule.expires_at
+            for rule in self._snapshot.values()
+            if rule.expires_at is not None and not isinstance(rule, Pause)
+        ]
+        return min(expiry_times, default=None)
+
+    def select(self, queued: ScannedMessage) -> QueueMessage | None:
+        """``Broker.scan`` callback: return the message to republish, or ``None`` if it must keep waiting."""
+        mail = QueuedMail(queued)
+        try:
+            can_release = self._can_release(mail)
+        except (BadMessage, HostFailure):  # reported when delivery is attempted
+            return None
+        return mark_for_requeue(queued) if can_release else None
+
+    def _snapshot_rules(self) -> Mapping[str, Rule]:
+        now = self._clock()
+        rule_types: Iterable[str] = sorted(RELEASING_RULE_TYPES)
+        return {
+            f"{rule_type}:{rule.id}": rule
+            for rule_type in rule_types
+            for rule in self._rules.list_rules(rule_type)
+            if not rule.is_expired(now)
+        }
+
+    def _can_release(self, mail: QueuedMail) -> bool:
+        if mail.cause == "throttle":
+            return self._reservation_key(mail) != str(mail.headers.get(RESERVATION_HEADER, ""))
+        if mail.cause == "pause":
+            return not self._is_paused(mail)
+        return mail.cause == "warm-up" and not self._is_daily_cap_reached(mail)
+
+    def _reservation_key(self, mail: QueuedMail) -> str:
+        limits = limits_for(self._rules, self._delivery_path(mail))
+        return PathLimiter(limits, None, self._counters).reservation_key.hex()
+
+    def _is_paused(self, mail: QueuedMail) -> bool:
+        message = self._delivery_rules.apply_rewrites(decode_outbox(mail.raw.body), self._options)
+        sender, recipient = parse_envelope(message, self._options)
+        path = DeliveryPath(domain=recipient.domain, site=mail.site or None, source=mail.source)
+        return (
+            self._delivery_rules.check_pause(path, "" if sender is None else sender.domain, message, self._clock())
+            is not None
+        )
+
+    def _is_daily_cap_reached(self, mail: QueuedMail) -> bool:
+        daily = daily_cap(self._rules, self._delivery_path(mail), today=self._clock().date())
+        return daily is not None and self._counters.daily_counts.count(daily.counter) >= daily.messages
+
+    def _delivery_path(self, mail: QueuedMail) -> DeliveryPath:
+        return DeliveryPath(domain=mail.domain, site=mail.site or None, source=mail.source)
+
+
+def _is_relaxed(before: Rule, after: Rule | None) -> bool:
+    """Return whether *after* is less restrictive than *before*."""
+    if after is None or (
+        after.expires_at is not None and (before.expires_at is None or after.expires_at < before.expires_at)
+    ):
+        return True
+    if isinstance(before, Throttle) and isinstance(after, Throttle):
+        return any(_is_raised(getattr(before.limits, name), getattr(after.limits, name)) for name in _RATE_LIMITS)
+    return isinstance(before, WarmUp) and isinstance(after, WarmUp) and before.steps != after.steps
+
+
+def _is_raised(before: Any, after: Any) -> bool:
+    return bool(before) and (not after or after > before)

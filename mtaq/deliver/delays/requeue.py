@@ -1,0 +1,153 @@
+"""Select mail in the delay queues and requeue it for immediate delivery.
+
+Delayed mail is parked, deferred, or scheduled by its sender. A requeued message keeps its body and ``message_id``, so
+the journal and claims recognize it, and gets a header that overrides its due time once. Limits and pauses still apply:
+if they are unchanged, it is parked again with the same reservation. Malformed messages never raise here.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import orjson
+
+from mtaq.deliver.delays.parking import PARKING_REASONS, REASON_HEADER, SITE_HEADER, SOURCE_HEADER
+from mtaq.deliver.intake import REDELIVERED_HEADER
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScannedMessage, copy_for_republish
+from mtaq.smtp.grammar import parse_mailbox
+
+#: AMQP header that requests an immediate attempt regardless of ``nextattempt``.
+REQUEUE_HEADER = "forward"
+#: Headers added to unselected messages that a scan has to republish.
+REPUBLISH_HEADERS = {REDELIVERED_HEADER: True}
+
+DelayReason = Literal["throttle", "full", "pause", "warm-up", "storage", "retry", "scheduled", "other"]
+DELAY_REASONS: tuple[DelayReason, ...] = (*PARKING_REASONS, "retry", "scheduled", "other")
+"""Why mail is waiting. ``scheduled``: delayed by its sender. ``other``: it was claimed by another process."""
+
+#: By default, mail scheduled by its sender is not requeued.
+DEFAULT_DELAY_REASONS: frozenset[DelayReason] = frozenset((*PARKING_REASONS, "retry", "other"))
+
+
+class QueuedMail:
+    """A view of a queued message that parses the body lazily."""
+
+    def __init__(self, queued: ScannedMessage) -> None:
+        self.raw = queued
+        self.headers = queued.headers
+
+    @functools.cached_property
+    def properties(self) -> Mapping[str, Any]:
+        """The message JSON, or an empty mapping if the body is not a JSON object."""
+        try:
+            value = orjson.loads(self.raw.body)
+        except orjson.JSONDecodeError:
+            return {}
+        return value if isinstance(value, dict) else {}
+
+    @functools.cached_property
+    def cause(self) -> DelayReason:
+        """Why the message is waiting."""
+        reason = self.headers.get(REASON_HEADER)
+        for candidate in PARKING_REASONS:
+            if reason == candidate:
+                return candidate
+        if self.properties.get("results"):
+            return "retry"
+        return "scheduled" if "nextattempt" in self.properties or "delayed" in self.properties else "other"
+
+    @property
+    def site(self) -> str:
+        """The destination site (its MX hostnames); empty if the message was never routed."""
+        return str(self.headers.get(SITE_HEADER, ""))
+
+    @property
+    def source(self) -> str | None:
+        """The source IP, if one had been chosen."""
+        return str(self.headers[SOURCE_HEADER]) if SOURCE_HEADER in self.headers else None
+
+    @property
+    def recipient(self) -> str:
+        """The recipient as written; empty if missing."""
+        value = self.properties.get("recipient")
+        return value if isinstance(value, str) else ""
+
+    @property
+    def domain(self) -> str:
+        """The recipient domain in A-labels; empty if missing."""
+        return recipient_domain(self.recipient)
+
+    @property
+    def id(self) -> str:
+        """The mtaq message ID; empty if missing."""
+        value = self.properties.get("message-id")
+        return value if isinstance(value, str) else self.raw.correlation_id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RequeueFilter:
+    """Criteria for selecting waiting mail. All criteria that are set must match.
+
+    Attributes:
+        site: A site name, one of its MX hosts, or a wildcard such as ``*.example.com``.
+        domain: A recipient domain in A-labels, or a wildcard.
+        source: A source IP.
+        causes: Reasons for waiting.
+        ids: mtaq message IDs.
+    """
+
+    site: str | None = None
+    domain: str | None = None
+    source: str | None = None
+    causes: frozenset[DelayReason] = DEFAULT_DELAY_REASONS
+    ids: frozenset[str] = frozenset()
+
+    def matches(self, mail: QueuedMail) -> bool:
+        """Return whether *mail* matches the filter."""
+        if self.site is not None and not matches_site(self.site, mail.site):
+            return False
+        if self.source is not None and self.source != mail.source:
+            return False
+        if mail.cause not in self.causes:
+            return False
+        if self.domain is not None and not matches_domain(self.domain, mail.domain):
+            return False
+        return not self.ids or mail.id in self.ids
+
+    def select(self, queued: ScannedMessage) -> QueueMessage | None:
+        """``Broker.scan`` callback: return the message to republish, or ``None`` if it does not match."""
+        return mark_for_requeue(queued) if self.matches(QueuedMail(queued)) else None
+
+
+def mark_for_requeue(queued: ScannedMessage) -> QueueMessage:
+    """Return a copy of the message, marked for immediate delivery."""
+    return copy_for_republish(
+        queued, {**queued.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}, type=OUTBOX_TYPE
+    )
+
+
+def matches_site(name: str, site: str) -> bool:
+    """Return whether *name* (a site, MX host or wildcard) matches *site*."""
+    name, site = name.lower(), site.lower()
+    return bool(site) and (name == site or any(matches_domain(name, host) for host in site.split(",")))
+
+
+def matches_domain(pattern: str, name: str) -> bool:
+    """Return whether *name* equals *pattern* or is a subdomain of a ``*.`` pattern."""
+    return name.endswith(pattern[1:]) and len(name) >= len(pattern) if pattern.startswith("*.") else name == pattern
+
+
+def recipient_domain(recipient: str) -> str:
+    """Return the normalized domain of a recipient address."""
+    return _normalize_domain(recipient.rpartition("@")[2])
+
+
+@functools.lru_cache(maxsize=4096)
+def _normalize_domain(text: str) -> str:
+    try:
+        return parse_mailbox(f"x@{text}", strict=False, smtputf8=True).domain
+    except ValueError:
+        return text.lower()

@@ -1,0 +1,63 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
+"""Decide whether a message is due, expired, or must be parked until later."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final, Literal
+
+from mtaq.model.message import OutboxMessage
+
+#: JSON times have one-second resolution and delay queues can return slightly early; shorter waits are skipped.
+TOLERANCE: Final = timedelta(seconds=1)
+#: Delay queues can be two seconds late. A retry scheduled just before expiry is still attempted within this margin.
+DELAY_QUEUE_PRECISION: Final = timedelta(seconds=2)
+#: Clamps implausible ``seen`` times so that adding the message lifetime cannot overflow.
+_MAX_SEEN_AT: Final = datetime(9000, 1, 1, tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The scheduling decision for a message.
+
+    Attributes:
+        action: ``attempt`` now, ``expire`` (fail), or ``park``.
+        seen_at: When the message first became eligible for delivery. Its lifetime starts then, so an initial wait for
+            ``nextattempt`` does not count.
+        expires_at: When the message expires.
+        until: When a parked message returns.
+    """
+
+    action: Literal["attempt", "expire", "park"]
+    seen_at: datetime
+    expires_at: datetime
+    until: datetime | None = None
+
+
+def schedule_message(
+    message: OutboxMessage,
+    *,
+    now: datetime,
+    max_delivertime: timedelta,
+    seen_at: datetime | None = None,
+    flushed: bool = False,
+) -> Schedule:
+    """Schedule *message* according to its ``maxdelivertime`` and ``nextattempt``.
+
+    Args:
+        seen_at: When delivery first saw the message, if its JSON does not say.
+        flushed: Whether the operator requested an immediate attempt.
+    """
+    first_seen_at = message.seen_at or seen_at
+    seen_at = first_seen_at or now
+    expires_at = message.expires_at or min(seen_at, _MAX_SEEN_AT) + max_delivertime
+    due_at = None if flushed else message.due_at
+    was_delayed = due_at is not None and due_at <= expires_at
+    # Subtract rather than add: "never" is the end of year 9999, which would overflow.
+    if now >= expires_at and (not was_delayed or now - expires_at >= DELAY_QUEUE_PRECISION):
+        return Schedule("expire", seen_at, expires_at)
+    if due_at is not None and due_at - now >= TOLERANCE:
+        lifetime_starts_when_due = message.expires_at is None and first_seen_at is None
+        return Schedule("park", seen_at, expires_at, due_at if lifetime_starts_when_due else min(due_at, expires_at))
+    return Schedule("attempt", seen_at, expires_at)

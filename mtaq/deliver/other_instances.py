@@ -1,0 +1,99 @@
+"""Detect other instances that consume the same outbox but keep their own journal.
+
+Delivery processes announce their journal ID on the cluster exchange. Seeing another ID touches a marker file for
+processes that start later. Without the exchange, or if the peers are too old to announce themselves, no peer is
+detected and no message is flagged as a possible duplicate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from mtaq.model.errors import BrokerError
+
+#: A peer seen within this period may have sent a redelivered message. Matches the journal's retention.
+PEER_RETENTION_S = 7 * 86400
+#: A stopping instance requeues unsent messages, so redeliveries are expected for this long.
+SHUTDOWN_WINDOW_S = 60.0
+#: Minimum interval between announcements, except in response to a new peer.
+ANNOUNCE_INTERVAL_S = 60.0
+LEAVE_TIMEOUT_S = 1.0
+
+_JOIN, _LEAVE = b"delivery here", b"delivery leaves"
+
+
+class PeerInstances:
+    """Tracks the other instances known to one delivery process.
+
+    Args:
+        directory: The journal directory.
+        announce: Broadcasts to all processes; ``None`` without a cluster exchange.
+    """
+
+    def __init__(self, directory: Path, announce: Callable[[bytes], Awaitable[None]] | None) -> None:
+        self._marker_path = directory / "neighbours"
+        self._journal_id = _load_journal_id(directory / "identity")
+        self._announce = announce
+        self._peer_ids: set[bytes] = set()
+        self._announced_at = self._peer_left_at = -math.inf
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def handle_announcement(self, body: bytes) -> None:
+        """Handle an announcement. An empty *body* signals that the subscription has started."""
+        event, _, peer_id = body.rpartition(b" ")
+        if not body:
+            self._schedule_announcement()
+        elif event in (_JOIN, _LEAVE) and peer_id != self._journal_id:
+            with contextlib.suppress(OSError):  # if the disk is full, this process still knows the peer
+                self._marker_path.touch()
+            if event == _LEAVE:
+                self._peer_ids.add(peer_id)
+                self._peer_left_at = time.monotonic()
+            elif peer_id not in self._peer_ids or time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
+                self._peer_ids.add(peer_id)
+                self._schedule_announcement()
+
+    def may_have_sent(self) -> bool:
+        """Return whether another instance may have sent a redelivered message that is not in our journal."""
+        if time.monotonic() - self._peer_left_at < SHUTDOWN_WINDOW_S:
+            return False
+        try:
+            return bool(self._peer_ids) or time.time() - self._marker_path.stat().st_mtime < PEER_RETENTION_S
+        except FileNotFoundError:
+            return False
+
+    async def announce_shutdown(self) -> None:
+        """Announce a clean shutdown, so that peers know our requeued messages were not sent."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_TIMEOUT_S):
+                await self._broadcast(_LEAVE)
+
+    def _schedule_announcement(self) -> None:
+        self._announced_at = time.monotonic()
+        task = asyncio.get_running_loop().create_task(self._broadcast(_JOIN))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _broadcast(self, event: bytes) -> None:
+        if self._announce is not None:
+            with contextlib.suppress(BrokerError):  # best effort
+                await self._announce(event + b" " + self._journal_id)
+
+
+def _load_journal_id(path: Path) -> bytes:
+    """Read the journal's ID from *path*, creating it if needed."""
+    with contextlib.suppress(FileNotFoundError):
+        return path.read_bytes()
+    temp_path = path.with_name(f"{path.name}.{uuid.uuid4().hex}")  # process IDs repeat across containers
+    temp_path.write_bytes(uuid.uuid4().hex.encode())
+    with contextlib.suppress(FileExistsError):
+        os.link(temp_path, path)
+    temp_path.unlink()
+    return path.read_bytes()

@@ -1,0 +1,1 @@
+"""Routing: choose the destination host and the source IP of a delivery attempt."""

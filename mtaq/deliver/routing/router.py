@@ -1,0 +1,291 @@
+"""MX routing: map a domain to its site, then resolve the site to IP addresses when connecting.
+
+This module handles null MX, mail loops and forbidden addresses (RFC 5321 §5.1, RFC 7505); the resolver handles the
+A/AAAA fallback. Errors raise ``HostFailure``. DNS timeouts are transient and negative answers are permanent, unless the
+operator configured the host.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import random
+import ssl
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from mtaq.config import DeliverOptions, Security
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.dns.resolver import Resolver
+from mtaq.model.dns import MxHost
+from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
+from mtaq.model.message import Smarthost
+from mtaq.smtp.grammar import a_label_domain
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.dns_override import DnsOverride, dns_override
+
+#: Maximum MX hosts considered per domain.
+MAX_HOSTS = 20
+#: Maximum addresses tried per attempt.
+MAX_TARGETS = 20
+#: This many consecutive characters of a secret count as a leak.
+MIN_LEAK_CHARS = 8
+
+_ResolvedHost = tuple[MxHost, Sequence[str]]
+
+
+@dataclass(frozen=True, slots=True)
+class SmarthostCredentials:
+    """The username and password for a smarthost (RFC 4954)."""
+
+    user: str
+    password: str = field(repr=False)
+
+    def is_leaked_in(self, text: str) -> bool:
+        """Return whether *text* contains part of the password, in plain or base64 form (RFC 4616 §2)."""
+        password = self.password.encode()
+        encoded = (b64encode(secret).decode() for secret in (password, b"\0%b\0%b" % (self.user.encode(), password)))
+        return any(_contains_fragment(text, secret) for secret in (self.password, *encoded))
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The route to a site. Messages with equal routes can share connections.
+
+    Any domain can list another's MX hosts in any order, or list hosts that the operator configured. Equality therefore
+    includes the order and ``is_configured``, so that permissions and failures do not leak between routes.
+
+    Attributes:
+        site: The name shared by all domains with the same MX hosts or smarthost.
+        hosts: Sorted by preference (renumbered from 0), then by name.
+        port: The default port for all hosts.
+        is_configured: Whether the operator named the host, which allows private addresses.
+        is_smarthost: Whether the host relays for us rather than serving the recipient's domain.
+        credentials: The SMTP AUTH username and password, if any.
+        security: A TLS level that overrides the message's, if any.
+    """
+
+    site: str
+    hosts: tuple[MxHost, ...]
+    port: int
+    is_configured: bool = False
+    is_smarthost: bool = False
+    credentials: SmarthostCredentials | None = None
+    security: Security | None = field(default=None, compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkContext:
+    """Address checks and TLS contexts for outbound connections.
+
+    Attributes:
+        is_own: Returns whether an IP address belongs to this host.
+        is_private: Returns whether an IP address is not publicly routable.
+        unverified_tls: Skips certificate verification.
+        verified_tls: Verifies the certificate and hostname.
+    """
+
+    is_own: Callable[[str], bool]
+    is_private: Callable[[str], bool]
+    unverified_tls: ssl.SSLContext
+    verified_tls: ssl.SSLContext
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """An address to connect to, and the hostname that its certificate must match."""
+
+    host: str
+    address: str
+    port: int
+
+
+class Router:
+    """Resolves domains to routes and routes to addresses.
+
+    Attributes:
+        options: May be replaced at any time.
+    """
+
+    def __init__(
+        self,
+        options: DeliverOptions,
+        *,
+        resolver: Resolver,
+        rules: LiveRules,
+        network: NetworkContext,
+        rng: random.Random,
+    ) -> None:
+        self.options = options
+        self._rules = rules
+        self._resolver = resolver
+        self._network = network
+        self._rng = rng
+
+    async def route(self, domain: str, smarthost: Smarthost | None = None) -> Route:
+        """Return the route to *domain* (normalized as in ``Address``) or to the message's *smarthost*.
+
+        With an SMTP sink, each domain is its own site and no DNS query is made, so tests do not depend on DNS.
+
+        Raises:
+            HostFailure: The domain has no mail server, or DNS timed out.
+            OutOfFiles: No file descriptor is available for the query.
+        """
+        options = self.options
+        if smarthost is None and options.smarthost is not None:
+            smarthost = Smarthost(
+                hostname=options.smarthost,
+                port=options.smarthost_port,
+                username=options.smarthost_username,
+                password=options.smarthost_password,
+                security=options.smarthost_security,
+            )
+        if smarthost is not None:
+            return _smarthost_route(smarthost)
+        if options.smtp_sink_address is not None:
+            return Route(domain, (), options.delivery_port)
+        if domain.startswith("["):
+            address = domain[1:-1].removeprefix("IPv6:")
+            return Route(address, (MxHost(0, address),), options.delivery_port)
+        override = dns_override(self._rules, domain)
+        if override is not None:
+            return _override_route(override, options.delivery_port)
+        hosts = await self._lookup_mx(domain)
+        return Route(",".join(sorted(host.name for host in hosts)), hosts, options.delivery_port)
+
+    async def _lookup_mx(self, domain: str) -> tuple[MxHost, ...]:
+        try:
+            hosts = await self._resolver.resolve_mx(a_label_domain(domain))
+        except NoSuchDomain as error:
+            if error.null_mx:
+                raise HostFailure(_dns_error(556, "5.1.10", f"{domain} does not accept mail (null MX)")) from error
+            raise HostFailure(_dns_error(550, "5.1.2", str(error))) from error
+        except OutOfFiles:
+            raise
+        except ResolverTimeout as error:
+            raise HostFailure(_dns_timeout(str(error))) from error
+        except ValueError as error:
+            raise HostFailure(_dns_error(550, "5.1.2", f"{domain}: {error}")) from error
+        return _normalize_preferences(hosts)
+
+    async def resolve_targets(self, route: Route) -> list[Target]:
+        """Return the route's addresses in MX preference order, shuffling hosts of equal preference.
+
+        Raises:
+            HostFailure: The route has no allowed address.
+            OutOfFiles: No file descriptor is available for the query.
+        """
+        if self.options.smtp_sink_address is not None:
+            sink = self.options.smtp_sink_address
+            return await self._resolve(Route(sink, (MxHost(0, sink),), self.options.smtp_sink_port, is_configured=True))
+        return await self._resolve(route)
+
+    async def _resolve(self, route: Route) -> list[Target]:
+        resolved: list[_ResolvedHost] = []
+        timeout_error: ResolverTimeout | None = None
+        resolve = self._resolver.search_addresses if route.is_configured else self._resolver.addresses
+        for host in route.hosts:
+            try:
+                resolved.append((host, await resolve(host.name)))
+            except NoSuchDomain:
+                continue
+            except OutOfFiles:
+                raise
+            except ResolverTimeout as error:
+                timeout_error = error
+        if not resolved:
+            if timeout_error is not None:
+                raise HostFailure(_dns_timeout(str(timeout_error)))
+            if route.is_configured:
+                text = f"the configured host {route.site} does not resolve to an IP address"
+                raise HostFailure(
+                    AttemptResult(state="dns", result="error", code=451, status="4.4.4", description=text)
+                )
+            raise HostFailure(_dns_error(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}"))
+        if not route.is_configured and not self.options.delivery_allow_private:
+            resolved = self._filter_allowed(route, resolved, all_resolved=timeout_error is None)
+        return self._order_targets(route, resolved)
+
+    def _filter_allowed(
+        self, route: Route, resolved: list[_ResolvedHost], *, all_resolved: bool
+    ) -> list[_ResolvedHost]:
+        """Remove private addresses, and MX hosts that are no more preferred than this host (RFC 5321 §5.1)."""
+        own_preferences = [host.preference for host, addresses in resolved if any(map(self._network.is_own, addresses))]
+        if own_preferences:
+            resolved = [(host, addresses) for host, addresses in resolved if host.preference < min(own_preferences)]
+            if not resolved and all_resolved:
+                raise HostFailure(_dns_error(554, "5.4.6", f"mail for {route.site} loops back to this host"))
+        is_private = self._network.is_private
+        allowed: list[_ResolvedHost] = [
+            (host, [ip for ip in addresses if not is_private(ip)]) for host, addresses in resolved
+        ]
+        if any(addresses for _, addresses in allowed):
+            return allowed
+        if not all_resolved:
+            raise HostFailure(_dns_timeout(f"DNS lookup timed out for some MX hosts of {route.site}"))
+        raise HostFailure(_dns_error(550, "5.4.4", f"the MX hosts of {route.site} have only private addresses"))
+
+    def _order_targets(self, route: Route, resolved: list[_ResolvedHost]) -> list[Target]:
+        targets = []
+        for _, group in groupby(resolved, key=lambda item: item[0].preference):
+            same_preference = list(group)
+            self._rng.shuffle(same_preference)
+            targets += [
+                Target(host.name, ip, host.port or route.port)
+                for host, addresses in same_preference
+                for ip in addresses
+            ]
+        return targets[:MAX_TARGETS]
+
+
+def _normalize_preferences(hosts: Sequence[MxHost]) -> tuple[MxHost, ...]:
+    """Sort *hosts* and renumber their preferences so that equivalent MX sets compare equal."""
+    ordered = sorted(hosts)[:MAX_HOSTS]
+    ranks = {preference: rank for rank, preference in enumerate(dict.fromkeys(host.preference for host in ordered))}
+    return tuple(host._replace(preference=ranks[host.preference]) for host in ordered)
+
+
+def _override_route(override: DnsOverride, port: int) -> Route:
+    numbered = enumerate(override.hosts)
+    hosts = tuple(MxHost(preference, host.host, host.port) for preference, host in numbered)
+    site = ",".join(sorted({f"{host.name}:{host.port}" if host.port else host.name for host in hosts}))
+    return Route(site, hosts, port, is_configured=True)
+
+
+def _smarthost_route(smarthost: Smarthost) -> Route:
+    credentials = None
+    if smarthost.username is not None and smarthost.password is not None:
+        credentials = SmarthostCredentials(smarthost.username, smarthost.password)
+    host, security = smarthost.hostname, smarthost.security
+    return Route(
+        host,
+        (MxHost(0, host),),
+        smarthost.port,
+        is_configured=True,
+        is_smarthost=True,
+        credentials=credentials,
+        security=security,
+    )
+
+
+def _contains_fragment(text: str, secret: str) -> bool:
+    length = min(len(secret), MIN_LEAK_CHARS)
+    return any(secret[start : start + length] in text for start in range(len(secret) - length + 1))
+
+
+def is_ip(text: str) -> bool:
+    """Return whether *text* is an IP address."""
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _dns_error(code: int, status: str, description: str) -> AttemptResult:
+    return AttemptResult(state="dns", result="error", code=code, status=status, description=description, final=True)
+
+
+def _dns_timeout(description: str) -> AttemptResult:
+    return AttemptResult(state="dns", result="timeout", code=451, status="4.4.3", description=description)

@@ -1,0 +1,167 @@
+"""Apply runtime rules to a message: rewrites, suppressions, forced errors, pauses, and response and flood patterns.
+
+Rule matching lives in ``mtaq.state``. A rewrite that produces an invalid message defers it, because an operator's
+mistake must not bounce mail.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from mtaq.config import DeliverOptions
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.delays.parking import Postponed
+from mtaq.deliver.intake import parse_envelope
+from mtaq.model.address import Address
+from mtaq.model.errors import BadMessage
+from mtaq.model.message import OutboxMessage
+from mtaq.model.outbox import apply_outbox_changes
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.flood import flood_pattern_for, react_to_flood
+from mtaq.state.rules.force_error import forced_error_for
+from mtaq.state.rules.pause import Pause, pause_for
+from mtaq.state.rules.response import response_for
+from mtaq.state.rules.rewrite import rewrite
+from mtaq.state.scopes import DeliveryPath
+from mtaq.state.suppressions import suppression_for
+from mtaq.telemetry.event_types import DELIVERY_FLOOD
+from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.metrics import counter
+
+#: Recheck interval for indefinitely paused mail. Lifting the pause requeues it immediately.
+PAUSE_RECHECK_S = 600.0
+#: Paused mail resumes with jitter: this fraction of its wait, up to the maximum.
+RESUME_JITTER, MAX_RESUME_JITTER_S = 0.1, 60.0
+
+FLOODS = counter("mtaq_delivery_floods", "Replies that matched a flood pattern.")
+
+
+class DeliveryRules:
+    """Applies the active rules to deliveries."""
+
+    def __init__(self, rules: LiveRules, *, events: EventLog, rng: random.Random, on_flood: Callable[[], None]) -> None:
+        """Apply *rules*; *on_flood* is called when a flood pattern takes effect."""
+        self.rules = rules
+        self._on_flood = on_flood
+        self._events = events
+        self._rng = rng
+
+    def apply_rewrites(self, message: OutboxMessage, options: DeliverOptions) -> OutboxMessage:
+        """Return *message* with the rewrite rules applied, for this attempt only.
+
+        Raises:
+            HostFailure: The rewritten message is invalid.
+        """
+        rewritten = rewrite(self.rules, message.envelope, message.recipient, tags=message.tags)
+        if rewritten is None:
+            return message
+        properties = {**rewritten.properties, "tags": list(rewritten.tags)}
+        try:
+            changed = apply_outbox_changes(
+                message, properties, envelope=rewritten.envelope, recipient=rewritten.recipient
+            )
+            parse_envelope(changed, options)
+            return changed
+        except BadMessage as error:
+            raise HostFailure(_rewrite_failure_result(f"{error} (by rule {', '.join(rewritten.rules)})")) from error
+        except HostFailure as failure:  # invalid address
+            result = replace(failure.result, state="rewrite", code=451, status="4.3.5", final=False)
+            raise HostFailure(result) from failure
+
+    def check_recipient(self, recipient: Address, sender_domain: str, message: OutboxMessage) -> AttemptResult | None:
+        """Return a failure if *recipient* is suppressed or matches a forced error, otherwise ``None``."""
+        suppression = suppression_for(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
+        if suppression is not None:
+            text = suppression.reason or "the recipient is on the suppression list"
+            return AttemptResult(
+                state="suppression", result="error", code=550, status="5.7.1", description=text, final=True
+            )
+        forced = forced_error_for(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
+        if forced is None:
+            return None
+        return AttemptResult(
+            state="process",
+            result="error",
+            code=forced.code,
+            status=forced.status,
+            description=forced.text,
+            final=forced.code >= 500,
+        )
+
+    def check_pause(
+        self, path: DeliveryPath, sender_domain: str, message: OutboxMessage, now: datetime
+    ) -> Postponed | None:
+        """Return a postponement if a pause applies to *message*, otherwise ``None``."""
+        rules = self.rules
+        pause = pause_for(
+            rules,
+            path,
+            tags=message.tags,
+            sender_domain=sender_domain,
+        )
+        if pause is None:
+            return None
+        return Postponed(self._pause_delay_s(pause, now), "pause", site=path.site or path.domain, source=path.source)
+
+    def _pause_delay_s(self, pause: Pause, now: datetime) -> float:
+        if pause.expires_at is None or pause.expires_at - now > timedelta(days=1):
+            return PAUSE_RECHECK_S * self._rng.uniform(0.9, 1.1)
+        remaining_s = max(0.0, (pause.expires_at - now).total_seconds())
+        # Delay queues have one-second resolution, so add a second to return after the pause expires.
+        return remaining_s + 1.0 + self._rng.uniform(0.0, min(remaining_s * RESUME_JITTER, MAX_RESUME_JITTER_S))
+
+    def apply_to_reply(self, result: AttemptResult, path: DeliveryPath, message: OutboxMessage) -> AttemptResult:
+        """Trigger matching flood patterns and return *result* as modified by response patterns."""
+        if result.peer is None and result.state != "connect":
+            return result
+        self._check_flood_patterns(result, path, message)
+        rules = self.rules
+        pattern = response_for(
+            rules,
+            path,
+            code=result.code,
+            status=result.status,
+            text=result.description,
+            state=result.state,
+            tags=message.tags,
+        )
+        if pattern is None:
+            return result
+        changes = dict(pattern.properties)
+        if pattern.add_tags:
+            changes["tags"] = list(dict.fromkeys((*message.tags, *pattern.add_tags)))
+        result = replace(result, changes=changes)
+        match pattern.action:
+            case "retry":
+                return replace(result, final=False, try_next_source=False, retry_after_s=pattern.delay_s)
+            case "fail":
+                return replace(result, final=True, try_next_source=False)
+            case "other-source":
+                return replace(result, try_next_source=True)
+        return result
+
+    def _check_flood_patterns(self, result: AttemptResult, path: DeliveryPath, message: OutboxMessage) -> None:
+        rules = self.rules
+        pattern = flood_pattern_for(rules, path, code=result.code, status=result.status, text=result.description)
+        if pattern is None or path.site is None:
+            return
+        FLOODS.inc()
+        if react_to_flood(rules, pattern, path):
+            self._on_flood()
+        self._events.write(
+            DELIVERY_FLOOD,
+            pattern=pattern.id,
+            message_id=message.message_id,
+            site=path.site,
+            egress_source=path.source,
+            reply_code=result.code,
+            enhanced_code=result.status,
+            reply_text=result.description,
+        )
+
+
+def _rewrite_failure_result(description: str) -> AttemptResult:
+    return AttemptResult(state="rewrite", result="error", code=451, status="4.3.5", description=description)

@@ -1,0 +1,1 @@
+"""The scheduler: ready queues, connection pools and rate limits."""

@@ -1,0 +1,56 @@
+"""The counters that the delivery workers of an instance share."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+from mtaq.net.counters import CountTable, RateTable, TotalsTable, uptime_s
+from mtaq.net.run_directory import WorkerNumbers
+
+#: One minute plus a margin for network jitter, so that limits also hold in any 60 seconds as seen by the receiver.
+MINUTE_S = 61.0
+
+_RECOUNT_WORKERS_S = 1.0
+#: The file that is created last.
+_VOLUMES_FILE = "delivery-volumes"
+
+
+class DeliveryCounters:
+    """The shared counter tables for delivery limits.
+
+    Attributes:
+        rates: Message and connection rates.
+        reservations: Send times reserved by parked messages.
+        volumes: Bytes sent per minute.
+        daily_counts: Messages per day, for warm-ups. Kept in the data directory, so that they survive a reboot.
+        now: The clock of the other tables, in seconds.
+    """
+
+    def __init__(self, run_directory: Path, data_directory: Path, *, min_processes: int = 1) -> None:
+        self._workers = WorkerNumbers(run_directory, "deliver")
+        self._processes = self._min_processes = min_processes
+        self._counted_at = -math.inf
+        self.daily_counts = TotalsTable(data_directory / "warm-up-counts", legacy_path=run_directory / "delivery-days")
+        self.rates = RateTable(run_directory / "delivery-rates")
+        self.reservations = RateTable(run_directory / "delivery-lines")
+        self.volumes = CountTable(run_directory / _VOLUMES_FILE, window_s=MINUTE_S)
+        self.now = uptime_s
+
+    @property
+    def processes(self) -> int:
+        """How many delivery workers share the connections to a site, across all supervisors."""
+        now = self.now()
+        if now - self._counted_at >= _RECOUNT_WORKERS_S:
+            self._processes, self._counted_at = max(self._min_processes, self._workers.count_reserved()), now
+        return self._processes
+
+    @staticmethod
+    def exist_in(directory: Path) -> bool:
+        """Return whether a delivery worker has created the tables in *directory*."""
+        return (directory / _VOLUMES_FILE).exists()
+
+    def close(self) -> None:
+        """Close the files, preserving their contents."""
+        for table in (self.rates, self.reservations, self.volumes, self.daily_counts, self._workers):
+            table.close()

@@ -1,0 +1,490 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
+"""Ready queues and the connection pools that drain them.
+
+There is one ready queue per combination of route, source IP, TLS requirement, credentials and limits. Connections ramp
+up while jobs wait: one at first, then doubling, with at most two per answered message, up to a cap shared by all
+processes. A connection closes when it is idle, reaches its message limit, or must yield to a starved queue or process.
+
+If a queue has no connection and cannot open one, all its jobs fail together, so a dead host costs one timeout rather
+than one per message. Each connection holds an instance-wide slot; mail that gets no slot in time returns to the outbox
+unchanged. Throttled or overflowing mail raises ``Postponed``, which is not an attempt. An unexpected exception fails
+its job, never the dispatcher.
+
+See docs/develop/scheduler.md for limits and connection sharing between processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from mtaq.config import DeliverOptions
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.connection import OutboundConnection
+from mtaq.deliver.connector import Connector
+from mtaq.deliver.delays.parking import ParkingState
+from mtaq.deliver.routing.router import Route
+from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.scheduler.cpu_load import CpuMonitor
+from mtaq.deliver.scheduler.limiter import PathLimiter, request_share
+from mtaq.deliver.scheduler.ready import (
+    CLAIM_RETRY_S,
+    MIN_CAPACITY,
+    SLOW_SITES_PREFETCH_SHARE,
+    TIME_SLICE_S,
+    ConnectionGroup,
+    Job,
+    ReadyQueue,
+)
+from mtaq.deliver.scheduler.slots import SlotQueue
+from mtaq.deliver.tls.policy import TlsRequirement
+from mtaq.net.slots import ConnectionSlots
+from mtaq.smtp.client_commands import Transaction
+from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits
+from mtaq.state.rules.warm_up import DailyCap
+from mtaq.telemetry.metrics import gauge
+
+SWEEP_INTERVAL_S: Final = 1.0
+#: Above this CPU utilization, the process itself is considered the bottleneck.
+CPU_BOUND_THRESHOLD: Final = 0.7
+#: After a site rejects an additional connection, the pool stays at its current size for this long.
+CEILING_DURATION_S: Final = 60.0
+#: How many stale pooled connections a job may hit before the failure counts as its result.
+MAX_STALE_RETRIES: Final = 5
+#: Time given to another process to open a connection after we close one for it.
+YIELD_S: Final = 0.75
+#: Minimum wait for a rate limit, to avoid busy polling.
+MIN_HOLD_S: Final = 0.001
+
+CONNECTIONS: Final = gauge("mtaq_delivery_connections", "Outbound SMTP connections, including those being opened.")
+READY: Final = gauge("mtaq_delivery_ready", "Routed messages waiting for a connection or a rate limit.")
+
+
+class ShuttingDown(Exception):
+    """The job never started: the dispatcher is stopping, or no connection slot became free in time."""
+
+
+class RulesChanged(Exception):
+    """Limits or pauses changed before the job started, so it must be re-evaluated."""
+
+
+@dataclass(slots=True)
+class _HeldResources:
+    """Resources that a connection task has acquired and must release on exit."""
+
+    slot: int | None = None
+    connection: OutboundConnection | None = None
+
+
+class Dispatcher:
+    """Assigns jobs to connections.
+
+    Attributes:
+        options: May be replaced at any time.
+    """
+
+    def __init__(
+        self,
+        options: DeliverOptions,
+        *,
+        connector: Connector,
+        slots: ConnectionSlots,
+        counters: DeliveryCounters,
+        rng: random.Random,
+        on_full: Callable[[], None],
+        is_congested: Callable[[], bool] = lambda: False,
+        prefetch: int = 1000,
+    ) -> None:
+        """Create an idle dispatcher.
+
+        Args:
+            on_full: Called periodically while the instance has no free connection slot.
+            is_congested: Returns whether so many messages are in flight that slow sites must shed theirs.
+            prefetch: Maximum number of messages in flight.
+        """
+        self.options = options
+        self._connector = connector
+        self._counters = counters
+        self._rng = rng
+        self._is_congested = is_congested
+        self._prefetch = prefetch
+        self._slots = SlotQueue(slots, close_idle=lambda: _close_one_idle(self.queues()), on_full=on_full)
+        self._loop = asyncio.get_running_loop()
+        self._groups: dict[bytes, ConnectionGroup] = {}
+        self._workers: set[asyncio.Task[None]] = set()
+        self._stopping = False
+        self._cpu_monitor = CpuMonitor()
+        self._sweep_timer = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+
+    async def deliver(
+        self,
+        transaction: Transaction,
+        route: Route,
+        *,
+        source: str | None,
+        tls: TlsRequirement,
+        deadline: float,
+        limits: EffectiveLimits = NO_LIMITS,
+        daily: DailyCap | None = None,
+        parked: ParkingState | None = None,
+        early_s: float = 0.0,
+        expires_in_s: float = math.inf,
+        urgent: bool = False,
+    ) -> AttemptResult:
+        """Run *transaction* over a connection to *route* and return the result.
+
+        Args:
+            deadline: Event loop time by which the attempt must finish.
+            limits: The limits for this source IP and destination.
+            daily: The daily warm-up cap, if any.
+            parked: State saved when the message was last parked.
+            early_s: Seconds by which the parked message returned ahead of schedule.
+            expires_in_s: Seconds until the message expires.
+            urgent: Whether the message goes ahead of normal-priority mail.
+
+        Raises:
+            Postponed: No attempt was made; the message must be parked.
+            RulesChanged: No attempt was made; the limits may have changed.
+            ShuttingDown: No attempt was made.
+        """
+        if self._stopping:
+            raise ShuttingDown
+        queue = self._get_queue(route, source, tls, limits, daily)
+        job = Job(
+            transaction,
+            deadline,
+            expires_in_s,
+            parked,
+            early_s,
+            self._loop.create_future(),
+            self._loop.time(),
+            urgent=urgent,
+        )
+        if parked is not None and parked.park_count and queue.parked_count:
+            queue.parked_count -= 1
+        postponed = queue.check_admission(job, self.options, self._rng)
+        if postponed is not None:
+            self._drop_if_empty(queue)
+            raise postponed
+        queue.jobs.add(job)
+        self._dispatch(queue)
+        return await job.future
+
+    def _get_queue(
+        self, route: Route, source: str | None, tls: TlsRequirement, limits: EffectiveLimits, daily: DailyCap | None
+    ) -> ReadyQueue:
+        """Return the ready queue for these connection parameters, creating it if needed."""
+        cap = limits.connections
+        counter = b"site " + route.site.encode() if cap is None else b"connections " + cap.counter
+        group = self._groups.get(counter)
+        if group is None:
+            group = self._groups[counter] = ConnectionGroup(counter)
+        group.cap = None if cap is None else int(cap.amount)
+        key = (source, tls, route, limits, daily)
+        queue = group.queues.get(key)
+        if queue is None:
+            limiter = PathLimiter(limits, daily, self._counters)
+            queue = group.queues[key] = ReadyQueue(
+                group, key, route, source, tls, limiter, created_at=self._loop.time()
+            )
+        queue.is_current = True
+        return queue
+
+    # Connection lifecycle.
+
+    async def _run_connection(self, queue: ReadyQueue) -> None:
+        """Acquire a slot, open a connection, run jobs on it until it is no longer needed, and close it."""
+        group, now = queue.group, self._loop.time
+        resources = _HeldResources()
+        try:
+            queue.without_slot += 1
+            try:
+                slot = resources.slot = await self._slots.acquire()
+            finally:
+                queue.without_slot -= 1
+            if slot is None:
+                return
+            CONNECTIONS.inc()
+            if not self._claim_connection(queue, slot):
+                return
+            try:
+                try_acquire = partial(self._try_acquire_connection, queue)
+                connection = await self._connector.open(queue.route, queue.source, queue.tls, try_acquire)
+            except Exception as error:  # unexpected errors too: the waiting jobs receive and log them
+                self._handle_open_failure(queue, error.result if isinstance(error, HostFailure) else error)
+                return
+            resources.connection = connection
+            opened_at = queue.connections[connection] = now()
+            queue.opening -= 1
+            max_messages = queue.messages_per_connection(self.options)
+            while connection.is_usable and connection.message_count < max_messages:
+                if self._stopping or queue.should_yield(now(), self.options):
+                    break
+                if group.should_yield_share(opened_at, now(), self.options, self._counters):
+                    group.yielding.add(connection)
+                    group.full_until = self._schedule_dispatch(group, YIELD_S)
+                    break
+                job = self._next_job(queue)
+                if job is not None:
+                    self._grow_pool(queue)  # for the remaining jobs
+                    await self._run_job(queue, connection, job)
+                elif self._slots.waiting or not queue.is_current or not await self._wait_for_job(queue, connection):
+                    break
+            await connection.close()
+        finally:
+            self._release_connection(queue, resources)
+
+    async def _run_job(self, queue: ReadyQueue, connection: OutboundConnection, job: Job) -> None:
+        if not queue.busy:
+            queue.progress_at = self._loop.time()
+        queue.busy += 1
+        try:
+            result = await connection.deliver(job.transaction, job.deadline)
+        except Exception as error:  # fail only this job; its caller logs the error
+            connection.abort()
+            job.resolve(error)
+            return
+        except BaseException:
+            job.future.cancel()
+            raise
+        finally:
+            queue.busy -= 1
+            queue.progress_at = self._loop.time()
+        queue.completed_count += 1
+        if result.code is not None:
+            queue.reply_count += 1
+            queue.last_reply_at = queue.progress_at
+        if result.stale and job.stale_count < MAX_STALE_RETRIES:
+            job.stale_count += 1
+            queue.jobs.put_back(job)
+        else:
+            job.resolve(result)
+
+    async def _wait_for_job(self, queue: ReadyQueue, connection: OutboundConnection) -> bool:
+        """Wait for a job; return false if the connection should close instead."""
+        wake: asyncio.Future[bool] = self._loop.create_future()
+        queue.idle.append(wake)
+        try:
+            await connection.wait_idle(wake, self.options.delivery_idle)
+        finally:
+            if wake.done():
+                queue.woken -= 1
+            else:
+                queue.idle.remove(wake)
+        return wake.done() and wake.result()
+
+    def _next_job(self, queue: ReadyQueue) -> Job | None:
+        """Pop the next job; return ``None`` if the queue is empty or rate-limited."""
+        limiter = queue.limiter
+        while queue.jobs and self._loop.time() >= queue.throttled_until:
+            job = queue.jobs.first
+            if not (job.future.done() or limiter.is_unlimited):
+                wait_s = limiter.try_acquire_message(job.size_bytes)
+                if wait_s > 0:
+                    self._throttle(queue, job, wait_s)
+                    continue
+                if not limiter.try_acquire_daily():
+                    job.resolve(queue.postpone(0.0, "warm-up"))
+            queue.jobs.pop_first()
+            if not job.future.done():
+                return job
+        return None
+
+    def _throttle(self, queue: ReadyQueue, job: Job, wait_s: float) -> None:
+        """Pause the queue until the rate limit admits *job*, or postpone the job if the wait is long."""
+        postponed = queue.postpone_long_wait(job, wait_s, self.options)
+        if postponed is None:
+            queue.throttled_until = self._schedule_dispatch(queue.group, wait_s)
+        else:
+            job.resolve(postponed)
+
+    def _claim_connection(self, queue: ReadyQueue, slot: int) -> bool:
+        """Claim a share of the cross-process connection cap; return false if none is needed or allowed."""
+        group, max_connections = queue.group, queue.group.max_connections(self.options)
+        while queue.jobs and queue.jobs.first.future.done():
+            queue.jobs.pop_first()
+        if not queue.jobs:
+            return False
+        if max_connections < math.inf and not self._slots.claim_for(slot, group.counter, int(max_connections)):
+            if group.connections - 1 < max_connections / self._counters.processes:
+                request_share(self._counters, group.counter)
+            group.full_until = self._schedule_dispatch(group, CLAIM_RETRY_S)
+            return False
+        wait_s = queue.limiter.try_acquire_connection()
+        if wait_s > 0:
+            queue.connect_throttled_until = self._schedule_dispatch(group, wait_s)
+        return wait_s <= 0
+
+    def _try_acquire_connection(self, queue: ReadyQueue) -> float:
+        """Charge a fallback connection to the rate limit and return 0, or return the seconds to wait."""
+        return math.inf if self._stopping else queue.limiter.try_acquire_connection()
+
+    def _handle_open_failure(self, queue: ReadyQueue, failure: AttemptResult | Exception) -> None:
+        """Cap the pool at its current size or, if it has no connections, fail all waiting jobs."""
+        if queue.connections or queue.opening > 1:
+            queue.ceiling = max(len(queue.connections), 1)
+            queue.ceiling_until = self._loop.time() + CEILING_DURATION_S
+        else:
+            self._fail_waiting(queue, failure)
+
+    def _release_connection(self, queue: ReadyQueue, resources: _HeldResources) -> None:
+        """Release a closed connection's resources and offer its capacity to other queues, starved ones first."""
+        group, connection = queue.group, resources.connection
+        if connection is None:
+            queue.opening -= 1
+        else:
+            connection.abort()
+            del queue.connections[connection]
+            group.yielding.discard(connection)
+        if resources.slot is not None:
+            CONNECTIONS.dec()
+            self._slots.release(resources.slot)
+        group.connections -= 1
+        for other in sorted(group.queues.values(), key=lambda other: not other.is_starved):
+            self._grow_pool(other)
+        for other in list(group.queues.values()):
+            self._drop_if_empty(other)
+
+    # Pool sizing.
+
+    def _dispatch(self, queue: ReadyQueue) -> None:
+        if self._loop.time() < queue.throttled_until:
+            return
+        if queue.wake_one(to_work=True):
+            return
+        self._grow_pool(queue)
+        if queue.is_starved:
+            _close_one_idle(queue.group.queues.values())
+
+    def _grow_pool(self, queue: ReadyQueue) -> None:
+        """Open as many connections as the waiting jobs need and the limits allow."""
+        while (
+            queue.jobs and self._loop.time() >= queue.throttled_until and (wait_s := queue.limiter.next_token_s()) > 0
+        ):
+            job = queue.jobs.first  # a rate-limited job needs no connection yet
+            if not job.future.done():
+                self._throttle(queue, job, wait_s)
+            if job.future.done():
+                queue.jobs.pop_first()
+        while (
+            queue.jobs
+            and not self._stopping
+            and queue.may_open_connection(self._loop.time(), self.options, congested=self._is_congested())
+        ):
+            queue.opening += 1
+            queue.group.connections += 1
+            worker = self._loop.create_task(self._run_connection(queue))
+            self._workers.add(worker)
+            worker.add_done_callback(self._workers.discard)
+
+    def _schedule_dispatch(self, group: ConnectionGroup, wait_s: float) -> float:
+        """Dispatch *group* again in *wait_s* seconds; return that event loop time."""
+        dispatch_at = self._loop.time() + max(wait_s, MIN_HOLD_S)
+        self._loop.call_at(
+            dispatch_at + MIN_HOLD_S, self._dispatch_group, group
+        )  # uvloop timers can fire slightly early
+        return dispatch_at
+
+    def _dispatch_group(self, group: ConnectionGroup) -> None:
+        for queue in list(group.queues.values()):
+            if queue.jobs and not self._stopping:
+                self._dispatch(queue)
+
+    def close_idle(self) -> None:
+        """Close all idle connections to free their file descriptors."""
+        while _close_one_idle(self.queues()):
+            pass
+
+    # Finishing jobs that never got a connection.
+
+    def recheck_waiting(self) -> None:
+        """Re-evaluate all waiting jobs after a change to limits or pauses."""
+        for queue in self.queues():
+            queue.is_current = False
+            self._fail_waiting(queue, RulesChanged())
+
+    def queues(self) -> list[ReadyQueue]:
+        """Return every ready queue."""
+        return [queue for group in self._groups.values() for queue in group.queues.values()]
+
+    async def stop(self, grace_s: float) -> None:
+        """Release waiting jobs, give running transactions *grace_s* seconds to finish, then cancel them."""
+        self._stopping = True
+        self._sweep_timer.cancel()
+        self._slots.stop()
+        for queue in self.queues():
+            self._fail_waiting(queue, ShuttingDown())
+        self.close_idle()
+        if self._workers:
+            await asyncio.wait(self._workers, timeout=grace_s)
+        for worker in self._workers:
+            worker.cancel()
+        await asyncio.gather(*self._workers, return_exceptions=True)
+
+    def _fail_waiting(self, queue: ReadyQueue, failure: AttemptResult | Exception) -> None:
+        while queue.jobs:
+            queue.jobs.pop_first().resolve(failure)
+
+    def _drop_if_empty(self, queue: ReadyQueue) -> None:
+        group = queue.group
+        if not (queue.jobs or queue.connections or queue.opening):
+            group.queues.pop(queue.key, None)
+        if not group.queues:
+            self._groups.pop(group.counter, None)
+
+    def _sweep(self) -> None:
+        """Time out overdue jobs and postpone the overflow of slow sites."""
+        now, congested, cpu_bound = (
+            self._loop.time(),
+            self._is_congested(),
+            self._cpu_monitor.utilization() > CPU_BOUND_THRESHOLD,
+        )
+        slow_count = sum(queue.is_slow for queue in self.queues())
+        min_capacity = (
+            max(1.0, min(MIN_CAPACITY, self._prefetch * SLOW_SITES_PREFETCH_SHARE / max(slow_count, 1)))
+            if congested
+            else MIN_CAPACITY
+        )
+        for group in list(self._groups.values()):
+            if group.should_yield_share(now - TIME_SLICE_S, now, self.options, self._counters):
+                _close_one_idle(group.queues.values())
+            for queue in group.queues.values():
+                for job in queue.jobs:
+                    if now >= job.deadline:
+                        job.resolve(
+                            ShuttingDown()
+                            if queue.without_slot and not queue.connections
+                            else _queue_timeout_result(queue)
+                        )
+                queue.update_capacity(
+                    SWEEP_INTERVAL_S, now=now, congested=congested, min_capacity=min_capacity, cpu_bound=cpu_bound
+                )
+                while queue.jobs and queue.job_count > queue.capacity:  # free prefetch capacity for other sites
+                    job = queue.jobs.pop_last()
+                    job.resolve(queue.postpone_overflow(job, self._rng))
+                if not queue.idle:
+                    self._grow_pool(queue)  # congestion may have held the pool back
+                while not queue.is_current and queue.wake_one(to_work=False):
+                    pass
+        READY.set(sum(len(queue.jobs) for queue in self.queues()))
+        self._sweep_timer = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+
+
+def _close_one_idle(queues: Iterable[ReadyQueue]) -> bool:
+    """Close one idle connection; return false if there is none."""
+    return any(queue.wake_one(to_work=False) for queue in queues)
+
+
+def _queue_timeout_result(queue: ReadyQueue) -> AttemptResult:
+    if queue.connections:
+        text = f"timed out waiting for a free connection to {queue.route.site}"
+    else:
+        text = f"timed out opening a connection to {queue.route.site}"
+    return AttemptResult(
+        state="process" if queue.connections else "connect", result="timeout", status="4.4.2", description=text
+    )

@@ -1,0 +1,173 @@
+"""Rate limiting for one delivery path (a source IP and a domain or site).
+
+Before a message or connection starts, it takes a *token* from counters shared by all processes, or learns how long to
+wait. A message facing a long wait is parked with a *reservation* one interval after the previous one, so that it
+returns when it can be sent. It still needs a token on its return, so a late delay queue cannot cause a burst. See
+docs/develop/scheduler.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import TypeGuard
+
+from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
+from mtaq.state.rules.throttle import EffectiveLimits, Limit
+from mtaq.state.rules.warm_up import DailyCap
+
+#: How long a process's request for its share of connections stays valid.
+SHARE_REQUEST_TTL_S = 1.5
+
+
+@dataclass(frozen=True, slots=True)
+class PathLimiter:
+    """Enforces the limits of one delivery path.
+
+    Attributes:
+        limits: The effective limits.
+        daily: The daily warm-up cap, if any.
+        reservation_key: Identifies the reservation schedule. It changes with the rates and is empty if there are none.
+        is_unlimited: Whether messages can be sent without being counted.
+    """
+
+    limits: EffectiveLimits
+    daily: DailyCap | None
+    counters: DeliveryCounters
+    reservation_key: bytes = field(init=False)
+    is_unlimited: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        limits = self.limits
+        rates = [limits.messages_per_minute, limits.bytes_per_minute, limits.connections_per_minute]
+        parts = [b"%r %b" % (rate.amount, rate.counter) for rate in rates if _is_active(rate)]
+        reservation_key = blake2b(b"\0".join(parts), digest_size=8).digest() if parts else b""
+        object.__setattr__(self, "reservation_key", reservation_key)
+        is_counted = _is_active(limits.messages_per_minute) or _is_active(limits.bytes_per_minute)
+        object.__setattr__(self, "is_unlimited", self.daily is None and not is_counted)
+
+    def try_acquire_message(self, size_bytes: int) -> float:
+        """Count a message and return 0, or return the seconds to wait if a limit is reached."""
+        limits, counters, now = self.limits, self.counters, self.counters.now()
+        volume, key = limits.bytes_per_minute, b""
+        if _is_active(volume):
+            key = _rate_key("spread", volume)  # spread the bytes over the minute to avoid a burst
+            wait_s = max(
+                counters.volumes.peek(volume.counter, limit=int(volume.amount), count=size_bytes, now=now),
+                counters.rates.peek(key, now=now),
+            )
+            if wait_s > 0:
+                return wait_s
+        wait_s = self._try_acquire("messages", limits.messages_per_minute, self.burst, now)
+        if wait_s > 0 or not _is_active(volume):
+            return wait_s
+        # Losing a race with another process here only wastes the message token.
+        cost_s = MINUTE_S * min(1.0, size_bytes / volume.amount)
+        if counters.rates.reserve(key, duration_s=cost_s, not_before_s=0.0, within_s=0.0, now=now) is None:
+            return max(counters.rates.peek(key, now=now), 0.001)
+        return counters.volumes.acquire(volume.counter, limit=int(volume.amount), count=size_bytes, now=now)
+
+    def try_acquire_daily(self) -> bool:
+        """Count a message against the daily cap; return false if the cap is reached."""
+        daily = self.daily
+        return daily is None or self.counters.daily_counts.try_increment(daily.counter, limit=daily.messages)
+
+    @property
+    def is_daily_cap_reached(self) -> bool:
+        """Whether today's warm-up cap has been reached."""
+        return self.daily is not None and self.counters.daily_counts.count(self.daily.counter) >= self.daily.messages
+
+    def try_acquire_connection(self) -> float:
+        """Count a new connection and return 0, or return the seconds to wait if the limit is reached."""
+        return self._try_acquire("connections", self.limits.connections_per_minute, 1, self.counters.now())
+
+    def interval_s(self, size_bytes: int, messages_per_connection: int) -> float:
+        """Return the minimum interval between messages of this size, or 0 without rate limits."""
+        limits, min_interval_s = self.limits, 0.0
+        if not self.reservation_key:
+            return min_interval_s
+        if _is_active(limits.messages_per_minute):
+            min_interval_s = MINUTE_S / limits.messages_per_minute.amount
+        if _is_active(limits.bytes_per_minute):
+            min_interval_s = max(min_interval_s, MINUTE_S * min(1.0, size_bytes / limits.bytes_per_minute.amount))
+        if _is_active(limits.connections_per_minute):
+            min_interval_s = max(
+                min_interval_s, MINUTE_S / limits.connections_per_minute.amount / messages_per_connection
+            )
+        return min_interval_s
+
+    @property
+    def burst(self) -> int:
+        """The number of messages allowed at once after an idle period."""
+        limit = self.limits.messages_burst
+        return max(1, int(limit.amount)) if limit is not None else 1
+
+    def next_token_s(self) -> float:
+        """Estimate the seconds until the next message is allowed, regardless of its size."""
+        rates, now, limits, wait_s = self.counters.rates, self.counters.now(), self.limits, 0.0
+        rate, volume = limits.messages_per_minute, limits.bytes_per_minute
+        if _is_active(rate):
+            burst_s = (self.burst - 1) * MINUTE_S / rate.amount
+            wait_s = rates.peek(_rate_key("messages", rate), now=now) - burst_s
+        if _is_active(volume):
+            wait_s = max(wait_s, rates.peek(_rate_key("spread", volume), now=now))
+        return max(wait_s, 0.0)
+
+    def backlog_s(self) -> float:
+        """Return the wait for a new message, including existing reservations."""
+        return max(self.next_token_s(), self.counters.reservations.peek(self.reservation_key, now=self.counters.now()))
+
+    def reserve(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
+        """Reserve the next send time; return the seconds until then, or ``None`` if it is beyond *within_s*."""
+        return self.counters.reservations.reserve(
+            self.reservation_key,
+            duration_s=cost_s,
+            not_before_s=not_before_s,
+            within_s=within_s,
+            now=self.counters.now(),
+        )
+
+    def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
+        if not _is_active(rate):
+            return 0.0
+        key, per_minute = _rate_key(prefix, rate), rate.amount * 60 / MINUTE_S
+        wait_s = self.counters.rates.acquire(key, per_minute=per_minute, burst=burst, now=now)
+        if not wait_s:
+            self.counters.volumes.add(key, now=now)  # only used to display usage
+        return wait_s
+
+
+def recent_usage(counters: DeliveryCounters, name: str, limit: Limit) -> int | None:
+    """Return the last minute's usage of the limit called *name*, or ``None`` if it is not a per-minute limit."""
+    keys = {name: _rate_key(prefix, limit) for name, prefix in _RATE_PREFIXES.items()} | {
+        "bytes_per_minute": limit.counter
+    }
+    return counters.volumes.count(keys[name], now=counters.now()) if name in keys else None
+
+
+def limit_wait_s(counters: DeliveryCounters, name: str, limit: Limit) -> float:
+    """Return the seconds until this limit allows another message or connection."""
+    prefix = (_RATE_PREFIXES | {"bytes_per_minute": "spread"}).get(name)
+    return 0.0 if prefix is None else counters.rates.peek(_rate_key(prefix, limit), now=counters.now())
+
+
+_RATE_PREFIXES = {"messages_per_minute": "messages", "connections_per_minute": "connections"}
+
+
+def _is_active(limit: Limit | None) -> TypeGuard[Limit]:
+    return limit is not None and limit.amount > 0
+
+
+def _rate_key(prefix: str, limit: Limit) -> bytes:
+    """Return a rate counter's key. It includes the amount, so that raising a limit takes effect immediately."""
+    return b"%b %r %b" % (prefix.encode(), limit.amount, limit.counter)
+
+
+def request_share(counters: DeliveryCounters, counter: bytes) -> None:
+    """Signal that this process needs a connection and has less than its share of *counter*."""
+    counters.rates.acquire(b"want " + counter, per_minute=60 / SHARE_REQUEST_TTL_S, now=counters.now())
+
+
+def is_share_requested(counters: DeliveryCounters, counter: bytes) -> bool:
+    """Return whether any process recently requested its share of *counter*."""
+    return counters.rates.peek(b"want " + counter, now=counters.now()) > 0

@@ -1,0 +1,420 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
+"""Ready queue admission and connection pool sizing.
+
+A *ready queue* holds jobs that can share connections. A *connection group* is the set of queues under one connection
+cap. This module only makes decisions; ``dispatch`` opens the connections and runs the jobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
+
+from mtaq.config import DeliverOptions
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.connection import OutboundConnection
+from mtaq.deliver.delays.parking import ParkingReason, ParkingState, Postponed
+from mtaq.deliver.routing.router import Route
+from mtaq.deliver.scheduler.counters import DeliveryCounters
+from mtaq.deliver.scheduler.limiter import PathLimiter, is_share_requested
+from mtaq.deliver.tls.policy import TlsRequirement
+from mtaq.model.queue_message import MAX_URGENT_STREAK
+from mtaq.smtp.client_commands import Transaction
+from mtaq.state.rules.throttle import EffectiveLimits
+from mtaq.state.rules.warm_up import DailyCap
+
+#: Seconds' worth of rate-limited mail kept in memory, matching the precision of the delay queues.
+READY_WINDOW_S: Final = 2.0
+#: Maximum rate-limited messages kept in memory per queue.
+MAX_READY: Final = 50
+#: A message that must wait longer than this is parked instead of held in memory.
+MAX_HOLD_S: Final = 5.0
+#: The shortest delay that the delay queues can honor.
+MIN_DELAY_S: Final = 2.0
+#: The furthest ahead that a send time can be reserved, regardless of message expiry.
+MAX_RESERVATION_S: Final = 366 * 86_400.0
+#: Under congestion, an unthrottled site may hold as much mail as it can send in ``BACKLOG_WINDOW_S``, and at least
+#: ``MIN_CAPACITY`` messages. All slow sites together may hold a quarter of the prefetch.
+BACKLOG_WINDOW_S: Final = 20.0
+MIN_CAPACITY: Final = 20
+SLOW_SITES_PREFETCH_SHARE: Final = 0.25
+#: Connection limit until a site answers its first message, in case it is a tarpit. Under congestion the limit is one.
+INITIAL_CONNECTIONS: Final = 2
+#: How long the oldest job must wait before a site counts as slow: if the site is silent, and if it is replying.
+SILENT_THRESHOLD_S: Final = 3.0
+LATE_THRESHOLD_S: Final = 10.0
+#: A CPU-bound process that sends at least this fraction of a site's jobs is itself the bottleneck. Parking more mail
+#: would only take CPU time away from sending.
+CPU_BOUND_SEND_RATIO: Final = 0.1
+#: Minimum lifetime of a connection before it yields to another process.
+TIME_SLICE_S: Final = 1.0
+#: How often to check whether other processes need or have released a connection.
+CLAIM_RETRY_S: Final = 0.25
+#: Initial and maximum parking delay for a slow site's overflow; the delay doubles each time.
+INITIAL_OVERFLOW_DELAY_S, MAX_OVERFLOW_DELAY_S = 15.0, 300.0
+
+QueueKey = tuple[str | None, TlsRequirement, Route, EffectiveLimits, DailyCap | None]
+
+
+@dataclass(eq=False, slots=True)
+class Job:
+    """A transaction waiting for a connection.
+
+    Attributes:
+        transaction: A single-recipient transaction.
+        deadline: Event loop time by which the attempt must finish.
+        expires_in_s: Seconds until the message expires.
+        parked: State saved when the message was last parked, if it was.
+        early_s: Seconds by which it returned ahead of schedule; 0 or less if it did not.
+        future: Receives the attempt result.
+        queued_at: Event loop time at which the job was queued.
+        stale_count: Number of stale pooled connections it has hit.
+        urgent: Whether it goes ahead of normal-priority jobs.
+    """
+
+    transaction: Transaction
+    deadline: float
+    expires_in_s: float
+    parked: ParkingState | None
+    early_s: float
+    future: asyncio.Future[AttemptResult]
+    queued_at: float
+    stale_count: int = 0
+    urgent: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the message content."""
+        return self.transaction.size_bytes
+
+    def resolve(self, outcome: AttemptResult | Exception) -> None:
+        """Resolve the job's future, unless it is already done or cancelled."""
+        if self.future.done():
+            return
+        if isinstance(outcome, AttemptResult):
+            self.future.set_result(outcome)
+        else:
+            self.future.set_exception(outcome)
+
+    def has_reservation(self, reservation_key: bytes) -> bool:
+        """Return whether the message was parked with a reservation under this key."""
+        return bool(reservation_key) and self.parked is not None and self.parked.reservation_key == reservation_key
+
+
+class JobQueue:
+    """A two-level priority queue: urgent jobs go first, but normal jobs get a periodic turn."""
+
+    def __init__(self) -> None:
+        self._urgent: deque[Job] = deque()
+        self._normal: deque[Job] = deque()
+        self._urgent_streak = 0  # urgent jobs since the last normal one
+
+    def __len__(self) -> int:
+        return len(self._urgent) + len(self._normal)
+
+    def __bool__(self) -> bool:
+        return bool(self._normal or self._urgent)
+
+    def __iter__(self) -> Iterator[Job]:
+        return chain(self._urgent, self._normal)
+
+    @property
+    def urgent_count(self) -> int:
+        """The number of urgent jobs."""
+        return len(self._urgent)
+
+    @property
+    def oldest(self) -> Job:
+        """The oldest normal job or, if there is none, the newest urgent job."""
+        return self._normal[0] if self._normal else self._urgent[-1]
+
+    @property
+    def first(self) -> Job:
+        """The next job to run."""
+        return self._next_level()[0]
+
+    def add(self, job: Job) -> None:
+        """Add *job* at the back of its priority level."""
+        (self._urgent if job.urgent else self._normal).append(job)
+
+    def put_back(self, job: Job) -> None:
+        """Add *job* at the front of its priority level."""
+        (self._urgent if job.urgent else self._normal).appendleft(job)
+
+    def pop_first(self) -> Job:
+        """Remove and return the next job to run."""
+        job = self._next_level().popleft()
+        self._urgent_streak = self._urgent_streak + 1 if job.urgent and self._normal else 0
+        return job
+
+    def pop_last(self) -> Job:
+        """Remove and return the job that would run last."""
+        return (self._normal or self._urgent).pop()
+
+    def _next_level(self) -> deque[Job]:
+        return (
+            self._normal
+            if self._normal and (self._urgent_streak >= MAX_URGENT_STREAK or not self._urgent)
+            else self._urgent
+        )
+
+
+@dataclass(eq=False, slots=True)
+class ConnectionGroup:
+    """The ready queues that share a connection cap.
+
+    Attributes:
+        counter: Key of the cross-process connection count.
+        cap: Connection limit; ``None`` for the configured default, 0 for unlimited.
+        connections: This process's connections, including those being opened.
+        yielding: Connections that are closing in favor of other processes.
+        full_until: When to try again after other processes used up the cap.
+        share_requested: Whether another process needed a connection as of ``checked_at``.
+    """
+
+    counter: bytes
+    cap: int | None = None
+    connections: int = 0
+    yielding: set[OutboundConnection] = field(default_factory=set)
+    full_until: float = 0.0
+    share_requested: bool = False
+    checked_at: float = 0.0
+    queues: dict[QueueKey, ReadyQueue] = field(default_factory=dict)
+
+    def max_connections(self, options: DeliverOptions) -> float:
+        """Return the connection limit across all processes."""
+        cap = options.delivery_connections_per_site if self.cap is None else self.cap
+        return cap or math.inf
+
+    def should_yield_share(
+        self, opened_at: float, now: float, options: DeliverOptions, counters: DeliveryCounters
+    ) -> bool:
+        """Return whether a connection made at *opened_at* should close to give another process its share."""
+        if counters.processes == 1 or now - opened_at < TIME_SLICE_S:
+            return False
+        if self.connections - len(self.yielding) <= self.max_connections(options) / counters.processes:
+            return False
+        if now >= self.checked_at + CLAIM_RETRY_S:
+            self.checked_at = now
+            self.share_requested = is_share_requested(counters, self.counter)
+        return self.share_requested
+
+
+@dataclass(eq=False, slots=True)
+class ReadyQueue:
+    """Jobs that can share connections, and their connection pool. Times are event loop times.
+
+    Attributes:
+        is_current: Whether a job was added since the limits last changed.
+        created_at: When the queue was created.
+        connections: Open connections and when each was opened.
+        opening: Connections being opened.
+        without_slot: How many of those are waiting for an instance-wide slot.
+        idle: Wake-up futures of idle connections, most recently used last; true means work, false means close.
+        woken: Connections that were woken but have not taken a job yet.
+        ceiling: Temporary connection limit, valid until ``ceiling_until``.
+        throttled_until: When the rate limits next allow a message.
+        connect_throttled_until: When the rate limits next allow a connection.
+        busy: Jobs in progress.
+        progress_at: When a job last finished, or started after an idle period.
+        backlog_throughput: Smoothed jobs per second, measured only while there is a backlog.
+        late_s: Wait of the oldest job at the last update; 0 if below the threshold.
+        overflow_count: Jobs parked for lack of capacity since the last update.
+        parked_count: Jobs parked for lack of capacity that have not returned to this process.
+        reply_count: Jobs that got a reply, most recently at ``last_reply_at``.
+        completed_count: Jobs completed since the last update.
+        throughput: Smoothed jobs per second.
+        capacity: Maximum jobs under congestion, including those in progress.
+    """
+
+    group: ConnectionGroup
+    key: QueueKey
+    route: Route
+    source: str | None
+    tls: TlsRequirement
+    limiter: PathLimiter
+    created_at: float
+    is_current: bool = True
+    jobs: JobQueue = field(default_factory=JobQueue)
+    connections: dict[OutboundConnection, float] = field(default_factory=dict)
+    opening: int = 0
+    without_slot: int = 0
+    idle: list[asyncio.Future[bool]] = field(default_factory=list)
+    woken: int = 0
+    ceiling: int = 0
+    ceiling_until: float = 0.0
+    throttled_until: float = 0.0
+    connect_throttled_until: float = 0.0
+    busy: int = 0
+    reply_count: int = 0
+    last_reply_at: float = -math.inf
+    completed_count: int = 0
+    throughput: float = 0.0
+    capacity: float = math.inf
+    progress_at: float = 0.0
+    backlog_throughput: float = 0.0
+    late_s: float = 0.0
+    overflow_count: int = 0
+    parked_count: int = 0
+
+    # Pool sizing.
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether the queue has jobs but no connection."""
+        return bool(self.jobs) and not (self.connections or self.opening)
+
+    def may_open_connection(self, now: float, options: DeliverOptions, *, congested: bool) -> bool:
+        """Return whether another connection is both needed and allowed."""
+        group, connections = self.group, len(self.connections) + self.opening
+        return (
+            len(self.jobs) > self.opening + self.woken
+            and self.opening < max(1, len(self.connections))
+            and group.connections < group.max_connections(options)
+            and now >= max(self.throttled_until, self.connect_throttled_until, group.full_until)
+            and (connections < self.ceiling or now >= self.ceiling_until)
+            and connections < self.slow_start_limit(now, congested=congested)
+        )
+
+    def slow_start_limit(self, now: float, *, congested: bool) -> int:
+        """Return the slow-start connection limit, which keeps unresponsive sites from tying up resources."""
+        if congested and now - max(self.last_reply_at, self.created_at) >= SILENT_THRESHOLD_S:
+            return 1
+        return max(1 if congested else INITIAL_CONNECTIONS, 2 * self.reply_count)
+
+    def wake_one(self, *, to_work: bool) -> bool:
+        """Wake an idle connection to work or to close; return false if none is idle."""
+        if not self.idle:
+            return False
+        self.idle.pop(-1 if to_work else 0).set_result(to_work)  # reuse the newest so that the oldest can time out
+        self.woken += 1
+        return True
+
+    def should_yield(self, now: float, options: DeliverOptions) -> bool:
+        """Return whether a connection should close so that a starved queue in the group can open one."""
+        group = self.group
+        if len(group.queues) == 1 or (group.connections < group.max_connections(options) and now >= group.full_until):
+            return False
+        return any(other.is_starved and now >= other.throttled_until for other in group.queues.values())
+
+    # Admission control.
+
+    @property
+    def job_count(self) -> int:
+        """The number of waiting and running jobs."""
+        return len(self.jobs) + self.busy
+
+    def messages_per_connection(self, options: DeliverOptions) -> int:
+        """Return the maximum number of messages per connection."""
+        limit = self.limiter.limits.messages_per_connection
+        return int(limit.amount) if limit and limit.amount else options.delivery_messages_per_connection
+
+    def interval_s(self, job: Job, options: DeliverOptions) -> float:
+        """Return the minimum interval between messages of this job's size, or 0 without rate limits."""
+        return self.limiter.interval_s(job.size_bytes, self.messages_per_connection(options))
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether jobs are overdue and throughput is close to zero."""
+        return self.late_s > 0 and self.backlog_throughput * BACKLOG_WINDOW_S < MIN_CAPACITY
+
+    def update_capacity(
+        self,
+        seconds: float,
+        *,
+        now: float,
+        congested: bool,
+        min_capacity: float = MIN_CAPACITY,
+        cpu_bound: bool = False,
+    ) -> None:
+        """Update the throughput estimates for the last *seconds*, and limit the capacity under congestion."""
+        rate = self.completed_count / seconds
+        self.throughput += (rate - self.throughput) * 0.3
+        if self.jobs or self.overflow_count:  # only a backlog reveals the site's maximum rate
+            self.backlog_throughput += (rate - self.backlog_throughput) * (0.3 if self.backlog_throughput else 1.0)
+        waited_s = now - self.jobs.oldest.queued_at if self.jobs else 0.0
+        if self.busy:  # stalled transactions count as waiting too
+            waited_s = max(waited_s, now - self.progress_at)
+        is_silent = now - max(self.last_reply_at, self.created_at) >= SILENT_THRESHOLD_S
+        self.late_s = waited_s if waited_s >= (SILENT_THRESHOLD_S if is_silent else LATE_THRESHOLD_S) else 0.0
+        waits_for_slot = self.without_slot and not self.connections
+        waits_for_cpu = cpu_bound and self.completed_count > CPU_BOUND_SEND_RATIO * (
+            self.completed_count + self.overflow_count
+        )
+        is_limited = congested and self.late_s > 0 and not (waits_for_slot or waits_for_cpu)
+        self.capacity = max(min_capacity, self.backlog_throughput * BACKLOG_WINDOW_S) if is_limited else math.inf
+        self.completed_count = self.overflow_count = 0
+
+    def check_admission(self, job: Job, options: DeliverOptions, rng: random.Random) -> Postponed | None:
+        """Return a postponement if *job* cannot be queued, otherwise ``None``."""
+        limits, queued = self.limiter.limits, len(self.jobs)
+        if self.limiter.is_daily_cap_reached:
+            return self.postpone(0.0, "warm-up")
+        if job.urgent and self.jobs.urgent_count < MIN_CAPACITY:
+            return None  # urgent mail bypasses the reservations of parked mail
+        interval_s = self.interval_s(job, options) if self.limiter.reservation_key else 0.0
+        if limits.ready_messages is not None and 0 < limits.ready_messages.amount <= queued:
+            return self.postpone_with_reservation(job, interval_s) if interval_s else self.postpone_overflow(job, rng)
+        if interval_s:
+            return self._check_rate_admission(job, interval_s, rng)
+        return self.postpone_overflow(job, rng) if self.job_count >= self.capacity else None
+
+    def _check_rate_admission(self, job: Job, interval_s: float, rng: random.Random) -> Postponed | None:
+        limiter = self.limiter
+        max_queued = min(max(limiter.burst, math.ceil(READY_WINDOW_S / interval_s)), MAX_READY)
+        if job.has_reservation(limiter.reservation_key):
+            if job.early_s > MIN_DELAY_S:  # flushed early, but the limits are unchanged
+                return self.postpone(job.early_s, "throttle", reservation_key=limiter.reservation_key)
+            return None if len(self.jobs) < 2 * max_queued else self.postpone_overflow(job, rng)
+        if len(self.jobs) < max_queued and limiter.backlog_s() <= READY_WINDOW_S:
+            return None
+        return self.postpone_with_reservation(job, interval_s)
+
+    def postpone_long_wait(self, job: Job, wait_s: float, options: DeliverOptions) -> Postponed | None:
+        """Return a postponement if *wait_s* is too long to hold *job* in memory, otherwise ``None``."""
+        if wait_s <= MAX_HOLD_S:
+            return None
+        if job.urgent:  # skip the reservations, which bulk mail may have filled for hours
+            return self.postpone(wait_s, "throttle")
+        if job.has_reservation(self.limiter.reservation_key):
+            return self.postpone(wait_s, "throttle", reservation_key=self.limiter.reservation_key)
+        return self.postpone_with_reservation(job, self.interval_s(job, options))
+
+    def postpone_with_reservation(self, job: Job, cost_s: float) -> Postponed:
+        """Postpone *job* to the next free send time, or to its expiry if that comes first."""
+        limiter = self.limiter
+        horizon_s = min(max(MIN_DELAY_S, job.expires_in_s), MAX_RESERVATION_S)
+        reserved_in_s = limiter.reserve(
+            cost_s=cost_s, not_before_s=max(MIN_DELAY_S, limiter.backlog_s()), within_s=horizon_s
+        )
+        if reserved_in_s is None:
+            return self.postpone(horizon_s, "throttle")
+        return self.postpone(reserved_in_s, "throttle", reservation_key=limiter.reservation_key)
+
+    def postpone_overflow(self, job: Job, rng: random.Random) -> Postponed:
+        """Postpone *job* because the queue is full, keeping any reservation.
+
+        The delay grows each time, but is capped so that the site does not run out of work.
+        """
+        park_count = job.parked.park_count if job.parked is not None else 0
+        self.overflow_count += 1
+        self.parked_count += 1
+        max_wait_s = min(
+            MAX_OVERFLOW_DELAY_S, max(INITIAL_OVERFLOW_DELAY_S, self.parked_count / max(self.backlog_throughput, 0.01))
+        )
+        wait_s = min(max_wait_s, INITIAL_OVERFLOW_DELAY_S * 2.0 ** min(park_count, 10)) * rng.uniform(0.5, 1.0)
+        return self.postpone(
+            wait_s,
+            "full",
+            reservation_key=self.limiter.reservation_key if job.has_reservation(self.limiter.reservation_key) else b"",
+        )
+
+    def postpone(self, wait_s: float, reason: ParkingReason, *, reservation_key: bytes = b"") -> Postponed:
+        """Return a postponement for this queue's site and source IP."""
+        return Postponed(wait_s, reason, reservation_key=reservation_key, site=self.route.site, source=self.source)

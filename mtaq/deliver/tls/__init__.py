@@ -1,0 +1,1 @@
+"""Outbound TLS: security levels, DANE, MTA-STS and TLS reporting."""

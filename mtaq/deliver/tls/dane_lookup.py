@@ -1,0 +1,75 @@
+"""TLSA record lookup for MX hosts (RFC 7672 §2.2).
+
+Only DNSSEC-validated answers are trusted. A failed lookup in a signed zone raises ``ResolverTimeout``, so that an
+attacker who blocks DNS answers cannot downgrade delivery to plaintext.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from mtaq.deliver.routing.router import is_ip
+from mtaq.deliver.tls.dane import Tlsa
+from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus, RecordType
+
+#: Maximum CNAME chain length, the same as the resolver's.
+MAX_CNAME_CHAIN = 8
+
+
+@dataclass(frozen=True, slots=True)
+class TlsaRecords:
+    """The TLSA records of a host.
+
+    Attributes:
+        base: The TLSA base domain (RFC 7672 §2.2.3), used for SNI and certificate name checks.
+        records: All records, including unusable ones; never empty.
+    """
+
+    base: str
+    records: tuple[Tlsa, ...]
+
+
+async def find_tlsa(host: str, port: int, lookup: DnsLookup) -> TlsaRecords | None:
+    """Return the TLSA records of a DNSSEC-validated *host*, or ``None`` if DANE does not apply.
+
+    Raises:
+        ResolverTimeout: The lookup failed, so the host must not be used.
+    """
+    if is_ip(host):
+        return None
+    for base in await _base_domains(host, lookup):
+        answer = await _query(f"_{port}._tcp.{base}", "TLSA", lookup)
+        if answer.status is DnsStatus.RECORDS and answer.secure:
+            return TlsaRecords(base, tuple(Tlsa(*record) for record in answer.records))
+    return None
+
+
+async def _base_domains(host: str, lookup: DnsLookup) -> tuple[str, ...]:
+    """Return the candidate TLSA base domains in order of preference (RFC 7672 §2.2.2)."""
+    answers = [await lookup(DnsQuery(host, "A")), await lookup(DnsQuery(host, "AAAA"))]
+    successful = [answer for answer in answers if answer.status is not DnsStatus.FAILED]
+    if not successful:
+        raise answers[0].to_error(f"addresses of {host}")
+    if not all(answer.secure for answer in successful):
+        # A secure CNAME may point into an unsigned zone; the original name can still have TLSA records.
+        alias = await _query(host, "CNAME", lookup)
+        return (host,) if alias.status is DnsStatus.RECORDS and alias.secure else ()
+    expanded = await _follow_cnames(host, lookup)
+    return (host,) if expanded == host else (expanded, host)
+
+
+async def _follow_cnames(host: str, lookup: DnsLookup) -> str:
+    name = host
+    for _ in range(MAX_CNAME_CHAIN):
+        alias = await _query(name, "CNAME", lookup)
+        if alias.status is not DnsStatus.RECORDS or not alias.secure:
+            break
+        name = alias.records[0]
+    return name
+
+
+async def _query(name: str, record_type: RecordType, lookup: DnsLookup) -> DnsAnswer:
+    answer = await lookup(DnsQuery(name, record_type))
+    if answer.status is DnsStatus.FAILED:
+        raise answer.to_error(f"{record_type} of {name}")
+    return answer

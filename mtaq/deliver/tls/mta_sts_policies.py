@@ -1,0 +1,168 @@
+"""MTA-STS policy discovery and caching (RFC 8461 §3, §5).
+
+A policy is fetched when the TXT record has a new ID, and refreshed before it expires. A cached policy stays in force
+even if the record or web server disappears. If nothing is cached and the fetch fails, the domain is treated as having
+no policy (RFC 8461 §3.3) and the failure is reported through TLS-RPT rather than raised.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from datetime import datetime, timedelta
+
+from mtaq.deliver.tls.mta_sts import StsPolicy, parse_policy, parse_policy_id
+from mtaq.deliver.tls.mta_sts_fetch import PolicyFetcher, PolicyUnavailable
+from mtaq.deliver.tls.mta_sts_store import CachedPolicy, PolicyStore
+from mtaq.deliver.tls.session import ResultType
+from mtaq.model.dns import DnsLookup, DnsQuery
+from mtaq.telemetry.event_types import MTA_STS_UNAVAILABLE
+from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.metrics import counter
+
+#: Maximum time that a message waits for a policy (RFC 8461 §3.3).
+FETCH_TIMEOUT_S = 60.0
+#: Minimum interval between failed fetches (RFC 8461 §3.3).
+RETRY_AFTER = timedelta(minutes=5)
+#: Active policies are refreshed daily so that an attacker cannot wait for them to expire (RFC 8461 §10.2).
+REFRESH_AFTER = timedelta(days=1)
+#: How often to check whether another process has cached a policy for a domain without a TXT record.
+RECHECK_AFTER = timedelta(minutes=1)
+#: Maximum cached domains and concurrent fetches.
+MAX_DOMAINS = 5_000
+MAX_FETCHES = 50
+
+FETCHES = counter("mtaq_mta_sts_fetches", "MTA-STS policy fetches, by outcome.", ("outcome",))
+
+
+class StsPolicyCache:
+    """The MTA-STS policy cache of one process.
+
+    Args:
+        store: The disk cache shared by all processes.
+        on_failure: Called with the domain, result type and reason when a fetch fails.
+    """
+
+    def __init__(
+        self,
+        *,
+        lookup: DnsLookup,
+        fetch: PolicyFetcher,
+        store: PolicyStore,
+        clock: Callable[[], datetime],
+        events: EventLog,
+        on_failure: Callable[[str, ResultType, str], None] = lambda domain, kind, reason: None,
+    ) -> None:
+        self._lookup = lookup
+        self._fetch = fetch
+        self._store = store
+        self._clock = clock
+        self._events = events
+        self._on_failure = on_failure
+        self._cache: OrderedDict[str, tuple[CachedPolicy | None, datetime]] = OrderedDict()
+        self._failures: OrderedDict[str, tuple[str, datetime]] = OrderedDict()
+        self._fetch_tasks: dict[str, asyncio.Task[CachedPolicy | None]] = {}
+
+    async def get(self, domain: str) -> StsPolicy | None:
+        """Return the policy in force for *domain* (in A-labels), or ``None``."""
+        cached = await self._get_cached(domain)
+        record_id = parse_policy_id(await self._lookup(DnsQuery(f"_mta-sts.{domain}", "TXT")))
+        if record_id is not None and (cached is None or cached.id != record_id):
+            cached = await self._refresh(domain, record_id)
+        elif cached is not None and record_id is not None and self._should_refresh(cached):
+            self._start_fetch(domain, record_id)
+        if cached is None or not cached.is_valid(self._clock()) or cached.policy.mode == "none":
+            return None
+        return cached.policy
+
+    async def refresh_expiring(self) -> None:
+        """Refresh policies that expire within a day and prune expired ones. One process calls this periodically."""
+        now = self._clock()
+        for cached in await asyncio.to_thread(lambda: list(self._store.all())):
+            if cached.is_valid(now) and cached.expires_at - now < REFRESH_AFTER and self._should_refresh(cached):
+                record_id = parse_policy_id(await self._lookup(DnsQuery(f"_mta-sts.{cached.domain}", "TXT")))
+                if record_id is not None:
+                    await self._refresh(cached.domain, record_id)
+        await asyncio.to_thread(self._store.prune, now)
+
+    async def stop(self) -> None:
+        """Cancel running fetches."""
+        tasks = list(self._fetch_tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _should_refresh(self, cached: CachedPolicy) -> bool:
+        half_life = timedelta(seconds=cached.policy.max_age_s / 2)
+        return self._clock() - cached.fetched_at > min(REFRESH_AFTER, half_life)
+
+    async def _get_cached(self, domain: str) -> CachedPolicy | None:
+        now = self._clock()
+        cached, checked_at = self._cache.get(domain, (None, None))
+        if checked_at is not None and (cached is not None or now - checked_at < RECHECK_AFTER):
+            self._cache.move_to_end(domain)
+            return cached
+        return await self._load_from_disk(domain)
+
+    async def _load_from_disk(self, domain: str) -> CachedPolicy | None:
+        cached = await asyncio.to_thread(self._store.read, domain)
+        self._remember(domain, cached)
+        return cached
+
+    def _remember(self, domain: str, cached: CachedPolicy | None) -> None:
+        self._cache[domain] = (cached, self._clock())
+        self._cache.move_to_end(domain)
+        if len(self._cache) > MAX_DOMAINS:
+            self._cache.popitem(last=False)
+
+    async def _refresh(self, domain: str, record_id: str) -> CachedPolicy | None:
+        """Return the policy with *record_id*, falling back to the cached policy if the fetch fails."""
+        cached = await self._load_from_disk(domain)
+        if cached is not None and cached.id == record_id and not self._should_refresh(cached):
+            return cached  # another process already fetched it
+        task = self._start_fetch(domain, record_id)
+        return cached if task is None else await asyncio.shield(task)
+
+    def _start_fetch(self, domain: str, record_id: str) -> asyncio.Task[CachedPolicy | None] | None:
+        """Start a fetch unless one is running or failed recently."""
+        task = self._fetch_tasks.get(domain)
+        if task is None and not self._failed_recently(domain, record_id) and len(self._fetch_tasks) < MAX_FETCHES:
+            task = self._fetch_tasks[domain] = asyncio.create_task(self._fetch_and_store(domain, record_id))
+            task.add_done_callback(lambda _: self._fetch_tasks.pop(domain, None))
+        return task
+
+    def _failed_recently(self, domain: str, record_id: str) -> bool:
+        failed_id, until = self._failures.get(domain, ("", None))
+        return until is not None and failed_id == record_id and self._clock() < until
+
+    async def _fetch_and_store(self, domain: str, record_id: str) -> CachedPolicy | None:
+        try:
+            async with asyncio.timeout(FETCH_TIMEOUT_S):
+                text = await self._fetch(domain)
+            cached = CachedPolicy(domain, parse_policy(text), record_id, self._clock())
+        except PolicyUnavailable as error:
+            return self._record_failure(domain, record_id, error.result_type, str(error))
+        except TimeoutError:
+            return self._record_failure(domain, record_id, "sts-policy-fetch-error", "timed out")
+        except ValueError as error:
+            return self._record_failure(domain, record_id, "sts-policy-invalid", str(error))
+        FETCHES.labels("ok").inc()
+        self._failures.pop(domain, None)
+        self._remember(domain, cached)
+        try:
+            await asyncio.to_thread(self._store.write, cached)
+        except OSError as error:
+            self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"cannot save the policy to disk: {error}")
+        return cached
+
+    def _record_failure(self, domain: str, record_id: str, result_type: ResultType, reason: str) -> CachedPolicy | None:
+        FETCHES.labels(result_type).inc()
+        self._failures[domain] = (record_id, self._clock() + RETRY_AFTER)
+        self._failures.move_to_end(domain)
+        if len(self._failures) > MAX_DOMAINS:
+            self._failures.popitem(last=False)
+        self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"{result_type}: {reason}")
+        self._on_failure(domain, result_type, reason)
+        cached, _ = self._cache.get(domain, (None, None))
+        return cached

@@ -1,0 +1,124 @@
+"""On-disk MTA-STS cache: one file per domain, shared by all processes.
+
+Policies persist until they expire so that a restart does not allow a downgrade. Unreadable files count as missing, and
+failed writes are retried on the next fetch. All functions block on disk I/O.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import secrets
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from mtaq.deliver.tls.mta_sts import StsPolicy, from_json, to_json
+from mtaq.model.times import format_time, parse_time
+
+_FORMAT_VERSION = 1
+#: Maximum cached policies; those closest to expiry are evicted first.
+MAX_FILES = 20_000
+#: Maximum size of a cache file.
+_MAX_BYTES = 65_536
+
+
+@dataclass(frozen=True, slots=True)
+class CachedPolicy:
+    """A fetched policy; ``id`` comes from the domain's TXT record."""
+
+    domain: str
+    policy: StsPolicy
+    id: str
+    fetched_at: datetime
+
+    def is_valid(self, now: datetime) -> bool:
+        """Return whether the policy is still in force."""
+        return now < self.expires_at
+
+    @property
+    def expires_at(self) -> datetime:
+        """When the policy expires."""
+        return self.fetched_at + timedelta(seconds=self.policy.max_age_s)
+
+
+class PolicyStore:
+    """Policy files in *directory*, which is created on demand."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def read(self, domain: str) -> CachedPolicy | None:
+        """Return the cached policy of *domain*, if any."""
+        cached = _read_policy_file(self._path(domain))
+        return cached if cached is not None and cached.domain == domain else None
+
+    def write(self, cached: CachedPolicy) -> None:
+        """Save a policy, atomically replacing the previous one.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fields = {
+            "format": _FORMAT_VERSION,
+            "domain": cached.domain,
+            "id": cached.id,
+            "fetched": format_time(cached.fetched_at),
+            "policy": to_json(cached.policy),
+        }
+        path = self._path(cached.domain)
+        temp_path = path.with_suffix(f".{secrets.token_hex(8)}")
+        try:
+            temp_path.write_text(json.dumps(fields), "utf-8")
+            os.replace(temp_path, path)
+        except OSError:
+            temp_path.unlink(missing_ok=True)
+            raise
+
+    def all(self) -> Iterator[CachedPolicy]:
+        """Yield all cached policies."""
+        for path in self._paths():
+            cached = _read_policy_file(path)
+            if cached is not None:
+                yield cached
+
+    def prune(self, now: datetime) -> None:
+        """Delete expired policies, partial files older than a day, and files beyond ``MAX_FILES``."""
+        by_expiry: list[tuple[datetime, Path]] = []
+        for path in self._paths():
+            cached = _read_policy_file(path)
+            if cached is not None and cached.is_valid(now):
+                by_expiry.append((cached.expires_at, path))
+            elif cached is not None or _is_old(path, now):
+                path.unlink(missing_ok=True)
+        for _, path in sorted(by_expiry)[: max(0, len(by_expiry) - MAX_FILES)]:
+            path.unlink(missing_ok=True)
+
+    def _paths(self) -> list[Path]:
+        try:
+            return sorted(self._directory.iterdir())
+        except OSError:
+            return []
+
+    def _path(self, domain: str) -> Path:
+        # Hash the domain, which could exceed the file name length limit.
+        return self._directory / f"{hashlib.sha256(domain.encode()).hexdigest()[:40]}.json"
+
+
+def _read_policy_file(path: Path) -> CachedPolicy | None:
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError, RecursionError), path.open("rb") as file:
+        fields = json.loads(file.read(_MAX_BYTES))
+        if fields["format"] == _FORMAT_VERSION:
+            policy, fetched_at = from_json(fields["policy"]), parse_time(fields["fetched"])
+            return CachedPolicy(str(fields["domain"]), policy, str(fields["id"]), fetched_at)
+    return None
+
+
+def _is_old(path: Path, now: datetime) -> bool:
+    with contextlib.suppress(OSError):
+        return datetime.fromtimestamp(path.stat().st_mtime, UTC) < now - timedelta(days=1)
+    return False

@@ -1,0 +1,227 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
+"""Broker-independent queue types: a JSON body with its AMQP properties."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+#: Values of the AMQP ``type`` property.
+INBOX_TYPE: Final = "mtaq.inbox.v1"
+OUTBOX_TYPE: Final = "mtaq.outbox.v1"
+RESULT_TYPE: Final = "mtaq.result.v1"
+REPORT_TYPE: Final = "mtaq.report.v1"
+DSN_TYPE: Final = "mtaq.dsn.v1"
+
+#: AMQP header carrying the W3C Trace Context.
+TRACE_HEADER: Final = "traceparent"
+
+#: AMQP header set by consumer scripts: ``<consumed>-<published>``, both in Unix milliseconds.
+SCRIPT_HEADER: Final = "script"
+
+#: AMQP header of a result: ``delivered``, ``deferred`` or ``failed``.
+OUTCOME_HEADER: Final = "outcome"
+
+#: Messages with at least this AMQP priority go ahead of the rest of the outbox.
+URGENT_PRIORITY: Final = 5
+#: A waiting normal message gets a turn after this many urgent ones.
+MAX_URGENT_STREAK: Final = 4
+
+
+def urgent_queue(outbox: str) -> str:
+    """Return the name of the queue in which RabbitMQ keeps the urgent messages of *outbox*."""
+    return f"{outbox}.urgent"
+
+
+def is_outbox_subqueue(name: str, outbox: str) -> bool:
+    """Return whether *name* is the urgent queue or a delay queue of *outbox*."""
+    return name == urgent_queue(outbox) or name.startswith(f"{outbox}.delay.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueMessage:
+    """A message to publish.
+
+    Attributes:
+        body: Uncompressed UTF-8 JSON.
+        type: AMQP ``type``, such as ``mtaq.inbox.v1``.
+        correlation_id: The mtaq ``message-id``, or empty.
+        publish_id: AMQP ``message_id``; ``None`` generates a UUID. Set it so that a publish repeated after a crash is
+            recognized.
+        priority: AMQP ``priority``; see ``URGENT_PRIORITY``.
+        headers: AMQP headers, such as ``traceparent`` or a dead-letter reason.
+        extra_properties: See ``ScannedMessage.extra_properties``.
+    """
+
+    body: bytes
+    type: str
+    correlation_id: str = ""
+    publish_id: str | None = None
+    priority: int = 0
+    headers: Mapping[str, str | int | bool] = field(default_factory=dict)
+    extra_properties: bytes = b""
+
+
+class QueueDelivery(Protocol):
+    """A consumed, unacknowledged message. Call exactly one of ``ack`` and ``requeue``."""
+
+    @property
+    def queue(self) -> str:
+        """Name of the queue it came from."""
+
+    @property
+    def body(self) -> bytes:
+        """The JSON object, decompressed."""
+
+    @property
+    def redelivered(self) -> bool:
+        """Whether the broker has delivered it before, in which case it may have been processed."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether its connection was lost, so that it cannot be acknowledged and will be redelivered."""
+
+    @property
+    def type(self) -> str:
+        """AMQP ``type``, or empty."""
+
+    @property
+    def correlation_id(self) -> str:
+        """Our ``message-id``, or empty."""
+
+    @property
+    def publish_id(self) -> str:
+        """AMQP ``message_id``, or empty."""
+
+    @property
+    def priority(self) -> int:
+        """AMQP ``priority``; 0 when there is none."""
+
+    @property
+    def headers(self) -> Mapping[str, str | int | bool]:
+        """AMQP headers with scalar values."""
+
+    def ack(self) -> None:
+        """Acknowledge the message. Never blocks or raises.
+
+        If its connection was lost, this does nothing and the broker redelivers the message.
+        """
+
+    def requeue(self) -> None:
+        """Return the message to its queue for redelivery."""
+
+
+class BrokerState(enum.Enum):
+    """The broker's health as seen by this process."""
+
+    UP = "up"
+    BLOCKED = "blocked"  #: publishing is blocked by a memory or disk alarm
+    SILENT = "silent"  #: connected but not confirming: quorum lost or host frozen
+    DOWN = "down"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueSpec:
+    """A queue to declare.
+
+    Attributes:
+        name: The queue name.
+        ladder: Whether to also declare its delay queues, ``<name>.delay.*``.
+        dead_letter_to: Receives messages over the delivery limit; ``None`` for the dead-letter queue itself.
+        discards_messages: Whether messages are confirmed and then dropped.
+    """
+
+    name: str
+    ladder: bool = False
+    dead_letter_to: str | None = None
+    discards_messages: bool = False
+
+
+class ScannedMessage(Protocol):
+    """A message found while scanning a queue or its delay queues."""
+
+    @property
+    def queue(self) -> str:
+        """The queue that holds it, which may be a delay queue."""
+
+    @property
+    def body(self) -> bytes:
+        """The JSON object, decompressed."""
+
+    @property
+    def type(self) -> str:
+        """AMQP ``type``, or empty."""
+
+    @property
+    def correlation_id(self) -> str:
+        """Our ``message-id``, or empty."""
+
+    @property
+    def publish_id(self) -> str:
+        """AMQP ``message_id``, or empty."""
+
+    @property
+    def priority(self) -> int:
+        """AMQP ``priority``; 0 when there is none."""
+
+    @property
+    def headers(self) -> Mapping[str, str | int | bool]:
+        """AMQP headers with scalar values."""
+
+    @property
+    def extra_properties(self) -> bytes:
+        """Other AMQP properties and non-scalar headers set by the publisher, in wire format."""
+
+    @property
+    def delay_s(self) -> float:
+        """Seconds until the message is due; 0 if it is ready."""
+
+
+def copy_for_republish(
+    scanned: ScannedMessage, headers: Mapping[str, str | int | bool], *, type: str = ""
+) -> QueueMessage:
+    """Copy a scanned message for republishing, with new *headers* and *type* as its default type."""
+    return QueueMessage(
+        body=scanned.body,
+        type=scanned.type or type,
+        correlation_id=scanned.correlation_id,
+        publish_id=scanned.publish_id or None,
+        priority=scanned.priority,
+        headers=headers,
+        extra_properties=scanned.extra_properties,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class ScanCounts:
+    """The counts from a queue scan.
+
+    Attributes:
+        seen: Messages examined; some may be counted twice.
+        moved: Messages republished elsewhere or deleted.
+        rejected: Messages left in place because the destination rejected them.
+    """
+
+    seen: int = 0
+    moved: int = 0
+    rejected: int = 0
+
+    def __add__(self, other: ScanCounts) -> ScanCounts:
+        return ScanCounts(self.seen + other.seen, self.moved + other.moved, self.rejected + other.rejected)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueDepth:
+    """The message and consumer counts of a queue.
+
+    Attributes:
+        ready: Messages available for consumption.
+        consumers: Consumers or consuming processes, depending on the broker.
+        delayed: Messages per non-empty delay level, shortest first. The embedded queue emulates the levels.
+    """
+
+    ready: int
+    consumers: int
+    delayed: Mapping[int, int] = field(default_factory=dict)

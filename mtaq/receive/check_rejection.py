@@ -1,0 +1,47 @@
+"""Reject messages that fail SPF, DMARC or spam checks (``smtp-check-reject``).
+
+Only definite failures are rejected, never ``temperror``. Authenticated users are exempt from SPF and DMARC, but not
+from the spam check, because accounts can be compromised.
+"""
+
+from __future__ import annotations
+
+import re
+
+from mtaq.config.message_checks import RejectingCheck
+from mtaq.mailauth.dmarc import DmarcResult
+from mtaq.mailauth.origin import Origin
+from mtaq.mailauth.spam import SpamResult
+from mtaq.mailauth.spf import SpfResult
+from mtaq.model.reply import Reply
+from mtaq.receive.check_report import CheckReport
+from mtaq.smtp import codes
+
+_is_domain_name = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*", re.IGNORECASE).fullmatch
+
+_SKIPPED_IF_AUTHENTICATED = frozenset(("spf", "dmarc"))
+
+
+def find_check_rejection(
+    report: CheckReport, enforced_checks: tuple[RejectingCheck, ...], origin: Origin
+) -> tuple[Reply, str] | None:
+    """Return the SMTP reply and the reason to log, or ``None`` if the message passes."""
+    for check in enforced_checks:
+        if check in _SKIPPED_IF_AUTHENTICATED and origin.user is not None:
+            continue
+        rejection = _rejection_for(report.results.get(check))
+        if rejection is not None:
+            return rejection
+    return None
+
+
+def _rejection_for(result: object) -> tuple[Reply, str] | None:
+    match result:
+        case SpfResult(result="fail"):
+            return codes.spf_failed(result.reply_text), f"SPF: {result.explanation}"
+        case DmarcResult(disposition="reject"):
+            domain = result.domain if result.domain is not None and _is_domain_name(result.domain) else None
+            return codes.dmarc_failed(domain), f"DMARC: {result.reason or result.result}"
+        case SpamResult(result="spam"):
+            return codes.SPAM, f"spam: {result.engine} score {result.score}, threshold {result.threshold}"
+    return None

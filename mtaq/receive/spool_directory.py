@@ -1,0 +1,279 @@
+"""File operations on the spool directory.
+
+A file is claimed by renaming it into ``.taken``, so it is processed once, its name can be reused, and it survives a
+crash. A lock file there limits the directory to one process. Anything but a regular file is reported once and left
+alone; symlinks are not followed. All methods block, and raise ``OSError`` if the directory is unusable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import pwd
+import secrets
+import shutil
+import stat
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from mtaq.config.spool import SpoolOptions
+from mtaq.receive.spool_content import InvalidSpoolFile, LineEndingConverter, SpooledContent, parse_spool_file
+
+CLAIMED_DIRECTORY, DONE_DIRECTORY, LOCK_FILE = ".taken", "done", ".lock"
+
+#: An empty file may have just been created by a writer, so wait before rejecting it.
+EMPTY_WAIT_S = 10.0
+
+BLOCK_BYTES = 1024 * 1024
+
+
+class FileStillChanging(Exception):
+    """The file is still being written."""
+
+
+class SpoolFile(NamedTuple):
+    """A file to process.
+
+    Attributes:
+        path: Its current location.
+        name: Its original name.
+        size_bytes: Its current size.
+        is_claimed: Whether it is already in ``.taken``.
+    """
+
+    path: Path
+    name: str
+    size_bytes: int
+    is_claimed: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpooledMessage:
+    """A message read from the spool directory.
+
+    Attributes:
+        parsed_content: The envelope and content.
+        directory: The spool directory.
+        file: The file name.
+        user: The owner's username, or the UID if it has none.
+        size_bytes: The file size.
+    """
+
+    parsed_content: SpooledContent
+    directory: str
+    file: str
+    user: str
+    size_bytes: int
+
+
+class SpoolDirectory:
+    """Claims, reads and disposes of the files in a spool directory."""
+
+    def __init__(
+        self,
+        options: SpoolOptions,
+        directory: str,
+        *,
+        max_bytes: int,
+        strict: bool,
+        report: Callable[[str, str], None],
+    ) -> None:
+        """Accept files of up to *max_bytes*; *report* is called with the path and reason of each rejected file."""
+        self._options = options
+        self._directory = Path(directory)
+        self._claimed_directory = self._directory / CLAIMED_DIRECTORY
+        self._max_bytes = max_bytes
+        self._strict = strict
+        self._report = report
+        self._lock_fd: int | None = None
+        self._ignored: dict[str, tuple[int, ...]] = {}  # ignored until they change
+
+    def acquire(self) -> bool:
+        """Lock the directory; return ``False`` if another process holds the lock."""
+        if self._lock_fd is not None and not self._claimed_directory.is_dir():  # the lock's directory was deleted
+            self.release()
+        if self._lock_fd is None:
+            self._claimed_directory.mkdir(mode=0o700, exist_ok=True)
+            lock = os.open(
+                self._claimed_directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600
+            )
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                os.close(lock)
+                return False
+            self._lock_fd = lock
+        return True
+
+    def release(self) -> None:
+        """Release the directory lock."""
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None
+
+    def list_pending(self, now: float, limit: int) -> list[SpoolFile]:
+        """Return up to *limit* files: previously claimed ones, then those ready at *now*, oldest first."""
+        claimed = [
+            SpoolFile(Path(entry.path), entry.name.partition(".")[2], entry.stat(follow_symlinks=False).st_size, True)
+            for entry in islice(_visible_entries(self._claimed_directory), limit)
+        ]
+        ready = []
+        present = set()
+        for entry in _visible_entries(self._directory):
+            present.add(entry.name)
+            with contextlib.suppress(FileNotFoundError):
+                file_stat = entry.stat(follow_symlinks=False)
+                if self._is_ready(entry, file_stat, now):
+                    ready.append(
+                        (file_stat.st_mtime_ns, SpoolFile(Path(entry.path), entry.name, file_stat.st_size, False))
+                    )
+        self._ignored = {name: signature for name, signature in self._ignored.items() if name in present}
+        ready.sort(key=lambda item: item[0])
+        return claimed + [file for _, file in ready[: limit - len(claimed)]]
+
+    def _is_ready(self, entry: os.DirEntry[str], file_stat: os.stat_result, now: float) -> bool:
+        if stat.S_ISDIR(file_stat.st_mode) or self._ignored.get(entry.name) == _stat_signature(file_stat):
+            return False
+        if not stat.S_ISREG(file_stat.st_mode):
+            self._ignore(Path(entry.path), file_stat, "is not a regular file")
+            return False
+        wait_s = max(self._options.spool_delay, 0 if file_stat.st_size else EMPTY_WAIT_S)
+        return not 0 <= now - file_stat.st_ctime < wait_s  # a future ctime means that the clock was set back
+
+    def _ignore(self, path: Path, file_stat: os.stat_result, reason: str) -> None:
+        self._ignored[path.name] = _stat_signature(file_stat)
+        self._report(_display_name(str(path)), reason)
+
+    def claim(self, file: SpoolFile) -> SpoolFile | None:
+        """Move a file into ``.taken``; return ``None`` if it has disappeared or cannot be moved."""
+        if file.is_claimed:
+            return file
+        # Make the name unique and keep it within the file name length limit.
+        claimed_path = self._claimed_directory / f"{secrets.token_hex(8)}.{os.fsdecode(os.fsencode(file.name)[-200:])}"
+        try:
+            file.path.rename(claimed_path)
+        except FileNotFoundError:
+            return None
+        except PermissionError as error:  # another user's file in a sticky directory
+            self._ignore(file.path, file.path.lstat(), f"cannot be moved: {error.strerror}")
+            return None
+        return file._replace(path=claimed_path, is_claimed=True)
+
+    def read(self, claimed: SpoolFile) -> SpooledMessage:
+        """Read and parse a claimed file.
+
+        Raises:
+            InvalidSpoolFile: The file is not a valid message.
+            FileStillChanging: The file changed while it was being read.
+        """
+        try:
+            fd = os.open(claimed.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        except PermissionError as error:
+            raise InvalidSpoolFile(f"cannot be read: {error.strerror}") from error
+        except OSError as error:
+            if error.errno in (errno.ELOOP, errno.ENXIO):
+                raise InvalidSpoolFile("is not a regular file") from error
+            raise
+        try:
+            before = os.fstat(fd)
+            content = self._read_content(fd, before)
+            if _stat_signature(os.fstat(fd)) != _stat_signature(before):
+                raise FileStillChanging
+        finally:
+            os.close(fd)
+        return SpooledMessage(
+            parsed_content=parse_spool_file(content, extract=self._options.spool_extract, strict=self._strict),
+            directory=str(self._directory),
+            file=_display_name(claimed.name),
+            user=_username(before.st_uid),
+            size_bytes=before.st_size,
+        )
+
+    def _read_content(self, fd: int, file_stat: os.stat_result) -> bytes:
+        if not stat.S_ISREG(file_stat.st_mode):
+            raise InvalidSpoolFile("is not a regular file")
+        if file_stat.st_size > self._max_bytes:
+            raise InvalidSpoolFile(f"is larger than {self._max_bytes} bytes")
+        converter, blocks, remaining_bytes = LineEndingConverter(), [], self._max_bytes + 1
+        while remaining_bytes > 0 and (block := os.read(fd, min(BLOCK_BYTES, remaining_bytes))):
+            remaining_bytes -= len(block)
+            blocks.append(converter.feed(block))
+        blocks.append(converter.finish())
+        if blocks and not blocks[-1].endswith(b"\r\n") and not b"".join(blocks[-2:]).endswith(b"\r\n"):
+            blocks.append(b"\r\n")
+        content = b"".join(blocks)
+        if not content.strip(b"\r\n"):
+            raise InvalidSpoolFile("is empty")
+        if len(content) > self._max_bytes:
+            raise InvalidSpoolFile(f"is larger than {self._max_bytes} bytes with CRLF line ends")
+        return content
+
+    def finish(self, claimed: SpoolFile) -> None:
+        """Delete or archive a file whose message is safely queued."""
+        if self._options.spool_remove:
+            claimed.path.unlink(missing_ok=True)
+        else:
+            done_directory = self._directory / DONE_DIRECTORY
+            done_directory.mkdir(exist_ok=True)
+            _move(claimed.path, done_directory, claimed.name)
+
+    def reject(self, claimed: SpoolFile, reason: str) -> None:
+        """Move a rejected file to the failure directory with a ``.reason`` file, or else back to the spool."""
+        if self._options.spool_fail_directory is None:
+            path = _move(claimed.path, self._directory, claimed.name)
+            self._ignore(path, path.lstat(), reason)
+            return
+        path = _move(claimed.path, Path(self._options.spool_fail_directory), claimed.name)
+        self._report(_display_name(str(path)), reason)
+        reason_file = path.with_name(os.fsdecode(os.fsencode(path.name)[:240]) + ".reason")
+        reason_file.write_text(f"{reason}\n", "utf-8", errors="replace")
+
+
+def _visible_entries(directory: Path) -> Iterator[os.DirEntry[str]]:
+    """Yield the entries of *directory*, skipping dotfiles, which are temporary or our own."""
+    with os.scandir(directory) as entries:
+        yield from (entry for entry in entries if not entry.name.startswith("."))
+
+
+def _stat_signature(file_stat: os.stat_result) -> tuple[int, ...]:
+    return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_mode
+
+
+def _display_name(name: str) -> str:
+    """Convert a file name, which can hold arbitrary bytes, to valid Unicode."""
+    return os.fsencode(name).decode("utf-8", "replace")
+
+
+def _username(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def _move(source: Path, directory: Path, name: str) -> Path:
+    """Move *source* into *directory* as *name*, adding a numeric suffix to avoid overwriting."""
+    target = _reserve_name(directory, name)
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            target.unlink(missing_ok=True)
+            raise
+        shutil.copyfile(source, target, follow_symlinks=False)
+        source.unlink()
+    return target
+
+
+def _reserve_name(directory: Path, name: str) -> Path:
+    for number in range(1_000_000):
+        target = directory / (f"{os.fsdecode(os.fsencode(name)[:240])}.{number}" if number else name)
+        with contextlib.suppress(FileExistsError):
+            os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600))
+            return target
+    raise FileExistsError(errno.EEXIST, "too many files with the same name", str(directory / name))

@@ -1,0 +1,109 @@
+"""Recognize non-standard bounces with the optional flufl.bounce package, or by their VERP address.
+
+Only mail with the null sender or from a mailer daemon is examined. The result lists just the recipients and whether
+each failure is temporary.
+"""
+
+from __future__ import annotations
+
+import email
+import logging
+import re
+from collections.abc import Iterable
+from functools import cache
+from typing import Any, Protocol
+
+from mtaq.mime.headers import header_end
+from mtaq.model.address import Address
+from mtaq.reports.original import summarize_original
+from mtaq.reports.parts import ReportPart
+from mtaq.reports.report import NotAReport, Report
+from mtaq.reports.verp import verp_recipient
+
+#: Input limits for flufl.bounce, some of whose patterns are quadratic in the line length.
+MAX_SCAN_BYTES = 32 * 1024
+MAX_LINE_BYTES = 400
+
+MAX_RECIPIENTS = 100
+
+#: Common mailer daemon names. A substring test rules out most mail before the regex runs.
+_DAEMON_NAMES = (b"mailer-daemon", b"mailerdaemon", b"postmaster", b"mail delivery", b"postoffice", b"post_office")
+_is_from_daemon = re.compile(rb"^from:[^\n]*(?:" + b"|".join(_DAEMON_NAMES) + rb")", re.MULTILINE).search
+_is_auto_reply = re.compile(rb"^auto-submitted:[ \t]*auto-replied", re.MULTILINE).search
+_is_address = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`|~-]{1,64}@[A-Za-z0-9._-]{1,255}").fullmatch
+_LONG_LINE = re.compile(rb"([^\n]{%d})[^\n]+" % MAX_LINE_BYTES)
+
+
+class _BounceScanner(Protocol):
+    def __call__(self, msg: Any) -> tuple[Iterable[bytes], Iterable[bytes]]: ...
+
+
+@cache
+def _load_scanner() -> _BounceScanner | None:
+    """Return the flufl.bounce scanner, or ``None`` if it is not installed."""
+    try:
+        from flufl.bounce import all_failures  # optional dependency
+    except ImportError:
+        return None
+    logging.getLogger("flufl.bounce").setLevel(logging.CRITICAL + 1)  # it logs every unparsable message
+    scanner: _BounceScanner = all_failures
+    return scanner
+
+
+def lowercase_header(content: bytes) -> bytes:
+    """Return the start of the header section in lowercase, for keyword searches."""
+    return content[: header_end(content, MAX_SCAN_BYTES)].lower()
+
+
+def may_be_bounce(header: bytes, envelope: str) -> bool:
+    """Return whether the message has the null sender or its lowercase *header* names a mailer daemon."""
+    return not envelope or (any(word in header for word in _DAEMON_NAMES) and _is_from_daemon(header) is not None)
+
+
+def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipient: Address | None) -> Report:
+    """Parse a message for which ``may_be_bounce`` is true.
+
+    Raises:
+        NotAReport: The format is not recognized.
+    """
+    temporary, permanent = _scan_failures(content)
+    recipients = [_recipient_entry(address, "delayed") for address in temporary]
+    recipients += [_recipient_entry(address, "failed") for address in permanent]
+    properties: dict[str, Any] = {"recipients": recipients, "recognised-by": "flufl.bounce"}
+    if not recipients:
+        verp_address = _recipient_from_verp(content, recipient)
+        properties = {"recipients": [{"final-recipient": verp_address}], "recognised-by": "verp"}
+    original = summarize_original(list(parts))
+    if original is not None:
+        properties["original"] = original
+    return Report("dsn", properties)
+
+
+def _recipient_entry(address: str, action: str) -> dict[str, str]:
+    return {"final-recipient": address, "action": action}
+
+
+def _recipient_from_verp(content: bytes, recipient: Address | None) -> str:
+    """Return the recipient encoded in the VERP address, if the message is from a mailer daemon."""
+    header = lowercase_header(content)
+    verp_address = verp_recipient(recipient)
+    if verp_address is None or not _is_from_daemon(header) or _is_auto_reply(header):
+        raise NotAReport("unrecognized bounce format")
+    return verp_address
+
+
+def _scan_failures(content: bytes) -> tuple[list[str], list[str]]:
+    scan = _load_scanner()
+    if scan is None:
+        return [], []
+    excerpt = _LONG_LINE.sub(rb"\1", content[:MAX_SCAN_BYTES])
+    try:
+        temporary, permanent = scan(email.message_from_bytes(excerpt))
+    except Exception as error:  # third-party parsers can raise anything on malformed mail
+        raise NotAReport(f"flufl.bounce: {error}") from error
+    return _valid_addresses(temporary), _valid_addresses(permanent)
+
+
+def _valid_addresses(candidates: Iterable[bytes]) -> list[str]:
+    texts = sorted(address.decode("ascii", "replace") for address in candidates)
+    return [text for text in texts if _is_address(text)][:MAX_RECIPIENTS]

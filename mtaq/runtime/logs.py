@@ -1,0 +1,62 @@
+"""Set up a process's application log and message history from the settings."""
+
+from __future__ import annotations
+
+import atexit
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from mtaq.config import Settings
+from mtaq.model.errors import ConfigError
+from mtaq.model.extras import describe_missing_extra
+from mtaq.telemetry.events import EventLog, Record, open_sink
+from mtaq.telemetry.history import HistoryLimits, HistoryWriter
+from mtaq.telemetry.libraries import capture_library_logs
+
+
+def open_log(settings: Settings, *, clock: Callable[[], datetime]) -> EventLog:
+    """Open the configured application log and route library logging to it.
+
+    Raises:
+        OSError: A log file cannot be opened.
+    """
+    sink = open_sink(settings.log.application_log, log_format=settings.log.log_format)
+    events = EventLog(sink, node=settings.process.server_id, clock=clock, level=settings.log.log_level)
+    capture_library_logs(events)
+    return events
+
+
+def history_directory(settings: Settings) -> Path:
+    """Return the directory of the message history."""
+    return Path(settings.process.data_directory) / "history"
+
+
+def start_history(
+    events: EventLog, settings: Settings, process: str, *, clock: Callable[[], datetime]
+) -> HistoryWriter:
+    """Start recording message events in the history under the name *process*. The caller must close it."""
+    options = settings.log
+    limits = HistoryLimits(
+        options.history_size,
+        timedelta(seconds=options.history_age),
+        timedelta(seconds=options.history_dialogues),
+        subjects=options.history_subjects,
+    )
+    history = HistoryWriter(history_directory(settings), process, limits, clock)
+    if options.traces_endpoint is not None:
+        history.listeners.append(_create_trace_exporter(options.traces_endpoint, node=settings.process.server_id))
+    if options.history_size or history.listeners:
+        events.history = history.pending
+    history.start()
+    return history
+
+
+def _create_trace_exporter(endpoint: str, *, node: str) -> Callable[[Sequence[Record]], None]:
+    try:
+        from mtaq.telemetry.traces import TraceExporter
+    except ImportError as error:
+        raise ConfigError(f"traces-endpoint: {describe_missing_extra('traces')}") from error
+    traces = TraceExporter(endpoint, node=node)
+    atexit.register(traces.close)
+    return traces.export

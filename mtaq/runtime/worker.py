@@ -1,0 +1,210 @@
+"""The entry point of a worker process. Only the supervisor starts it, with the arguments ``ROLE FD``.
+
+The worker receives its settings over the control channel on FD and reports the broker's state there. It shuts down
+gracefully on SIGTERM or when the supervisor exits.
+
+Services are imported lazily because declaring metrics opens files, and ``main`` must be able to turn those errors into
+a message and an exit status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import signal
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mtaq.config import Settings, merge_live
+from mtaq.model.errors import BrokerError, ConfigError
+from mtaq.model.queue_message import BrokerState
+from mtaq.net.control import ControlChannel
+from mtaq.net.frames import stream_stats
+from mtaq.net.listeners import Listener
+from mtaq.runtime import exits
+from mtaq.runtime.logs import open_log, start_history
+from mtaq.runtime.loop import run_in_loop
+from mtaq.telemetry.event_types import CONFIG_REFUSED
+from mtaq.telemetry.events import EventLog
+
+if TYPE_CHECKING:
+    from mtaq.deliver.main import DeliveryWorker
+    from mtaq.receive.main import ReceiveWorker
+
+POLL_INTERVAL_S = 0.25
+
+
+def main() -> int:
+    """Run until stopped and return the exit status."""
+    role, fd = sys.argv[1], int(sys.argv[2])
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor handles these
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        run_in_loop(run_worker(role, fd))
+    except ConfigError as error:  # a restart cannot fix this, e.g. data from a newer version
+        print(f"mtaq: {error}", file=sys.stderr)
+        return exits.CONFIG
+    except BrokerError as error:  # may be temporary, e.g. the journal's disk is full
+        print(f"mtaq: {error}", file=sys.stderr)
+        return exits.UNAVAILABLE
+    except OSError as error:
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
+        return exits.status_for_os_error(error)
+    return exits.OK
+
+
+async def run_worker(role: str, fd: int) -> None:
+    """Run the service for *role*: ``receive``, ``deliver`` or ``console``."""
+    from mtaq.model.times import utc_now
+
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    control = await ControlChannel.open(fd)
+    startup = await control.receive()
+    if startup is None:
+        return
+    settings = Settings.from_raw(startup["settings"])
+    events = open_log(settings, clock=utc_now)
+    if role == "console":
+        from mtaq.cli.console import run_console_worker
+
+        await run_console_worker(control, settings, startup, events, stop)
+        return
+    startup.setdefault("is_first", startup["number"] == 1)  # an older supervisor may still be running after an upgrade
+    history = start_history(events, settings, f"{role}-{startup['number']}", clock=utc_now)
+    gc.disable()  # the imports create many objects and no garbage
+    service = build_service(role, settings, startup, events)
+    await service.start()
+    tune_garbage_collector()
+    tasks = [
+        asyncio.create_task(handle_control_messages(control, service, settings, startup, events, stop)),
+        asyncio.create_task(watch_broker(control, service, events)),
+    ]
+    for task in tasks:
+        task.add_done_callback(lambda task: stop.set() if log_task_failure(task, events) else None)
+    if startup["is_first"]:
+        tasks.append(asyncio.create_task(watch_peers(service, settings, events, role)))
+    stats_task = asyncio.create_task(
+        stream_stats(
+            events, Path(settings.process.run_directory), f"{role} {startup['number']}",
+            lambda: {"broker": service.broker_state.value},
+        )
+    )  # fmt: skip
+    await stop.wait()
+    stats_task.cancel()
+    for task in tasks:
+        task.cancel()
+    control.send(ready=False, broker=service.broker_state.value)
+    await service.stop()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    history.close()
+    control.close()
+
+
+def tune_garbage_collector() -> None:
+    """Freeze the objects created at startup and raise the collection threshold from 700 to 10,000."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(10_000, 10, 10)
+    gc.enable()
+
+
+def build_service(
+    role: str, settings: Settings, startup: dict[str, Any], events: EventLog
+) -> ReceiveWorker | DeliveryWorker:
+    """Build the service for *role* from the supervisor's startup message."""
+    if role == "deliver":
+        from mtaq.deliver.main import DeliveryWorker
+
+        return DeliveryWorker(settings, events, number=startup["number"], is_first=startup["is_first"])
+    from mtaq.receive.main import ReceiveWorker
+
+    listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in startup["listeners"]]
+    return ReceiveWorker(settings, listeners, events, number=startup["number"], secret=bytes.fromhex(startup["secret"]))
+
+
+async def handle_control_messages(
+    control: ControlChannel,
+    service: ReceiveWorker | DeliveryWorker,
+    settings: Settings,
+    startup: dict[str, Any],
+    events: EventLog,
+    stop: asyncio.Event,
+) -> None:
+    """Handle messages from the supervisor until the control channel closes."""
+    message: dict[str, Any] | None = startup
+    open_task: asyncio.Task[None] | None = None
+    try:
+        while message is not None:
+            if message.get("queues") == "ready" and open_task is None:
+                open_task = asyncio.create_task(service.queues_ready())
+                open_task.add_done_callback(lambda task: stop.set() if log_task_failure(task, events) else None)
+            if "ask" in message:
+                control.send(answer=message["id"], rows=list(service.show(message["ask"])))
+            if "settings" in message and message is not startup:
+                merged = merge_live(settings, Settings.from_raw(message["settings"]))
+                try:
+                    service.reload(merged)
+                except ConfigError as error:  # a file that the settings name is unusable; nothing has changed
+                    events.write(CONFIG_REFUSED, error=str(error))
+                    control.send(refused=message["reload"], error=str(error))
+                else:
+                    settings = merged
+                    events.set_level(settings.log.log_level)
+            message = await control.receive()
+        stop.set()
+    finally:
+        if open_task is not None:
+            open_task.cancel()
+
+
+def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
+    """Log the exception of *task*, if any, and return whether it failed."""
+    error = None if task.cancelled() else task.exception()
+    if isinstance(error, OSError):  # e.g. another program has taken the port
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
+    elif error is not None:
+        events.bug(error)
+    return error is not None
+
+
+async def watch_broker(control: ControlChannel, service: ReceiveWorker | DeliveryWorker, events: EventLog) -> None:
+    """Report changes of the broker's state to the supervisor and the log."""
+    from mtaq.broker.health import OutageLog
+
+    last_state: BrokerState | None = None
+    outage = OutageLog(events)
+    while True:
+        state = service.broker_state
+        if state is not last_state:
+            control.send(ready=state is BrokerState.UP, broker=state.value)
+            if state is BrokerState.UP:
+                outage.record_up(service.broker)
+            elif last_state is not None and service.broker.failure_reason:
+                outage.record_down(service.broker, service.broker.failure_reason)
+            elif last_state is BrokerState.UP and state is BrokerState.SILENT:
+                outage.record_down(
+                    service.broker,
+                    "no publisher confirms: the cluster may have lost its quorum, or the host may be hung",
+                )
+            last_state = state
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Settings, events: EventLog, role: str) -> None:
+    """Once the service is up, look for processes that use another database or store."""
+    from mtaq.state.peers import PeerWatch
+
+    while service.broker_state is not BrokerState.UP:  # noqa: ASYNC110 - the state has no event to wait for
+        await asyncio.sleep(POLL_INTERVAL_S)
+    try:
+        await PeerWatch(settings, service.broker, events, role).run()
+    except Exception as error:  # a failure here must not affect mail
+        events.bug(error)
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(KeyboardInterrupt):
+        sys.exit(main())

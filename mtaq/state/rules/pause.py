@@ -1,0 +1,78 @@
+"""Pause delivery."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from mtaq.state.rule import (
+    Row,
+    Rule,
+    RuleType,
+    argument,
+    declared_arguments,
+    format_sender,
+    hash_rule_id,
+    nested_field,
+    sender_filter_field,
+    tag_filter_field,
+)
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable
+
+_NEVER = datetime.max.replace(tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pause(Rule):
+    """A rule that suspends delivery of matching messages."""
+
+    scope: Scope = nested_field(Scope)
+    tag: str | None = tag_filter_field()
+    sender_domain: str | None = sender_filter_field()
+
+    def _compute_id(self) -> str:
+        return hash_rule_id("pause", self.scope, self.tag, self.sender_domain, self.automatic)
+
+
+CONDITIONS = {name: each for name, each in declared_arguments(Pause).items() if name not in declared_arguments(Rule)}
+"""The arguments that select the messages to pause."""
+
+
+def pause_for(rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], sender_domain: str) -> Pause | None:
+    """Return the matching pause that expires last, or ``None``. *sender_domain* is empty for the null sender."""
+    if "pauses" not in rules.tables:
+        return None
+    pauses = rules.find_matching("pauses", path, tags, sender_domain)
+    return max(pauses, key=lambda pause: pause.expires_at or _NEVER, default=None)
+
+
+def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
+    if ("all" in values) == bool(values.keys() & CONDITIONS.keys()):
+        raise ValueError("specify what to pause, or use --all")
+    return values
+
+
+def _row(pause: Pause) -> Row:
+    return {
+        **pause.scope.row(),
+        "tag": pause.tag,
+        "sender": format_sender(pause.sender_domain),
+        "automatic": pause.automatic,
+    }
+
+
+RuleType(
+    name="pauses",
+    rule_class=Pause,
+    table=ScopeTable,
+    command="pause",
+    add_help="pause delivery of matching messages until the pause expires or is lifted with `mtaq resume`",
+    singular_name="pause",
+    empty_text="nothing is paused",
+    row=_row,
+    arguments={"all": argument("--all", "", None, "pause all delivery", action="store_true")},
+    convert_arguments=_convert_arguments,
+)

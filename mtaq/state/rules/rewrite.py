@@ -1,0 +1,313 @@
+"""Rewrite addresses, tags and properties before delivery.
+
+Rules apply in order, each to the result of the previous ones. After a match only later rules are considered, so each
+rule applies at most once and rewriting always terminates.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, get_args
+
+from mtaq.model.masking import mask_properties
+from mtaq.state.patterns import AddressPatterns, Matcher, PatternKind, compile_pattern
+from mtaq.state.rule import (
+    Row,
+    Rule,
+    RuleTestCommand,
+    RuleType,
+    add_tags_field,
+    argument,
+    cli_field,
+    format_sender,
+    hash_rule_id,
+    position_field,
+    properties_field,
+    tag_filter_field,
+)
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.values import parse_pattern, parse_plain_text, parse_tag
+
+#: Maximum number of rules applied to one message; more than this suggests a mistake.
+MAX_APPLIED_RULES = 50
+#: Maximum address length before and after rewriting (RFC 5321 §4.5.3.1.3).
+MAX_ADDRESS_LENGTH = 320
+
+_substitute_references = re.compile(r"\\(?:([0-9])|(\\))").sub
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RewriteRule(Rule):
+    """A rule that modifies messages before delivery. It needs at least one pattern, and all conditions must match.
+
+    Attributes:
+        recipient: The recipient pattern; ``None`` matches all.
+        envelope: The envelope sender pattern; ``None`` matches all, and an empty string matches the null sender.
+        new_recipient: The replacement recipient, in which ``\\1`` etc. refer to the wildcards or groups of *recipient*.
+            ``None`` keeps the recipient.
+        new_envelope: The replacement sender. References are to *envelope*, or to *recipient* if there is no sender
+            pattern.
+    """
+
+    position: int = position_field()
+    kind: PatternKind = cli_field(
+        "--kind", "", None, "the type of both patterns; default: wildcard", cli_default="wildcard",
+        choices=get_args(PatternKind),
+    )  # fmt: skip
+    recipient: str | None = cli_field("--recipient", "PATTERN", None, "recipient pattern: *@example.com", default=None)
+    envelope: str | None = cli_field(
+        "--envelope", "PATTERN", None, "envelope sender pattern; empty matches the null sender", default=None
+    )
+    tag: str | None = tag_filter_field()
+    new_recipient: str | None = cli_field(
+        "--new-recipient", "ADDRESS", None, r"the new recipient; \1, \2 … insert the matched wildcards or groups",
+        default=None,
+    )  # fmt: skip
+    new_envelope: str | None = cli_field(
+        "--new-envelope",
+        "ADDRESS",
+        None,
+        "the new envelope sender, in the same format; empty for the null sender",
+        default=None,
+    )
+    properties: Mapping[str, Any] = properties_field()
+    add_tags: tuple[str, ...] = add_tags_field()
+    remove_tags: tuple[str, ...] = cli_field(
+        "--remove-tag", "TAG", parse_tag, "remove a tag; may be repeated", action="append", default=()
+    )
+    is_last: bool = cli_field(
+        "--last", "", None, "skip all later rules if this one matches", action="store_true", default=False
+    )
+
+    def _validate(self) -> None:
+        if self.recipient is None and self.envelope is None:
+            raise ValueError("no pattern given; expected a recipient pattern, an envelope sender pattern, or both")
+        replacements = (self.new_recipient, self.new_envelope)
+        if not (self.properties or self.add_tags or self.remove_tags or self.is_last) and replacements == (None, None):
+            raise ValueError("the rule has no effect; expected a new address, a property, a tag, or --last")
+        recipient, recipient_groups = _normalize_pattern(self.recipient, self.kind)
+        envelope, envelope_groups = _normalize_pattern(self.envelope, self.kind)
+        if self.new_recipient is not None and recipient is None:
+            raise ValueError("a new recipient requires a recipient pattern")
+        for template, groups in (
+            (self.new_recipient, recipient_groups),
+            (self.new_envelope, envelope_groups or recipient_groups),
+        ):
+            if template is not None:
+                _check_template(parse_plain_text(template, "the new address"), groups)
+        self._set(recipient=recipient, envelope=envelope)
+
+    def _compute_id(self) -> str:
+        return hash_rule_id("rewrite", self.kind, self.recipient, self.envelope, self.tag)
+
+
+def _normalize_pattern(pattern: str | None, kind: PatternKind) -> tuple[str | None, int]:
+    """Return the normalized pattern and its number of capture groups."""
+    if pattern is None:
+        return None, 0
+    if len(pattern) > MAX_ADDRESS_LENGTH:
+        raise ValueError(f"the pattern has {len(pattern)} characters; expected at most {MAX_ADDRESS_LENGTH}")
+    if kind != "regex" and "@" in pattern:
+        pattern, _ = parse_pattern(pattern, kind)
+    elif kind == "wildcard" and pattern == "*":
+        pattern = "*@*"
+    elif kind != "regex" and pattern:
+        raise ValueError(f"{pattern!r} has no @; expected a full address pattern like *@example.com")
+    else:
+        parse_plain_text(pattern, "the pattern")
+    return pattern, compile_pattern(pattern, kind, captures=True).groups
+
+
+def _check_template(template: str, groups: int) -> None:
+    """Raise ``ValueError`` if *template* refers to a group number above *groups*."""
+    highest = max(
+        (int(reference[0]) for reference in re.findall(r"\\(?:([0-9])|(\\))", template) if reference[0]), default=0
+    )
+    if highest > groups:
+        raise ValueError(f"{template!r} refers to \\{highest}, but the pattern has {groups} wildcards or groups")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RewriteResult:
+    """The result of rewriting. It applies to one attempt only; a retry starts from the original message.
+
+    Attributes:
+        envelope: The envelope sender; empty for the null sender.
+        recipient: The recipient address.
+        tags: The complete list of tags.
+        properties: The properties to set; a value of ``None`` removes the property.
+        rules: The IDs of the applied rules, in order.
+    """
+
+    envelope: str
+    recipient: str
+    tags: tuple[str, ...]
+    properties: Mapping[str, Any]
+    rules: tuple[str, ...]
+
+
+def rewrite(rules: LiveRules, envelope: str, recipient: str, *, tags: Sequence[str]) -> RewriteResult | None:
+    """Apply the rewrite rules, or return ``None`` if none matches. The resulting addresses are not validated."""
+    index: RewriteRules | None = rules.tables.get("rewrite_rules")
+    return None if index is None else index.apply(envelope, recipient, tags, rules.now())
+
+
+class RewriteRules:
+    """An immutable index of rewrite rules."""
+
+    def __init__(self, rules: Iterable[RewriteRule]) -> None:
+        self._rules = sorted(rules, key=lambda rule: (rule.position, rule.id))
+        self._by_recipient = _PatternIndex([rule.recipient for rule in self._rules], self._rules)
+        by_envelope = [rule.envelope if rule.recipient is None else None for rule in self._rules]
+        self._by_envelope = _PatternIndex(by_envelope, self._rules)
+
+    def apply(self, envelope: str, recipient: str, tags: Sequence[str], now: datetime) -> RewriteResult | None:
+        """Rewrite a message, or return ``None`` if no rule matches."""
+        draft = _Draft(envelope, recipient, tags)
+        last_index = -1
+        while len(draft.rules) < MAX_APPLIED_RULES:
+            index = next(
+                (
+                    candidate
+                    for candidate in self._candidates(draft, last_index)
+                    if draft.try_apply(self._rules[candidate], now)
+                ),
+                None,
+            )
+            if index is None or self._rules[index].is_last:
+                break
+            last_index = index
+        return draft.result() if draft.rules else None
+
+    def _candidates(self, draft: _Draft, after: int) -> list[int]:
+        """Return the indexes, greater than *after*, of the rules whose first pattern matches."""
+        indexes = {*self._by_recipient.matching(draft.recipient), *self._by_envelope.matching(draft.envelope)}
+        return sorted(index for index in indexes if index > after)
+
+
+class _PatternIndex:
+    """An index of either the recipient patterns or the sender patterns."""
+
+    def __init__(self, patterns: Sequence[str | None], rules: Sequence[RewriteRule]) -> None:
+        self._indexes = [index for index, pattern in enumerate(patterns) if pattern is not None]
+        self._patterns = AddressPatterns([(patterns[index] or "", rules[index].kind) for index in self._indexes])
+
+    def matching(self, address: str) -> list[int]:
+        if not self._indexes or len(address) > MAX_ADDRESS_LENGTH:
+            return []
+        return [self._indexes[position] for position in self._patterns.matching(address.lower())]
+
+
+class _Draft:
+    """The mutable state of a message during rewriting."""
+
+    def __init__(self, envelope: str, recipient: str, tags: Sequence[str]) -> None:
+        self.envelope = envelope
+        self.recipient = recipient
+        self.rules: list[str] = []
+        self._tags = dict.fromkeys(tags)
+        self._properties: dict[str, Any] = {}
+
+    def try_apply(self, rule: RewriteRule, now: datetime) -> bool:
+        """Apply *rule* if all its conditions match, and return whether they did."""
+        if rule.is_expired(now) or (rule.tag is not None and rule.tag not in self._tags):
+            return False
+        recipient_match = _match(rule, rule.recipient, self.recipient)
+        envelope_match = _match(rule, rule.envelope, self.envelope)
+        if (rule.recipient is not None and recipient_match is None) or (
+            rule.envelope is not None and envelope_match is None
+        ):
+            return False
+        recipient = _expand_template(rule.new_recipient, recipient_match, self.recipient)
+        envelope = _expand_template(rule.new_envelope, envelope_match or recipient_match, self.envelope)
+        if len(recipient) > MAX_ADDRESS_LENGTH or len(envelope) > MAX_ADDRESS_LENGTH:
+            return False
+        self.recipient, self.envelope = recipient, envelope
+        self._properties |= rule.properties
+        self._tags |= dict.fromkeys(rule.add_tags)
+        for tag in rule.remove_tags:
+            self._tags.pop(tag, None)
+        self.rules.append(rule.id)
+        return True
+
+    def result(self) -> RewriteResult:
+        return RewriteResult(
+            envelope=self.envelope,
+            recipient=self.recipient,
+            tags=tuple(self._tags),
+            properties=self._properties,
+            rules=tuple(self.rules),
+        )
+
+
+def _match(rule: RewriteRule, pattern: str | None, address: str) -> Matcher | None:
+    if pattern is None:
+        return None
+    return compile_pattern(pattern, rule.kind, captures=True).fullmatch(address.encode("utf-8", "replace"))
+
+
+def _expand_template(template: str | None, match: Matcher | None, unchanged: str) -> str:
+    """Expand group references (``\\1``) and escaped backslashes (``\\\\``) in *template*."""
+    if template is None:
+        return unchanged
+
+    def fill(reference: re.Match[str]) -> str:
+        if reference[2]:
+            return "\\"
+        captured: bytes | None = match.group(int(reference[1])) if match is not None else None
+        return (captured or b"").decode("utf-8", "replace")
+
+    return _substitute_references(fill, template)
+
+
+def _test(rules: LiveRules, values: Mapping[str, Any]) -> Mapping[str, Any]:
+    result = rewrite(rules, values.get("envelope", ""), values["recipient"], tags=values.get("tags", ()))
+    if result is None:
+        return {}
+    return {
+        "recipient": result.recipient,
+        "envelope": result.envelope,
+        "tags": list(result.tags),
+        "properties": mask_properties(result.properties),
+        "rules": list(result.rules),
+    }
+
+
+def _row(rule: RewriteRule) -> Row:
+    changes = [f"recipient {rule.new_recipient}"] if rule.new_recipient is not None else []
+    changes += [f"envelope {rule.new_envelope or '<>'}"] if rule.new_envelope is not None else []
+    changes += [f"{name}={json.dumps(value)}" for name, value in mask_properties(rule.properties).items()]
+    changes += [f"+{tag}" for tag in rule.add_tags] + [f"-{tag}" for tag in rule.remove_tags]
+    return {
+        "position": str(rule.position),
+        "recipient": rule.recipient,
+        "envelope": format_sender(rule.envelope),
+        "tag": rule.tag,
+        "changes": ", ".join([*changes, "last"] if rule.is_last else changes),
+    }
+
+
+RuleType(
+    name="rewrite_rules",
+    rule_class=RewriteRule,
+    table=RewriteRules,
+    command="rewrite",
+    add_help="rewrite messages with matching addresses; replaces any rule with the same conditions",
+    singular_name="rewrite rule",
+    empty_text="no rewrite rules",
+    row=_row,
+    test=RuleTestCommand(
+        "show how a message would be rewritten; exit status 1 if no rule applies",
+        "no rule applies",
+        {
+            "recipient": argument("", "RECIPIENT", None, "the recipient address"),
+            "envelope": argument("--envelope", "ADDRESS", None, "the envelope sender; default: the null sender"),
+            "tags": argument("--tag", "TAG", None, "a message tag; may be repeated", action="append"),
+        },
+        _test,
+    ),
+)

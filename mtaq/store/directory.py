@@ -1,0 +1,212 @@
+"""Storage backend for a directory. Files are written under a temporary name, synced, and renamed.
+
+mtaq's objects are sharded into subdirectories; files written by scripts keep their own names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+from mtaq.model.errors import ContentLost, StoreFull, StoreUnavailable
+from mtaq.model.stored_key import origin_store_id
+from mtaq.store.objects import MARKER_NAME, StoredObject, is_managed_name
+
+#: Temporary files older than this were left by a crashed process.
+_STALE_TEMP_FILE_S = 86_400
+
+
+def prepare_directory(directory: Path, record_path: Path) -> None:
+    """Initialize *directory* as a message store.
+
+    A store that was initialized before and has disappeared is not recreated, so that mail waits until it is mounted
+    again.
+
+    Args:
+        record_path: The file that records which directory was initialized.
+
+    Raises:
+        OSError: The directory cannot be created.
+    """
+    marker = directory / MARKER_NAME
+    if not marker.exists():
+        if record_path.exists() and record_path.read_text(encoding="utf-8") == str(directory):
+            return
+        directory.mkdir(mode=0o750, parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError), marker.open("x", encoding="ascii") as file:
+            os.fchmod(file.fileno(), 0o644)  # root may create it for another user
+            file.write(secrets.token_hex(16) + "\n")
+    record_path.write_text(str(directory), encoding="utf-8")
+
+
+class DirectoryBackend:
+    """A ``StorageBackend`` for a directory."""
+
+    block_bytes = 1 << 20
+
+    def __init__(self, directory: str, depth: int) -> None:
+        """Store objects in *directory*, sharded *depth* levels deep."""
+        self._directory = directory
+        self._depth = depth
+
+    def identity(self) -> bytes:
+        """Return the marker's content or, if an earlier release left it empty, its timestamp."""
+        marker = Path(self._directory, MARKER_NAME)
+        try:
+            status = marker.stat()
+            return marker.read_bytes() if status.st_size else b"%d" % status.st_mtime_ns
+        except FileNotFoundError as error:
+            raise self._missing_error(MARKER_NAME) from error
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def begin_upload(self, name: str) -> FileUpload:
+        """Start writing a file."""
+        path = self._path(name)
+        if not self._has_marker():
+            raise self._missing_error(name)
+        try:
+            self._make_directories(path.parent)
+            return FileUpload(path)
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def read(self, name: str, start: int, size_bytes: int) -> bytes:
+        """Read a byte range of a file."""
+        try:
+            with self._locate(name).open("rb", buffering=0) as file:
+                file.seek(start)
+                return file.read(size_bytes)
+        except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
+            raise self._missing_error(name) from error
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def size(self, name: str) -> int:
+        """Return the size of a file."""
+        try:
+            return self._locate(name).stat().st_size
+        except (FileNotFoundError, NotADirectoryError) as error:
+            raise self._missing_error(name) from error
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def delete(self, names: Iterable[str]) -> None:
+        """Delete files, ignoring missing ones."""
+        try:
+            for name in names:
+                self._path(name).unlink(missing_ok=True)
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def list_objects(self) -> Iterator[StoredObject]:
+        """Yield mtaq's objects sorted by name, deleting stale temporary files along the way."""
+        try:
+            yield from self._iter_objects(self._directory, self._depth)
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def _iter_objects(self, directory: str, depth: int) -> Iterator[StoredObject]:
+        with os.scandir(directory) as entries:
+            names = sorted(entry.name for entry in entries)
+        for name in names:
+            path = os.path.join(directory, name)
+            if depth and len(name) == 2 and os.path.isdir(path):
+                yield from self._iter_objects(path, depth - 1)
+            elif self._is_managed(directory, name.removeprefix(".")):
+                with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
+                    status = os.stat(path)
+                    if not name.startswith("."):
+                        yield StoredObject(name, status.st_size, datetime.fromtimestamp(status.st_mtime, UTC))
+                    elif time.time() - status.st_mtime > _STALE_TEMP_FILE_S:
+                        os.unlink(path)
+
+    def _is_managed(self, directory: str, name: str) -> bool:
+        """Return whether mtaq wrote this file. A script's file may also be named by 32 hex digits."""
+        if not is_managed_name(name) or self._path(name).parent != Path(directory):
+            return False
+        return self._depth > 0 or "~" in name or origin_store_id(name) is not None
+
+    def _locate(self, name: str) -> Path:
+        """Return the path to read: mtaq's own object, or else a script's file of that name."""
+        path = self._path(name)
+        return path if path.exists() else Path(self._directory, name)
+
+    def _path(self, name: str) -> Path:
+        shards = [name[2 * level : 2 * level + 2] for level in range(self._depth)] if is_managed_name(name) else []
+        return Path(self._directory, *shards, name)
+
+    def _make_directories(self, directory: Path) -> None:
+        """Create *directory* and its parents durably."""
+        if directory.is_dir():
+            return
+        self._make_directories(directory.parent)
+        directory.mkdir(mode=0o750, exist_ok=True)
+        _fsync_directory(directory.parent)
+
+    def _has_marker(self) -> bool:
+        return os.path.exists(os.path.join(self._directory, MARKER_NAME))
+
+    def _missing_error(self, name: str) -> ContentLost | StoreUnavailable:
+        """Return the error for a missing file, distinguishing an unmounted store from lost content."""
+        if not self._has_marker():
+            return StoreUnavailable(
+                f"{self._directory} has no {MARKER_NAME} file; "
+                "check that its volume is mounted, or start mtaq run first"
+            )
+        return ContentLost(f"{name} is not in the message store")
+
+
+class FileUpload:
+    """An ``Upload`` to a temporary file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._temp_path = path.with_name(f".{path.name}~{secrets.token_hex(4)}")  # unique per writer
+        self._file = self._temp_path.open("wb", buffering=0)
+
+    def write(self, data: bytes) -> None:
+        """Append *data*."""
+        remaining = memoryview(data)
+        try:
+            while remaining:
+                remaining = remaining[self._file.write(remaining) :]
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def commit(self) -> None:
+        """Sync the file and rename it into place."""
+        try:
+            os.fsync(self._file.fileno())
+            self._file.close()
+            self._temp_path.rename(self._path)
+            _fsync_directory(self._path.parent)
+        except OSError as error:
+            raise _to_store_error(error) from error
+
+    def abort(self) -> None:
+        """Delete the temporary file, ignoring errors."""
+        with contextlib.suppress(OSError):
+            self._file.close()
+        with contextlib.suppress(OSError):
+            self._temp_path.unlink()
+
+
+def _fsync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _to_store_error(error: OSError) -> StoreUnavailable:
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return StoreFull(f"message store: {error.strerror}")
+    return StoreUnavailable(f"{error.filename or 'message store'}: {error.strerror or error}")

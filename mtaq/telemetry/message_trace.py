@@ -1,0 +1,331 @@
+"""Build message traces from log events: a timeline, a status summary and a reply for the customer.
+
+A trace never claims that a message reached an inbox; mtaq only knows that a server accepted it. This module does no
+I/O, and missing event fields just shorten the text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal, NamedTuple
+
+from mtaq.model.times import humanize_duration
+from mtaq.telemetry.event_types import EVENTS
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.shape import Difference, diff_shapes
+from mtaq.telemetry.status_text import (
+    MessageStatus,
+    build_customer_reply,
+    build_headline,
+    event_time,
+    format_reply,
+    format_timestamp,
+    join_with_and,
+    status_of,
+)
+from mtaq.telemetry.transcript import Line, transcript_lines, unpack_transcript
+
+Tone = Literal["", "gone", "later", "held", "lost"]
+"""The display style of a step: neutral, delivered, deferred by the remote server, held by mtaq, or failed."""
+
+_TONES: Mapping[object, Tone] = {"delivered": "gone", "deferred": "later", "failed": "lost"}
+_FINAL_OUTCOMES = ("delivered", "failed")
+_EVENT_DESCRIPTIONS = {event.name: event.description for event in EVENTS}
+_CHECKS = ("spf", "dkim", "dmarc", "arc", "iprev", "spam")
+_STAGE_PHRASES = {
+    "connect": "while connecting", "intro": "at the greeting", "ehlo": "after EHLO", "starttls": "during STARTTLS",
+    "auth": "during AUTH", "mailfrom": "after MAIL", "rcptto": "after RCPT", "data": "after DATA",
+    "message": "after the message data",
+}  # fmt: skip
+_HOLD_REASONS = {
+    "throttle": "a delivery limit was reached",
+    "full": "other messages are queued for the same site",
+    "pause": "delivery is paused",
+    "warm-up": "today's warm-up cap was reached",
+    "scheduled": "the sender scheduled it for later",
+}
+
+
+class TraceStep(NamedTuple):
+    """One step in a message trace.
+
+    Attributes:
+        event: The log event name, or ``script`` for processing by the consumer script.
+        title: A short heading.
+        text: Details in full sentences; may be empty.
+        attempt: The attempt number, for delivery attempts.
+        dialogue: The SMTP transcript, if recorded.
+        changed: The changes made by the consumer script.
+    """
+
+    at: datetime
+    event: str
+    title: str
+    text: str = ""
+    tone: Tone = ""
+    attempt: int | None = None
+    dialogue: Sequence[Line] = ()
+    changed: Sequence[Difference] = ()
+
+
+class MessageTrace(NamedTuple):
+    """The history of a message to one recipient.
+
+    Attributes:
+        message_id: Empty for a rejected message.
+        outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped`` or ``waiting``.
+        headline: The delivery status in one sentence.
+        answer: The status as a reply that can be sent to the sender or recipient.
+        steps: The steps in chronological order.
+    """
+
+    message_id: str
+    subject: str
+    sender: str
+    recipient: str
+    outcome: str
+    headline: str
+    answer: str
+    steps: Sequence[TraceStep]
+
+
+def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
+    """Return a trace for each message in *records*, oldest first.
+
+    Args:
+        records: All history events of these messages.
+    """
+    accepted: dict[str, Record] = {}  # by transaction ID and by trace ID
+    messages: dict[str, list[Record]] = {}
+    rejected: list[Record] = []
+    without_id: list[Record] = []  # without a message ID, each attempt gets its own trace
+    transcripts: dict[tuple[Any, Any], Sequence[Line]] = {}
+    for record in records:
+        name, message_id = record.get("event"), str(record.get("message_id") or "")
+        if name is None:
+            transcripts[message_id, record.get("attempt")] = transcript_lines(
+                unpack_transcript(record.get("pieces", ())), include_opening=False
+            )
+        elif name in ("message.accepted", "message.dropped"):
+            accepted[message_id] = record
+            if trace := _trace_id_of(record):
+                accepted.setdefault(trace, record)
+        elif name in ("message.refused", "session.refused"):
+            rejected.append(record)
+        elif message_id:
+            messages.setdefault(message_id, []).append(record)
+        elif record.get("forward_path"):
+            without_id.append(record)
+    traces = [_rejection_trace(record) for record in rejected]
+    traces += [_build_trace("", None, [record], {}) for record in without_id]
+    untraced = {id(record): dict(enumerate(_recipients(record), 1)) for record in accepted.values()}
+    for message_id, events in messages.items():
+        if not any(event.get("forward_path") for event in events):
+            continue  # transaction-level events, such as those of hooks
+        inbound = accepted.get(transaction_id_of(message_id)) or accepted.get(_trace_id_of(events[0]))
+        if inbound is not None:
+            _mark_traced(untraced[id(inbound)], message_id, str(events[-1].get("forward_path")))
+        common = messages.get(transaction_id_of(message_id), []) if message_id != transaction_id_of(message_id) else []
+        traces.append(_build_trace(message_id, inbound, [*common, *events], transcripts))
+    for message_id, inbound in accepted.items():
+        if message_id == inbound.get("message_id"):
+            for number, address in untraced[id(inbound)].items():
+                common = messages.get(message_id, [])
+                traces.append(_build_trace(f"{message_id}.{number}", inbound, common, {}, recipient=address))
+    return sorted(traces, key=lambda message_trace: message_trace.steps[0].at)
+
+
+def _mark_traced(untraced: dict[int, str], message_id: str, address: str) -> None:
+    """Remove a message's recipient from *untraced*, by number if possible, since a script may change the address."""
+    number = message_id.rpartition(".")[2]
+    if transaction_id_of(message_id) != message_id and untraced.pop(int(number), None) is not None:
+        return
+    for other_number, other_address in untraced.items():
+        if other_address == address:
+            del untraced[other_number]
+            return
+
+
+def transaction_id_of(message_id: str) -> str:
+    """Return *message_id* without its recipient number suffix, if it has one."""
+    before, _, number = message_id.rpartition(".")
+    return before if before and number.isdecimal() else message_id
+
+
+def _trace_id_of(record: Record) -> str:
+    """Return the W3C trace ID, which is preserved when a script changes the message ID."""
+    return str(record.get("traceparent") or "")[3:35]
+
+
+def _recipients(record: Record) -> list[str]:
+    return list(dict.fromkeys(str(record.get("forward_path") or "").split()))
+
+
+def _build_trace(
+    message_id: str,
+    inbound: Record | None,
+    events: Sequence[Record],
+    transcripts: Mapping[tuple[Any, Any], Sequence[Line]],
+    *,
+    recipient: str = "",
+) -> MessageTrace:
+    events = sorted(events, key=event_time)
+    steps = [] if inbound is None else [_inbound_step(inbound)]
+    for event in events:
+        if "shape" in event and (script_step := _script_step(event, inbound)) is not None:
+            steps.append(script_step)
+        steps.append(_event_step(event, transcripts))
+    steps.sort(key=lambda step: step.at)
+    sources = [*reversed(events), inbound or {}]
+    last = next((event for event in reversed(events) if event.get("outcome") in _TONES), None)
+    held = next((event for event in reversed(events) if event.get("event") == "delivery.parked"), None)
+    if held is not None and (last is None or event_time(held) > event_time(last)):
+        last = held
+    dead = next((event for event in reversed(events) if event.get("event") == "outbox.dead"), None)
+    if dead is not None and (
+        last is None or (last.get("outcome") not in _FINAL_OUTCOMES and event_time(dead) >= event_time(last))
+    ):
+        last = dead
+    trace = MessageTrace(
+        message_id=message_id,
+        subject=_first_value(sources, "subject"),
+        sender=_first_value(sources, "reverse_path"),
+        recipient=recipient or _first_value([event for event in sources if event is not inbound], "forward_path"),
+        outcome="waiting" if last is None else str(last.get("outcome") or "waiting"),
+        headline="",
+        answer="",
+        steps=steps,
+    )
+    if inbound is not None and inbound.get("event") == "message.dropped":
+        trace = trace._replace(outcome="dropped")
+    return trace._replace(headline=build_headline(trace, last), answer=build_customer_reply(status_of(trace, last)))
+
+
+def _first_value(records: Iterable[Record], name: str) -> str:
+    return next((str(record[name]) for record in records if record.get(name) is not None), "")
+
+
+# Steps.
+
+
+def _inbound_step(record: Record) -> TraceStep:
+    client = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
+    login = f", authenticated as {record['user']}" if record.get("user") else ""
+    parts = [f"From {client}{login}." if client else "From a file."]
+    results: dict[str, list[str]] = {}
+    for check in _CHECKS:
+        if record.get(check):
+            results.setdefault(str(record[check]), []).append("spam filter" if check == "spam" else check.upper())
+    parts += [f"{join_with_and(checks)}: {result}." for result, checks in results.items()]
+    if record.get("event") == "message.dropped":
+        return TraceStep(
+            event_time(record), "message.dropped", "Dropped", f"{' '.join(parts)} {record.get('hook')} dropped it."
+        )
+    took_ms = record.get("duration_ms")
+    after = f" after {humanize_duration(took_ms / 1000)}" if isinstance(took_ms, int | float) else ""
+    parts.append(
+        f"Queued in {record['queue']}{after}." if record.get("queue") else "Discarded: no queue is configured."
+    )
+    return TraceStep(event_time(record), "message.accepted", "Received", " ".join(parts))
+
+
+def _script_step(event: Record, inbound: Record | None) -> TraceStep | None:
+    """Describe the consumer script's processing, or return ``None`` if there is no sign of a script."""
+    started_ms, _, finished_ms = str(event.get("script") or "").partition("-")
+    started_at = event_time(event) - timedelta(milliseconds=float(event.get("duration_ms") or 0))
+    changed: list[Difference] = []
+    if inbound is not None and "shape" in inbound:
+        changed = diff_shapes(inbound["shape"], event["shape"])
+        if str(event.get("forward_path")).lower() not in map(str.lower, _recipients(inbound)):
+            changed.insert(
+                0,
+                Difference("recipient", str(inbound.get("forward_path")), str(event.get("forward_path")), "changed"),
+            )
+    if started_ms.isdecimal() and finished_ms.isdecimal():
+        at, text = (
+            datetime.fromtimestamp(int(finished_ms) / 1000, UTC),
+            f"Took {humanize_duration((int(finished_ms) - int(started_ms)) / 1000)}.",
+        )
+        title = "Processed by your script" if inbound is not None else "Created by your script"
+    elif changed:
+        at, text, title = started_at, "", "Processed by your script"
+    else:
+        return None
+    if inbound is not None:
+        has_header_changes = any(
+            each.name.startswith("header ") for each in changed
+        )  # header changes also alter the content size
+        parts = [_describe_change(each) for each in changed if not (has_header_changes and each.name == "content")]
+        text = f"{text} It {join_with_and(parts) if parts else 'changed nothing'}.".strip()
+    return TraceStep(at, "script", title, text, changed=changed)
+
+
+def _describe_change(change: Difference) -> str:
+    name = change.name.removeprefix("header ") if change.name.startswith("header ") else change.name
+    if change.what == "removed":
+        return f"removed {name}"
+    if change.what == "changed" and change.after is None:
+        return f"changed {name}"
+    if change.after is None:
+        return f"added {name}"
+    return f"set {name} to {change.after}" if change.name != "content" else f"changed the content to {change.after}"
+
+
+def _event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Line]]) -> TraceStep:
+    at, name = event_time(event), str(event.get("event"))
+    if event.get("outcome") in _TONES and "state" in event:
+        number = event.get("attempt")
+        transcript = event.get("dialogue") or transcripts.get((str(event.get("message_id")), number), ())
+        title = f"Attempt {number}: {event['outcome']}"
+        return TraceStep(at, name, title, _describe_attempt(event), _TONES[event["outcome"]], number, transcript)
+    if name == "delivery.parked":
+        explanation = _HOLD_REASONS.get(str(event.get("reason")), str(event.get("reason")))
+        return TraceStep(
+            at, name, "Held", f"Until {format_timestamp(event.get('next_attempt_at'))}: {explanation}.", "held"
+        )
+    reason = f" {event['reason']}." if event.get("reason") else ""
+    if name == "message.returned":
+        return TraceStep(
+            at,
+            name,
+            "DSN sent to the sender",
+            f"The message {_DSN_PHRASES.get(str(event.get('notice')), 'was processed')}.",
+        )
+    title = name.partition(".")[2].replace("_", " ").capitalize()
+    return TraceStep(at, name, title, f"{_EVENT_DESCRIPTIONS.get(name, '')}{reason}".strip())
+
+
+_DSN_PHRASES = {"failure": "could not be delivered", "delay": "is delayed", "success": "was delivered"}
+
+
+def _describe_attempt(event: Record) -> str:
+    host = event.get("mx_host") or event.get("site") or "Local result"
+    address = f" [{event['remote_ip']}]" if event.get("remote_ip") not in (None, host) else ""
+    source = f" from {event['egress_source']}" if event.get("egress_source") else ""
+    stage = _STAGE_PHRASES.get(str(event.get("state")), "")
+    text = f"{host}{address}{source}{f', {stage}' if stage else ''}: {format_reply(event)}"
+    if event.get("tls_version"):
+        text += f" ({event['tls_version']})"
+    if event.get("next_attempt_at"):
+        text += f". Next attempt: {format_timestamp(event['next_attempt_at'])}"
+    return f"{text}."
+
+
+def _rejection_trace(record: Record) -> MessageTrace:
+    """Build the single-step trace of a rejected message, which has no ID."""
+    client = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
+    reason = f" {record['reason']}." if record.get("reason") not in (None, record.get("reply_text")) else ""
+    code = " ".join(str(record[name]) for name in ("reply_code", "enhanced_code") if record.get(name))
+    step = TraceStep(
+        event_time(record), str(record.get("event")), f"Rejected with {code}", f"From {client}.{reason}", "lost"
+    )
+    recipient, sender = str(record.get("forward_path") or ""), str(record.get("reverse_path") or "")
+    subject, explanation = str(record.get("subject") or ""), str(record.get("reason") or record.get("reply_text") or "")
+    answer = build_customer_reply(
+        MessageStatus(
+            "refused", recipient, subject, step.at, reply_code=record.get("reply_code"), reply_text=explanation
+        )
+    )
+    headline = f"Rejected with {code}: {record.get('reason')}."
+    return MessageTrace("", subject, sender, recipient, "refused", headline, answer, [step])

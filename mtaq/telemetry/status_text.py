@@ -1,0 +1,211 @@
+"""Human-readable summaries of a message's delivery status.
+
+A summary never claims that a message reached an inbox; mtaq only knows that a server accepted it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, NamedTuple
+
+from mtaq.model.times import humanize_duration
+from mtaq.telemetry.event_types import REPEATED
+from mtaq.telemetry.events import Record
+
+if TYPE_CHECKING:
+    from mtaq.telemetry.message_trace import MessageTrace
+
+#: Plain-language explanations of enhanced status codes (RFC 3463 §3).
+_STATUS_EXPLANATIONS = {
+    "1.1": "the address does not exist",
+    "1.2": "the domain does not accept mail",
+    "1.10": "the domain does not accept mail",
+    "2.1": "the mailbox is disabled",
+    "2.2": "the mailbox is full",
+    "2.3": "the message is too large for that mailbox",
+    "3.4": "the message is too large for the recipient's server",
+    "7.1": "the recipient's server rejected the message for policy reasons",
+    "7.26": "the recipient's server could not authenticate the sender with SPF or DKIM",
+}
+#: Longer replies are truncated in text meant for customers.
+_MAX_REPLY_CHARS = 300
+#: Long enough to identify the message.
+_MAX_SUBJECT_CHARS = 80
+_REMOTE_QUEUE_ID = re.compile(r"(?:queued(?: mail)? (?:as|for delivery:?)|\bid[=:]) ?<?([\w.+/=@-]{6,})", re.IGNORECASE)
+
+
+def format_reply(event: Record) -> str:
+    """Format the code and text of an event's SMTP reply."""
+    parts = (event.get("reply_code"), event.get("enhanced_code"), event.get("reply_text"))
+    return " ".join(str(part) for part in parts if part not in (None, "")) or "no response"
+
+
+def build_headline(trace: MessageTrace, last: Record | None) -> str:
+    """Summarize the delivery status in a sentence. *last* is the latest attempt or hold event."""
+    elapsed_text = (
+        f", {humanize_duration((trace.steps[-1].at - trace.steps[0].at).total_seconds())} after it was received"
+    )
+    if trace.steps[0].event != "message.accepted":
+        elapsed_text = ""
+    if trace.outcome == "dropped":
+        return "Accepted, then dropped by a hook."
+    if last is None:
+        return "Received, with no delivery attempt yet: the message is queued or being processed by your script."
+    if last.get("event") == "delivery.parked":
+        return f"Held until {format_timestamp(last.get('next_attempt_at'))}."
+    if last.get("event") == "outbox.dead":
+        return f"Could not be processed and was moved to the queue {last.get('queue')}: {last.get('reason')}."
+    number = last.get("attempt")
+    attempts = number if isinstance(number, int) and number > 0 else 1
+    ordinal = format_ordinal(attempts)
+    if last.get("reason") == REPEATED:
+        return "Duplicate of an earlier message; it was not sent twice."
+    if trace.outcome == "delivered":
+        return f"Delivered on the {ordinal} attempt{elapsed_text}."
+    if trace.outcome == "deferred":
+        return (
+            f"Deferred after {attempts} attempt{'s' * (attempts > 1)}; "
+            f"next retry on {format_timestamp(last['next_attempt_at'])}."
+        )
+    return f"Failed on the {ordinal} attempt{elapsed_text}; it will not be retried."
+
+
+class MessageStatus(NamedTuple):
+    """The delivery status details needed for a customer reply.
+
+    Attributes:
+        outcome: ``delivered``, ``deferred``, ``failed``, ``refused`` (rejected by the SMTP server), ``dropped`` (by
+            local policy), ``repeated`` (a duplicate), ``held``, ``dead`` (dead-lettered) or ``waiting`` (not attempted
+            yet).
+        at: The time of the outcome.
+        host: The remote server that replied, if any.
+        site: The destination site.
+        reply_text: The remote server's reply, or the reason for rejection.
+        next_at: The time of the next retry, or ``None`` if there is none or it is unknown.
+    """
+
+    outcome: str
+    recipient: str
+    subject: str
+    at: datetime
+    host: str = ""
+    site: str = ""
+    reply_code: int | None = None
+    enhanced_code: str = ""
+    reply_text: str = ""
+    next_at: datetime | None = None
+
+
+def status_of(trace: MessageTrace, last: Record | None) -> MessageStatus:
+    """Return the delivery status of a trace. *last* is the latest attempt or hold event."""
+    initial = MessageStatus("waiting", trace.recipient, trace.subject, trace.steps[0].at)
+    if trace.outcome == "dropped" or last is None:
+        return initial._replace(outcome="dropped" if trace.outcome == "dropped" else "waiting")
+    outcomes = {"delivery.parked": "held", "outbox.dead": "dead"}
+    final_outcome = REPEATED if last.get("reason") == REPEATED else trace.outcome
+    return initial._replace(
+        outcome=outcomes.get(str(last.get("event")), final_outcome),
+        at=event_time(last),
+        host=str(last.get("mx_host") or ""),
+        site=str(last.get("site") or ""),
+        reply_code=last.get("reply_code"),
+        enhanced_code=str(last.get("enhanced_code") or ""),
+        reply_text=str(last.get("reply_text") or ""),
+        next_at=_parse_time(last.get("next_attempt_at")),
+    )
+
+
+def build_customer_reply(status: MessageStatus) -> str:
+    """Explain a delivery status in non-technical language.
+
+    The console, the API and ``mtaq trace`` all use this text.
+    """
+    fallback = "A message" if status.outcome == "refused" else "The message"  # rejected messages are not stored
+    subject = shorten_subject(status.subject)
+    description = f"“{subject}”" if subject else fallback
+    description += format_recipient(status.recipient.lower())
+    timestamp, reply = format_timestamp(status.at), status.reply_text[:_MAX_REPLY_CHARS]
+    match status.outcome:
+        case "dropped":
+            return f"{description} was received on {timestamp}, but was discarded by our mail policy."
+        case "repeated":
+            return f"{description} was submitted again on {timestamp}; it was not sent twice."
+        case "waiting":
+            return f"{description} was received on {timestamp} and is being processed."
+        case "held":
+            return f"{description} is queued and will be sent on or after {format_timestamp(status.next_at)}."
+        case "dead":
+            return (
+                f"{description} has not been sent because of a problem on our side. "
+                "It is kept until the problem is fixed."
+            )
+        case "refused":
+            retry_note = (
+                "" if str(status.reply_code).startswith("5") else " The sender's system was asked to try again."
+            )
+            return f"{description} was rejected by our server on {timestamp}: {reply.rstrip('.')}.{retry_note}"
+        case "delivered":
+            queue_id = match[1].rstrip(".") if (match := _REMOTE_QUEUE_ID.search(reply)) else reply
+            queue_id = queue_id if any(map(str.isdigit, queue_id)) else ""
+            reference_note = f" The server's reference is {queue_id}." if queue_id else ""
+            reference = "this reference" if queue_id else "the delivery time"
+            host = status.host or status.site or "the next mail server"  # may be the smarthost
+            return (
+                f"{description} was accepted by {host} on {timestamp}.{reference_note} If you cannot find it, "
+                "please check your spam "
+                f"folder, or contact your mail provider and quote {reference}."
+            )
+    code = status.enhanced_code.partition(".")[2]
+    explanation = "our mail policy blocked it" if code == "7.1" and not status.host else _STATUS_EXPLANATIONS.get(code)
+    parts = (status.reply_code, status.enhanced_code, reply)
+    full_reply = " ".join(str(part) for part in parts if part not in (None, "")) or "no response"
+    reason = f"{explanation} (“{full_reply}”)" if explanation else f"“{full_reply}”"
+    if status.outcome == "deferred":
+        return f"{description} is delayed and will be retried on {format_timestamp(status.next_at)}. Reason: {reason}."
+    return f"{description} could not be delivered on {timestamp}: {reason}."
+
+
+def shorten_subject(subject: str) -> str:
+    """Shorten a long subject with an ellipsis."""
+    subject = subject.strip()
+    return subject if len(subject) <= _MAX_SUBJECT_CHARS else f"{subject[: _MAX_SUBJECT_CHARS - 1].rstrip()}…"
+
+
+def format_recipient(recipient: str) -> str:
+    """Return `` to <recipient>``, or an empty string if the recipient is unknown."""
+    return f" to {recipient}" if recipient else ""
+
+
+def join_with_and(items: Sequence[str]) -> str:
+    """Join *items* as ``a, b and c``."""
+    return " and ".join(filter(None, (", ".join(items[:-1]), items[-1])))
+
+
+def event_time(record: Record) -> datetime:
+    """Return the time of an event, or ``datetime.min`` if it has none."""
+    return _parse_time(record.get("at")) or datetime.min.replace(tzinfo=UTC)
+
+
+def _parse_time(value: object) -> datetime | None:
+    if isinstance(value, str):
+        try:
+            value = datetime.fromisoformat(value)
+        except ValueError:
+            return None
+    return value if isinstance(value, datetime) else None
+
+
+def format_timestamp(value: object) -> str:
+    """Format a time as ``15 December at 14:02:14 UTC``."""
+    moment = _parse_time(value)
+    return "an unknown date" if moment is None else f"{moment.day} {moment:%B at %H:%M:%S} UTC"
+
+
+def format_ordinal(number: int) -> str:
+    """Return "first", "second", "third", "4th", "21st" and so on for a positive *number*."""
+    if number <= 3:
+        return ("first", "second", "third")[number - 1]
+    suffix = "th" if 11 <= number % 100 <= 13 else {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th")
+    return f"{number}{suffix}"

@@ -1,0 +1,251 @@
+"""Build a MIME message from a structured ``mime`` object.
+
+Property names follow MailerQ and ignore case, ``-`` and ``_``, so ``replyTo`` equals ``reply-to``. Unknown properties
+are ignored, unless that would leave the message incomplete.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import mimetypes
+import re
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
+from email.message import EmailMessage
+from email.policy import SMTP
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from mtaq.mime.edit import make_field
+from mtaq.mime.received import format_header_date
+from mtaq.model.errors import BadMessage
+from mtaq.templating.mailboxes import format_mailbox, parse_mailboxes, to_single_line
+from mtaq.templating.texts import TextRenderer, encode_body_text
+
+Fetch = Callable[[str], bytes]
+
+_ADDRESS_HEADERS = {"from": "From", "sender": "Sender", "replyto": "Reply-To", "to": "To", "cc": "Cc"}
+#: Alternative names used by various MailerQ versions.
+_ALIASES = {"textversion": "text", "content": "html", "htmlversion": "html", "extra": "headers"}
+#: Headers that ``mime.headers`` cannot set.
+_RESERVED_HEADERS = ("bcc", "mime-version", "message-id")
+_is_field_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
+_charset = re.compile(r""";\s*charset\s*=\s*"?([\w.-]+)""", re.IGNORECASE)
+_data_url = re.compile(r"data:([\w.+-]+/[\w.+-]+)?[^,]{0,200};base64,", re.IGNORECASE)
+
+#: Attachments larger than this in total are re-encoded for each message.
+_MAX_CACHED_BYTES = 1_000_000
+_TEXT_PLACEHOLDER, _HTML_PLACEHOLDER = b"@text@", b"@html@"
+
+
+class MimeAttachment(NamedTuple):
+    """An attachment, or an inline image referenced with ``cid:``."""
+
+    name: str
+    media_type: str
+    data: bytes
+    content_id: str
+    charset: str
+
+
+def compose_mime(
+    mime: Mapping[str, Any],
+    renderer: TextRenderer,
+    *,
+    sender: str,
+    recipient: str,
+    now: datetime,
+    id_left: str,
+    smtputf8: bool = False,
+    fetch: Fetch | None = None,
+) -> bytes:
+    """Build the message that *mime* describes.
+
+    Args:
+        sender: The default ``From`` address.
+        recipient: The default ``To`` address.
+        now: The value of ``Date``.
+        id_left: The left side of ``Message-ID``: unique per message and stable across attempts.
+        smtputf8: Whether headers may contain UTF-8.
+        fetch: Reads a key from the message store; ``None`` if there is no store.
+
+    Raises:
+        BadMessage: A property is missing or invalid; the error names it.
+    """
+    properties = _normalize_keys(mime)
+    html, text = properties.get("html"), properties.get("text")
+    for name, value in (("html", html), ("text", text)):
+        if value is not None and not isinstance(value, str):
+            raise BadMessage(f"mime.{name}: a string is expected; layout blocks are not supported")
+    if properties.get("dkim"):
+        raise BadMessage("mime.dkim: not supported; set dkim at the top level of the message")
+    files = tuple(_parse_attachments(properties.get("attachments"), renderer, fetch))
+    if html is None and text is None and not files:
+        raise BadMessage("mime: text or html is required")
+    fields = list(_render_headers(properties, renderer, sender=sender, recipient=recipient))
+    domain = fields[0][1].rpartition("@")[2].rstrip("> ")
+    fields += [("Date", format_header_date(now)), ("Message-ID", f"<{id_left}@{domain}>")]
+    head = [
+        make_field(name, to_single_line(value), location=f"mime.{name.lower()}", smtputf8=smtputf8)
+        for name, value in fields
+    ]
+    return b"".join(head) + _build_body(
+        None if text is None else renderer.render_text(text, "mime.text"),
+        None if html is None else renderer.render_html(html, "mime.html"),
+        files,
+    )
+
+
+def _normalize_keys(mime: Mapping[str, Any]) -> dict[str, Any]:
+    normalized = ((name.lower().replace("-", "").replace("_", ""), value) for name, value in mime.items())
+    return {_ALIASES.get(name, name): value for name, value in normalized if value is not None}
+
+
+def _render_headers(
+    properties: Mapping[str, Any], renderer: TextRenderer, *, sender: str, recipient: str
+) -> Iterator[tuple[str, str]]:
+    """Yield each header field with its value, ``From`` first."""
+    merged = {"from": sender, "to": recipient, **properties}
+    for name, field in _ADDRESS_HEADERS.items():
+        if addresses := _render_mailboxes(merged.get(name), renderer, f"mime.{name}"):
+            yield field, ", ".join(addresses)
+        elif name == "from":
+            raise BadMessage("mime.from: an address is missing")
+    subject = merged.get("subject", "")
+    if not isinstance(subject, str):
+        raise BadMessage("mime.subject: a string is expected")
+    yield "Subject", renderer.render_header(subject, "mime.subject")
+    headers = merged.get("headers") or {}
+    if not isinstance(headers, Mapping):
+        raise BadMessage("mime.headers: an object of names and values is expected")
+    for name, values in headers.items():
+        normalized = name.lower()
+        if _is_field_name(name) is None or normalized in _RESERVED_HEADERS or normalized.startswith("content-"):
+            raise BadMessage(f"mime.headers: {name[:80]!r} cannot be set")
+        if normalized.replace("-", "") in (*_ADDRESS_HEADERS, "subject", "date"):
+            raise BadMessage(f"mime.headers.{name}: set mime.{normalized}, or use the top-level `headers` property")
+        for value in values if isinstance(values, list) else [values]:
+            if not isinstance(value, str | int | float):
+                raise BadMessage(f"mime.headers.{name}: a string is expected")
+            yield name, renderer.render_header(str(value), f"mime.headers.{name}")
+    if unsubscribe := merged.get("unsubscribe"):
+        yield "List-Unsubscribe", ", ".join(_unsubscribe_uris(unsubscribe, renderer))
+
+
+def _unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str]:
+    """Format addresses and URLs for ``List-Unsubscribe`` (RFC 2369)."""
+    for target in value if isinstance(value, list) else [value]:
+        if not isinstance(target, str):
+            raise BadMessage("mime.unsubscribe: an address or a link is expected")
+        uri = renderer.render_header(target, "mime.unsubscribe").strip("<> ")
+        yield f"<{uri}>" if ":" in uri else f"<mailto:{uri}>"
+
+
+def _render_mailboxes(value: Any, renderer: TextRenderer, location: str) -> list[str]:
+    """Render a string, an object with ``name`` and ``address``, or an array of either, as mailboxes."""
+    if isinstance(value, list):
+        return [mailbox for item in value for mailbox in _render_mailboxes(item, renderer, location)]
+    if isinstance(value, Mapping):
+        name, address = value.get("name") or "", value.get("address") or value.get("email")
+        if not isinstance(name, str) or not isinstance(address, str):
+            raise BadMessage(f"{location}: name and address are expected")
+        return [
+            format_mailbox(renderer.render_header(name, location), renderer.render_header(address, location), location)
+        ]
+    if value is None or value == "":
+        return []
+    if not isinstance(value, str):
+        raise BadMessage(f"{location}: an address is expected")
+    return parse_mailboxes(renderer.render_addresses(value, location), location)
+
+
+def _parse_attachments(value: Any, renderer: TextRenderer, fetch: Fetch | None) -> Iterator[MimeAttachment]:
+    if not isinstance(value, list):
+        if value:
+            raise BadMessage("mime.attachments: an array is expected")
+        return
+    for index, item in enumerate(value):
+        location = f"mime.attachments[{index}]"
+        if not isinstance(item, Mapping):
+            raise BadMessage(f"{location}: an object is expected")
+        name, content_id, declared_type = (
+            to_single_line(_get_string(item, key, location)) for key in ("name", "cid", "type")
+        )
+        name = renderer.render_header(name, location)
+        media_type = (
+            declared_type.partition(";")[0].strip() or mimetypes.guess_type(name)[0] or "application/octet-stream"
+        )
+        charset = "utf-8" if item.get("text") is not None else "".join(_charset.findall(declared_type)[:1])
+        if re.fullmatch(r"(?!multipart|message)[\w.+-]+/[\w.+-]+", media_type) is None:
+            media_type = "application/octet-stream"
+        if not media_type.startswith("text/"):
+            charset = ""
+        yield MimeAttachment(
+            name or "attachment", media_type, _attachment_data(item, location, fetch), content_id.strip("<> "), charset
+        )
+
+
+def _get_string(item: Mapping[str, Any], key: str, location: str) -> str:
+    value = item.get(key)
+    if value is not None and not isinstance(value, str):
+        raise BadMessage(f"{location}.{key}: a string is expected")
+    return value or ""
+
+
+def _attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch | None) -> bytes:
+    if key := _get_string(item, "key", location):
+        if fetch is None:
+            raise BadMessage(f"{location}.key: there is no message store")
+        return fetch(key)
+    if item.get("text") is not None:
+        return _get_string(item, "text", location).encode("utf-8", "replace")
+    if item.get("data") is None:
+        reason = "url is not supported; put the content in data" if "url" in item else "data or text is missing"
+        raise BadMessage(f"{location}: {reason}")
+    data = _data_url.sub("", _get_string(item, "data", location), count=1)
+    try:
+        return base64.b64decode("".join(data.split()), validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise BadMessage(f"{location}.data: base64 is expected; use text for plain text") from error
+
+
+def _build_body(text: str | None, html: str | None, files: tuple[MimeAttachment, ...]) -> bytes:
+    """Return the MIME headers and body. The texts are inserted into a skeleton shared by the whole mailing."""
+    text = "" if text is None and html is None else text
+    texts = {
+        placeholder: encode_body_text(part)
+        for placeholder, part in ((_TEXT_PLACEHOLDER, text), (_HTML_PLACEHOLDER, html))
+        if part is not None
+    }
+    build = _cached_skeleton if sum(len(file.data) for file in files) <= _MAX_CACHED_BYTES else _build_skeleton
+    rest, pieces = build(tuple((placeholder, encoding) for placeholder, (encoding, _) in texts.items()), files), []
+    for placeholder, (_, data) in texts.items():
+        before, _, rest = rest.partition(placeholder + b"\r\n")
+        pieces += [before, data]
+    return b"".join([*pieces, rest])
+
+
+def _build_skeleton(texts: tuple[tuple[bytes, str], ...], files: tuple[MimeAttachment, ...]) -> bytes:
+    """Build the MIME structure, with placeholders for the text bodies."""
+    message = EmailMessage(policy=SMTP.clone(cte_type="7bit"))
+    part = message
+    for placeholder, encoding in texts:
+        subtype = "html" if placeholder == _HTML_PLACEHOLDER else "plain"
+        if part is message and "Content-Type" not in message:
+            message.set_content(placeholder.decode(), subtype=subtype)
+        else:
+            message.add_alternative(placeholder.decode(), subtype=subtype)
+        part = next(candidate for candidate in message.walk() if candidate.get_content_subtype() == subtype)
+        part.replace_header("Content-Transfer-Encoding", encoding)
+    inline_files = [file for file in files if file.content_id and part.get_content_subtype() == "html"]
+    for file in (*inline_files, *(file for file in files if file not in inline_files)):
+        options: dict[str, Any] = {"filename": file.name, "params": {"charset": file.charset} if file.charset else None}
+        if file in inline_files:
+            options |= {"cid": f"<{file.content_id}>", "disposition": "inline"}
+        add = part.add_related if file in inline_files else message.add_attachment
+        add(file.data, *file.media_type.split("/"), **options)
+    return message.as_bytes()
+
+
+_cached_skeleton = lru_cache(maxsize=16)(_build_skeleton)

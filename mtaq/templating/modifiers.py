@@ -1,0 +1,322 @@
+"""Template modifiers, as in ``{$name|tolower|ucfirst}``.
+
+Each modifier receives a value and its arguments. Missing values pass through all except ``default``, ``empty`` and the
+counting modifiers. Arrays pass through text modifiers unchanged.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import html
+import inspect
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any
+from urllib.parse import quote, unquote_plus
+
+import orjson
+import re2
+
+from mtaq.model.errors import BadMessage
+from mtaq.templating.values import Html, RenderContext, Undefined, is_true, to_number, to_text
+
+Modifier = Callable[..., Any]
+
+#: Memory that RE2 may use for one pattern.
+_MAX_PATTERN_BYTES = 2**18
+#: The cost of searching one character with RE2, relative to copying it.
+_SEARCH_COST = 20
+#: The fixed cost of each match.
+_MATCH_COST = 200
+
+
+def apply_modifier(context: RenderContext, name: str, value: Any, arguments: list[Any]) -> Any:
+    """Apply modifier *name* to *value*. Unknown modifiers are ignored.
+
+    Raises:
+        BadMessage: The arguments are invalid, or the output would be too large.
+    """
+    context.spend(len(value) if isinstance(value, str | list | dict) else 0)
+    name = _ALIASES.get(name, name)
+    arguments = arguments[: _MAX_ARGUMENTS.get(name)]
+    try:
+        if name in _GENERIC_MODIFIERS:
+            return _GENERIC_MODIFIERS[name](value, *arguments)
+        if isinstance(value, Undefined):
+            return value
+        if name in _EXPANDING_MODIFIERS:
+            return (
+                value
+                if isinstance(value, list | dict)
+                else _preserve_html(value, _EXPANDING_MODIFIERS[name](context, value, *arguments))
+            )
+        if name not in _TEXT_MODIFIERS or isinstance(value, list | dict):
+            return value
+        result = _TEXT_MODIFIERS[name](to_text(value), *arguments)
+    except BadMessage:
+        raise
+    except (TypeError, ValueError) as error:
+        raise BadMessage(f"{name}: invalid arguments or input value") from error
+    return result if name in _DECODERS else _preserve_html(value, result)
+
+
+def _preserve_html(value: Any, result: Any) -> Any:
+    """Mark *result* as HTML if *value* was."""
+    return Html(result) if isinstance(value, Html) and isinstance(result, str) else result
+
+
+def to_html(value: Any) -> Html:
+    """Return the text of *value* as HTML: escaped, unless it is HTML already."""
+    return value if isinstance(value, Html) else Html(html.escape(to_text(value)))
+
+
+def matches(context: RenderContext, text: str, pattern: str) -> bool:
+    """Return whether *pattern* matches anywhere in *text* (``=~``)."""
+    context.spend(len(text) * _SEARCH_COST)
+    return _compile_pattern(pattern).search(text) is not None
+
+
+@lru_cache(maxsize=256)
+def _compile_pattern(pattern: str) -> Any:
+    options = re2.Options()
+    options.max_mem = _MAX_PATTERN_BYTES
+    options.log_errors = False
+    try:
+        return re2.compile(pattern, options)
+    except re2.error as error:
+        raise BadMessage(f"{pattern[:80]!r} is not a valid RE2 regular expression") from error
+
+
+# Modifiers for any value, including missing ones.
+
+
+def _default(value: Any, fallback: Any = "") -> Any:
+    return fallback if isinstance(value, Undefined) or value in ("", [], {}) else value
+
+
+def _count(value: Any) -> int:
+    return len(value) if isinstance(value, list | dict) else 0
+
+
+def _length(value: Any) -> int:
+    return 0 if isinstance(value, Undefined | list | dict) else len(to_text(value))
+
+
+def _count_characters(value: Any, include_whitespace: Any = False) -> int:
+    return _length(value) if is_true(include_whitespace) or not _length(value) else len("".join(to_text(value).split()))
+
+
+def _range(value: Any, start: Any, end: Any = None) -> Any:
+    if not isinstance(value, list | dict):
+        return value
+    first, last = (0, start) if end is None else (start, end)
+    bounds = slice(_to_int(first), _to_int(last))
+    return value[bounds] if isinstance(value, list) else dict(list(value.items())[bounds])
+
+
+def _hash(name: str) -> Modifier:
+    def digest(value: Any) -> Any:
+        values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
+        if isinstance(value, Undefined):
+            return value
+        return hashlib.new(name, "".join(map(to_text, values)).encode(), usedforsecurity=False).hexdigest()
+
+    return digest
+
+
+# Text modifiers. Those that can greatly expand their input charge the work budget first.
+
+
+def _indent(context: RenderContext, value: Any, width: Any = 1, char: Any = " ") -> str:
+    text, prefix = to_text(value), ""
+    context.spend((text.count("\n") + 1) * _to_int(width) * len(to_text(char)))
+    prefix = to_text(char) * _to_int(width)
+    return prefix + text.replace("\n", "\n" + prefix)
+
+
+def _spacify(context: RenderContext, value: Any, separator: Any = " ") -> str:
+    text = to_text(value)
+    context.spend(len(text) * len(to_text(separator)))
+    return to_text(separator).join(text)
+
+
+def _replace(context: RenderContext, value: Any, old: Any, new: Any) -> str:
+    text, old, new = to_text(value), to_text(old), to_text(new)
+    if not old:
+        return text
+    context.spend(text.count(old) * len(new))
+    return text.replace(old, new)
+
+
+def _regex_replace(context: RenderContext, value: Any, pattern: Any, new: Any) -> str:
+    text, new = to_text(value), to_text(new)
+    context.spend(len(text) * _SEARCH_COST)
+
+    def replacement(match: Any) -> str:
+        expanded = _BACKREFERENCE.sub(lambda group: _group_text(match, int(group[1].replace("&", "0"))), new)
+        context.spend(len(expanded) + _MATCH_COST)
+        return expanded
+
+    return str(_compile_pattern(to_text(pattern)).sub(replacement, text))
+
+
+#: Backreferences: ``\1`` or ``$1`` for a group, ``$&`` for the whole match.
+_BACKREFERENCE = re.compile(r"[\\$]([0-9]|(?<=\$)&)")
+
+
+def _group_text(match: Any, group: int) -> str:
+    return match.group(group) or "" if group <= match.re.groups else ""
+
+
+def _cat(context: RenderContext, value: Any, *suffixes: Any) -> str:
+    text = "".join(map(to_text, suffixes))
+    context.spend(len(text))
+    return to_text(value) + text
+
+
+def _date_format(context: RenderContext, value: Any, date_format: Any = "%b %e, %Y") -> str:
+    """Format a time in UTC. Unparsable values are returned unchanged."""
+    text, clock = to_text(value).strip(), context.variables.get("smarty")
+    if text.lower() == "now" and isinstance(clock, dict):
+        text = str(clock.get("now"))
+    text = _GERMAN_DATE.sub(lambda match: f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}", text)
+    try:
+        moment = datetime.fromtimestamp(int(text), UTC) if text.isdecimal() else datetime.fromisoformat(text)
+        return moment.strftime(to_text(date_format)[:200])
+    except (ValueError, OverflowError, OSError):
+        return to_text(value)
+
+
+_GERMAN_DATE = re.compile(r"\A([0-9]{1,2})\.([0-9]{1,2})\.([0-9]{4})\b")
+
+
+def _strstr(text: str, needle: Any, before: Any = False) -> str:
+    index = text.find(to_text(needle))
+    if index < 0:
+        return ""
+    return text[:index] if is_true(before) else text[index:]
+
+
+def _substr(text: str, start: Any, length: Any = None) -> str:
+    first = _to_int(start)
+    return text[first:] if length is None else text[first:][: _to_int(length)]
+
+
+def _truncate(text: str, length: Any = 80, suffix: Any = "...", break_words: Any = False) -> str:
+    max_chars, suffix = _to_int(length), to_text(suffix)
+    if len(text) <= max_chars:
+        return text
+    keep_chars = max(0, max_chars - len(suffix))
+    cut = text[:keep_chars]
+    if not is_true(break_words) and not text[keep_chars : keep_chars + 1].isspace() and re.search(r"\s", cut):
+        cut = cut[: max(cut.rfind(space) for space in " \t\n")]
+    return cut.rstrip() + suffix if max_chars else ""
+
+
+def _base64_decode(text: str) -> str:
+    try:
+        return base64.b64decode(text).decode("utf-8", "replace")
+    except ValueError:
+        return text
+
+
+def _nl2br(text: str) -> Html:
+    return Html(re.sub(r"\r?\n", "<br />\n", to_html(text)))
+
+
+def _escape(text: str, mode: Any = "html") -> str:
+    if mode == "url":
+        return quote(text, safe="")
+    if mode == "json":
+        return orjson.dumps(text).decode()[1:-1]
+    return base64.b64encode(text.encode()).decode() if mode == "base64" else to_html(text)
+
+
+def _number_format(text: str, decimals: Any = None, point: Any = ".", thousands: Any = "") -> str:
+    number = to_number(text)
+    if number is None:
+        raise BadMessage("number_format: not a number")
+    if decimals is None:
+        return text
+    formatted = f"{number:,.{min(max(_to_int(decimals), 0), 20)}f}"
+    return formatted.translate({ord(","): to_text(thousands), ord("."): to_text(point)})
+
+
+def _to_int(value: Any) -> int:
+    number = to_number(value)
+    if number is None or abs(number) > 10**9:
+        raise BadMessage("the argument must be a whole number")
+    return int(number)
+
+
+_GENERIC_MODIFIERS: dict[str, Modifier] = {
+    "default": _default,
+    "empty": lambda value: _default(value, None) is None,
+    "count": _count,
+    "count_characters": _count_characters,
+    "strlen": _length,
+    "count_words": lambda value: len(to_text(value).split()) if _length(value) else 0,
+    "count_paragraphs": lambda value: len(re.findall(r"[^\r\n]+", to_text(value))) if _length(value) else 0,
+    "range": _range,
+    "md5": _hash("md5"),
+    "sha1": _hash("sha1"),
+    "sha256": _hash("sha256"),
+    "sha512": _hash("sha512"),
+    "jsonencode": lambda value: value if isinstance(value, Undefined) else orjson.dumps(value).decode(),
+}
+_EXPANDING_MODIFIERS: dict[str, Modifier] = {
+    "cat": _cat,
+    "date_format": _date_format,
+    "indent": _indent,
+    "regex_replace": _regex_replace,
+    "replace": _replace,
+    "spacify": _spacify,
+}
+_TEXT_MODIFIERS: dict[str, Modifier] = {
+    "base64_encode": lambda text: base64.b64encode(text.encode()).decode(),
+    "base64_decode": _base64_decode,
+    "capitalize": lambda text: re.sub(r"\S+", lambda word: word[0][:1].upper() + word[0][1:], text),
+    "escape": _escape,
+    "nl2br": _nl2br,
+    "number_format": _number_format,
+    "raw": Html,
+    "strpos": lambda text, wanted: text.find(to_text(wanted)),
+    "strstr": _strstr,
+    "substr": _substr,
+    "tolower": lambda text: text.lower(),
+    "toupper": lambda text: text.upper(),
+    "trim": lambda text, signs=" \t\r\n\v\0": text.strip(to_text(signs)),
+    "truncate": _truncate,
+    "ucfirst": lambda text: text[:1].upper() + text[1:],
+    "urlencode": lambda text: quote(text, safe=""),
+    "urldecode": unquote_plus,
+}
+_DECODERS = {"base64_decode", "urldecode"}
+"""Modifiers whose output is never treated as safe HTML."""
+_ALIASES = {"lower": "tolower", "upper": "toupper"}
+
+
+def _max_arguments(modifier: Modifier, implicit_count: int) -> int | None:
+    """Return the number of template arguments that *modifier* accepts; ``None`` if unlimited."""
+    parameters = inspect.signature(modifier).parameters.values()
+    return (
+        None
+        if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters)
+        else len(parameters) - implicit_count
+    )
+
+
+#: Extra arguments are ignored.
+_MAX_ARGUMENTS = {
+    **{
+        name: _max_arguments(modifier, 1)
+        for name, modifier in {**_GENERIC_MODIFIERS, **_TEXT_MODIFIERS}.items()
+        if modifier is not Html
+    },
+    **{name: _max_arguments(modifier, 2) for name, modifier in _EXPANDING_MODIFIERS.items()},
+    "raw": 0,
+    "urldecode": 0,
+}

@@ -1,0 +1,106 @@
+"""Render an outbox message from its template and data."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import uuid
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+import orjson
+
+from mtaq.model.message import OutboxMessage
+from mtaq.templating.compose import Fetch, compose_mime
+from mtaq.templating.raw_mime import render_raw_mime
+from mtaq.templating.texts import TextRenderer
+from mtaq.templating.values import MAX_WORK, WorkLimitExceeded
+
+#: Limits for rendering on the event loop (a few milliseconds at worst). Larger jobs use a thread.
+MAX_INLINE_BYTES = 65_536
+MAX_INLINE_WORK = 500_000
+
+_UNSAFE_ID_CHARS = re.compile(r"[^A-Za-z0-9_-]+")
+
+
+def attachment_keys(template: bytes | Mapping[str, Any]) -> list[str]:
+    """Return the message store keys of *template*'s attachments."""
+    if isinstance(template, bytes):
+        return []
+    attachments = template.get("attachments")
+    files = attachments if isinstance(attachments, list) else []
+    return [file["key"] for file in files if isinstance(file, Mapping) and isinstance(file.get("key"), str)]
+
+
+async def render_message_async(
+    message: OutboxMessage, size_bytes: int, *, now: datetime, message_id: str, fetch: Fetch | None = None
+) -> OutboxMessage:
+    """Like ``render_message``, but without blocking the event loop. *size_bytes* is the size of the JSON."""
+    if size_bytes <= MAX_INLINE_BYTES and not message.inline_css:
+        try:
+            return render_message(message, now=now, message_id=message_id, max_work=MAX_INLINE_WORK)
+        except WorkLimitExceeded:
+            pass
+    return await asyncio.to_thread(render_message, message, now=now, message_id=message_id, fetch=fetch)
+
+
+def render_message(
+    message: OutboxMessage,
+    *,
+    now: datetime,
+    message_id: str = "",
+    fetch: Fetch | None = None,
+    max_work: int = MAX_WORK,
+) -> OutboxMessage:
+    """Return *message* with its content rendered from its template and data.
+
+    A deferred message is requeued as a template and rendered again for each attempt. To keep ``Message-ID`` stable, a
+    message without ``message-id`` is assigned one, which is saved in its JSON.
+
+    Args:
+        now: The time for ``Date`` and ``{$smarty.now}``, on the first attempt.
+        message_id: The ID for a message that has none; empty generates one.
+        fetch: Reads a key from the message store; ``None`` if there is no store.
+        max_work: The work budget per text, in characters processed.
+
+    Raises:
+        BadMessage: The template or data is invalid or incomplete.
+    """
+    template, properties = message.template, dict(message.properties)
+    properties.pop("extracted", None)  # describes the unrendered template
+    message_id = message.message_id or message_id or uuid.uuid4().hex
+    properties["message-id"] = message_id
+    variables, data = None, message.data
+    if isinstance(template, Mapping) and isinstance(template_data := template.get("data"), Mapping):
+        data = {**template_data, **(data or {})}  # MailerQ accepts data in either place
+    if data is not None:
+        clock = {"now": int((message.seen_at or now).timestamp())}
+        variables = {"envelope": message.envelope, "recipient": message.recipient, "smarty": clock, **data}
+    renderer = TextRenderer(variables, message.inline_css, max_work)
+    addresses = (message.envelope, message.recipient)  # a non-ASCII local part requires SMTPUTF8
+    smtputf8 = message.smtputf8 or not all(address.rpartition("@")[0].isascii() for address in addresses)
+    if isinstance(template, Mapping):
+        content = compose_mime(
+            template,
+            renderer,
+            sender=message.envelope,
+            recipient=message.recipient,
+            now=message.seen_at or now,
+            id_left=_message_id_left(message_id, message),
+            smtputf8=smtputf8,
+            fetch=fetch,
+        )
+    else:
+        content = render_raw_mime(message.content if template is None else template, renderer, smtputf8=smtputf8)
+    return replace(message, properties=properties, message_id=message_id, content=content, smtputf8=smtputf8)
+
+
+def _message_id_left(message_id: str, message: OutboxMessage) -> str:
+    """Return a unique left side for ``Message-ID``; scripts may reuse one ``message-id`` for a whole mailing."""
+    seed = orjson.dumps([message_id, message.recipient, message.template, message.data])
+    return f"{_UNSAFE_ID_CHARS.sub('-', message_id)[:40].strip('-')}.{hashlib.sha256(seed).hexdigest()[:16]}".lstrip(
+        "."
+    )

@@ -1,0 +1,350 @@
+"""Who comes in, and what each may do: logins, roles, tokens, requests from other sites."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from reference.schema import OUTBOX
+from starlette.testclient import TestClient
+
+from mtaq.config import ConfigErrors, load
+from mtaq.config.logins import FileAuthConfig
+from mtaq.console.app import create_app
+from mtaq.console.auth.credentials import Credentials
+from mtaq.console.auth.login import FAILURE_DELAY_S, MAX_FAILURES
+from mtaq.console.auth.permissions import required_scope_for
+from mtaq.console.auth.send_scope import PRIVILEGED_PROPERTIES
+from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
+from mtaq.console.console import Console
+from mtaq.model.times import utc_now
+from mtaq.state.database import Database
+from mtaq.state.rules import RULE_TYPES
+from mtaq.state.rules.token import hash_token, new_token
+from tests.unit.receive.fakes import event_log
+
+LOGINS = "hardcoded://ann:a-secret,bob:b-secret,carol:c-secret,dave:d-secret"
+ROLES = "ann=admin, bob=operate, carol=view@example.com+example.org, eve=admin"
+
+Open = Callable[..., TestClient]
+
+
+@pytest.fixture
+def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
+    """Make clients of a console with some settings."""
+    monkeypatch.setattr("mtaq.console.auth.login.FAILURE_DELAY_S", 0.0)
+    assert FAILURE_DELAY_S > 0
+
+    def opened(host: str = "localhost", **options: str) -> TestClient:
+        given = {
+            "data-directory": tmp_path, "run-directory": tmp_path, "rabbitmq-address": f"embedded://{tmp_path}/queue",
+        } | {key.replace("_", "-"): value for key, value in options.items()}  # fmt: skip
+        settings = load(path=None, environ={}, overrides=[f"--{key}={value}" for key, value in given.items()])
+        events, _ = event_log()
+        made = Console(settings, events)
+        opened.console = made  # type: ignore[attr-defined]
+        return TestClient(create_app(made, events), base_url=f"http://{host}", follow_redirects=False)
+
+    return opened
+
+
+def log_in(client: TestClient, user: str, password: str = "", then: str = "/") -> Any:
+    """Send the form."""
+    return client.post("/login", data={"user": user, "password": password or f"{user[0]}-secret", "then": then})
+
+
+def test_without_a_login_only_this_machine_gets_an_answer(console: Open) -> None:
+    """A page elsewhere must not reach the console under a name of its own."""
+    assert console().get("/api/v1/settings").status_code == 200
+    assert console("127.0.0.1:8485").get("/api/v1/settings").status_code == 200
+    answer = console("evil.example").get("/api/v1/settings")
+    assert answer.status_code == 421
+    assert "localhost" in answer.json()["detail"]
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}, {"Origin": "null"}],
+)
+def test_a_page_of_another_site_changes_nothing(console: Open, headers: dict[str, str]) -> None:
+    """Whatever cookies the browser sends along."""
+    client = console()
+    answer = client.post("/api/v1/pauses", json={"all": True}, headers=headers)
+    assert answer.status_code == 403
+    assert client.get("/api/v1/pauses").json()["rows"] == []
+
+
+def test_every_answer_forbids_what_is_not_ours(console: Open) -> None:
+    """Strangers' words stand on the pages; errors and files have the same policy."""
+    client = console(www_auth=LOGINS)
+    for path in ("/login", "/api/v1/settings", "/static/console.css", "/nowhere"):
+        headers = client.get(path).headers
+        assert "require-trusted-types-for 'script'" in headers["content-security-policy"]
+        assert "unsafe" not in headers["content-security-policy"]
+        assert headers["x-content-type-options"] == "nosniff"
+
+
+def test_who_logs_in_may_do_what_the_role_says(console: Open) -> None:
+    """Nothing without a login; then as much as www-roles has, at once."""
+    client = console("console.example.com", www_auth=LOGINS, www_roles=ROLES)
+    assert client.get("/api/v1/settings").status_code == 401
+    turned_away = client.get("/sites?cursor=a")
+    assert (turned_away.status_code, turned_away.headers["location"]) == (303, "/login?then=/sites%3Fcursor%3Da")
+    assert log_in(client, "bob", "wrong").status_code == 401
+    answer = log_in(client, "bob", then="/sites?cursor=a")
+    assert (answer.status_code, answer.headers["location"]) == (303, "/sites?cursor=a")
+    assert "httponly" in answer.headers["set-cookie"].lower()
+    assert "samesite=lax" in answer.headers["set-cookie"].lower()
+    frame = client.get("/api/v1/frame").json()
+    assert (frame["user"], frame["role"]) == ("bob", "operate")
+    assert client.post("/api/v1/pauses", json={"all": True}).status_code == 200
+    assert client.post("/api/v1/tokens", json={"name": "x"}).json()["detail"] == "Requires the role admin."
+    [change] = client.get("/api/v1/changes").json()["rows"]
+    assert (change["user"], change["way"], change["before"]) == ("bob", "console", None)
+    assert change["what"].startswith("Added pause ")
+    client.post("/logout")
+    assert client.get("/api/v1/frame").status_code == 401
+
+
+def test_who_has_no_role_does_not_get_in(console: Open) -> None:
+    """The login is right, and gives nothing."""
+    client = console(www_auth=LOGINS, www_roles=ROLES)
+    answer = log_in(client, "dave")
+    assert answer.status_code == 403
+    assert "www-roles" in answer.text
+    assert SESSION_COOKIE not in client.cookies
+
+
+@pytest.mark.parametrize("then", ["//evil.example", "https://evil.example", "/\\evil.example", "javascript:alert(1)"])
+def test_nobody_is_sent_elsewhere_after_a_login(console: Open, then: str) -> None:
+    """The address comes from the link that somebody followed."""
+    client = console(www_auth=LOGINS, www_roles=ROLES)
+    assert log_in(client, "ann", then=then).headers["location"] == "/"
+    assert "evil" not in client.get("/login", params={"then": then}).text
+
+
+def test_many_wrong_logins_have_to_wait(console: Open) -> None:
+    """The right password comes too late then."""
+    client = console(www_auth=LOGINS, www_roles=ROLES)
+    for _ in range(MAX_FAILURES):
+        assert log_in(client, "ann", "wrong").status_code == 401
+    assert log_in(client, "ann").status_code == 429
+
+
+def test_who_sees_some_domains_sees_their_mail_alone(console: Open) -> None:
+    """Numbers of all mail, entries and settings are nobody's business."""
+    client = console(www_auth=LOGINS, www_roles=ROLES)
+    log_in(client, "carol")
+    assert client.get("/").headers["location"] == "/messages"
+    assert client.get("/api/v1/messages").status_code == 200
+    assert client.get("/api/v1/frame").json()["domains"] == ["example.com", "example.org"]
+    for path in ("now", "sites", "settings", "pauses", "tokens", "live", "queues", "queues/outbox/messages"):
+        assert client.get(f"/api/v1/{path}").status_code == 403
+    assert client.get("/metrics").status_code == 403
+
+
+def test_nobody_is_led_to_what_is_refused(console: Open) -> None:
+    """The menu of somebody who sees some domains only has pages that open, and no news that never come."""
+    client = console(www_auth=LOGINS, www_roles=ROLES)
+    log_in(client, "carol")
+    page = client.get("/messages").text
+    menu = re.findall(r'href="(/[^"?#]*)"', page[page.index('id="menu"') : page.index('id="content"')])
+    assert "/messages" in menu
+    assert "/tail" in menu
+    assert {client.get(path).status_code for path in menu} == {200}
+    assert 'data-live=""' in page
+
+
+def test_a_program_has_what_its_token_is_for(console: Open, tmp_path: Path) -> None:
+    """No more than its scopes, no longer than until its end, and never by a cookie."""
+    client = console("relay.example.com", www_auth=LOGINS, www_roles=ROLES)
+    texts = {"reader": ("view",), "sender": ("inject",), "script": ("operate",), "gone": ("admin",)}
+    tokens = {name: new_token() for name in texts}
+    entries = [
+        RULE_TYPES["tokens"].build_rule(
+            {"name": name, "scopes": list(texts[name]), "sha256": hash_token(token)}, utc_now()
+        )
+        for name, token in tokens.items()
+        if name != "gone"
+    ]
+    console.console._state.list_rules = {"tokens": entries}  # type: ignore[attr-defined]  # as it is read every 2 s
+
+    def status(name: str, method: str, path: str) -> int:
+        headers = {"Authorization": f"Bearer {tokens[name]}"}
+        return client.request(method, f"/api/v1/{path}", headers=headers, json={}).status_code
+
+    assert status("reader", "GET", "settings") == 200
+    assert status("reader", "POST", "inject") == 403
+    assert status("sender", "POST", "inject") == 422
+    assert status("sender", "GET", "settings") == 403
+    assert status("script", "GET", "settings") == 200
+    assert status("script", "DELETE", "pauses/x") == 404
+    assert status("script", "POST", "tokens") == 403
+    assert status("gone", "GET", "settings") == 401
+
+
+def test_a_session_ends_and_cannot_be_made_up(tmp_path: Path) -> None:
+    """It outlives the process, and nothing else."""
+    sessions, now = Sessions(tmp_path / "key"), time.time()
+    cookie = sessions.create("ann:x", now)
+    assert Sessions(tmp_path / "key").authenticate(cookie, now + SESSION_TTL_S - 1) == "ann:x"
+    assert sessions.authenticate(cookie, now + SESSION_TTL_S) is None
+    assert Sessions(tmp_path / "another").authenticate(cookie, now) is None
+    text, _, signature = cookie.partition(".")
+    changed = f"{signature[:-1]}{'1' if signature[-1] == '0' else '0'}"
+    for other in ("", "x", f"{text}.", f"{text}.{changed}", f"{text[:-4]}AAAA.{signature}", "ä.ö"):
+        assert sessions.authenticate(other, now) is None
+    assert (tmp_path / "key").stat().st_mode & 0o77 == 0
+
+
+def test_a_new_way_to_change_something_is_not_open_by_mistake() -> None:
+    """What no rule names takes somebody who may operate."""
+    assert required_scope_for("GET", "/whatever") == "view"
+    assert required_scope_for("POST", "/api/v1/whatever") == "operate"
+    assert required_scope_for("DELETE", "/api/v1/tokens/x") == "admin"
+
+
+def test_database_entries_hold_no_token(tmp_path: Path, console: Open) -> None:
+    """A token is said once, when it is made; what is kept does not let anybody in."""
+    client = console()
+    token = client.post("/api/v1/tokens", json={"name": "ci", "scopes": ["view"]}).json()["token"]
+    assert token.startswith("mtaq_")
+    database = Database(f"sqlite://{tmp_path}/mtaq.db")
+    database.open()
+    (entry,) = database.list_rules("tokens")
+    database.close()
+    assert token not in repr(entry)
+    assert entry.sha256 == hash_token(token)
+    assert entry.sha256 not in client.get("/api/v1/tokens").text
+
+
+@pytest.mark.parametrize(
+    "roles", ["ann", "ann=root", "ann=admin@example.com", "ann=view@", "=view", "ann=view@exa mple"]
+)
+def test_a_mistake_in_the_roles_is_told(roles: str) -> None:
+    """And the instance does not start with it."""
+    with pytest.raises(ConfigErrors, match="www-roles"):
+        load(path=None, environ={}, overrides=[f"--www-roles={roles}"])
+
+
+BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
+
+
+def test_people_read_errors_on_a_page(console: Open) -> None:
+    """A browser shows words and a way back, not JSON; programs get their problem details at the same address."""
+    client = console()
+    for path in ("/nowhere", "/?span=week"):
+        answer = client.get(path, headers=BROWSER | {"Referer": "http://localhost/sites?cursor=a"})
+        assert answer.status_code in (404, 422)
+        assert answer.headers["content-type"].startswith("text/html")
+        assert 'href="/sites?cursor=a"' in answer.text
+        assert client.get(path).headers["content-type"] == "application/problem+json"
+    assert client.get("/api/v1/nowhere", headers=BROWSER).headers["content-type"] == "application/problem+json"
+    elsewhere = client.get("/nowhere", headers=BROWSER | {"Referer": "http://evil.example/there"})
+    assert "there" not in elsewhere.text.partition("<main>")[2].replace("There is", "")
+
+
+def test_a_login_that_ended_under_an_open_form_leads_to_a_new_one(console: Open) -> None:
+    """And from there back to the form."""
+    client = console("console.example.com", www_auth=LOGINS, www_roles=ROLES)
+    came_from = {"Referer": "http://console.example.com/pauses?new=1"}
+    answer = client.post("/pauses?new=1", data={"do": "save"}, headers=BROWSER | came_from)
+    assert answer.status_code == 401
+    assert 'href="/login?then=/pauses%3Fnew%3D1"' in answer.text
+
+
+def test_monitors_may_ask_for_headers_alone(console: Open) -> None:
+    """Many of them send HEAD, as ``curl -I`` does; it needs the same rights as GET, and changes nothing."""
+    client = console()
+    for path in ("/", "/live", "/messages", "/api/v1/settings", "/static/console.css"):
+        answer = client.head(path)
+        assert (answer.status_code, answer.content) == (200, b""), path
+    assert client.head("/ready").status_code == 503
+    assert console(www_auth=LOGINS, www_roles=ROLES).head("/api/v1/settings").status_code == 401
+
+
+def session_status(client: TestClient, cookie: str) -> int:
+    """Send a copy of a session cookie, after another application's cookie."""
+    return client.get("/api/v1/frame", headers={"Cookie": f'prefs={{"a":1}}; {SESSION_COOKIE}={cookie}'}).status_code
+
+
+def test_logout_revokes_only_that_session(console: Open) -> None:
+    """Also after a restart."""
+    client = console(www_auth=LOGINS)
+    other, cookie = (log_in(client, "ann").cookies[SESSION_COOKIE] for _ in range(2))
+    client.post("/logout")
+    for each in (client, console(www_auth=LOGINS)):
+        assert (session_status(each, other), session_status(each, cookie)) == (200, 401)
+
+
+@pytest.mark.parametrize(("users", "status"), [("ann:a-secret", 200), ("ann:changed", 401), ("bob:b-secret", 401)])
+def test_a_session_ends_with_its_credentials(console: Open, users: str, status: int) -> None:
+    """Removing other users does not affect it."""
+    cookie = log_in(console(www_auth=LOGINS), "ann").cookies[SESSION_COOKIE]
+    assert session_status(console(www_auth=f"hardcoded://{users}"), cookie) == status
+
+
+def test_removal_from_a_users_file_needs_no_restart(tmp_path: Path) -> None:
+    """The file is checked on each request."""
+    users = tmp_path / "users"
+    users.write_text("ann:$6$a\nbob:$6$b\n")
+    sessions = Sessions(tmp_path / "key", Credentials([FileAuthConfig(str(users))]).fingerprint)
+    cookies = [sessions.create(user, 0) for user in ("ann", "bob")]
+    users.write_text("bob:$6$b\n")
+    assert [sessions.authenticate(cookie, 1) for cookie in cookies] == [None, "bob"]
+
+
+@pytest.mark.parametrize(
+    ("path", "size_bytes"),
+    [("/login", 20_000), ("/pauses", 1_100_000), ("/api/v1/pauses", 1_100_000), ("/api/v1/inject", 3_000_000)],
+)
+def test_large_bodies_are_rejected(console: Open, path: str, size_bytes: int) -> None:
+    """With a Content-Length, and chunked."""
+    client, body = console(smtp_maxsize="2000000"), b"a" * size_bytes
+    headers = {"Content-Type": "application/json" if "api" in path else "application/x-www-form-urlencoded"}
+    for content in (body, iter([body])):
+        assert client.post(path, content=content, headers=headers).status_code == 413
+    message = {"recipient": "bob@example.com", "mime": "a" * 2_000_000}
+    assert client.post("/api/v1/inject?dry_run=true", json=message).status_code == 202
+
+
+def test_every_outbox_property_was_considered_for_the_send_scope() -> None:
+    """A new property must be added here or be made privileged."""
+    assert {row.name for row in OUTBOX} - set(PRIVILEGED_PROPERTIES) == {
+        "recipient", "envelope", "pool", "tags", "nextattempt", "delayed", "maxdelivertime", "maxattempts", "retries",
+        "priority", "headers", "keepmime", "body", "smtputf8", "requiretls", "dsn", "idempotency-key", "dkim", "mime",
+        "mime-base64", "data", "inlinecss",
+    }  # fmt: skip
+
+
+def test_smarthost_passwords_are_masked_and_survive_editing(console: Open) -> None:
+    """The stored password is never reused for another host."""
+    client = console()
+    smarthost = {"hostname": "relay.example.com", "username": "shop", "password": "hunter2"}
+    setting = {"properties": f"smarthost={json.dumps(smarthost)}"}
+    added = client.post("/api/v1/rewrite-rules", json={"recipient": "*@example.com"} | setting)
+    editor = f"/rewrites?edit={added.json()['ids'][0]}"
+    for answer in (
+        added,
+        client.post("/api/v1/response-patterns", json={"state": "rcptto"} | setting),
+        client.post("/api/v1/rewrite-rules/test", json={"recipient": "bob@example.com"}),
+        *map(client.get, (editor, "/api/v1/rewrite-rules", "/api/v1/response-patterns")),
+    ):
+        assert "***" in answer.text
+        assert "hunter2" not in answer.text
+    masked = setting["properties"].replace("hunter2", "***")
+    assert masked in html.unescape(client.get(editor).text)
+    form = {"do": "save", "recipient": "*@example.net"}
+    assert client.post(editor, data=form | {"properties": masked.replace("relay.", "other.")}).status_code == 422
+    assert client.post(editor, data=form | {"properties": masked}).status_code == 303
+    database = Database(console.console.settings_now.database_address)  # type: ignore[attr-defined]
+    database.open()
+    [rule] = database.list_rules("rewrite_rules")
+    database.close()
+    assert (rule.recipient, rule.properties) == ("*@example.net", {"smarthost": smarthost})

@@ -1,0 +1,38 @@
+"""The dashboard and the alert rules of the documents ask for numbers that exist."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import pkgutil
+import re
+from pathlib import Path
+
+import pytest
+from prometheus_client import REGISTRY
+
+import mtaq.deliver
+import mtaq.receive
+from mtaq.console.health.monitoring import CONSOLE_METRICS
+
+MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
+
+
+def known() -> set[str]:
+    """Return the names of all metrics, as Prometheus has them."""
+    for package in (mtaq.receive, mtaq.deliver):
+        for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
+    families = list(REGISTRY.collect())
+    return {*CONSOLE_METRICS, *(f"{each.name}_total" if each.type == "counter" else each.name for each in families)}
+
+
+@pytest.mark.parametrize("name", ["grafana.json", "alerts.yml"])
+def test_every_metric_exists(name: str) -> None:
+    """A rule about a number that is not there never fires."""
+    text = (MONITORING / name).read_text()
+    if name.endswith("json"):
+        text = " ".join(target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"])
+    asked = set(re.findall(r"mtaq_[a-z_]+", text))
+    assert asked
+    assert asked <= known()

@@ -1,0 +1,243 @@
+"""The index of messages: what the history says in whatever order, and what queries find in it."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mtaq.console.mail.digest import build_digest
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.search import PAGE_SIZE, find_messages
+from mtaq.console.problems import FieldError
+from mtaq.console.schemas import MessageList
+
+AT = datetime(2026, 5, 1, 12, tzinfo=UTC)
+ACCEPTED = {
+    "event": "message.accepted", "at": AT.isoformat(), "message_id": "relay1.06eaih8a000020g30g2gc1o814",
+    "reverse_path": "billing@shop.example", "forward_path": "ann@example.com Bob@example.net",
+    "peer_ip": "198.51.100.7", "size_bytes": 84_000, "subject": "Your invoice 2026-1187", "tags": "invoice,shop",
+}  # fmt: skip
+ID = f"{ACCEPTED['message_id']}.1"
+
+
+def attempt(word: str, seconds: float, number: int = 1, **more: Any) -> dict[str, Any]:
+    """Return the event of an attempt."""
+    return {
+        "event": f"delivery.{word}", "at": (AT + timedelta(seconds=seconds)).isoformat(), "message_id": ID,
+        "reverse_path": "billing@shop.example", "forward_path": "ann@example.com", "attempt": number,
+        "site": "mx1.example.com,mx2.example.com", "mx_host": "mx1.example.com", "egress_source": "192.0.2.10",
+    } | more  # fmt: skip
+
+
+DEFERRED = attempt(
+    "deferred", 1, reply_code=450, enhanced_code="4.2.0", reply_text="Greylisted",
+    next_attempt_at=(AT + timedelta(minutes=5)).isoformat(),
+)  # fmt: skip
+DELIVERED = attempt("delivered", 251, 2, reply_code=250, enhanced_code="2.0.0", reply_text="Ok: queued as 4dKq2T1yYz")
+
+
+@pytest.fixture
+def index(tmp_path: Path) -> Iterator[MailIndex]:
+    found = MailIndex(tmp_path / "console.db")
+    yield found
+    found.close()
+
+
+def find(index: MailIndex, query: str = "", **how: Any) -> MessageList:
+    """Ask as the page does."""
+    given: dict[str, Any] = {"outcome": "all", "cursor": None, "domains": None, "now": AT + timedelta(hours=1)} | how
+    return find_messages(index, query, **given)
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+@pytest.mark.parametrize("is_one_batch", [True, False])
+def test_the_order_in_which_events_are_read_does_not_matter(
+    index: MailIndex, order: tuple[int, ...], is_one_batch: bool
+) -> None:
+    """Processes write files of their own; the newest event says what became of a message."""
+    events = [(ACCEPTED, DEFERRED, DELIVERED)[place] for place in order]
+    for batch in [events] if is_one_batch else [[event] for event in events]:
+        index.add(batch)
+    found = find(index, "to:ann@example.com")
+    (row,) = found.rows
+    assert (row.id, row.outcome, row.attempts, row.duration_s) == (ID, "delivered", 2, 251)
+    assert (row.subject, row.client_ip, row.tags) == ("Your invoice 2026-1187", "198.51.100.7", ["invoice", "shop"])
+    assert row.sender == "billing@shop.example"
+    assert row.answer == "Accepted by mx1.example.com"
+    assert "accepted by mx1.example.com" in row.for_whoever_asks
+    assert "4dKq2T1yYz" in row.for_whoever_asks
+    assert find(index).counts == {"all": 2, "delivered": 1, "waiting": 1, "failed": 0, "refused": 0}
+
+
+def test_a_script_may_change_the_recipient(index: MailIndex) -> None:
+    """The message that was received is the one that was sent elsewhere; a copy is a message more."""
+    index.add([ACCEPTED])
+    index.add([attempt("delivered", 1, forward_path="archive@example.org")])
+    assert [row.recipient for row in find(index, f"id:{ID}").rows] == ["archive@example.org"]
+    index.add([attempt("failed", 2, forward_path="ann@example.com", reply_text="no such user")])
+    assert {row.recipient: row.outcome for row in find(index, f"id:{ID}").rows} == {
+        "archive@example.org": "delivered",
+        "ann@example.com": "failed",
+    }
+
+
+def test_a_message_that_a_program_put_into_the_outbox_has_its_subject(index: MailIndex) -> None:
+    """It was never received here, and support looks for the invoice all the same."""
+    index.add([attempt("delivered", 1, subject="Your invoice 2026-1187", size_bytes=900, tags="invoice")])
+    [row] = find(index, "invoice tag:invoice").rows
+    assert (row.subject, row.size_bytes, row.tags) == ("Your invoice 2026-1187", 900, ["invoice"])
+
+
+def test_messages_without_an_id_are_told_apart(index: MailIndex) -> None:
+    """Programs may leave it out; each message has a row, and its later attempts are its own."""
+    first, later = DEFERRED | {"message_id": None}, DELIVERED | {"message_id": None}
+    index.add([first])
+    index.add([later])
+    index.add([attempt("failed", 900, message_id=None)])
+    rows = find(index).rows
+    assert [(row.outcome, row.attempts) for row in rows] == [("failed", 1), ("delivered", 2)]
+    assert all(row.id for row in rows)
+
+
+@pytest.mark.parametrize(
+    ("query", "number"),
+    [
+        ("", 3),
+        ("ann@example.com", 1),
+        ("to:ann", 1),
+        ("to:@example.net", 1),
+        ("from:*@shop.example", 2),
+        ("from:<>", 1),
+        ("-to:ann@example.com", 2),
+        ("site:mx2.example.com", 1),
+        ("tag:invoice", 2),
+        ("tag:invoic", 0),
+        ("event:deferred", 1),
+        ("event:refused", 1),
+        ("event:accepted", 2),
+        ("event:parked", 0),
+        ("code:450", 1),
+        ("code:4xx", 1),
+        ("code:4.2", 1),
+        ("code:5.7", 1),
+        (f"id:{ID}", 1),
+        (f"id:{ACCEPTED['message_id']}", 2),
+        ("invoice", 2),
+        ("100%", 0),
+        ("198.51.100.7", 2),
+        ("since:2h", 3),
+        ("since:10m", 0),
+        ("to:ann@example.com to:bob@example.net", 2),
+    ],
+)
+def test_queries_find_what_they_say(index: MailIndex, query: str, number: int) -> None:
+    """The words are those of the live tail and of the command line."""
+    refused = {
+        "event": "message.refused", "at": AT.isoformat(), "session_id": "s1", "reverse_path": "", "reply_code": 550,
+        "enhanced_code": "5.7.1", "forward_path": "eve@example.com", "reason": "relaying denied",
+    }  # fmt: skip
+    index.add([ACCEPTED, DEFERRED, refused])
+    assert find(index, query).counts["all"] == number
+
+
+def test_who_may_see_some_domains_sees_their_mail_alone(index: MailIndex) -> None:
+    """Both ends of a message count, and nothing widens it."""
+    index.add([ACCEPTED, DELIVERED])
+    assert [row.recipient for row in find(index, domains=["example.net"]).rows] == ["bob@example.net"]
+    assert len(find(index, domains=["shop.example"]).rows) == 2
+    assert find(index, "to:ann@example.com", domains=["example.net"]).rows == []
+    assert find(index, domains=[]).rows == []
+
+
+def test_pages_follow_one_another(index: MailIndex) -> None:
+    """Each message stands on one page, also when more come in meanwhile."""
+    one = ACCEPTED | {"forward_path": "ann@example.com"}
+    many = [one | {"message_id": f"relay1.{number:026}"} for number in range(120)]
+    index.add(many)
+    ids, cursor = [], None
+    while True:
+        page = find(index, cursor=cursor)
+        ids += [row.id for row in page.rows]
+        cursor = page.next
+        index.add([one | {"message_id": f"relay1.new{len(ids)}"}])
+        if cursor is None:
+            break
+        assert len(page.rows) == PAGE_SIZE
+    assert ids == [f"{each['message_id']}.1" for each in reversed(many)]
+
+
+def test_later_pages_speak_of_older_messages(index: MailIndex) -> None:
+    """Their numbers are not those of all, and the end of the list is not an empty installation."""
+    index.add([ACCEPTED | {"message_id": f"relay1.{number:026}", "forward_path": "ann@x.test"} for number in range(60)])
+    first = find(index)
+    assert "older" not in first.headline.text
+    assert "older" in find(index, cursor=first.next).headline.text
+    assert "older" in find(index, cursor="1").headline.text
+
+
+@pytest.mark.parametrize("cursor", ["abc", "-1", "²", "9" * 30])
+def test_a_cursor_that_is_none_does_not_begin_anew(index: MailIndex, cursor: str) -> None:
+    """A program that goes on with one would never end."""
+    with pytest.raises(FieldError) as caught:
+        find(index, cursor=cursor)
+    assert caught.value.field == "cursor"
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("too:ann@example.com", "to:ann@example.com"),
+        ("subject:invoice code:450", "invoice code:450"),
+        ("sender:billing@shop.example", "billing@shop.example"),
+    ],
+)
+def test_a_word_that_is_no_filter_finds_what_was_meant(index: MailIndex, typed: str, meant: str) -> None:
+    """It may be a part of a subject; when it finds nothing, the page offers the words without it."""
+    index.add([ACCEPTED, DEFERRED])
+    assert meant in find(index, typed).hints
+
+
+def test_the_index_is_bounded(index: MailIndex) -> None:
+    """What is too old goes, and the oldest when there is no room."""
+    many = [
+        ACCEPTED | {"message_id": f"relay1.{number:026}", "at": (AT + timedelta(seconds=number)).isoformat()}
+        for number in range(5000)
+    ]
+    index.add(many)
+    index.prune(size_bytes=1 << 30, not_before=(AT + timedelta(seconds=1000)).timestamp())
+    assert index.query("SELECT count(*) AS number FROM messages")[0]["number"] == 8000
+    before = index.size_bytes()
+    index.prune(size_bytes=before // 2, not_before=0)
+    assert index.size_bytes() < before * 0.7
+    assert find(index).rows[0].id == f"relay1.{4999:026}.2"
+
+
+def test_the_digest_says_what_waits_and_why(index: MailIndex) -> None:
+    """Messages with the script are not among them."""
+    parked = attempt("parked", 2, reason="pause", next_attempt_at=(AT + timedelta(minutes=90)).isoformat())
+    parked |= {"message_id": f"{ACCEPTED['message_id']}.2", "forward_path": "bob@example.net", "attempt": None}
+    index.add([ACCEPTED, DEFERRED, parked, ACCEPTED | {"message_id": "with the script"}])
+    digest = build_digest(index, AT.timestamp())
+    assert digest.causes == {"retry": 1, "pause": 1}
+    assert digest.due == {"retry": {5: 1}, "pause": {90: 1}}
+    assert digest.sites["mx1.example.com,mx2.example.com"].oldest_at == AT.timestamp()
+
+
+def test_hints_respect_the_viewers_domains(index: MailIndex) -> None:
+    """A near miss does not reveal a foreign address."""
+    index.add([ACCEPTED])
+    assert find(index, "to:bobb@example.net", domains=["example.net"]).hints == ["to:bob@example.net"]
+    assert find(index, "to:bobb@example.net", domains=["example.com"]).hints == []
+
+
+def test_a_reused_id_does_not_overwrite_a_finished_message(index: MailIndex) -> None:
+    """Both keep their own subject and outcome."""
+    index.add([attempt("failed", 1, subject="old")])
+    index.add([attempt("delivered", 60, subject="new")])
+    rows = find(index, f"id:{ID}").rows
+    assert [(row.subject, row.outcome) for row in rows] == [("new", "delivered"), ("old", "failed")]

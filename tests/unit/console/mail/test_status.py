@@ -1,0 +1,53 @@
+"""What to tell whoever asks for a message: the same in a list, in its story, and by ``mtaq trace``."""
+
+from __future__ import annotations
+
+import contextlib
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.search import find_messages
+from mtaq.telemetry.message_trace import build_traces
+from tests.unit.telemetry.test_message_trace import ACCEPTED, DEFERRED, DELIVERED, ID
+
+FAILED = DELIVERED | {"event": "delivery.failed", "outcome": "failed", "reply_code": 550, "enhanced_code": "5.1.1"}
+DEAD = {
+    "at": DELIVERED["at"], "event": "outbox.dead", "message_id": f"{ID}.1", "queue": "dead",
+    "forward_path": "ann@example.com", "reason": "ips: an array is expected",
+}  # fmt: skip
+REFUSED = {
+    "at": ACCEPTED["at"], "event": "message.refused", "session_id": "s1", "forward_path": "ann@example.com",
+    "reply_code": 450, "reason": "too many messages",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [ACCEPTED],
+        [ACCEPTED, DEFERRED],
+        [ACCEPTED, DEFERRED, DELIVERED],
+        [ACCEPTED, DEFERRED, DELIVERED | {"mx_host": None}],
+        [ACCEPTED, FAILED],
+        [ACCEPTED, FAILED | {"reason": "repeated", "mx_host": None}],
+        [ACCEPTED, FAILED | {"enhanced_code": "5.7.1", "mx_host": None}],
+        [ACCEPTED, DEFERRED | {"event": "delivery.parked", "outcome": None, "reason": "pause"}],
+        [ACCEPTED | {"event": "message.dropped", "hook": "drop.py"}],
+        [ACCEPTED, DEAD],
+        [ACCEPTED, DELIVERED, DEAD | {"at": "2026-12-15T14:05:00Z"}],
+        [REFUSED],
+    ],
+)
+def test_all_say_the_same(tmp_path: Path, events: list[dict[str, Any]]) -> None:
+    """Support reads the list, the administrator the terminal, and the customer asks both."""
+    index = MailIndex(tmp_path / "console.db")
+    with contextlib.closing(index):
+        index.add(events)
+        now = datetime(2026, 12, 15, 15, tzinfo=UTC)
+        [row] = find_messages(index, "", outcome="all", cursor=None, domains=None, now=now).rows
+    [story] = build_traces(events)
+    assert row.for_whoever_asks == story.answer

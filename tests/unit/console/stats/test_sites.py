@@ -1,0 +1,78 @@
+"""The list of sites and the page of one: true from the first message on, and with an end."""
+
+from __future__ import annotations
+
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from mtaq.config import load
+from mtaq.console.console import Console
+from mtaq.console.problems import FieldError
+from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.sites import build_site_details, list_sites
+from mtaq.state.database import StateUnavailable
+from mtaq.telemetry.event_types import DELIVERY_DELIVERED
+from mtaq.telemetry.tally import Tally
+from tests.unit.receive.fakes import event_log
+
+
+@pytest.fixture
+def console(tmp_path: Path) -> Console:
+    folders = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
+    settings = load(path=None, environ={}, overrides=[*folders, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
+    return Console(settings, event_log()[0])
+
+
+@pytest.fixture
+def known(console: Console) -> ConsoleState:
+    return console._state
+
+
+def delivered(known: ConsoleState, now: int) -> None:
+    """Have a process say that it delivered a message to mx.test."""
+    log = event_log()[0]
+    log.tally = Tally()
+    log.write(DELIVERY_DELIVERED, site="mx.test", attempt=1)
+    known.traffic.add_frame(
+        {"node": "n", "process": "deliver 1", "pid": 1, "at": now, "broker": "up"} | log.tally.drain()
+    )
+
+
+def test_paging_ends_though_the_order_changes(known: ConsoleState) -> None:
+    """The busiest site of this moment may have been on another page a moment ago."""
+    names = [f"mx{number}.test" for number in range(120)]
+    now, pages, cursor, chance = int(time.time()), 0, None, random.Random(1)
+    while pages == 0 or cursor is not None:
+        chance.shuffle(names)
+        known.site_ranking = now, names
+        cursor, pages = list_sites(known, now, cursor).next, pages + 1
+        assert pages <= 3
+    with pytest.raises(FieldError):
+        list_sites(known, now, "mx1.test")
+
+
+def test_a_site_is_not_said_to_have_no_mail_in_its_first_minute(known: ConsoleState) -> None:
+    """Somebody sends the first message and looks at once."""
+    now = int(time.time())
+    delivered(known, now)
+    answer = build_site_details(known, "mx.test", [], {}, now)
+    assert answer is not None
+    assert answer.hour["delivered"] == 1
+    assert answer.headline.tone == "gone"
+
+
+async def test_a_site_is_shown_while_the_database_is_away(console: Console, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its limits and pauses are not known then; what it answers is."""
+
+    async def fail(*kinds: str) -> None:
+        raise StateUnavailable("away")
+
+    monkeypatch.setattr(console._rules, "read", fail)
+    delivered(console._state, int(time.time()))
+    answer = await console.site("mx.test")
+    assert answer is not None
+    assert answer.hour["delivered"] == 1
+    assert answer.pauses == []

@@ -1,0 +1,81 @@
+"""How much a site may hold while memory is short, and when the rest comes back."""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+
+import pytest
+
+from mtaq.deliver.delays.parking import ParkingState
+from mtaq.deliver.routing.router import Route
+from mtaq.deliver.scheduler import ready
+from mtaq.deliver.scheduler.cpu_load import CpuMonitor
+from mtaq.deliver.scheduler.limiter import PathLimiter
+from mtaq.deliver.scheduler.ready import ConnectionGroup, Job, ReadyQueue
+from mtaq.deliver.tls.policy import TlsRequirement
+from mtaq.smtp.client_commands import Transaction
+from mtaq.state.rules.throttle import NO_LIMITS
+from tests.support.delivery import START
+from tests.support.meters import new_meters
+
+
+def ready_queue() -> ReadyQueue:
+    """One without limits, made at 0."""
+    route, tls = Route("mx", (), 25), TlsRequirement(security="optional")
+    limiter = PathLimiter(NO_LIMITS, None, new_meters(lambda: 0.0))
+    return ReadyQueue(
+        ConnectionGroup(b"mx"), (None, tls, route, NO_LIMITS, None), route, None, tls, limiter, created_at=0.0
+    )
+
+
+def job(since: float = 0.0, *, times: int = 0) -> Job:
+    """One that has been sent away so many times."""
+    transaction = Transaction(reverse_path=None, forward_paths=(), content=b"")
+    parked = ParkingState(until=START, source=None, reservation_key=b"", park_count=times, seen_at=START)
+    return Job(transaction, 0.0, math.inf, parked, 0.0, future=None, queued_at=since)
+
+
+@pytest.mark.parametrize(("strained", "done", "room"), [(True, 30, math.inf), (False, 30, 600), (True, 1, 20)])
+def test_a_site_is_not_slow_when_we_are(strained, done, room):
+    """A process without time left keeps what it could send; what is hardly sent at all waits elsewhere."""
+    queue = ready_queue()
+    queue.jobs.add(job())
+    for second in range(1, 30):
+        queue.completed_count, queue.overflow_count, queue.last_reply_at = done, 20, float(second)
+        queue.update_capacity(1.0, now=float(second), congested=True, cpu_bound=strained)
+    assert queue.capacity == pytest.approx(room)
+
+
+def test_a_site_is_judged_by_how_long_messages_wait():
+    """Few messages that go at once, or after a moment, say nothing; nor does a quiet hour before."""
+    queue = ready_queue()
+    for second in range(3600, 3660):
+        queue.jobs.add(job(second - ready.LATE_THRESHOLD_S / 2))
+        queue.completed_count = second % 5 == 0
+        queue.last_reply_at = queue.progress_at = second - 1.0
+        queue.update_capacity(1.0, now=float(second), congested=True)
+        assert queue.capacity == math.inf
+        queue.jobs.pop_first()
+    queue.jobs.add(job(3660.0))
+    queue.update_capacity(1.0, now=3660.0 + ready.LATE_THRESHOLD_S, congested=True)
+    assert queue.capacity < math.inf
+
+
+def test_what_was_sent_away_is_back_before_the_site_runs_dry():
+    """However often it has waited: a site that takes ten a second gets the first of them within seconds."""
+    queue, rng = ready_queue(), random.Random(1)
+    queue.backlog_throughput = 10.0
+    waits = [queue.postpone_overflow(job(times=50), rng).wait_s for _ in range(6000)]
+    assert max(waits[:150]) <= ready.INITIAL_OVERFLOW_DELAY_S
+    assert 150 < max(waits[3000:]) <= ready.MAX_OVERFLOW_DELAY_S
+
+
+def test_strain():
+    """A thread that never pauses wants all of its time, however busy the machine is; one that sleeps does not."""
+    strain = CpuMonitor()
+    while strain.utilization() < 0.7:
+        sum(range(1_000_000))
+    while strain.utilization() > 0.3:
+        time.sleep(0.1)

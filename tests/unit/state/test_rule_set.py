@@ -1,0 +1,215 @@
+"""What holds for delivery now."""
+
+from __future__ import annotations
+
+from datetime import date, timedelta
+
+import pytest
+
+from mtaq.state.replies import ReplyPattern
+from mtaq.state.rule_set import LiveRules, build_index
+from mtaq.state.rules.dkim import DkimKey, dkim_keys, generate, parse_key_fields
+from mtaq.state.rules.dns_override import DnsOverride, OverrideHost, dns_override
+from mtaq.state.rules.flood import FloodPattern, react_to_flood
+from mtaq.state.rules.pause import Pause, pause_for
+from mtaq.state.rules.pool import Pool, PoolMember, find_pool
+from mtaq.state.rules.throttle import Limits, limits_for
+from mtaq.state.rules.tls import TlsLevel, tls_level
+from mtaq.state.rules.warm_up import WarmUp, daily_cap
+from mtaq.state.scopes import DeliveryPath, Scope
+from tests.support.control import START, Clock, about, control, place
+
+PEM = generate("ed25519-sha256")
+
+
+def test_the_pause_that_ends_last():
+    """Of several pauses the one that ends last is told; ended ones are not."""
+    clock = Clock()
+    live = control(
+        Pause(scope=Scope(), **about(for_s=60, reason="short")),
+        Pause(scope=Scope(domain="example.com"), **about(for_s=600, reason="long")),
+        Pause(scope=Scope(domain="example.org"), **about(reason="for ever")),
+        clock=clock,
+    )
+
+    def reason(domain: str) -> str | None:
+        found = pause_for(live, place(domain=domain), tags=(), sender_domain="")
+        return None if found is None else found.reason
+
+    assert (reason("example.com"), reason("example.org"), reason("example.net")) == ("long", "for ever", "short")
+    clock.now += timedelta(seconds=60)
+    assert (reason("example.com"), reason("example.org"), reason("example.net")) == ("long", "for ever", None)
+
+
+def test_warm_ups():
+    """The cap grows by the day, its last step repeats, and each source and day has a counter of its own."""
+    live = control(
+        WarmUp(scope=Scope(pool="new"), starts_on=date(2026, 3, 1), steps=(50, 100, 0), **about()),
+        WarmUp(scope=Scope(pool="new", domain="*.example.com"), starts_on=date(2026, 3, 1), steps=(5,), **about()),
+    )
+
+    def cap(day: date, **more: object):
+        return daily_cap(live, place(pools=("new",), **more), today=day)
+
+    assert cap(date(2026, 2, 28)) is None
+    assert [cap(date(2026, 3, day)).messages for day in (1, 2)] == [50, 100]
+    assert cap(date(2026, 3, 3)) is None
+    assert cap(date(2026, 3, 9), domain="a.example.com").messages == 5
+    assert daily_cap(live, place(), today=date(2026, 3, 1)) is None
+    counters = {
+        cap(date(2026, 3, 1)).counter,
+        cap(date(2026, 3, 2)).counter,
+        cap(date(2026, 3, 1), source="192.0.2.2").counter,
+        cap(date(2026, 3, 1), domain="a.example.com").counter,
+    }
+    assert len(counters) == 4
+    assert cap(date(2026, 3, 1)).counter == cap(date(2026, 3, 1), domain="example.org").counter
+
+
+def test_dkim_keys():
+    """A key signs for its domains, from its start to its end."""
+    clock = Clock()
+    now = DkimKey(domain="example.com", selector="now", **parse_key_fields(PEM), signs=(), **about(for_s=60))
+    next_one = DkimKey(
+        domain="example.com", selector="next", **parse_key_fields(PEM), signs=("example.com", "*.example.com"),
+        starts_at=START + timedelta(seconds=60), **about(),
+    )  # fmt: skip
+    live = control(now, next_one, clock=clock)
+    assert dkim_keys(live, "example.com") == [now]
+    assert dkim_keys(live, "sub.example.com") == []
+    clock.now += timedelta(seconds=60)
+    assert dkim_keys(live, "example.com") == [next_one]
+    assert dkim_keys(live, "sub.example.com") == [next_one]
+    assert dkim_keys(live, "example.org") == []
+
+
+def test_pools():
+    """A pool is found by its name, and its members know it."""
+    bulk = Pool(name="bulk", members=(PoolMember("192.0.2.1", 3), PoolMember("192.0.2.2")), **about())
+    live = control(bulk, Pool(name="all", members=(PoolMember("192.0.2.1"),), **about()))
+    assert find_pool(live, "bulk") == bulk
+    assert find_pool(live, "none") is None
+    assert [live.with_pools(place(source)).pools for source in ("192.0.2.1", "192.0.2.2", "192.0.2.3", None)] == [
+        ("all", "bulk"), ("bulk",), (), (),
+    ]  # fmt: skip
+
+
+def test_dns_overrides():
+    """The domain itself goes before what stands below a wider one."""
+    own = DnsOverride(domain="a.example.com", hosts=(OverrideHost("mx.example.net", 2525),), **about())
+    below = DnsOverride(domain="*.example.com", hosts=(OverrideHost("192.0.2.9"),), **about())
+    live = control(own, below)
+    assert dns_override(live, "a.example.com") == own
+    assert dns_override(live, "b.example.com") == below
+    assert dns_override(live, "example.com") is None
+
+
+def test_tls_levels():
+    """The domain goes before the site, both before everything; what has ended counts no longer."""
+    clock = Clock()
+    scopes = {
+        "dane-only": Scope(domain="a.example.com"),
+        "required": Scope(domain="*.example.com"),
+        "verified": Scope(site="*.example.net"),
+        "optional": Scope(site="mx.example.net"),
+    }
+    live = control(
+        *(TlsLevel(scope=scope, level=level, **about()) for level, scope in scopes.items()),
+        TlsLevel(scope=Scope(), level="opportunistic", **about(for_s=60)),
+        clock=clock,
+    )
+
+    def level(domain: str, site: str | None = None) -> str | None:
+        entry = tls_level(live, DeliveryPath(domain, site))
+        return None if entry is None else entry.level
+
+    assert level("a.example.com", "mx.example.net") == "dane-only"
+    assert level("b.example.com", "mx.example.net") == "required"
+    assert level("example.com", "mx.example.net,mx2.example.net") == "optional"
+    assert level("example.com", "mx2.example.net") == "verified"
+    assert [level("example.com", site) for site in ("mx.example.org", None)] == ["opportunistic", "opportunistic"]
+    clock.now += timedelta(seconds=60)
+    assert level("example.com", "mx.example.org") is None
+    assert tls_level(control(), DeliveryPath("example.com")) is None
+
+
+class Added:
+    """A process, and how often it had something to write."""
+
+    def __init__(self) -> None:
+        self.times = 0
+        self.clock = Clock()
+        self.live = LiveRules(self.clock, self._count)
+
+    def _count(self) -> None:
+        self.times += 1
+
+    def pause(self, for_s: float) -> None:
+        now = self.clock()
+        end = now + timedelta(seconds=for_s)
+        site = Scope(site="mx.example.net")
+        self.live.add(Pause(scope=site, reason="421", expires_at=end, automatic=True, created_at=now))
+
+    def is_paused(self, **more: object) -> bool:
+        return pause_for(self.live, place(**more), tags=(), sender_domain="") is not None
+
+
+@pytest.mark.parametrize("one_for_sources", [True, False])
+def test_a_flood(one_for_sources):
+    """A flood pattern pauses, and limits what goes when the pause is over, for a time."""
+    added = Added()
+    pattern = FloodPattern(
+        position=1, reply=ReplyPattern(code="421"), pause_s=60, limits=Limits(connections=1), limits_s=600,
+        one_for_sources=one_for_sources, **about(),
+    )  # fmt: skip
+    assert react_to_flood(added.live, pattern, place())
+    assert not react_to_flood(added.live, pattern, place())
+    assert added.is_paused()
+    assert added.is_paused(source="192.0.2.2") is one_for_sources
+    assert not added.is_paused(site="other.example.net")
+    added.clock.now += timedelta(seconds=60)
+    assert not added.is_paused()
+    assert limits_for(added.live, place()).connections.amount == 1
+    added.clock.now += timedelta(seconds=600)
+    assert limits_for(added.live, place()).connections is None
+
+
+def test_many_floods_are_few_entries():
+    """The same flood again is no new entry until a part of its time is over; then it is prolonged."""
+    added = Added()
+    for _ in range(1000):
+        added.pause(100)
+        added.clock.now += timedelta(milliseconds=5)
+    assert added.times == 1
+    added.clock.now += timedelta(seconds=20)
+    added.pause(100)
+    assert added.times == 2
+    assert len(added.live.unsaved) == 1
+    added.clock.now = START + timedelta(seconds=110)
+    assert added.is_paused()
+
+
+def test_what_is_not_written_survives_reading():
+    """What this process added holds although the database does not know it yet; once written, the database decides."""
+    added = Added()
+    added.pause(100)
+    added.live.replace("pauses", control_of_nothing())
+    assert added.is_paused()
+    added.live.mark_saved(list(added.live.unsaved.values()))
+    added.live.replace("pauses", control_of_nothing())
+    assert not added.is_paused()
+
+
+def control_of_nothing():
+    """What an empty database says of pauses."""
+    return build_index("pauses", [])
+
+
+def test_callbacks():
+    """Whoever asked for it is told of changes, and not of none."""
+    told: list[frozenset[str]] = []
+    live = control()
+    live.on_change(told.append)
+    live.notify_changed({"pauses"})
+    live.notify_changed(set())
+    assert told == [frozenset({"pauses"})]

@@ -1,0 +1,143 @@
+"""Stories: steps and sentences made of events."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from mtaq.telemetry.message_trace import build_traces
+from mtaq.telemetry.status_text import format_ordinal
+
+ID = "relay1.06eaih8a000020g30g2gc1o814"
+TRACE = "00-517201bc570199d268ecb49624099701-7353bf584d225500-00"
+SHAPE = {"properties": {"envelope": "billing@shop.example"}, "size_bytes": 900, "fields": ["subject"]}
+ACCEPTED = {
+    "at": "2026-12-15T13:58:03.100000Z", "event": "message.accepted", "message_id": ID, "helo": "app7.shop.example",
+    "peer_ip": "198.51.100.7", "user": "shop", "reverse_path": "billing@shop.example",
+    "forward_path": "ann@example.com",
+    "spf": "pass", "dkim": "pass", "dmarc": "none", "queue": "inbox", "subject": "Your invoice", "traceparent": TRACE,
+    "shape": SHAPE,
+}  # fmt: skip
+DEFERRED = {
+    "at": "2026-12-15T13:58:04.700000Z", "event": "delivery.deferred", "message_id": f"{ID}.1", "attempt": 1,
+    "reverse_path": "billing@shop.example", "forward_path": "ann@example.com", "site": "example.com",
+    "mx_host": "mx1.example.com", "remote_ip": "203.0.113.25", "egress_source": "192.0.2.10", "outcome": "deferred",
+    "state": "rcptto", "reply_code": 450, "enhanced_code": "4.2.0", "reply_text": "Greylisted", "traceparent": TRACE,
+    "next_attempt_at": "2026-12-15T14:02:13Z", "duration_ms": 100, "script": "1797343083500-1797343083509",
+    "shape": SHAPE | {"properties": {"envelope": "billing@shop.example", "pool": "fast"}, "fields": ["subject", "x-a"]},
+    "dialogue": [[0, "<", "450 4.2.0 Greylisted"]],
+}  # fmt: skip
+DELIVERED = DEFERRED | {
+    "at": "2026-12-15T14:02:14.500000Z", "event": "delivery.delivered", "attempt": 2, "outcome": "delivered",
+    "state": "message", "reply_code": 250, "enhanced_code": "2.0.0", "reply_text": "Ok: queued as 4dKq2T1yYz",
+    "next_attempt_at": None,
+}  # fmt: skip
+for name in ("shape", "dialogue", "script"):
+    del DELIVERED[name]
+SAID = {"at": DELIVERED["at"], "message_id": f"{ID}.1", "attempt": 2, "pieces": [[7.5, "<", "250 Ok\r\n"]]}
+
+
+def test_a_message_with_two_attempts():
+    """Reception, script and attempts are told in order, and the answer has the receipt of the other host."""
+    (story,) = build_traces([DELIVERED, SAID, ACCEPTED, DEFERRED])
+    assert story.headline == "Delivered on the second attempt, 4 min 11 s after it was received."
+    assert [step.title for step in story.steps] == [
+        "Received", "Processed by your script", "Attempt 1: deferred", "Attempt 2: delivered",
+    ]  # fmt: skip
+    came_in, script, first, second = story.steps
+    assert came_in.text == (
+        "From app7.shop.example, 198.51.100.7, authenticated as shop. SPF and DKIM: pass. DMARC: none. Queued in inbox."
+    )
+    assert script.text == "Took 9 ms. It set pool to fast and added x-a."
+    assert "mx1.example.com [203.0.113.25] from 192.0.2.10, after RCPT: 450 4.2.0 Greylisted" in first.text
+    assert (first.dialogue, second.dialogue) == (DEFERRED["dialogue"], [(0, "<", "250 Ok")])
+    assert "“Your invoice” to ann@example.com was accepted by mx1.example.com on" in story.answer
+    assert "on 15 December at 14:02:14 UTC. The server's reference is 4dKq2T1yYz." in story.answer
+
+
+@pytest.mark.parametrize(
+    ("events", "outcome", "answer"),
+    [
+        ([ACCEPTED], "waiting", "is being processed"),
+        ([ACCEPTED, DEFERRED], "deferred", "is delayed and will be retried on 15 December at 14:02:13 UTC"),
+        (
+            [{**DELIVERED, "outcome": "failed", "event": "delivery.failed", "enhanced_code": "5.2.2"}],
+            "failed",
+            "the mailbox is full",
+        ),
+        (
+            [{**DELIVERED, "outcome": "failed", "event": "delivery.failed", "enhanced_code": "5.7.1", "mx_host": None}],
+            "failed",
+            "our mail policy blocked it",
+        ),
+        (
+            [ACCEPTED, {**DEFERRED, "event": "delivery.parked", "outcome": None, "reason": "pause"}],
+            "waiting",
+            "is queued",
+        ),
+        (
+            [ACCEPTED, {"at": DEFERRED["at"], "event": "outbox.dead", "message_id": f"{ID}.1", "queue": "dead",
+                        "forward_path": "ann@example.com", "reason": "ips: an array is expected"}],
+            "waiting",
+            "because of a problem on our side",
+        ),
+        ([{**ACCEPTED, "event": "message.dropped", "hook": "drop.py"}], "dropped", "discarded by our mail policy"),
+        (
+            [{"at": ACCEPTED["at"], "event": "message.refused", "forward_path": "ann@example.com", "reply_code": 550,
+              "reason": "no such user"}],
+            "refused",
+            "A message to ann@example.com was rejected by our server",
+        ),
+    ],
+)  # fmt: skip
+def test_how_it_ends(events, outcome, answer):
+    """Each end has its words."""
+    (story,) = build_traces(events)
+    assert story.outcome == outcome
+    assert answer in story.answer
+
+
+def test_the_answer_is_short_however_long_the_subject():
+    """It is read out on the telephone; the story has all of the subject."""
+    (story,) = build_traces([ACCEPTED | {"subject": "Your invoice " * 70}, DELIVERED])
+    assert story.answer.startswith("“Your invoice Your")
+    assert len(story.answer) < 400
+    assert len(story.subject) > 800
+
+
+def test_each_recipient_has_a_story():
+    """One that delivery has not had yet, too."""
+    accepted = {**ACCEPTED, "forward_path": "ann@example.com bob@example.com"}
+    found = {story.recipient: (story.message_id, story.outcome) for story in build_traces([accepted, DELIVERED])}
+    assert found == {"ann@example.com": (f"{ID}.1", "delivered"), "bob@example.com": (f"{ID}.2", "waiting")}
+
+
+def test_a_script_may_change_ids():
+    """The trace joins what the script has called differently."""
+    (story,) = build_traces([ACCEPTED, {**DELIVERED, "message_id": "mine"}])
+    assert story.message_id == "mine"
+    assert story.steps[0].title == "Received"
+
+
+def test_a_message_without_an_id():
+    """A program need not set one; what happened is told all the same."""
+    (story,) = build_traces([{**DELIVERED, "message_id": ""}])
+    assert (story.outcome, story.recipient) == ("delivered", "ann@example.com")
+
+
+VALUES = st.none() | st.text(max_size=20) | st.integers(0, 999) | st.sampled_from([ID, "delivered", ACCEPTED["at"]])
+NAMES = sorted({*ACCEPTED, *DELIVERED, "reason"} - {"shape", "dialogue", "duration_ms"})
+
+
+@given(st.lists(st.dictionaries(st.sampled_from(NAMES), VALUES) | st.sampled_from([ACCEPTED, DEFERRED]), max_size=5))
+@example([DELIVERED | {"attempt": "some"}])
+def test_odd_events_make_no_error(events):
+    """Fields may be missing or odd, as in the log of another program."""
+    build_traces(events)
+
+
+def test_ordinals() -> None:
+    """The suffix follows the last digit, except for 11 to 13."""
+    ordinals = " ".join(map(format_ordinal, (2, 4, 11, 13, 21, 22, 23, 112)))
+    assert ordinals == "second 4th 11th 13th 21st 22nd 23rd 112th"
