@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
 
+from mtaq.broker.quotas import QuotaStore
 from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
@@ -35,6 +38,11 @@ class ConsoleState:
     rules: Mapping[str, Sequence[Rule]] = field(default_factory=dict)
     site_ranking: tuple[int, list[str]] = (0, [])
     _gauges: SharedCounters | None = None
+
+    @cached_property
+    def quotas(self) -> QuotaStore:
+        """The recipient counts for sender quotas."""
+        return QuotaStore(Path(self.settings.process.data_directory))
 
     def gauges(self) -> SharedCounters | None:
         """Return the shared usage counters of delivery limits, or ``None`` if they cannot be read."""

@@ -1,9 +1,8 @@
-"""Extract the Author Domains from the RFC5322.From header.
+"""Extract the Author Domains and addresses from the RFC5322.From header.
 
 Every domain after an ``@`` outside quotes and comments counts: for ``a@b.test <c@d.test>``, mail clients differ in
 which address they display, so both must be checked. Ambiguous input is reported as a problem (RFC 9989 §11.5). Display
-names are not evaluated (RFC 9989 §11.4), but one that poses as the address is a problem. Work is bounded, and nothing
-raises.
+names are not evaluated (RFC 9989 §11.4), but one that poses as the address is a problem. Work is bounded.
 """
 
 from __future__ import annotations
@@ -17,6 +16,8 @@ import idna
 
 from mtaq.mime.headers import MAX_TRACE_BYTES, header_end, unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
+from mtaq.model.address import Address
+from mtaq.smtp.grammar import parse_domain
 
 #: Larger headers are not parsed; a display name and address take a few hundred bytes.
 MAX_FIELD_BYTES = 8_192
@@ -71,29 +72,59 @@ class _Token(NamedTuple):
 
 def find_author_domains(content: bytes) -> AuthorDomains:
     """Return the Author Domains in the headers of *content*."""
+    try:
+        value = _find_from_header(content)
+    except _Malformed as error:
+        return AuthorDomains((), str(error))
+    return AuthorDomains((), "no From field") if value is None else parse_from_header(value)
+
+
+def find_author_addresses(content: bytes) -> list[Address]:
+    """Return every address that a mail client could show as the author of *content*; none if it has no From header.
+
+    Raises:
+        ValueError: The header is malformed or ambiguous, or has a mailbox without a domain, which a later server
+            might complete.
+    """
+    value = _find_from_header(content)
+    if value is None:
+        if _count_lenient_from(content[: header_end(content)]):
+            raise _Malformed("malformed header section")
+        return []
+    if len(value) > MAX_FIELD_BYTES:
+        raise _Malformed("the From field is too long")
+    tokens = list(_tokenize(value))
+    _reject_disguised_address(tokens)
+    addresses = list(_iter_addresses(tokens))
+    if not addresses:
+        raise _Malformed("no domain in the From field")
+    return addresses
+
+
+def _find_from_header(content: bytes) -> bytes | None:
+    """Return the unfolded value of the only From header, or ``None`` if there is none."""
     end = header_end(content, MAX_TRACE_BYTES)
     if end == MAX_TRACE_BYTES:
-        return AuthorDomains((), "the header section is too long")
+        raise _Malformed("the header section is too long")
     values = _FROM.findall(content, 0, end)
     if not values:
-        return AuthorDomains((), "no From field")
-    if len(values) > 1 or _may_have_second_from(content[:end]):
-        return AuthorDomains((), "several From fields")
-    return parse_from_header(unfold(values[0]))
+        return None
+    if len(values) > 1 or _count_lenient_from(content[:end]) > 1:
+        raise _Malformed("several From fields")
+    return unfold(values[0])
 
 
-def _may_have_second_from(section: bytes) -> bool:
-    """Return whether a lenient parser could find a second From in lines that are invalid under RFC 5322."""
-    if section.startswith((b" ", b"\t")):  # a stray continuation line, which some parsers treat as a header
-        return True
+def _count_lenient_from(section: bytes) -> int:
+    """Return how many From headers a lenient parser could find, including lines that are invalid under RFC 5322."""
     lines = section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
-    count, scanned_to = 0, 0
+    count = int(section.startswith((b" ", b"\t")))  # a stray continuation line, which some parsers treat as a header
+    scanned_to = 0
     for match in _LENIENT_FROM.finditer(lines):
         line_start = lines.rfind(b"\n", scanned_to, match.start()) + 1
         if line_start or not scanned_to:  # the first match on its line
             count += _BEFORE_NAME.fullmatch(lines, line_start, match.start()) is not None
         scanned_to = match.end()
-    return count > 1
+    return count
 
 
 def parse_from_header(value: bytes) -> AuthorDomains:
@@ -183,6 +214,36 @@ def _iter_domains(tokens: list[_Token]) -> Iterator[str]:
         elif text == b"@":
             domain, position = _parse_domain(tokens, position)
             yield domain
+
+
+def _iter_addresses(tokens: list[_Token]) -> Iterator[Address]:
+    words: list[_Token] = []  # since the last delimiter: a display name or a local part
+    position = 0
+    while position < len(tokens):
+        token = tokens[position]
+        position += 1
+        if token.text == b"@":
+            domain, position = _parse_domain(tokens, position)
+            yield Address(_join_local_part(words), parse_domain(domain))
+        elif token.text == b"<":
+            position = _skip_route(tokens, position)
+        elif token.text not in _ENDS_DOMAIN:
+            words.append(token)
+            continue
+        elif words and token.text != b":":  # only a group name may stand alone
+            break
+        words = []
+    if words:
+        raise _Malformed("an address in the From field has no domain name")
+
+
+def _join_local_part(words: list[_Token]) -> str:
+    """Join the words before an ``@``. Those not separated by a dot keep a space, so that they match no mailbox."""
+    text, previous = b"", b"."
+    for _, word in words:
+        text += word if b"." in (word, previous) else b" " + word
+        previous = word
+    return text.decode("utf-8", "replace")
 
 
 def _skip_route(tokens: list[_Token], start: int) -> int:

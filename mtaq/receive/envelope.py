@@ -1,8 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Accept or reject MAIL and RCPT commands.
 
-Checks run in a documented order: authentication, rate limit, domain syntax, domain existence, then the hook. Replies
-are returned synchronously where possible, to avoid creating a task; DNS lookups and hooks return a coroutine.
+Checks run in a documented order: authentication, sender permissions, rate limit or quota, domain syntax, domain
+existence, then the hook. Replies are returned synchronously where possible, to avoid creating a task; quotas, DNS
+lookups and hooks return a coroutine.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from mtaq.broker.quotas import Quota
 from mtaq.config.inbound import DomainRequirement
 from mtaq.limits.clients import client_key
 from mtaq.model.address import Address, format_address
@@ -20,6 +22,7 @@ from mtaq.receive.domains import DomainCheck
 from mtaq.receive.message import MessageRejected, SessionContext, Stage
 from mtaq.receive.probes import is_probe
 from mtaq.receive.rejected_mail import RejectedMailSaver
+from mtaq.receive.senders import SenderGuard
 from mtaq.smtp import codes
 from mtaq.smtp.server_events import Mail, MailTransaction, Rcpt
 from mtaq.state.state import State
@@ -39,6 +42,7 @@ class EnvelopeHandler:
         rates: CountTable,
         domains: DomainCheck,
         rejected_mail: RejectedMailSaver,
+        senders: SenderGuard | None = None,
         events: EventLog,
         now: Callable[[], float],
     ) -> None:
@@ -47,14 +51,19 @@ class EnvelopeHandler:
         self._rates = rates
         self._domains = domains
         self._rejected_mail = rejected_mail
+        self._senders = senders
         self._events = events
         self._now = now
 
     def handle_mail(self, mail: Mail, context: SessionContext) -> ReplyOrCoroutine:
         """Return the reply to MAIL, or a coroutine that produces it."""
-        policy = context.policy
-        if policy.options.smtp_auth_required and context.connection.user is None:
+        policy, user = context.policy, context.connection.user
+        if policy.options.smtp_auth_required and user is None:
             return self._reject(codes.AUTH_REQUIRED, context, mail.reverse_path)
+        if user is not None and self._senders is not None:
+            forbidden = self._senders.check_sender(user, mail.reverse_path)
+            if forbidden is not None:
+                return self._reject(forbidden.reply, context, mail.reverse_path)
         limit = policy.options.smtp_rate_per_ip
         if limit is not None and self._is_rate_limited(limit, context.connection.remote_ip):
             return self._reject(codes.RATE_EXCEEDED, context, mail.reverse_path)
@@ -64,13 +73,16 @@ class EnvelopeHandler:
 
     def handle_rcpt(self, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext) -> ReplyOrCoroutine:
         """Return the reply to RCPT, or a coroutine that produces it."""
-        policy, address = context.policy, rcpt.forward_path
+        policy, address, user = context.policy, rcpt.forward_path, context.connection.user
         is_local = self._state.is_local(address)
-        rejection = policy.check_relay(is_local=is_local, authenticated=context.connection.user is not None)
+        rejection = policy.check_relay(is_local=is_local, authenticated=user is not None)
         if rejection is not None:
             return self._reject(rejection, context, transaction.reverse_path, address)
         if policy.options.smtp_probe_senders and is_probe(transaction.reverse_path, policy.options):
             transaction.rejection = codes.PROBES_ONLY
+        quota = None if user is None or self._senders is None else self._senders.quota(user)
+        if quota is not None:
+            return self._check_quota(quota, rcpt, transaction, context, is_local=is_local)
         if policy.hook is None and (is_local or _passes_without_lookup(address, policy.options.smtp_recipient_domain)):
             return codes.RECIPIENT_OK
         return self._check_recipient(rcpt, transaction, context, is_local=is_local)
@@ -82,6 +94,15 @@ class EnvelopeHandler:
         rejection = await self._domains.check_sender(mail.reverse_path, context.policy.options)
         rejection = rejection or await call_sender_hook(mail, context)
         return codes.SENDER_OK if rejection is None else self._reject(rejection, context, mail.reverse_path)
+
+    async def _check_quota(
+        self, quota: Quota, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext, *, is_local: bool
+    ) -> Reply:
+        assert self._senders is not None
+        rejection = await self._senders.check_recipient(quota, transaction.forward_paths, rcpt.forward_path)
+        if rejection is None:
+            return await self._check_recipient(rcpt, transaction, context, is_local=is_local)
+        return self._reject(rejection.reply, context, transaction.reverse_path, rcpt.forward_path, rejection.reason)
 
     async def _check_recipient(
         self, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext, *, is_local: bool
@@ -95,7 +116,12 @@ class EnvelopeHandler:
         return self._reject(rejection, context, transaction.reverse_path, rcpt.forward_path)
 
     def _reject(
-        self, reply: Reply, context: SessionContext, sender: Address | None, recipient: Address | None = None
+        self,
+        reply: Reply,
+        context: SessionContext,
+        sender: Address | None,
+        recipient: Address | None = None,
+        reason: str = "",
     ) -> Reply:
         self._events.write(
             MESSAGE_REFUSED,
@@ -107,7 +133,7 @@ class EnvelopeHandler:
             forward_path=format_address(recipient) if recipient else None,
             reply_code=reply.code,
             enhanced_code=reply.status,
-            reason=reply.text,
+            reason=reason or reply.text,
         )
         stage: Stage = "mail" if recipient is None else "rcpt"
         self._rejected_mail.save_envelope(MessageRejected(reply, stage=stage), context, sender, recipient)

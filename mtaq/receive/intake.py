@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from mtaq.broker.port import Broker
+from mtaq.broker.quotas import QuotaCharge
 from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
 from mtaq.model.codec import STORED_PROPERTIES
@@ -36,6 +37,7 @@ from mtaq.receive.message import (
 from mtaq.receive.publish import publish_all
 from mtaq.receive.rejected_mail import RejectedMailSaver
 from mtaq.receive.reports import ReportReader
+from mtaq.receive.senders import SenderGuard
 from mtaq.receive.steps import (
     add_missing_headers,
     apply_mq_headers,
@@ -64,6 +66,8 @@ REPLY_LINE_OVERHEAD_BYTES: Final = 12
 
 #: The AMQP priority is a single byte.
 MAX_PRIORITY: Final = 255
+
+_NO_PROPERTIES: Final[dict[str, Any]] = {}
 
 ACCEPTED: Final = counter("mtaq_messages_accepted", "Messages accepted with 250, counted per recipient.")
 REJECTED: Final = counter("mtaq_messages_refused", "Transactions rejected after their content was received.", ("code",))
@@ -128,6 +132,7 @@ class Intake:
         state: State,
         rejected_mail: RejectedMailSaver,
         store: MessageStore | None = None,
+        senders: SenderGuard | None = None,
         events: EventLog,
         clock: Callable[[], datetime],
     ) -> None:
@@ -136,6 +141,7 @@ class Intake:
         self._state = state
         self._rejected_mail = rejected_mail
         self._store = store
+        self._senders = senders
         self._events = events
         self._clock = clock
         self._accepted = BatchedCounter(ACCEPTED)
@@ -156,19 +162,23 @@ class Intake:
         if key is not None:
             self._attach_stored_body(message, key)
         reply = build_accepted_reply(message, smtputf8=transaction.smtputf8)
+        user, recipient_count = context.connection.user, len(message.recipients)
+        senders = None if user is None else self._senders
+        charge: QuotaCharge | None = None
         try:
             header_names = find_special_headers(message.content)  # used to skip steps that have nothing to do
             if header_names.count(b"received") > options.smtp_max_hops:
                 raise MessageRejected(codes.MAIL_LOOP, stage="content", reason="too many Received headers")
             if policy.checks is not None and options.smtp_check:
                 await run_checks(message, context, policy.checks)  # before the content is modified
-            if b"x-mq-" in header_names:
-                apply_mq_headers(message, context)
+            header_properties = apply_mq_headers(message, context) if b"x-mq-" in header_names else _NO_PROPERTIES
             if b"authentication-results" in header_names:
                 await drop_forged_results(message, context)
             if "bcc" in options.smtp_repair and not HIDDEN_HEADERS.isdisjoint(header_names):
                 message.content = remove_hidden_headers(message.content)
                 message.repaired += ("bcc",)
+            if senders is not None:
+                senders.check_message(user, message, header_properties)
             await update_extracted(message, options.smtp_parse)
             if (context.hook is not None or policy.pipeline is not None) and await call_message_hooks(message, context):
                 await update_extracted(message, options.smtp_parse)
@@ -178,6 +188,8 @@ class Intake:
             if key is not None and message.key is None:  # a hook replaced the content
                 await self._discard_stored(key)
             destinations = await self._route(message, context)
+            if senders is not None:
+                charge = await senders.charge(user, recipient_count)
             if message.key is not None or len(message.content) > self._options.store_threshold:
                 await self._store_content(message, destinations)
             headers: Headers = {
@@ -187,13 +199,20 @@ class Intake:
             self._log_accepted(message, destinations, context, headers)
             return reply
         except BrokerError as error:  # keep the stored content: some copies may have been published
+            self._refund(charge)
             return self._reject(error, message, context)
         except MessageRejected as rejection:
+            self._refund(charge)
             reply = self._reject(rejection, message, context)
         except MessageDropped as drop:
             self._log_dropped(drop, message, context)
         await self._discard_stored(key)
         return reply
+
+    def _refund(self, charge: QuotaCharge | None) -> None:
+        """Give back the quota for a rejected message, so that retries during an outage do not use it up."""
+        if charge is not None and self._senders is not None:
+            self._senders.refund(charge)
 
     def _attach_stored_body(self, message: ReceivedMessage, key: StoredKey) -> None:
         """Link *message* to its content in the store."""

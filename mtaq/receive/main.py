@@ -11,6 +11,7 @@ from typing import Any
 
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
+from mtaq.broker.quotas import QuotaStore
 from mtaq.broker.setup import broker_max_bytes, create_broker
 from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.logins import AuthBackendConfig
@@ -30,6 +31,7 @@ from mtaq.receive.clients import WINDOW_S as ABUSE_WINDOW_S
 from mtaq.receive.domains import DomainCheck
 from mtaq.receive.intake import IntakeOptions
 from mtaq.receive.policy import PortPolicy, advertised_size
+from mtaq.receive.senders import SenderGuard
 from mtaq.receive.service import ListeningPort, ServerResources, SmtpServer
 from mtaq.receive.spool import SpoolWatcher
 from mtaq.receive.spool_intake import SpoolIntake, spool_receive_options
@@ -69,6 +71,7 @@ class ReceiveWorker:
         run_directory = Path(settings.process.run_directory)
         self._rates = CountTable(run_directory / "rates", window_s=60)
         self._abuse_counts = CountTable(run_directory / "misdeeds", window_s=ABUSE_WINDOW_S)
+        self._quotas = QuotaStore(Path(settings.process.data_directory))
         uses_store = settings.storage.storage_policy in ("in", "all")
         self._store = open_message_store(settings.storage) if uses_store else None
         self._hooks: HookRegistry | None = None
@@ -118,6 +121,7 @@ class ReceiveWorker:
                 abuse_counts=self._abuse_counts,
                 domains=DomainCheck(self._resolver),
                 store=self._store,
+                senders=SenderGuard(self._state.rules, self._quotas),
                 memory=MemoryBudget(settings.listen.smtp_memory // settings.process.smtp_threads),
                 events=self._events,
                 clock=utc_now,
@@ -175,6 +179,7 @@ class ReceiveWorker:
             await self._hooks.close()
         for authenticator in self._authenticators.values():
             await authenticator.close()
+        await self._quotas.close()
         await self._state.stop()
         await self._broker.close()
         if self._store is not None:

@@ -38,6 +38,7 @@ from mtaq.receive.malformed import log_malformed_commands
 from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
 from mtaq.receive.rejected_mail import RejectedMailSaver
+from mtaq.receive.senders import SenderGuard
 from mtaq.smtp import codes
 from mtaq.smtp.content_lines import ContentDecoder
 from mtaq.smtp.data import DataContent, IncomingContent
@@ -102,6 +103,7 @@ class ServerResources:
         domains: Validates envelope domains.
         memory: This process's memory budget for content.
         store: The message store, if it is used for inbound mail.
+        senders: Enforces sender permissions and quotas.
         events: The event log.
         clock: Timezone-aware wall clock.
         now: A clock in seconds that is shared by all processes.
@@ -116,6 +118,7 @@ class ServerResources:
     domains: DomainCheck
     memory: MemoryBudget
     store: MessageStore | None = None
+    senders: SenderGuard | None = None
     events: EventLog
     clock: Callable[[], datetime]
     now: Callable[[], float]
@@ -157,6 +160,7 @@ class SmtpServer:
             rates=shared.rates,
             domains=shared.domains,
             rejected_mail=rejected_mail,
+            senders=shared.senders,
             events=shared.events,
             now=shared.now,
         )
@@ -166,6 +170,7 @@ class SmtpServer:
             state=shared.state,
             rejected_mail=rejected_mail,
             store=shared.store,
+            senders=shared.senders,
             events=shared.events,
             clock=shared.clock,
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from mtaq.mailauth.authres import format_authres
 from mtaq.mailauth.authres_forged import remove_forged_results
@@ -53,8 +53,8 @@ async def run_checks(message: ReceivedMessage, context: SessionContext, runner: 
         raise MessageRejected(reply, stage="check", reason=reason)
 
 
-def apply_mq_headers(message: ReceivedMessage, context: SessionContext) -> None:
-    """Convert ``x-mq-*`` headers to properties, or strip them if the client is untrusted."""
+def apply_mq_headers(message: ReceivedMessage, context: SessionContext) -> dict[str, Any]:
+    """Convert ``x-mq-*`` headers to properties and return those, or strip the headers if the client is untrusted."""
     options, connection = context.policy.options, context.connection
     mode = extraction_mode(options, remote_ip=connection.remote_ip, user=connection.user)
     if mode == "strip":
@@ -70,6 +70,8 @@ def apply_mq_headers(message: ReceivedMessage, context: SessionContext) -> None:
                 message.properties, message.recipients, extraction.properties
             )
         message.content = extraction.content
+        return extraction.properties
+    return {}
 
 
 async def drop_forged_results(message: ReceivedMessage, context: SessionContext) -> None:

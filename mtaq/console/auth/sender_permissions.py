@@ -1,0 +1,117 @@
+"""Enforce sender permissions and quotas (``mtaq sender``) for messages that API tokens submit."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+from mtaq.admin.inject import Injection
+from mtaq.broker.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
+from mtaq.config import Settings
+from mtaq.console.auth.viewer import viewer
+from mtaq.console.problems import FieldError
+from mtaq.console.snapshot import ConsoleState
+from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.mime.headers import iter_fields
+from mtaq.mime.words import decode_header_bytes
+from mtaq.model.errors import BadMessage, BrokerError, ConfigError
+from mtaq.model.message import OutboxMessage
+from mtaq.model.outbox import decode_outbox, encode_outbox
+from mtaq.model.times import utc_now
+from mtaq.state.rule_set import build_live_rules
+from mtaq.state.rules.sender import Account, Permissions, Violation, find_permissions
+from mtaq.templating.render import render_message
+
+
+@contextlib.asynccontextmanager
+async def enforce_sender_permissions(
+    state: ConsoleState, injection: Injection, *, dry_run: bool
+) -> AsyncIterator[Injection]:
+    """Check and charge a message for the current API token, and yield the message to publish.
+
+    The charge is refunded if the block raises. A dry run is checked but not charged.
+
+    Raises:
+        FieldError: The token may not send this message (403), is over its quota (429), or cannot be charged (503).
+    """
+    permissions = _caller_permissions(state)
+    if permissions is None:
+        yield injection
+        return
+    try:
+        injection = await asyncio.to_thread(_check_message, permissions, injection, state.settings)
+    except BadMessage as error:
+        raise FieldError("mime", error) from error
+    quota = permissions.quota
+    charge = None if quota is None else await _charge(state.quotas, quota, dry_run=dry_run)
+    try:
+        yield injection
+    except Exception:
+        if charge is not None:
+            state.quotas.refund(charge)
+        raise
+
+
+def _caller_permissions(state: ConsoleState) -> Permissions | None:
+    caller, rules = viewer.get(), state.rules.get("sender_permissions")
+    if not caller.is_api_client or not rules:
+        return None
+    return find_permissions(build_live_rules({"sender_permissions": rules}, utc_now), Account("token", caller.name))
+
+
+def _check_message(permissions: Permissions, injection: Injection, settings: Settings) -> Injection:
+    """Check the message as it will be sent, after templates and header edits; return the message to publish.
+
+    Raises:
+        FieldError: The token may not send it.
+        BadMessage: It cannot be rendered.
+    """
+    message = decode_outbox(injection.queue_message.body)
+    sender, recipient = parse_envelope(message, settings.deliver)
+    _reject(permissions.check_envelope(sender) or permissions.check_properties(message.properties))
+    if not permissions.rule.allowed_senders:
+        return injection
+    if message.key is not None:
+        raise FieldError("key", "A token with restricted senders cannot send content from the message store.", 403)
+    rendered = message if message.template is None else render_message(message, now=utc_now(), fetch=lambda key: b"")
+    content = build_transaction(rendered, sender, recipient).content
+    _reject(permissions.check_from_header(content))
+    if message.template is None:
+        return injection
+    body = encode_outbox(message, {"headers": _pin_from_header(message, content)})
+    return injection._replace(queue_message=replace(injection.queue_message, body=body))
+
+
+def _pin_from_header(message: OutboxMessage, content: bytes) -> dict[str, Any]:
+    """Return header edits that keep the From header of *content*, since a template may render differently later."""
+    edits = dict(message.header_edits or {})
+    for operation, headers in edits.items():
+        if isinstance(headers, dict):
+            edits[operation] = {name: value for name, value in headers.items() if name.lower() != "from"}
+    for field in iter_fields(content, unlimited=True):
+        if field.name.lower() == b"from":
+            edits["replace"] = (edits.get("replace") or {}) | {"From": decode_header_bytes(field.value)}
+    return edits
+
+
+def _reject(violation: Violation | None) -> None:
+    if violation is not None:
+        text = str(violation)
+        raise FieldError("mime" if violation.field == "from" else violation.field, f"{text[0].upper()}{text[1:]}.", 403)
+
+
+async def _charge(quotas: QuotaStore, quota: Quota, *, dry_run: bool) -> QuotaCharge | None:
+    try:
+        if not dry_run:
+            return await quotas.charge(quota, 1)
+        limit = (await quotas.usage(quota)).exceeded_limit(quota, 1)
+    except QuotaExceeded as error:
+        limit = str(error)
+    except (BrokerError, ConfigError) as error:
+        raise FieldError("recipient", f"The quota cannot be checked ({error}). Try again later.", 503) from error
+    if limit is not None:
+        raise FieldError("recipient", f"The sending quota of {limit} is used up. Try again later.", 429)
+    return None

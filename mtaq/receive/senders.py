@@ -1,0 +1,116 @@
+"""Enforce sender permissions and quotas (``mtaq sender``) for authenticated SMTP clients.
+
+MAIL and RCPT are checked so that a client learns of a problem early. The binding checks come after the content, because
+``x-mq-envelope`` can replace the sender and concurrent sessions share a quota. Hooks run later and are not restricted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from mtaq.broker.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
+from mtaq.mime.headers import header_end
+from mtaq.model.address import Address, address_parts
+from mtaq.model.errors import BrokerError, ConfigError
+from mtaq.model.reply import reply
+from mtaq.receive.message import MessageRejected, ReceivedMessage, Stage
+from mtaq.smtp import codes
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.sender import Account, Permissions, Violation, find_permissions
+
+
+class SenderGuard:
+    """Checks the mail of authenticated users for all sessions of a process."""
+
+    def __init__(self, rules: LiveRules, quotas: QuotaStore) -> None:
+        self._rules = rules
+        self._quotas = quotas
+
+    def permissions(self, user: str | None) -> Permissions | None:
+        """Return the restrictions on *user*, or ``None`` if there are none."""
+        if user is None or "sender_permissions" not in self._rules.tables:
+            return None
+        return find_permissions(self._rules, Account.for_user(user))
+
+    def check_sender(self, user: str | None, sender: Address | None) -> MessageRejected | None:
+        """Return a rejection if *user* may not use the sender in MAIL."""
+        permissions = self.permissions(user)
+        violation = None if permissions is None else permissions.check_envelope(sender)
+        return None if violation is None else _violation_rejection(violation, "mail")
+
+    def quota(self, user: str | None) -> Quota | None:
+        """Return the quota of *user*, or ``None`` if there is none."""
+        permissions = self.permissions(user)
+        return None if permissions is None else permissions.quota
+
+    async def check_recipient(
+        self, quota: Quota, accepted: Sequence[Address], recipient: Address
+    ) -> MessageRejected | None:
+        """Return a rejection if *recipient* does not fit into *quota* together with the transaction's others."""
+        try:
+            usage = await self._quotas.usage(quota)
+        except (BrokerError, ConfigError) as error:
+            return MessageRejected(codes.TRY_LATER, stage="rcpt", reason=str(error))
+        if usage.exceeded_limit(quota, len(accepted) + 1) is None:
+            return None
+        distinct = {(address.local_part.lower(), address.domain) for address in (*accepted, recipient)}
+        limit = usage.exceeded_limit(quota, len(distinct))  # duplicates are merged later
+        return None if limit is None else _quota_rejection(limit, "rcpt")
+
+    def check_message(self, user: str | None, message: ReceivedMessage, header_properties: Mapping[str, Any]) -> None:
+        """Check the final sender, the From header, and the properties that ``x-mq-*`` headers have set.
+
+        Raises:
+            MessageRejected: *user* may not send this message.
+        """
+        permissions = self.permissions(user)
+        if permissions is None:
+            return
+        parts = address_parts(message.envelope)
+        violation = (
+            permissions.check_envelope(Address(parts["local"], parts["domain"]) if message.envelope else None)
+            or permissions.check_properties(header_properties)
+            or permissions.check_from_header(message.content)
+        )
+        if violation is None and permissions.rule.allowed_senders and _has_unread_headers(message):
+            violation = Violation("from", "the header section is too long")
+        if violation is not None:
+            raise _violation_rejection(violation, "content")
+
+    async def charge(self, user: str | None, recipients: int) -> QuotaCharge | None:
+        """Count *recipients* against the quota of *user*; return ``None`` if there is no quota.
+
+        Raises:
+            MessageRejected: They do not fit, or cannot be counted.
+        """
+        quota = self.quota(user)
+        if quota is None:
+            return None
+        try:
+            return await self._quotas.charge(quota, recipients)
+        except QuotaExceeded as error:
+            raise _quota_rejection(str(error), "content") from error
+        except (BrokerError, ConfigError) as error:
+            raise MessageRejected(codes.TRY_LATER, stage="content", reason=str(error)) from error
+
+    def refund(self, charge: QuotaCharge) -> None:
+        """Undo the charge for a message that was not accepted."""
+        self._quotas.refund(charge)
+
+
+def _has_unread_headers(message: ReceivedMessage) -> bool:
+    """Return whether the header section continues in the part of the content that went to the message store."""
+    is_streamed = message.key is not None and message.key.body_bytes > 0
+    return is_streamed and header_end(message.content) == len(message.content)
+
+
+def _violation_rejection(violation: Violation, stage: Stage) -> MessageRejected:
+    """Reject with 553 at MAIL, like Postfix; after the content, 553 is not a valid reply (RFC 5321 §4.3.2)."""
+    return MessageRejected(
+        reply(553 if stage == "mail" else 550, "5.7.1", violation.text), stage=stage, reason=str(violation)
+    )
+
+
+def _quota_rejection(limit: str, stage: Stage) -> MessageRejected:
+    return MessageRejected(reply(450, "4.7.1", f"sending quota of {limit} exceeded, try again later"), stage=stage)

@@ -1,0 +1,89 @@
+"""Quota counts: sliding windows, refunds, persistence and concurrent processes."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+import pytest
+
+from mtaq.broker.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
+from mtaq.model.errors import BrokerUnavailable
+
+ADA = Quota("user ada", per_hour=3, per_day=5)
+
+CHARGE_REPEATEDLY = """
+import asyncio, pathlib, sys
+from mtaq.broker.quotas import Quota, QuotaStore
+
+async def main():
+    store, quota = QuotaStore(pathlib.Path(sys.argv[1])), Quota("user ada", 100, 0)
+    await store.usage(quota)
+    print(flush=True)
+    sys.stdin.read()
+    results = []
+    for _ in range(30):
+        results += await asyncio.gather(store.charge(quota, 1), store.charge(quota, 1), return_exceptions=True)
+    print(sum(not isinstance(result, Exception) for result in results))
+    await store.close()
+
+asyncio.run(main())
+"""
+
+
+async def test_windows_slide(tmp_path: Path) -> None:
+    """A charge counts for the whole hour and day, all or nothing, and is released within a minute after that."""
+    now = start = 1_000_000 * 60 + 59
+    store = QuotaStore(tmp_path, clock=lambda: now)
+    await store.charge(ADA, 2)
+    with pytest.raises(QuotaExceeded, match="hour"):
+        await store.charge(ADA, 2)
+    await store.charge(ADA, 1)
+    await store.charge(ADA._replace(account="token ada"), 3)
+    now = start + 3600
+    assert await store.usage(ADA) == QuotaUsage(hour=3, day=3)
+    now += 60
+    await store.charge(ADA, 2)
+    now = start + 86_400
+    with pytest.raises(QuotaExceeded, match="day"):
+        await store.charge(ADA, 1)
+    now += 60
+    assert await store.all_usage() == {"user ada": QuotaUsage(hour=0, day=2)}
+    await store.close()
+
+
+async def test_charges_and_refunds_survive_a_restart(tmp_path: Path) -> None:
+    """Nothing is created until the first use, and closing writes pending refunds."""
+    store = QuotaStore(tmp_path)
+    assert await store.all_usage() == {}
+    assert list(tmp_path.iterdir()) == []
+    await store.charge(ADA, 1)
+    store.refund(await store.charge(ADA, 2))
+    await store.close()
+    store = QuotaStore(tmp_path)
+    assert await store.usage(ADA) == QuotaUsage(hour=1, day=1)
+    await store.close()
+
+
+async def test_an_unusable_directory_is_a_temporary_error(tmp_path: Path) -> None:
+    """The store recovers without a restart."""
+    (tmp_path / "quotas").touch()
+    store = QuotaStore(tmp_path)
+    with pytest.raises(BrokerUnavailable):
+        await store.charge(ADA, 1)
+    (tmp_path / "quotas").unlink()
+    await store.charge(ADA, 3)
+    await store.close()
+
+
+async def test_processes_share_an_exact_count(tmp_path: Path) -> None:
+    """Three processes that try 180 charges at once get exactly the 100 that fit."""
+    pipe = asyncio.subprocess.PIPE
+    command = (sys.executable, "-c", CHARGE_REPEATEDLY, str(tmp_path))
+    processes = [await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe) for _ in range(3)]
+    for process in processes:
+        await process.stdout.readline()
+    for process in processes:
+        process.stdin.close()
+    assert sum([int((await process.communicate())[0]) for process in processes]) == 100
