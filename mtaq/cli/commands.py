@@ -82,7 +82,7 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
             "mtaq.cli.checks.message", "run the inbound checks (SPF, DKIM, DMARC, spam) on a message file"
         ),
     },
-    "Inbound rules": {name: _RULE_COMMANDS.pop(name) for name in ("local", "block")},
+    "Inbound rules": {name: _RULE_COMMANDS.pop(name) for name in ("local", "block", "sender")},
     "Delivery rules": {
         **{name: _RULE_COMMANDS.pop(name) for name in ("source", "pool", "warm-up", "throttle", "pause")},
         "resume": CliCommand(

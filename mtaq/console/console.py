@@ -89,7 +89,15 @@ DEAD_LETTER_CACHE_S = 30.0
 QUERY_TIMEOUT_S = 10.0
 BROADCAST_TIMEOUT_S = 1.0
 #: The rule types that are kept in memory and reloaded when they change.
-_CACHED_RULE_TYPES = ("sources", "pools", "blocks", "tokens", "dkim_keys", *timeline.TIMELINE_RULE_TYPES)
+_CACHED_RULE_TYPES = (
+    "sources",
+    "pools",
+    "blocks",
+    "tokens",
+    "sender_permissions",
+    "dkim_keys",
+    *timeline.TIMELINE_RULE_TYPES,
+)
 
 
 class Console:
@@ -168,6 +176,7 @@ class Console:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._state.quotas.close()
         await asyncio.to_thread(self._chart_store.save)
         await asyncio.to_thread(self._state.history.close)
 

@@ -8,6 +8,7 @@ from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.flush import flush_deferred
 from mtaq.admin.inject import InvalidEnvelope, inject_message, prepare_injection
 from mtaq.console.auth.send_scope import check_send_scope
+from mtaq.console.auth.sender_permissions import enforce_sender_permissions
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
@@ -54,9 +55,10 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     except (BadMessage, TypeError) as error:  # an integer beyond 64 bits
         name = str(error).partition(":")[0]
         raise FieldError(name if name in message else "message", error) from error
-    if not dry_run:
-        require_broker(state)
-        await inject_message(state.queues.broker, state.settings, injection)
+    async with enforce_sender_permissions(state, injection, dry_run=dry_run) as injection:
+        if not dry_run:
+            require_broker(state)
+            await inject_message(state.queues.broker, state.settings, injection)
     text = f"A message to {injection.recipient} {'would be' if dry_run else 'was'} queued in {outbox}."
     return Effect(sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run, ids=[injection.message_id])
 
