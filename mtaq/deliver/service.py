@@ -11,6 +11,7 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from enum import Enum
 from functools import partial
 from typing import Final
 
@@ -91,6 +92,20 @@ _EXPIRED: Final = AttemptResult(
     description=("message expired before it could be delivered"),
     final=True,
 )
+
+
+class ClaimStatus(Enum):
+    """The result of claiming a message.
+
+    Attributes:
+        UNCONTESTED: This process holds the claim, and no other copy of the message is known.
+        CONTESTED: This process holds the claim, but another copy may have been processed meanwhile.
+        DELAYED: Another process kept the claim, so the message was delayed and acknowledged.
+    """
+
+    UNCONTESTED = "uncontested"
+    CONTESTED = "contested"
+    DELAYED = "delayed"
 
 
 @dataclass(kw_only=True)
@@ -244,11 +259,12 @@ class DeliveryService:
         """
         key, claims, publisher = journal_key(delivery), self._claims, self._publisher
         seen_locally = claims.mark_consumed(key)
-        contested = await self._claim(delivery, key)
-        if contested is None:
+        claim = await self._claim(delivery, key)
+        if claim is ClaimStatus.DELAYED:
             return None
         try:
             claimed = ClaimedMessage(delivery, key, await self._parse_message(delivery))
+            contested = claim is ClaimStatus.CONTESTED
             if await self._resume_from_journal(claimed, contested=contested, seen_locally=seen_locally):
                 return delivery.ack()
             message, headers = claimed.message, delivery.headers
@@ -266,29 +282,22 @@ class DeliveryService:
                 # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
                 await self._wait_for_disk()
 
-            started_at = self._loop.time()
-            result = _EXPIRED if schedule.action == "expire" else None
-            if result is None and message.idempotency_key is not None:
-                result = await self._duplicate_filter.check(delivery, key, message, ttl_s=self._options.idempotency_ttl)
-            rewritten = message
-            if result is None:
-                attempt = await self._attempt(claimed, started_at, schedule, parked)
-                if isinstance(attempt, Postponed):
-                    return await self._park(claimed, attempt, schedule, parked)
-                (result, rewritten), message = attempt, claimed.message
-                if result.state == "storage":
-                    result = self._content_loader.classify_storage_error(result, message)
-
-            outcome = self._build_outcome(
-                claimed, result, rewritten, schedule, duration_ms=int((self._loop.time() - started_at) * 1000)
-            )
-            if outcome["outcome"] == "deferred":
-                await self._content_loader.offload(message, outcome)
-            await publisher.record(claimed, outcome)  # journal first, so that a crash cannot cause a resend
-            claims.clear_sending(key)
-            self._logger.log_outcome(claimed, result, outcome)
-            await publisher.publish_outcome(claimed, outcome)
-            return delivery.ack()
+            try:
+                started_at = self._loop.time()
+                result, rewritten = await self._attempt(claimed, started_at, schedule, parked)
+                outcome = self._build_outcome(
+                    claimed, result, rewritten, schedule, duration_ms=int((self._loop.time() - started_at) * 1000)
+                )
+                if outcome["outcome"] == "deferred":
+                    await self._content_loader.offload(claimed.message, outcome)
+                await publisher.record(claimed, outcome)  # journal first, so that a crash cannot cause a resend
+                claims.clear_sending(key)
+                self._logger.log_outcome(claimed, result, outcome)
+                await publisher.publish_outcome(claimed, outcome)
+                return delivery.ack()
+            except Postponed as caught:
+                postponed = caught  # compiled code must not await inside a handler
+            return await self._park(claimed, postponed, schedule, parked)
         except BadMessage as error:
             reason = str(error)
         finally:
@@ -297,13 +306,25 @@ class DeliveryService:
 
     async def _attempt(
         self, claimed: ClaimedMessage, started_at: float, schedule: Schedule, parked: ParkingState | None
-    ) -> tuple[AttemptResult, OutboxMessage] | Postponed:
-        """Load any stored content and run an attempt; return its result or the postponement."""
+    ) -> tuple[AttemptResult, OutboxMessage]:
+        """Attempt delivery, unless the message has expired or is a duplicate; return as ``AttemptRunner.run`` does.
+
+        Raises:
+            Postponed: No attempt was made; the message must be parked.
+        """
+        message = claimed.message
+        if schedule.action == "expire":
+            return _EXPIRED, message
+        if message.idempotency_key is not None:
+            ttl_s = self._options.idempotency_ttl
+            duplicate = await self._duplicate_filter.check(claimed.delivery, claimed.key, message, ttl_s=ttl_s)
+            if duplicate is not None:
+                return duplicate, message
         try:
-            if claimed.message.key is not None or claimed.message.template is not None:
-                claimed.message = await self._load_content(claimed)
-            return await self._attempt_runner.run(
-                claimed.message,
+            if message.key is not None or message.template is not None:
+                message = claimed.message = await self._load_content(claimed)
+            result, rewritten = await self._attempt_runner.run(
+                message,
                 deadline=started_at + self._options.delivery_attempt_timeout,
                 expires_at=schedule.expires_at,
                 parked=parked,
@@ -311,14 +332,13 @@ class DeliveryService:
                 urgent=claimed.priority >= URGENT_PRIORITY,
             )
         except HostFailure as failure:
-            return failure.result, claimed.message
-        except Postponed as postponed:
-            return postponed
+            result, rewritten = failure.result, message
+        if result.state == "storage":
+            result = self._content_loader.classify_storage_error(result, message)
+        return result, rewritten
 
-    async def _claim(self, delivery: QueueDelivery, key: bytes) -> bool | None:
-        """Claim a message and return whether another copy may have been processed meanwhile.
-
-        Returns ``None`` if another process kept the claim and the message was delayed instead.
+    async def _claim(self, delivery: QueueDelivery, key: bytes) -> ClaimStatus:
+        """Claim a message, waiting while another process holds it.
 
         Raises:
             ShuttingDown: The worker stopped or lost the broker while waiting for the claim.
@@ -333,14 +353,14 @@ class DeliveryService:
                 raise ShuttingDown
             if polls >= MAX_CLAIM_POLLS and delivery.publish_id:
                 if await self._publisher.delay_contested(delivery, CONTESTED_DELAY_S):
-                    return None
+                    return ClaimStatus.DELAYED
                 raise ShuttingDown
             await self._resources.sleep(CLAIM_POLL_S)
             polls += 1
         if delivery.headers.get(REDELIVERED_HEADER):
             claims.mark_possible_duplicate(key)  # the unmarked original may arrive after this copy
-            return True
-        return polls > 0 or claims.may_have_duplicate(key)
+            return ClaimStatus.CONTESTED
+        return ClaimStatus.CONTESTED if polls or claims.may_have_duplicate(key) else ClaimStatus.UNCONTESTED
 
     async def _parse_message(self, delivery: QueueDelivery) -> OutboxMessage:
         try:
