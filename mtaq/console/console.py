@@ -60,8 +60,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats import timeline
 from mtaq.console.stats.clients import list_clients
 from mtaq.console.stats.cluster import ClusterStats
-from mtaq.console.stats.limits import LIMIT_RULE_TYPES
-from mtaq.console.stats.limits import get_limit_usage, get_warm_up_usage
+from mtaq.console.stats.limits import LIMIT_RULE_TYPES, get_limit_usage, get_warm_up_usage
 from mtaq.console.stats.rates import Span
 from mtaq.console.stats.reports import REPORTS
 from mtaq.console.stats.ring_storage import ChartStore

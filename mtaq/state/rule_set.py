@@ -63,7 +63,7 @@ class LiveRules:
     def with_pools(self, path: DeliveryPath) -> DeliveryPath:
         """Return *path* extended with the pools that contain its source IP."""
         pools = self.tables.get("pools")
-        pool_names = pools.of_source.get(path.source) if pools is not None else None
+        pool_names = pools.by_source.get(path.source) if pools is not None else None
         return path._replace(pools=(*path.pools, *pool_names)) if pool_names else path
 
     def filter_active(self, rules: Iterable[E]) -> Iterator[E]:

@@ -56,7 +56,7 @@ def test_sealing(case: dict[str, Any]) -> None:
     """Every set that is added is the one of the suite, signatures included."""
     scenario, content = case["scenario"], case["message"].replace("\n", "\r\n").encode()
     message = SignedMessage(content)
-    found = driven(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).word
+    found = driven(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).result
     verdicts: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
     added = build_arc_set(
         content,

@@ -67,7 +67,7 @@ def test_the_field_of_the_guide() -> None:
     envelope = Address("bounce", "example.net")
     steps = check_spf(client_ip="192.0.2.1", helo="mail.example.net", envelope=envelope, receiver="mx.example.org")
     spf = driven(steps, ZONES)
-    dmarc = driven(check_dmarc(b"From: ceo@bank.example\r\n\r\n", spf=(spf.domain, spf.word), dkim=[]), ZONES)
+    dmarc = driven(check_dmarc(b"From: ceo@bank.example\r\n\r\n", spf=(spf.domain, spf.result), dkim=[]), ZONES)
     field = format_authres("mx.example.org", [*spf.verdicts(), *dmarc.verdicts()])
     assert field.decode().replace("\r\n", "\n") == shown
 

@@ -662,7 +662,7 @@ def server_tls(authority: trustme.CA, name: str) -> ssl.SSLContext:
 def trusting(authority: trustme.CA):
     verified = client_context(verified=True)
     authority.configure_trust(verified)
-    return surroundings(verified=verified)
+    return surroundings(verified_tls=verified)
 
 
 async def test_starttls_is_used_where_offered(authority):

@@ -101,8 +101,8 @@ async def test_it_is_signed(tmp_path: Path):
             assert mail.content.endswith(HEADER + BODY)
             message = SignedMessage(mail.content)
             [signature] = driven(check_dkim(find_signatures(message), now=START), zones).signatures
-            assert signature.word == "pass"
-            assert driven(check_arc(find_chain(message), now=START), zones).word == (
+            assert signature.result == "pass"
+            assert driven(check_arc(find_chain(message), now=START), zones).result == (
                 "pass" if mail is mx.mail[0] else "none"
             )
 
@@ -239,7 +239,7 @@ async def test_line_endings_are_normalised_before_signing_and_dot_stuffing(block
         assert mx.mail[0].content.endswith(HEADER + b".\r\none\r\n.\r\n.two\r\n.\r\n.three\r\n")
         zones = {"s1._domainkey.example.org": {"TXT": [rsa_record()]}}
         signatures = find_signatures(SignedMessage(mx.mail[0].content))
-        assert driven(check_dkim(signatures, now=START), zones).signatures[0].word == "pass"
+        assert driven(check_dkim(signatures, now=START), zones).signatures[0].result == "pass"
 
 
 @pytest.mark.parametrize(

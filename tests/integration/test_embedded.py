@@ -292,7 +292,7 @@ import asyncio, resource, sys
 from pathlib import Path
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.errors import BrokerUnavailable
-from mtaq.model.queue_message import BrokerState, Parcel, QueueSpec
+from mtaq.model.queue_message import BrokerState, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
 
 def allow(size):
@@ -303,13 +303,13 @@ async def main(folder):
     broker = EmbeddedBroker(folder, max_size_bytes=8 << 20, on_state=lambda state, why: states.put_nowait(state))
     await broker.start()
     await broker.declare([QueueSpec(name="inbox")])
-    await broker.publish("inbox", Parcel(body=b"first", type="test"), timeout_s=PATIENCE_S)
+    await broker.publish("inbox", QueueMessage(body=b"first", type="test"), timeout_s=PATIENCE_S)
     taken = asyncio.Queue()
     broker.consume("inbox", prefetch=1, on_message=taken.put_nowait)
     first = await taken.get()
     allow(4096)
     try:
-        await broker.publish("inbox", Parcel(body=bytes(1 << 19), type="test"), timeout_s=PATIENCE_S)
+        await broker.publish("inbox", QueueMessage(body=bytes(1 << 19), type="test"), timeout_s=PATIENCE_S)
     except BrokerUnavailable:
         pass
     else:
@@ -318,7 +318,7 @@ async def main(folder):
     first.ack()
     allow(resource.RLIM_INFINITY)
     assert await states.get() is BrokerState.UP and broker.state is BrokerState.UP
-    await broker.publish("inbox", Parcel(body=b"second", type="test"), timeout_s=PATIENCE_S)
+    await broker.publish("inbox", QueueMessage(body=b"second", type="test"), timeout_s=PATIENCE_S)
     second = await taken.get()
     assert (second.body, second.redelivered) == (b"second", False), second.body[:10]
     second.ack()

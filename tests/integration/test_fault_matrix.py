@@ -391,7 +391,7 @@ async def test_certificates(tmp_path: Path, kind: str, security: str) -> None:
     async with cell(tmp_path, f"certificate: {kind}", delivery_security=security) as trial:
         trial.sink.authority.write(tmp_path / "ca.pem")
         verified = client_context(verified=True, ca_file=tmp_path / "ca.pem")
-        around = surroundings(verified=verified)
+        around = surroundings(verified_tls=verified)
         async with World(options=trial.world.options, network=around) as world:
             world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
             await world.deliver(outbox_json())

@@ -116,6 +116,9 @@ async def test_the_page(tmp_path: Path) -> None:
             [news] = [each for each in await arrived(sink, 2) if b"spring" in each]
         message = SignedMessage(news)
         result = driven(check_dkim(find_signatures(message), now=datetime.now(UTC)), zones)
-        assert [(each.word, each.named.selector) for each in result.signatures] == [("pass", "news"), ("pass", "s2036")]
+        assert [(each.result, each.signature_id.selector) for each in result.signatures] == [
+            ("pass", "news"),
+            ("pass", "s2036"),
+        ]
         assert "feedback-id" in parse_tags(message.get_all(b"dkim-signature")[0].value)["h"]
         assert pem.splitlines()[1] not in relay.log.read_text()

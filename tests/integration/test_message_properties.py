@@ -69,7 +69,7 @@ async def scene(
         keys = IdempotencyKeys(folder / "keys")
         usual = {"smarthost": "127.0.0.1", "smarthost_port": sink.port}
         names = replace(NAMES, dsn="notices", server_id="relay1")
-        around = surroundings(verified=client_context(verified=True))
+        around = surroundings(verified_tls=client_context(verified=True))
         stored = {} if storage is None else {"store": store, "storage": storage}
         async with World(
             options=options(**usual, **changes), names=names, keys=keys, network=around, **stored

@@ -520,10 +520,9 @@ def test_loopback() -> None:
 HOLDER = """
 import sys
 from pathlib import Path
-from mtaq.net.monitor import Monitor, WebPage
-from mtaq.net.slots import Slots
-slots = Slots(Path(sys.argv[1]), int(sys.argv[2]))
-held = [slots.take() for _ in range(int(sys.argv[3]))]
+from mtaq.net.slots import ConnectionSlots
+slots = ConnectionSlots(Path(sys.argv[1]), int(sys.argv[2]))
+held = [slots.acquire() for _ in range(int(sys.argv[3]))]
 print(sum(slot is not None for slot in held), flush=True)
 sys.stdin.readline()
 """

@@ -56,7 +56,7 @@ async def test_a_result_over_tls_and_with_a_login_has_every_property():
     authority.configure_trust(trusting)
     ehlo = OK["EHLO"].replace(b"250-PIPELINING", b"250-DSN\r\n250-AUTH PLAIN\r\n250-STARTTLS\r\n250-PIPELINING")
     script = Script(tls=server_context(authority), replies={"EHLO": ehlo, "AUTH": b"235 2.7.0 welcome\r\n"})
-    async with relay(script, network=surroundings(verified=trusting)) as (world, mx):
+    async with relay(script, network=surroundings(verified_tls=trusting)) as (world, mx):
         login = {"hostname": mx.ip, "port": mx.port, "username": "mtaq", "password": "secret", "security": "verified"}
         message = outbox_json(smarthost=login)
         await world.deliver(message)

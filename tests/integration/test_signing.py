@@ -73,7 +73,7 @@ def signed(**properties: Any) -> dict[str, Any]:
 def judged(content: bytes, zones: Zones = ZONES) -> dict[str, str]:
     """What our own verifier says, by selector."""
     result = driven(check_dkim(find_signatures(SignedMessage(content)), now=START), zones)
-    return {signature.named.selector: signature.word for signature in result.signatures}
+    return {signature.signature_id.selector: signature.result for signature in result.signatures}
 
 
 def judged_by_dkimpy(content: bytes) -> list[bool]:
@@ -178,7 +178,7 @@ async def test_seals(key: dict[str, Any], tmp_path: Path) -> None:
     again = signed(mime=content.decode(), dkim=both, checks=[{"arc": "pass", "instances": 1}])
     content = await sent(folders[1], again)
     result = driven(check_arc(find_chain(SignedMessage(content)), now=START), ZONES)
-    assert (result.word, result.instances) == ("pass", 2)
+    assert (result.result, result.instances) == ("pass", 2)
     if key is RSA:  # dkimpy knows no other for ARC
         verdict, _, reason = dkim.arc_verify(content, dnsfunc=from_zones)
         assert verdict == b"pass", reason

@@ -197,7 +197,7 @@ async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **cha
             resolver=names,
             tls=tls,
             clock=clock,
-            network=surroundings(verified=verified),
+            network=surroundings(verified_tls=verified),
         )
         async with world:
             yield Sender(world, web, told)

@@ -59,6 +59,8 @@ class Taker:
 class DialogHook:
     """Refuses recipients by their local-part."""
 
+    needs_body = False
+
     def for_session(self) -> DialogHook:
         """Remember nothing."""
         return self

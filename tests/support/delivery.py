@@ -241,7 +241,7 @@ class FakeClaims:
         self.here: set[bytes] = set()
         self.equal: defaultdict[bytes, int] = defaultdict(int)
 
-    def take(self, key: bytes) -> bool:
+    def try_claim(self, key: bytes) -> bool:
         """Claim."""
         if key in self.held:
             return False
@@ -278,7 +278,7 @@ class FakeClaims:
         self.here.add(key)
         return known
 
-    def count(self, key: bytes) -> None:
+    def increment_count(self, key: bytes) -> None:
         """Count."""
         self.equal[key] += 1
 
@@ -303,7 +303,7 @@ class FakeSlots:
         self.elsewhere: dict[bytes, int] = {}
         self._numbers = itertools.count()
 
-    def take(self) -> int | None:
+    def acquire(self) -> int | None:
         """Take."""
         if len(self.held) >= self.free:
             return None
@@ -402,8 +402,8 @@ def surroundings(**changes: Any) -> NetworkContext:
     usual: dict[str, Any] = {
         "is_own": is_local_ip,
         "is_private": is_private,
-        "unverified": context,
-        "verified": context,
+        "unverified_tls": context,
+        "verified_tls": context,
     }
     return NetworkContext(**{**usual, **changes})
 

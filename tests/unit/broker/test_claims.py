@@ -69,7 +69,7 @@ def test_a_killed_process_frees_its_claims(claims: Claims, path: Path) -> None:
     code = f"""
 from mtaq.broker.claims import *
 claims = Claims(Path({str(path)!r}))
-print(claims.take({ONE!r}), flush=True)
+print(claims.try_claim({ONE!r}), flush=True)
 input()
 """
     holder = subprocess.Popen(

@@ -178,7 +178,7 @@ def test_properties(size_bytes: int, known: dict[str, Any], others: dict[str, An
     if "priority" in known:
         known["ordered_by"] = known.pop("priority")
     if "timestamp" in others:
-        known["time_s"] = TIME_S
+        known["timestamp"] = TIME_S
     assert found._replace(table=b"", payload=b"") == ContentProperties(size_bytes=size_bytes, **known)
 
 

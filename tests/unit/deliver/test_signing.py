@@ -101,13 +101,13 @@ class World:
 def signers(content: bytes) -> list[str]:
     """Return who signed, from the top; every signature must verify."""
     result = driven(check_dkim(find_signatures(SignedMessage(content)), now=NOW), ZONES)
-    assert {signature.word for signature in result.signatures} <= {"pass"}, result
-    return [f"{signature.named.selector}.{signature.named.domain}" for signature in result.signatures]
+    assert {signature.result for signature in result.signatures} <= {"pass"}, result
+    return [f"{signature.signature_id.selector}.{signature.signature_id.domain}" for signature in result.signatures]
 
 
 def judged(content: bytes) -> tuple[str, int]:
     result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
-    return result.word, result.instances
+    return result.result, result.instances
 
 
 async def test_ordinary_mail_goes_as_it_is() -> None:

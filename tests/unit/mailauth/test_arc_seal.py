@@ -41,7 +41,7 @@ def chain(length: int, signer: Signer = ED25519) -> bytes:
 
 def judged(content: bytes) -> tuple[str, int]:
     result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
-    return result.word, result.instances
+    return result.result, result.instances
 
 
 def said(content: bytes, name: bytes) -> dict[str, str]:

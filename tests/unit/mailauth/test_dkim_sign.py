@@ -95,7 +95,7 @@ def test_fields_that_are_signed() -> None:
         b"Received: from x\r\nReturn-Path: <x@y>\r\nList-Unsubscribe-Post: List-Unsubscribe=One-Click\r\n"
         b"Feedback-ID: 1\r\nX-Other: 2\r\nCc: a@b.test\r\nCc: c@d.test\r\n"
     )
-    content = signed(more + MESSAGE, rsa_signer(names=(b"feedback-id", b"x-absent")))
+    content = signed(more + MESSAGE, rsa_signer(extra_headers=(b"feedback-id", b"x-absent")))
     assert names(content) == [
         "from", "from", "subject", "to", "cc", "cc", "list-unsubscribe-post", "feedback-id",
     ]  # fmt: skip

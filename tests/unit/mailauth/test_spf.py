@@ -128,7 +128,7 @@ def test_a_local_part_beyond_ascii_matches_nothing() -> None:
     """Terms with the local-part do not match it, and nothing is asked for them (RFC 8616 §4)."""
     asked: list[DnsQuery] = []
     zones = {"x.test": record("exists:%{l}.x.test", "a:%{s}.x.test", "?all")}
-    assert check(zones, sender=Address("bücher", "x.test"), asked=asked).word == "neutral"
+    assert check(zones, sender=Address("bücher", "x.test"), asked=asked).result == "neutral"
     assert {question.record_type for question in asked} == {"TXT"}
 
 

@@ -20,7 +20,7 @@ FACTS: dict[str, Any] = {
     "hostname": "mx.test",
     "esmtp": True,
     "tls": None,
-    "is_logged_in": False,
+    "is_authenticated": False,
     "smtputf8": False,
     "transaction_id": "mx.abc",
     "recipient": "a@b.test",
@@ -73,8 +73,8 @@ def test_utf8_recipient() -> None:
 )
 def test_protocol_name(facts: tuple[bool, bool, bool, bool], word: str) -> None:
     """The protocol's name is one that is registered (RFC 3848, RFC 6531)."""
-    esmtp, tls, is_logged_in, smtputf8 = facts
-    known = {"esmtp": esmtp, "tls": TLS if tls else None, "is_logged_in": is_logged_in, "smtputf8": smtputf8}
+    esmtp, tls, is_authenticated, smtputf8 = facts
+    known = {"esmtp": esmtp, "tls": TLS if tls else None, "is_authenticated": is_logged_in, "smtputf8": smtputf8}
     assert build_received_header(**FACTS | known).split(b"\r\n")[1].split(b" ")[3] == word.encode()
 
 

@@ -28,14 +28,20 @@ def test_a_file_that_a_program_reads() -> None:
         assert subprocess.run(["cat"], stdin=file, capture_output=True).stdout == b"hello"
 
 
+def is_readable(descriptor: int, timeout_s: float) -> bool:
+    poller = select.poll()  # select() fails for descriptors above 1023
+    poller.register(descriptor, select.POLLIN)
+    return bool(poller.poll(timeout_s * 1000))
+
+
 def test_a_process_that_ends() -> None:
     """Its descriptor says so, and leaves the status to whoever asks for it."""
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         descriptor = open_pidfd(process.pid)
         try:
-            assert not select.select([descriptor], [], [], 0)[0]
+            assert not is_readable(descriptor, 0)
             process.kill()
-            assert select.select([descriptor], [], [], 60)[0]
+            assert is_readable(descriptor, 60)
             assert process.wait() < 0
         finally:
             os.close(descriptor)

@@ -48,9 +48,9 @@ class Dns:
 
     def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
         """Return who answers, as long as he likes."""
-        return self.ask
+        return self.lookup
 
-    async def ask(self, question: DnsQuery) -> DnsAnswer:
+    async def lookup(self, question: DnsQuery) -> DnsAnswer:
         """Answer."""
         self.asked.append(question.name)
         if question.name in self.silent:

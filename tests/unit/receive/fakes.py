@@ -109,7 +109,7 @@ class Counts:
     def __init__(self) -> None:
         self.counts: dict[bytes, int] = {}
 
-    def take(self, key: bytes, *, limit: int, now: float) -> float:
+    def acquire(self, key: bytes, *, limit: int, now: float) -> float:
         """Count one more, up to the limit."""
         if self.counts.get(key, 0) >= limit:
             return 1.0
@@ -197,7 +197,7 @@ def no_evidence(broker: Broker, queue: str | None = None) -> RejectedMailSaver:
     return RejectedMailSaver(queue, broker=broker, track_task=tasks.add, server_id="test", clock=lambda: NOW)
 
 
-def facts(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionContext:
+def session_info(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionContext:
     """Return the facts of a plain session."""
     connection = ConnectionInfo(
         local_ip=local_ip, local_port=25, remote_ip="198.51.100.7", remote_port=40112, helo="client.test"

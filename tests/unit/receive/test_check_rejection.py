@@ -108,7 +108,7 @@ def test_spam() -> None:
     refusal = find_check_rejection(CheckReport({"spam": SPAM}), ALL, ORIGIN)
     assert refusal is not None
     assert str(refusal[0]) == "550 5.7.1 message rejected as spam"
-    assert refusal[1] == "spam: 9.0 of 5.0 by spamassassin"
+    assert refusal[1] == "spam: spamassassin score 9.0, threshold 5.0"
 
 
 @pytest.mark.parametrize("result", [HAM, SpamResult("temperror", "rspamd"), SpamResult("none", "rspamd")])

@@ -116,7 +116,7 @@ async def test_a_failure_of_dns() -> None:
         ("check_arc", "arc"),
         ("check_dkim", "dkim"),
         ("find_policy", "dmarc"),
-        ("judge", "dmarc"),
+        ("evaluate_dmarc", "dmarc"),
     ],
 )
 async def test_a_bug_in_a_check(broken: str, check: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,9 +39,9 @@ class SlowDns(Dns):
 
     def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
         """Return who answers one check."""
-        return BoundedLookup(self.ask, timeout_s=timeout_s).lookup
+        return BoundedLookup(self.lookup, timeout_s=timeout_s).lookup
 
-    async def ask(self, question: DnsQuery) -> DnsAnswer:
+    async def lookup(self, question: DnsQuery) -> DnsAnswer:
         """Answer."""
         await asyncio.sleep(0)  # as every real answer, it does not come at once, so none comes when the time is over
         if question.name.endswith("slow.test"):

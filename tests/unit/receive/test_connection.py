@@ -208,7 +208,7 @@ class CertificateTls:
 
     context: ssl.SSLContext
 
-    def facts(self, session: ssl.SSLObject) -> TlsInfo:
+    def session_info(self, session: ssl.SSLObject) -> TlsInfo:
         """Return the usual."""
         return TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
 

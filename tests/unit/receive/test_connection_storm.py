@@ -82,7 +82,7 @@ class Deciding:
 class NoCertificate:
     """TLS that is there already; a handshake fails, for there is no network."""
 
-    def facts(self, session: object) -> TlsInfo:
+    def session_info(self, session: object) -> TlsInfo:
         """Return the usual."""
         return TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
 

@@ -28,7 +28,7 @@ KINDS_OF_TEXTS = {"greylist", "rate", "unknown", "quota", "reputation", "spam", 
 
 
 def scene(**changes: object) -> FaultContext:
-    usual: dict[str, object] = {"place": HERE, "client_ip": "127.0.0.9", "message": 1, "sender": "ada@example.org"}
+    usual: dict[str, object] = {"address": HERE, "client_ip": "127.0.0.9", "message": 1, "sender": "ada@example.org"}
     return FaultContext(**(usual | {"recipients": ["bob@example.com"]} | changes))  # type: ignore[arg-type]  # of its fields
 
 
@@ -108,8 +108,8 @@ def test_all_mistakes_of_a_script_are_told_with_their_lines() -> None:
 @pytest.mark.parametrize(
     ("condition", "holds", "does_not"),
     [
-        ("at=127.0.0.2", scene(), scene(place=SinkAddress("127.0.0.3", 25))),
-        ("at=127.0.0.1-3:25", scene(), scene(place=SinkAddress("127.0.0.2", 26))),
+        ("at=127.0.0.2", scene(), scene(address=SinkAddress("127.0.0.3", 25))),
+        ("at=127.0.0.1-3:25", scene(), scene(address=SinkAddress("127.0.0.2", 26))),
         ("client=127.0.0.8/31", scene(), scene(client_ip="127.0.0.10")),
         ("connection=2-", scene(connection=3), scene(connection=1)),
         ("message=2", scene(message=2), scene(message=3)),

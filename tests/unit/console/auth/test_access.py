@@ -173,7 +173,7 @@ def test_a_program_has_what_its_token_is_for(console: Open, tmp_path: Path) -> N
         for name, token in tokens.items()
         if name != "gone"
     ]
-    console.console._state.list_rules = {"tokens": entries}  # type: ignore[attr-defined]  # as it is read every 2 s
+    console.console._state.rules = {"tokens": entries}  # type: ignore[attr-defined]  # as it is read every 2 s
 
     def status(name: str, method: str, path: str) -> int:
         headers = {"Authorization": f"Bearer {tokens[name]}"}

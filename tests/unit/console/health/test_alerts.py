@@ -75,7 +75,7 @@ def test_a_broker_that_is_away_is_the_first_thing_said(known: ConsoleState) -> N
     known.traffic.add_frame(frame(broker="down"))
     known.queues.unavailable_since = NOW - 100
     known.queues.depths = {"inbox": QueueDepth(7, 0)}
-    assert titles(known)[0] == "The queue is away"
+    assert titles(known)[0] == "The queue is unavailable"
 
 
 def test_a_site_that_defers_much_is_named(known: ConsoleState) -> None:
@@ -97,7 +97,7 @@ def test_what_ends_soon_is_told(known: ConsoleState) -> None:
     known.resources.disk_full_s = 7200
     found = titles(known)
     assert len(found) == 2
-    assert any(title.startswith("/a.pem ends in") for title in found)
+    assert any(title.startswith("/a.pem expires in") for title in found)
     assert "The disk will be full in 2 h" in found
 
 

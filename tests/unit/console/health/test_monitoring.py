@@ -15,7 +15,7 @@ import mtaq.deliver
 import mtaq.receive
 from mtaq.console.health.monitoring import CONSOLE_METRICS
 
-MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
+MONITORING = Path(__file__).parents[4] / "docs" / "monitoring"
 
 
 def known() -> set[str]:

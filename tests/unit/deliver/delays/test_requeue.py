@@ -31,7 +31,7 @@ class Waits:
     correlation_id: str = ""
     publish_id: str = "amqp-id"
     priority: int = 2
-    others: bytes = b""
+    extra_properties: bytes = b""
 
     @property
     def body(self) -> bytes:

@@ -74,5 +74,5 @@ def test_the_table_is_bounded(scene, monkeypatch):
     monkeypatch.setattr(offline, "MAX_TRACKED_ADDRESSES", 10)
     scene.fail(FAILURE_THRESHOLD)
     for number in range(10):
-        scene.addresses.failed(None, Target("mx", f"198.51.100.{number}", 25), "refused")
+        scene.addresses.record_failure(None, Target("mx", f"198.51.100.{number}", 25), "refused")
     assert scene.online() == [FIRST, SECOND]

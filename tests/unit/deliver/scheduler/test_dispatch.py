@@ -36,15 +36,15 @@ class FakeConnection:
     """Carries a job when its opener's gate is open, and ends it as told."""
 
     def __init__(self, opener: FakeOpener, endings: Callable[[FakeConnection], AttemptResult | Exception]) -> None:
-        self.messages = 0
-        self.usable = True
+        self.message_count = 0
+        self.is_usable = True
         self.carried: list[str] = []
-        self.remaining_work = asyncio.Event()
+        self.left = asyncio.Event()
         self._opener = opener
         self._endings = endings
 
     async def deliver(self, transaction: Transaction, deadline: float) -> AttemptResult:
-        self.messages += 1
+        self.message_count += 1
         self.carried.append(transaction.forward_paths[0].local_part)
         self._opener.busy.release()
         await self._opener.gate.wait()
@@ -52,11 +52,11 @@ class FakeConnection:
         ending = self._endings(self)
         if isinstance(ending, Exception):
             raise ending
-        self.usable = not ending.stale
+        self.is_usable = not ending.stale
         return ending
 
-    async def rest(self, wake: asyncio.Future[bool], idle_s: float) -> None:
-        leaving = asyncio.ensure_future(self.remaining_work.wait())
+    async def wait_idle(self, wake: asyncio.Future[bool], idle_s: float) -> None:
+        leaving = asyncio.ensure_future(self.left.wait())
         await asyncio.wait([leaving, wake], return_when=asyncio.FIRST_COMPLETED)
         leaving.cancel()
 
@@ -64,7 +64,7 @@ class FakeConnection:
         self._opener.open_now -= 1
 
     def abort(self) -> None:
-        self.usable = False
+        self.is_usable = False
 
 
 class FakeOpener:
@@ -180,7 +180,7 @@ async def test_one_job_needs_one_connection(bench):
     b = bench()
     assert await b.put() is ACCEPTED
     assert await b.put() is ACCEPTED
-    assert [connection.messages for connection in b.opener.opened] == [2]
+    assert [connection.message_count for connection in b.opener.opened] == [2]
 
 
 async def test_until_one_host_has_answered_only_one_connection_is_tried(bench):
@@ -307,7 +307,7 @@ async def test_the_cap_is_the_sites_whatever_the_source(bench):
     b.opener.gate.set()
     await asyncio.wait(second, return_when=asyncio.FIRST_COMPLETED)
     assert b.opener.asked[2] == "192.0.2.2"
-    assert not all(job.done() for job in first)
+    assert not all(job.future() for job in first)
     await asyncio.gather(*first, *second)
     assert b.opener.most_open == 2
 
@@ -350,7 +350,7 @@ async def test_other_sites_are_not_concerned(bench):
 async def test_a_stale_connection_costs_no_attempt(bench):
     """The job goes to another connection, before those that came after it."""
     b = bench(delivery_connections_per_site=1)
-    b.opener.endings = lambda connection: STALE if connection.messages > 1 else ACCEPTED
+    b.opener.endings = lambda connection: STALE if connection.message_count > 1 else ACCEPTED
     jobs = [b.put(f"user{n}") for n in range(4)]
     assert await asyncio.gather(*jobs) == [ACCEPTED] * 4
     assert [connection.carried for connection in b.opener.opened] == [
@@ -434,7 +434,7 @@ async def test_nothing_is_kept_of_sites_without_work(bench):
     for number in range(10):
         await b.put(route=site(f"mx{number}"))
     for connection in b.opener.opened:
-        connection.remaining_work.set()
+        connection.left.set()
     await b.settle()
     assert b.opener.open_now == 0
     assert not b.dispatcher.queues()
@@ -455,10 +455,10 @@ async def test_without_a_slot_of_the_instance_mail_waits(bench, quick_looks):
     assert b.told == [None]
     b.slots.free = 1
     await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
-    assert [job.done() for job in jobs] == [True, False, False, False, False]
+    assert [job.future() for job in jobs] == [True, False, False, False, False]
     assert await asyncio.gather(*jobs) == [ACCEPTED] * 5
     assert b.opener.most_open == 1
-    assert [connection.messages for connection in b.opener.opened] == [1] * 5
+    assert [connection.message_count for connection in b.opener.opened] == [1] * 5
 
 
 async def test_an_idle_connection_makes_room_for_another_site(bench, quick_looks):
@@ -713,7 +713,7 @@ async def test_messages_per_connection_may_be_a_limit(bench):
     """In place of the configuration's."""
     b = bench(delivery_connections_per_site=1)
     await asyncio.gather(*[b.put(limits=limited(messages_per_connection=2)) for _ in range(5)])
-    assert [connection.messages for connection in b.opener.opened] == [2, 2, 1]
+    assert [connection.message_count for connection in b.opener.opened] == [2, 2, 1]
 
 
 async def test_a_process_with_more_than_its_share_gives_way(bench, clock):
@@ -783,10 +783,10 @@ async def test_when_memory_is_short_a_slow_site_keeps_only_a_few(bench, clock, m
     await b.settle()
     clock.forward(10)
     await b.sweep()
-    assert not any(job.done() for job in jobs)
+    assert not any(job.future() for job in jobs)
     b.crowded = True
     await b.sweep()
-    assert [n for n, job in enumerate(jobs) if not job.done()] == list(range(20))
+    assert [n for n, job in enumerate(jobs) if not job.future()] == list(range(20))
     assert {job.exception().reason for job in jobs[20:]} == {"full"}
     assert isinstance(await outcome(b.put()), Postponed)
     b.opener.gate.set()
@@ -804,7 +804,7 @@ async def test_a_site_that_had_little_to_do_is_not_slow(bench, clock, monkeypatc
     b.opener.gate.clear()
     jobs = [b.put(f"user{n}") for n in range(100)]
     await b.sweep()
-    assert not any(job.done() for job in jobs)
+    assert not any(job.future() for job in jobs)
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
@@ -817,11 +817,11 @@ async def test_many_silent_sites_together_hold_no_more_than_a_part_of_the_hands(
     b.opener.door.clear()
     b.crowded = True
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
-    await until(lambda: sum(not job.done() for job in jobs) <= 100)
+    await until(lambda: sum(not job.future() for job in jobs) <= 100)
     await b.sweep()
-    waiting = [job for job in jobs if not job.done()]
+    waiting = [job for job in jobs if not job.future()]
     assert len(waiting) == 100
-    assert {job.exception().reason for job in jobs if job.done()} == {"full"}
+    assert {job.exception().reason for job in jobs if job.future()} == {"full"}
     b.opener.door.set()
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
@@ -835,10 +835,10 @@ async def test_what_many_silent_sites_are_in_the_middle_of_counts_as_held(bench,
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
     await b.settle()
     clock.forward(ready.SILENT_THRESHOLD_S)
-    await until(lambda: sum(not job.done() for job in jobs) <= 100)
+    await until(lambda: sum(not job.future() for job in jobs) <= 100)
     await b.sweep()
     assert b.opener.open_now == 50
-    waiting = [job for job in jobs if not job.done()]
+    waiting = [job for job in jobs if not job.future()]
     assert len(waiting) == 100
     b.opener.gate.set()
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
@@ -903,7 +903,7 @@ async def test_urgent_mail_does_not_join_the_line(bench):
     await b.settle()
     urgent = b.put("urgent", limits=limits, urgent=True)
     await b.settle()
-    assert sum(job.done() and isinstance(job.exception(), Postponed) for job in news) > 100
+    assert sum(job.future() and isinstance(job.exception(), Postponed) for job in news) > 100
     assert not (urgent.done() and urgent.exception())
     for job in (*news, urgent):
         job.cancel()

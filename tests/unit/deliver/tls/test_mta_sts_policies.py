@@ -42,7 +42,7 @@ class Site:
     def sender(self) -> StsPolicyCache:
         """Another process, or this one after a restart."""
         return StsPolicyCache(
-            lookup=self.ask,
+            lookup=self.lookup,
             fetch=self.fetch,
             store=PolicyStore(self.folder / "mta-sts"),
             clock=self.clock,
@@ -50,7 +50,7 @@ class Site:
             on_failure=lambda domain, kind, reason: self.told.append((domain, kind)),
         )
 
-    async def ask(self, question: DnsQuery) -> DnsAnswer:
+    async def lookup(self, question: DnsQuery) -> DnsAnswer:
         """The name server."""
         assert question == DnsQuery("_mta-sts.a.test", "TXT")
         return self.record

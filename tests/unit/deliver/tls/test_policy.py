@@ -41,7 +41,7 @@ class Names:
         self.hosts: Any = Resolved((MxHost(10, MX),), True)
         self.asked: list[DnsQuery] = []
 
-    async def ask(self, question: DnsQuery) -> DnsAnswer:
+    async def lookup(self, question: DnsQuery) -> DnsAnswer:
         """Answer."""
         self.asked.append(question)
         return self.answers.get((question.name, question.record_type), DnsAnswer(DnsStatus.NO_DATA, secure=True))
@@ -139,7 +139,7 @@ class Sts:
     def __init__(self, mode: Mode | None) -> None:
         self.policy = None if mode is None else StsPolicy(mode, (MX,), 86_400)
 
-    async def find(self, domain: str) -> StsPolicy | None:
+    async def get(self, domain: str) -> StsPolicy | None:
         """Return the policy of a.test."""
         assert domain in ("a.test", "b.test")
         return self.policy

@@ -44,7 +44,7 @@ class Instance:
         record = f"v=TLSRPTv1; rua={rua or f'mailto:tls@{domain}'}".encode()
         self.records[f"_smtp._tls.{domain}"] = DnsAnswer(DnsStatus.RECORDS, ((record,),))
 
-    async def ask(self, question: DnsQuery) -> DnsAnswer:
+    async def lookup(self, question: DnsQuery) -> DnsAnswer:
         """DNS."""
         self.asked.append(question.name)
         return self.records.get(question.name, DnsAnswer(DnsStatus.NO_NAME))
@@ -59,10 +59,10 @@ class Instance:
         )
         return TlsReporter(
             self.folder,
-            TlsSessionCounter(self.folder, number, lookup=self.ask, clock=self.clock),
+            TlsSessionCounter(self.folder, number, lookup=self.lookup, clock=self.clock),
             where,
             broker=self.queues,
-            lookup=self.ask,
+            lookup=self.lookup,
             events=EventLog(self.lines, node="test", clock=self.clock, level="debug"),
             clock=self.clock,
             rng=random.Random(1),
@@ -94,7 +94,7 @@ async def test_reports_wait_for_a_signature(instance):
     """Owners ignore what is not signed (RFC 8460 §3); the log says which key is missing."""
     instance.sends, instance.signed = True, False
     process = instance.process("1")
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     instance.next_day()
     await process.run_once()
@@ -109,8 +109,8 @@ async def test_the_processes_of_an_instance_make_one_report(instance):
     """Whoever is first publishes what all have counted; the others find nothing to do."""
     one, two = instance.process("1"), instance.process("2")
     for process in (one, two):
-        process.tally.count("a.test", session())
-        process.tally.count("a.test", session("certificate-expired", remote_ip="192.0.2.9"))
+        process.session_counter.count("a.test", session())
+        process.session_counter.count("a.test", session("certificate-expired", remote_ip="192.0.2.9"))
         await process.run_once()
     assert instance.published == []
     instance.next_day()
@@ -134,7 +134,7 @@ async def test_the_processes_of_an_instance_make_one_report(instance):
 async def test_a_report_is_a_message(instance):
     """Delivery takes it as it is, and it is recognised where it arrives; its own failures are reported to nobody."""
     process = instance.process("1")
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     instance.next_day()
     await process.run_once()
@@ -156,7 +156,7 @@ async def test_only_who_wants_reports_is_counted(instance):
     process = instance.process("1")
     instance.records["_smtp._tls.c.test"] = DnsAnswer(DnsStatus.FAILED)
     for domain in ("a.test", "b.test", "c.test"):
-        process.tally.count(domain, session())
+        process.session_counter.count(domain, session())
     await process.run_once()
     assert set(read_counts(instance.folder.glob("*.json"))) == {"a.test"}
     instance.wants("c.test")
@@ -168,7 +168,7 @@ async def test_only_who_wants_reports_is_counted(instance):
 async def test_who_wants_none_any_more_gets_none(instance):
     """The record is looked at once more before a report is made."""
     process = instance.process("1")
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     instance.records.clear()
     instance.next_day()
@@ -181,8 +181,8 @@ async def test_a_restart_goes_on_counting(instance):
     """What was written stays, and is added to."""
     for _ in range(3):
         process = instance.process("1")
-        await process.tally.load()
-        process.tally.count("a.test", session())
+        await process.session_counter.load()
+        process.session_counter.count("a.test", session())
         await process.stop()
     [counts] = read_counts(instance.folder.glob("*.json")).values()
     assert counts[STS].successes == 3
@@ -191,10 +191,10 @@ async def test_a_restart_goes_on_counting(instance):
 async def test_a_day_is_its_own(instance):
     """What is counted after midnight is in the next day's report."""
     process = instance.process("1")
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     instance.next_day()
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     [message] = instance.published
     assert message["tls-report"]["date-range"]["start-datetime"] == f"{DAY}T00:00:00Z"
@@ -208,7 +208,7 @@ async def test_an_absent_broker_delays_and_repeats_nothing(instance):
     instance.wants("b.test")
     process = instance.process("1")
     for domain in ("a.test", "b.test"):
-        process.tally.count(domain, session())
+        process.session_counter.count(domain, session())
     await process.run_once()
     instance.next_day()
     instance.queues.down = True
@@ -228,7 +228,7 @@ async def test_an_absent_broker_delays_and_repeats_nothing(instance):
 async def test_what_cannot_be_published_is_dropped_some_day(instance):
     """A queue that is not there must not fill the disk."""
     process = instance.process("1")
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     instance.queues.missing.add("tls")
     instance.next_day()
@@ -256,7 +256,7 @@ async def test_destinations_that_are_no_addresses_are_for_scripts(tmp_path, send
 async def test_policies_that_cannot_be_had_are_reported(instance):
     """Of MTA-STS, with the reason."""
     process = instance.process("1")
-    process.tally.count_policy_failure("a.test", "sts-policy-fetch-error", "404")
+    process.session_counter.count_policy_failure("a.test", "sts-policy-fetch-error", "404")
     await process.run_once()
     [counts] = read_counts(instance.folder.glob("*.json")).values()
     [(failing, times)] = counts[AppliedPolicy("sts")].failures.items()
@@ -270,18 +270,18 @@ async def test_counts_are_bounded(instance, monkeypatch):
     before = session_counts.DROPPED._value.get()
     process = instance.process("1")
     for number in range(4):
-        process.tally.count("a.test", session("validation-failure", reason=str(number)))
-        process.tally.count(f"{number}.test", session())
+        process.session_counter.count("a.test", session("validation-failure", reason=str(number)))
+        process.session_counter.count(f"{number}.test", session())
     assert session_counts.DROPPED._value.get() - before == 2 + 3
     await process.run_once()
-    process.tally.count("b.test", session())
+    process.session_counter.count("b.test", session())
     assert session_counts.DROPPED._value.get() - before == 2 + 3
 
 
 async def test_a_file_that_cannot_be_read_says_nothing(instance):
     """Another version's, or half a disk's; one that cannot be written is written the next time."""
     process = instance.process("1")
-    process.tally.count("a.test", session())
+    process.session_counter.count("a.test", session())
     await process.run_once()
     [path] = instance.folder.glob("*.json")
     whole = path.read_text()
@@ -290,7 +290,7 @@ async def test_a_file_that_cannot_be_read_says_nothing(instance):
         assert read_counts([path]) == {}
     blocked = instance.process("2")
     instance.folder.joinpath(f"{DAY}.2.unfinished").mkdir()
-    blocked.tally.count("a.test", session())
+    blocked.session_counter.count("a.test", session())
     await blocked.run_once()
     assert instance.lines.of("tls.report_held")
     instance.folder.joinpath(f"{DAY}.2.unfinished").rmdir()

@@ -119,4 +119,4 @@ def test_the_memory_is_bounded(logger: logging.Logger, said: list[str]) -> None:
     for number in range(1000):
         attempt(logger, str(number))
     assert len(said) == 1000
-    assert len(logger.filters[0]._told_at) <= 100  # type: ignore[union-attr]  # it is our filter
+    assert len(logger.filters[0]._logged_at) <= 100  # type: ignore[union-attr]  # it is our filter
