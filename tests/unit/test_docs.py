@@ -245,6 +245,7 @@ BUILT = {
     (550, "5.7.10"),
     (550, "5.7.30"),
     (550, "5.7.23"),
+    (553, "5.7.1"),
     (556, "5.1.10"),
 }
 """Replies and result codes that are built where they are given."""

@@ -102,7 +102,7 @@ def test_publish(
     )
 
 
-@pytest.mark.parametrize("ordered_by", [0, 4])
+@pytest.mark.parametrize("amqp_priority", [0, 4])
 def test_priority_aside(ordered_by: int) -> None:
     """What the broker shall not order by its priority keeps it all the same, and nobody sees where."""
     parcel = QueueMessage(body=b"", type=INBOX_TYPE, priority=9, headers={"a": "b"})
@@ -176,7 +176,7 @@ def test_properties(size_bytes: int, known: dict[str, Any], others: dict[str, An
     if "message_type" in known:
         known["type"] = known.pop("message_type")
     if "priority" in known:
-        known["ordered_by"] = known.pop("priority")
+        known["amqp_priority"] = known.pop("priority")
     if "timestamp" in others:
         known["timestamp"] = TIME_S
     assert found._replace(table=b"", payload=b"") == ContentProperties(size_bytes=size_bytes, **known)

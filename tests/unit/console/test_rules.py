@@ -149,7 +149,7 @@ def test_a_site_that_refuses_more_than_in_its_last_week_is_named(scene: Scene) -
     scene.tell(NOW // 60 * 60 - 60)
     scene.history("delivered", 970, AT - timedelta(days=2))
     scene.history("failed", 30, AT - timedelta(days=2))
-    assert titles(scene.known, NOW) == [f"{SITE} refuses 8 % of attempts"]
+    assert titles(scene.known, NOW) == [f"{SITE} rejects 8 % of attempts"]
     scene.history("failed", 30, AT - timedelta(days=3))  # it always was like that
     assert titles(scene.known, NOW) == []
 

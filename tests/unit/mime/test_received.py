@@ -74,7 +74,7 @@ def test_utf8_recipient() -> None:
 def test_protocol_name(facts: tuple[bool, bool, bool, bool], word: str) -> None:
     """The protocol's name is one that is registered (RFC 3848, RFC 6531)."""
     esmtp, tls, is_authenticated, smtputf8 = facts
-    known = {"esmtp": esmtp, "tls": TLS if tls else None, "is_authenticated": is_logged_in, "smtputf8": smtputf8}
+    known = {"esmtp": esmtp, "tls": TLS if tls else None, "is_authenticated": is_authenticated, "smtputf8": smtputf8}
     assert build_received_header(**FACTS | known).split(b"\r\n")[1].split(b" ")[3] == word.encode()
 
 

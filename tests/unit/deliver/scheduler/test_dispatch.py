@@ -307,7 +307,7 @@ async def test_the_cap_is_the_sites_whatever_the_source(bench):
     b.opener.gate.set()
     await asyncio.wait(second, return_when=asyncio.FIRST_COMPLETED)
     assert b.opener.asked[2] == "192.0.2.2"
-    assert not all(job.future() for job in first)
+    assert not all(job.done() for job in first)
     await asyncio.gather(*first, *second)
     assert b.opener.most_open == 2
 
@@ -455,7 +455,7 @@ async def test_without_a_slot_of_the_instance_mail_waits(bench, quick_looks):
     assert b.told == [None]
     b.slots.free = 1
     await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
-    assert [job.future() for job in jobs] == [True, False, False, False, False]
+    assert [job.done() for job in jobs] == [True, False, False, False, False]
     assert await asyncio.gather(*jobs) == [ACCEPTED] * 5
     assert b.opener.most_open == 1
     assert [connection.message_count for connection in b.opener.opened] == [1] * 5
@@ -585,7 +585,7 @@ async def test_a_rate_lets_a_few_wait_and_sends_the_others_away(bench, clock):
     # Each is counted from its own moment, which the machine may put off.
     assert [after - before for before, after in pairwise(waits)] == pytest.approx([61 / 60] * 7, abs=0.5)
     assert waits[0] > 1.5
-    assert {why.line for why in away} == {b.dispatcher.queues()[0].limiter.reservation_key}
+    assert {why.reservation_key for why in away} == {b.dispatcher.queues()[0].limiter.reservation_key}
     assert b.opener.opened[0].carried == ["user0"]
     for _ in range(3):
         clock.forward(0.6)
@@ -634,7 +634,7 @@ async def test_a_turn_after_its_life_is_waited_for_and_takes_no_place(bench):
     """It fails only then."""
     b = bench()
     limits = limited(messages_per_minute=1)
-    jobs = [b.put(limits=limits, patience_s=100.0) for _ in range(5)]
+    jobs = [b.put(limits=limits, expires_in_s=100.0) for _ in range(5)]
     await b.settle()
     waits = [job.exception().wait_s for job in jobs[1:]]
     assert waits[0] < 100
@@ -783,10 +783,10 @@ async def test_when_memory_is_short_a_slow_site_keeps_only_a_few(bench, clock, m
     await b.settle()
     clock.forward(10)
     await b.sweep()
-    assert not any(job.future() for job in jobs)
+    assert not any(job.done() for job in jobs)
     b.crowded = True
     await b.sweep()
-    assert [n for n, job in enumerate(jobs) if not job.future()] == list(range(20))
+    assert [n for n, job in enumerate(jobs) if not job.done()] == list(range(20))
     assert {job.exception().reason for job in jobs[20:]} == {"full"}
     assert isinstance(await outcome(b.put()), Postponed)
     b.opener.gate.set()
@@ -804,7 +804,7 @@ async def test_a_site_that_had_little_to_do_is_not_slow(bench, clock, monkeypatc
     b.opener.gate.clear()
     jobs = [b.put(f"user{n}") for n in range(100)]
     await b.sweep()
-    assert not any(job.future() for job in jobs)
+    assert not any(job.done() for job in jobs)
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
@@ -817,11 +817,11 @@ async def test_many_silent_sites_together_hold_no_more_than_a_part_of_the_hands(
     b.opener.door.clear()
     b.crowded = True
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
-    await until(lambda: sum(not job.future() for job in jobs) <= 100)
+    await until(lambda: sum(not job.done() for job in jobs) <= 100)
     await b.sweep()
-    waiting = [job for job in jobs if not job.future()]
+    waiting = [job for job in jobs if not job.done()]
     assert len(waiting) == 100
-    assert {job.exception().reason for job in jobs if job.future()} == {"full"}
+    assert {job.exception().reason for job in jobs if job.done()} == {"full"}
     b.opener.door.set()
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
@@ -835,10 +835,10 @@ async def test_what_many_silent_sites_are_in_the_middle_of_counts_as_held(bench,
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
     await b.settle()
     clock.forward(ready.SILENT_THRESHOLD_S)
-    await until(lambda: sum(not job.future() for job in jobs) <= 100)
+    await until(lambda: sum(not job.done() for job in jobs) <= 100)
     await b.sweep()
     assert b.opener.open_now == 50
-    waiting = [job for job in jobs if not job.future()]
+    waiting = [job for job in jobs if not job.done()]
     assert len(waiting) == 100
     b.opener.gate.set()
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
@@ -903,7 +903,7 @@ async def test_urgent_mail_does_not_join_the_line(bench):
     await b.settle()
     urgent = b.put("urgent", limits=limits, urgent=True)
     await b.settle()
-    assert sum(job.future() and isinstance(job.exception(), Postponed) for job in news) > 100
+    assert sum(job.done() and isinstance(job.exception(), Postponed) for job in news) > 100
     assert not (urgent.done() and urgent.exception())
     for job in (*news, urgent):
         job.cancel()

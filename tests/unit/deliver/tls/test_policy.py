@@ -97,7 +97,7 @@ HERE = {f"TLSA _25._tcp.{MX}": found(TLSA)}
 )  # fmt: skip
 async def test_where_records_stand(answers, base):
     """Under the last proved name, else under the host's own; nowhere without proof (RFC 7672 §2.2.2)."""
-    published = await find_tlsa(MX, 25, names(answers).ask)
+    published = await find_tlsa(MX, 25, names(answers).lookup)
     assert published == (None if base is None else TlsaRecords(base, (TLSA,)))
 
 
@@ -115,15 +115,15 @@ async def test_where_records_stand(answers, base):
 async def test_an_answer_that_is_kept_back_is_no_no(answers):
     """Who can suppress answers must not get mail in clear."""
     with pytest.raises(ResolverTimeout):
-        await find_tlsa(MX, 25, names({**HERE, **answers}).ask)
+        await find_tlsa(MX, 25, names({**HERE, **answers}).lookup)
 
 
 async def test_addresses_have_no_records_and_aliases_end():
     """An IP address is no name; a chain without end is followed for so long."""
     dns = names({f"CNAME {n}.test": found(f"{n + 1}.test") for n in range(50)} | {"A 0.test": found("192.0.2.1")})
-    assert await find_tlsa("192.0.2.1", 25, dns.ask) is None
+    assert await find_tlsa("192.0.2.1", 25, dns.lookup) is None
     assert dns.asked == []
-    await find_tlsa("0.test", 25, dns.ask)
+    await find_tlsa("0.test", 25, dns.lookup)
     assert sum(question.record_type == "CNAME" for question in dns.asked) == MAX_CNAME_CHAIN
 
 
