@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from ipaddress import ip_address
 from typing import Literal, NamedTuple, get_args
+from urllib.parse import urlsplit
 
-from mtaq.config.addresses import console_ip, port
+from mtaq.config.addresses import console_ip, port, ranges
 from mtaq.config.logins import AuthBackendConfig, auth_backends, mask_auth_backends
 from mtaq.config.mailboxes import cipher_string
 from mtaq.config.option import option
+from mtaq.config.ranges import IpRanges
 from mtaq.config.values import absolute_path, optional, split_list
 
 Role = Literal["view", "operate", "admin"]
@@ -52,6 +54,22 @@ def role_rules(text: str) -> tuple[RoleRule, ...]:
     return tuple(rules)
 
 
+_match_public_url = re.compile(
+    r"(https?)://([a-z0-9._-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?((?:/(?!\.\.?(?:/|$))[\w.~-]+)*)/?",
+    re.ASCII | re.IGNORECASE,
+).fullmatch
+
+
+def public_url(text: str) -> str:
+    """Parse the console's URL into the form that browsers use, without a default port or trailing slash."""
+    match = _match_public_url(text)
+    if match is None:
+        raise ValueError("invalid URL; expected one like https://example.com/mtaq/, without credentials or a query")
+    scheme, port_number = match[1].lower(), match[3] and port(match[3])
+    suffix = "" if port_number in (None, 443 if scheme == "https" else 80) else f":{port_number}"
+    return f"{scheme}://{match[2].lower()}{suffix}{match[4]}"
+
+
 # Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 
@@ -69,6 +87,14 @@ class ConsoleOptions:
     www_ip: str = option(
         console_ip, "127.0.0.1",
         doc="IP address the web console listens on. Without `www-auth` it always listens on loopback only.")
+    www_url: str | None = option(
+        optional(public_url), "", default_doc="no reverse proxy", example="https://admin.example.com/mtaq/",
+        doc="Public URL of the web console behind a reverse proxy. If it has a path, all pages, cookies and API routes "
+            "are below it; the proxy may pass that path on or remove it.")
+    www_proxies: IpRanges = option(  # noqa: RUF009 - immutable
+        ranges, "", unit="`;`", default_doc="none", example="127.0.0.1;10.0.0.0/24",
+        doc="Reverse proxies whose `X-Forwarded-For`, `X-Forwarded-Proto` and `X-Forwarded-Host` headers are trusted. "
+            "Unless the proxy is listed, failed logins from all of its clients count towards one lockout.")
     www_auth: tuple[AuthBackendConfig, ...] = option(
         auth_backends, "", default_doc="no authentication, localhost only", secret=mask_auth_backends,
         example="hardcoded://ann:secret,bob:secret",
@@ -77,9 +103,9 @@ class ConsoleOptions:
     www_roles: tuple[RoleRule, ...] = option(
         role_rules, "*=view", unit="`,`", example="ann=admin, bob=operate, support*=view, carol=view@example.com",
         doc="Roles of console users: `view` can read everything except secrets; `operate` can also manage rules "
-            "and queues and send mail; `admin` can also manage tokens and keys. Append `@` and domains joined by "
-            "`+` to restrict a user to those domains' mail. The first match wins; users with no match cannot log "
-            "in.")
+            "and queues and send mail; `admin` can also manage tokens, keys, routes and sender permissions. "
+            "Append `@` and domains joined by `+` to restrict a user to those domains' mail. The first match wins; "
+            "users with no match cannot log in.")
     www_certificate: str | None = option(
         optional(absolute_path), "", example="/etc/ssl/console.pem", doc="PEM certificate for `www-secure-port`.")
     www_private_key: str | None = option(
@@ -97,6 +123,11 @@ class ConsoleOptions:
     def requires_auth(self) -> bool:
         """Whether console authentication is enabled."""
         return bool(self.www_auth)
+
+    @property
+    def public_host(self) -> str | None:
+        """The host and port of ``www-url``, as in a ``Host`` header."""
+        return None if self.www_url is None else urlsplit(self.www_url).netloc
 
     @property
     def listen_ip(self) -> str:

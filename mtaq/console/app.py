@@ -18,6 +18,7 @@ from mtaq.console.body_limit import BodyLimit
 from mtaq.console.console import Console
 from mtaq.console.health import monitoring
 from mtaq.console.problems import add_exception_handlers
+from mtaq.console.proxy import ProxyMiddleware
 from mtaq.telemetry.events import EventLog
 from mtaq.version import __version__
 
@@ -37,6 +38,8 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
         data_directory / "requests.db", ttl_s=console.settings_now.deliver.idempotency_ttl
     )
     options = console.settings_now.console
+    if options.www_url is not None:
+        app.servers = [{"url": options.www_url}]
     sessions = Sessions(data_directory / "console.key", Credentials(options.www_auth).fingerprint)
     add_exception_handlers(app)
     app.include_router(api.router, prefix="/api/v1")
@@ -44,6 +47,5 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
-    return AccessMiddleware(
-        BodyLimit(app, console.settings_now.reception.smtp_maxsize), options, sessions, console.tokens
-    )
+    limited = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
+    return ProxyMiddleware(AccessMiddleware(limited, options, sessions, console.tokens), options)

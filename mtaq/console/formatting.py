@@ -29,15 +29,22 @@ def format_short_number(value: float) -> str:
     return f"{value:.1f}".removesuffix(".0")
 
 
+def plural_of(noun: str) -> str:
+    """Return the plural of a regular English noun: “messages”, “addresses”, “entries”."""
+    if noun.endswith(("s", "x", "ch", "sh")):
+        return f"{noun}es"
+    return f"{noun[:-1]}ies" if noun.endswith("y") and not noun.endswith(("ay", "ey", "oy", "uy")) else f"{noun}s"
+
+
 def pluralize(number: int, singular: str, plural: str = "") -> str:
     """Return “1 message” or “8,412 messages”."""
-    return f"{number:,} {singular if number == 1 else plural or f'{singular}s'}"
+    return f"{number:,} {singular if number == 1 else plural or plural_of(singular)}"
 
 
 def spell_count(number: int, singular: str, plural: str = "") -> str:
     """Like ``pluralize``, but spell out small numbers for the start of a sentence."""
     word = _NUMBER_WORDS[number] if 0 <= number < len(_NUMBER_WORDS) else f"{number:,}"
-    return f"{word} {singular if number == 1 else plural or f'{singular}s'}"
+    return f"{word} {singular if number == 1 else plural or plural_of(singular)}"
 
 
 def format_percent(fraction: float | None) -> str:

@@ -20,8 +20,10 @@ from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mtaq.config import Settings
+from mtaq.config.console import ConsoleOptions
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
+from mtaq.console.proxy import apply_forwarded_headers
 from mtaq.model.errors import ConfigError
 from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import Listener
@@ -71,7 +73,8 @@ class WebConsole:
         if secure:
             servers.append((self._create_server(app, self._load_tls()), secure))
         if plain:
-            servers.append((self._create_server(_https_redirect_app(secure[0].port) if secure else app), plain))
+            plain_app = _redirect_to_https(app, secure[0].port, self._settings.console) if secure else app
+            servers.append((self._create_server(plain_app), plain))
         await console.start()
         serving = [
             asyncio.create_task(server.serve([listener.sock for listener in server_listeners]))
@@ -116,10 +119,13 @@ def _reloading_tls_context(tls: ServerTls) -> ssl.SSLContext:
     return initial_context
 
 
-def _https_redirect_app(port: int) -> ASGIApp:
-    """Return an application that redirects all requests to HTTPS on *port*."""
+def _redirect_to_https(app: ASGIApp, port: int, options: ConsoleOptions) -> ASGIApp:
+    """Redirect requests to HTTPS on *port*, except those that reached a trusted proxy over HTTPS."""
 
     async def redirect(scope: Scope, receive: Receive, send: Send) -> None:
+        if apply_forwarded_headers(scope, options)["scheme"] == "https":
+            await app(scope, receive, send)
+            return
         url: URL = Request(scope).url.replace(scheme="https", port=port)
         await RedirectResponse(str(url), status_code=308)(scope, receive, send)
 

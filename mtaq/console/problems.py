@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import urlsplit, urlunsplit
 
 import orjson
 from fastapi import FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
-from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
+from starlette.requests import HTTPConnection
 from starlette.types import Receive, Scope, Send
 
 from mtaq.console.live import TooManyQueries
+from mtaq.console.proxy import referring_path
 from mtaq.console.standalone_pages import render_standalone_page
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.state.database import StateUnavailable
@@ -67,24 +67,17 @@ class _ProblemResponse(Response):
         self._extra_headers = headers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers = Headers(scope=scope)
-        if scope["path"].startswith("/api/") or "text/html" not in headers.get("accept", ""):
+        request = HTTPConnection(scope)
+        if scope["path"].startswith("/api/") or "text/html" not in request.headers.get("accept", ""):
             await super().__call__(scope, receive, send)
             return
         values = {name: str(value) for name, value in self._details.items()}
         if values["detail"] == values["title"]:  # only the default status phrase was given
             values["detail"] = "There is no such page."
         page = render_standalone_page(
-            "problem.html", self.status_code, self._extra_headers, **values, back=_return_url(headers)
+            request, "problem.html", self.status_code, self._extra_headers, **values, back=referring_path(request)
         )
         await page(scope, receive, send)
-
-
-def _return_url(headers: Headers) -> str:
-    """Return the referring console page, or ``/``."""
-    referrer = urlsplit(headers.get("referer", ""))
-    is_local = referrer.netloc == headers.get("host") and referrer.path.startswith("/")
-    return urlunsplit(("", "", referrer.path, referrer.query, "")) if is_local else "/"
 
 
 def problem_response(status: int, detail: str, field: str = "", headers: Mapping[str, str] | None = None) -> Response:
@@ -116,37 +109,37 @@ def add_exception_handlers(app: FastAPI) -> None:
     """Register handlers that turn expected exceptions into error responses."""
 
     @app.exception_handler(RequestValidationError)
-    async def invalid(request: Request, error: RequestValidationError) -> Response:
+    async def invalid_request(request: Request, error: RequestValidationError) -> Response:
         return problem_response(422, *_describe_validation_error(error.errors()[0], request))
 
     @app.exception_handler(HTTPException)
-    async def refused(request: Request, error: HTTPException) -> Response:
+    async def http_error(request: Request, error: HTTPException) -> Response:
         return problem_response(error.status_code, str(error.detail), headers=error.headers)
 
     @app.exception_handler(FieldError)
-    async def wrong(request: Request, error: FieldError) -> Response:
+    async def invalid_field(request: Request, error: FieldError) -> Response:
         return problem_response(error.status, str(error), error.field)
 
     @app.exception_handler(QueryError)
-    async def meaningless(request: Request, error: QueryError) -> Response:
+    async def invalid_query(request: Request, error: QueryError) -> Response:
         return problem_response(422, str(error), "query")
 
     @app.exception_handler(TooManyQueries)
-    async def busy(request: Request, error: TooManyQueries) -> Response:
+    async def too_many_queries(request: Request, error: TooManyQueries) -> Response:
         return problem_response(503, "Too many live queries are open. Close one, or try again later.")
 
     @app.exception_handler(TooManyRules)
-    async def full(request: Request, error: TooManyRules) -> Response:
+    async def too_many_rules(request: Request, error: TooManyRules) -> Response:
         return problem_response(409, str(error))
 
     @app.exception_handler(StateUnavailable)
-    async def no_database(request: Request, error: StateUnavailable) -> Response:
+    async def database_unavailable(request: Request, error: StateUnavailable) -> Response:
         return problem_response(503, f"The database is unavailable. Try again later. {error}")
 
     @app.exception_handler(BrokerError)
-    async def no_broker(request: Request, error: BrokerError) -> Response:
+    async def broker_error(request: Request, error: BrokerError) -> Response:
         return problem_response(503 if isinstance(error, BrokerUnavailable) else 409, str(error))
 
     @app.exception_handler(TimeoutError)
-    async def too_slow(request: Request, error: TimeoutError) -> Response:
+    async def timed_out(request: Request, error: TimeoutError) -> Response:
         return problem_response(504, "The request timed out. Try again later.")

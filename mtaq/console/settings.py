@@ -2,9 +2,31 @@
 
 from __future__ import annotations
 
-from mtaq.config import Settings
+import asyncio
+import contextlib
+from pathlib import Path
+
+from mtaq.config import Settings, merge_live
 from mtaq.config.table import OPTIONS
 from mtaq.console.schemas import Headline, SettingList, SettingRow
+from mtaq.net.control_socket import send_control_request
+from mtaq.net.run_directory import find_supervisors
+
+QUERY_TIMEOUT_S = 2.0
+
+
+async def read_settings_in_force(initial: Settings) -> Settings:
+    """Return the console's *initial* settings with the reloadable values that the relay now uses.
+
+    The relay is asked because a console in a container of its own is not part of a reload.
+    """
+    with contextlib.suppress(OSError):
+        for supervisor in find_supervisors(Path(initial.process.run_directory)):
+            with contextlib.suppress(OSError, KeyError, ValueError):  # stopping, or another version of mtaq
+                async with asyncio.timeout(QUERY_TIMEOUT_S):
+                    reply = await send_control_request(supervisor.socket, command="settings")
+                return merge_live(initial, Settings.from_raw(reply["settings"]))
+    return initial
 
 
 def list_settings(settings: Settings) -> SettingList:

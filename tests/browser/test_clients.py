@@ -37,5 +37,5 @@ def test_a_client_is_blocked_and_let_in(relay: Town, page: Page) -> None:
     wait_until(lambda: relay.ask("clients")["refused"], "the refusal to be counted")
     page.goto("/clients")
     refused = page.get_by_role("region", name="Rejected clients").get_by_role("row", name=CLIENT)
-    refused.get_by_role("button", name="Let").click()
+    refused.get_by_role("button", name="Unblock").click()
     wait_until(lambda: not is_refused(), "the client to be let in")

@@ -11,7 +11,7 @@ from tests.support.instance import wait_until
 
 #: Pages that only other pages lead to.
 BEYOND = (
-    "/sites/mx1.example.com", "/limits?new=1", "/suppressed?new=1", "/suppressed/import", "/errors", "/signing",
+    "/sites/mx1.example.com", "/limits?new=1", "/suppressed?new=1", "/suppressed/import", "/pauses?new=1",
     "/tokens", "/inject", "/settings/changes", "/queues/results",
 )  # fmt: skip
 
@@ -72,4 +72,4 @@ def test_letters_are_keys_until_they_are_switched_off(page: Page) -> None:
     page.goto("/keys")
     page.get_by_role("button", name="Disable single-letter shortcuts").click()
     page.keyboard.type("gl")
-    expect(page).to_have_title("Keys · relay1")
+    expect(page).to_have_title("Keyboard shortcuts · relay1")

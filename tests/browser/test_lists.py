@@ -14,7 +14,7 @@ FILE = "E-Mail;Grund\r\nleft@example.com;abgemeldet\r\nno address;\r\n".encode("
 def test_who_left_gets_nothing_more(relay: Town, page: Page) -> None:
     """File is looked at, then saved; mail to its address fails here, and nothing goes to the mail host."""
     page.goto("/suppressed")
-    page.get_by_role("link", name="Import").click()
+    page.get_by_role("link", name="Import CSV").first.click()
     page.get_by_label("File").set_input_files({"name": "left.csv", "mimeType": "text/csv", "buffer": FILE})
     page.get_by_role("button", name="Preview import").click()
     expect(page.get_by_role("heading", name="One entry would be added")).to_be_visible()

@@ -20,7 +20,7 @@ FAILED = (
 
 def test_reports_that_come_in_are_counted(relay: Town, page: Page) -> None:
     """By domain, with where most failures came from."""
-    relay.save("clients?kind=local_addresses", pattern="*@reports.example")
+    relay.save("local-addresses", pattern="*@reports.example")
     mails = (
         aggregate_mail(AGGREGATE.replace(b"</feedback>", FAILED)),
         mixed(part("application/tlsrpt+json", TLS_REPORT)),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from mtaq.console.pages.rules import PAGES
 from tests.support.browser import reader
 from tests.support.console import Town
 
@@ -13,8 +14,8 @@ def test_a_limit_is_made_changed_and_undone(page: Page) -> None:
     """What would change and the same command are there before it is saved, and the change can be undone after."""
     page.goto("/limits")
     page.keyboard.press("n")
-    page.get_by_title("only to recipients").or_(page.locator("[name=to]")).first.fill("city.example")
-    page.locator("[name=connections]").fill("50")
+    page.get_by_label("Destination").fill("city.example")
+    page.get_by_label("Concurrent connections").fill("50")
     expect(page.get_by_text("mtaq throttle add --domain city.example --connections 50")).to_be_visible()
     expect(page.get_by_text("Applies until removed.")).to_be_visible()
     page.get_by_role("button", name="Save").click()
@@ -23,7 +24,7 @@ def test_a_limit_is_made_changed_and_undone(page: Page) -> None:
     expect(row).to_contain_text("connections 50")
 
     row.get_by_role("link").click()
-    page.locator("[name=connections]").fill("80")
+    page.get_by_label("Concurrent connections").fill("80")
     expect(page.get_by_text("Limits: connections 80 (was connections 50).")).to_be_visible()
     page.keyboard.press("Control+Enter")
     expect(page.get_by_role("row", name="city.example")).to_contain_text("connections 80")
@@ -35,9 +36,9 @@ def test_a_mistake_stands_at_its_field(browser: Browser, relay: Town) -> None:
     """Without scripts, too: what was typed stays, and the field says what to write instead."""
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/limits?new=1")
-        page.locator("[name=messages_per_minute]").fill("80/x")
+        page.get_by_label("Messages per minute").fill("80/x")
         page.get_by_role("button", name="Save").click()
-        field = page.locator("[name=messages_per_minute]")
+        field = page.get_by_label("Messages per minute")
         expect(field).to_have_value("80/x")
         expect(field).to_have_attribute("aria-invalid", "true")
         expect(page.locator(f"#{field.get_attribute('aria-describedby')}")).to_contain_text("80/x' is not a rate")
@@ -54,9 +55,7 @@ def test_an_empty_editor_does_not_complain(page: Page) -> None:
     expect(page.get_by_role("heading", name="Preview")).to_have_count(0)
 
 
-@pytest.mark.parametrize(
-    "group", ["limits", "pauses", "replies", "rewrites", "suppressed", "sources", "signing", "clients"]
-)
+@pytest.mark.parametrize("group", [*PAGES, "suppressed"])
 def test_every_kind_has_an_editor(browser: Browser, relay: Town, group: str) -> None:
     """Each list of each page offers a new entry, and says what is missing when nothing is typed."""
     with reader(browser, relay.url, scripts=False) as page:
@@ -66,4 +65,4 @@ def test_every_kind_has_an_editor(browser: Browser, relay: Town, group: str) -> 
             page.goto(address)
             page.get_by_role("link", name="New").first.click()
             page.get_by_role("button", name="Save").click()
-            expect(page.locator(".wrong").first).to_be_visible()
+            expect(page.locator(".error").first).to_be_visible()

@@ -51,6 +51,7 @@ def reader(
     context = browser.new_context(
         base_url=url, viewport=PHONE if phone else WIDE, device_scale_factor=2 if phone else 1, has_touch=phone,
         color_scheme="dark" if dark else "light", java_script_enabled=scripts, bypass_csp=False,
+        ignore_https_errors=True,
     )  # fmt: skip
     complaints: list[str] = []
     context.set_default_timeout(PATIENCE_S * 1000)

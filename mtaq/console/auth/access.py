@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from starlette.datastructures import Headers, MutableHeaders
-from starlette.requests import cookie_parser
+from starlette.requests import HTTPConnection, cookie_parser
 from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -21,6 +21,7 @@ from mtaq.console.auth.permissions import SAFE_METHODS, allows_domain_users, is_
 from mtaq.console.auth.sessions import SESSION_COOKIE, Sessions
 from mtaq.console.auth.viewer import ANONYMOUS, ROLE_SCOPES, Viewer, expand_scopes, viewer
 from mtaq.console.problems import problem_response
+from mtaq.console.proxy import is_own_url, public_path
 from mtaq.state.rules.token import ApiToken, hash_token
 
 SECURITY_HEADERS = {
@@ -39,6 +40,7 @@ SECURITY_HEADERS = {
 
 _is_event_stream = re.compile(r"/api/v1/(live|tail)").fullmatch
 _is_localhost = re.compile(r"(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?").fullmatch
+_remove_port = re.compile(r":[0-9]+$").sub
 
 TokenLookup = Callable[[], dict[str, ApiToken]]
 """Returns the unexpired API tokens by digest."""
@@ -75,13 +77,17 @@ class AccessMiddleware:
 
     def _authorize(self, scope: Scope) -> ASGIApp | None:
         """Return an error response if the request is not allowed; otherwise set the current viewer."""
-        headers, method, path = Headers(scope=scope), str(scope["method"]), str(scope["path"])
-        if not self._options.requires_auth and not _is_localhost(headers.get("host", "")):
+        request = HTTPConnection(scope)
+        headers, method, path = request.headers, str(scope["method"]), str(scope["path"])
+        if not self._options.requires_auth and not self._is_expected_host(headers.get("host", "")):
             return problem_response(421, "Authentication is disabled, so the console is only available as localhost.")
-        if method not in SAFE_METHODS and _is_cross_site(headers):
+        if "\n" in path:  # the router ignores a trailing newline, but the permission patterns do not
+            return problem_response(404, "There is no such page.")
+        if method not in SAFE_METHODS and _is_cross_site(request):
             return problem_response(403, "Cross-site requests are not allowed. Perform this action in the console.")
-        if "authorization" in headers:
-            caller = self._authenticate_token(headers["authorization"])
+        scheme, _, token = headers.get("authorization", "").partition(" ")
+        if scheme.lower() == "bearer":  # other schemes, such as Basic, are meant for a reverse proxy
+            caller = self._authenticate_token(token.strip())
             if caller is None:
                 return problem_response(
                     401, "The token is invalid or has expired.", headers={"WWW-Authenticate": "Bearer"}
@@ -89,11 +95,11 @@ class AccessMiddleware:
         else:
             caller = self._authenticate_session(headers) if self._options.requires_auth else ANONYMOUS
         if caller is None:
-            return None if is_public(path) else _require_login(scope, path)
+            return None if is_public(path) else _require_login(request, path)
         viewer.set(caller)
         if caller.domains is not None and not allows_domain_users(path):
             if path == "/":
-                return RedirectResponse("/messages", status_code=303)
+                return RedirectResponse(public_path(request, "/messages"), status_code=303)
             return problem_response(403, f"{caller.name} can only access mail for {', '.join(caller.domains)}.")
         required_scope = required_scope_for(method, path)
         if required_scope not in caller.scopes and not is_public(path):
@@ -104,9 +110,15 @@ class AccessMiddleware:
             )
         return None
 
-    def _authenticate_token(self, authorization: str) -> Viewer | None:
-        scheme, _, token = authorization.partition(" ")
-        api_token = self._tokens().get(hash_token(token.strip())) if scheme.lower() == "bearer" else None
+    def _is_expected_host(self, host: str) -> bool:
+        """Return whether *host* is localhost or that of ``www-url``. Proxies often drop the port."""
+        public_host = self._options.public_host
+        return bool(_is_localhost(host)) or (
+            public_host is not None and _remove_port("", host.lower()) == _remove_port("", public_host)
+        )
+
+    def _authenticate_token(self, token: str) -> Viewer | None:
+        api_token = self._tokens().get(hash_token(token))
         return (
             None if api_token is None else Viewer(api_token.name, expand_scopes(api_token.scopes), is_api_client=True)
         )
@@ -123,16 +135,17 @@ def viewer_for_user(user: str, options: ConsoleOptions) -> Viewer | None:
     return None if rule is None else Viewer(user, ROLE_SCOPES[rule.role], rule.domains or None)
 
 
-def _is_cross_site(headers: Headers) -> bool:
+def _is_cross_site(request: HTTPConnection) -> bool:
     """Return whether the Origin or Sec-Fetch-Site header indicates a cross-site request."""
-    origin = headers.get("origin")
-    if headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
+    origin = request.headers.get("origin")
+    if request.headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
         return True
-    return origin is not None and urlsplit(origin).netloc != headers.get("host")
+    return origin is not None and not is_own_url(request, origin)
 
 
-def _require_login(scope: Scope, path: str) -> ASGIApp:
-    if path.startswith("/api/") or scope["method"] not in SAFE_METHODS:
+def _require_login(request: HTTPConnection, path: str) -> ASGIApp:
+    if path.startswith("/api/") or path == "/metrics" or request.scope["method"] not in SAFE_METHODS:
         return problem_response(401, "Log in first, or send a token.", headers={"WWW-Authenticate": "Bearer"})
-    target = f"{path}?{scope['query_string'].decode('latin-1')}" if scope["query_string"] else path
-    return RedirectResponse(f"/login?then={quote(target, safe='/')}", status_code=303)
+    query = request.scope["query_string"].decode("latin-1")
+    target = quote(path, safe="/,:*@=+") + (f"?{query}" if query else "")
+    return RedirectResponse(public_path(request, f"/login?then={quote(target, safe='/')}"), status_code=303)

@@ -15,6 +15,7 @@ from mtaq.config.console import ConsoleOptions
 from mtaq.console.auth.access import viewer_for_user
 from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.problems import problem_response
+from mtaq.console.proxy import cookie_options, public_path, safe_redirect_path
 from mtaq.console.standalone_pages import render_standalone_page
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.build import build_authenticator
@@ -60,16 +61,16 @@ def build_login_router(options: ConsoleOptions, sessions: Sessions, events: Even
         on_unavailable=lambda form, reason: events.write(LOGIN_BACK_END_LOST, form=form, reason=reason),
     )  # fmt: skip
 
-    def form(then: str, mistake: str = "", status: int = 200) -> Response:
-        return render_standalone_page("login.html", status, then=_safe_redirect_path(then), mistake=mistake)
+    def render_form(request: Request, then: str, error: str = "", status: int = 200) -> Response:
+        return render_standalone_page(request, "login.html", status, then=safe_redirect_path(then), error=error)
 
     def log_login(event: Event, client: str, user: str | None = None) -> None:
         fields: Fields = {"peer_ip": client, "mechanism": "console", "user": user}
         events.write(event, **fields)
 
     @router.get("/login", name="login")
-    async def show(then: str = "/") -> Response:
-        return form(then)
+    async def show(request: Request, then: str = "/") -> Response:
+        return render_form(request, then)
 
     @router.post("/login")
     async def log_in(
@@ -78,42 +79,39 @@ def build_login_router(options: ConsoleOptions, sessions: Sessions, events: Even
     ) -> Response:  # fmt: skip
         client = request.client.host if request.client else ""
         if failures.is_locked_out(client, time.monotonic()):
-            return form(then, "Too many failed logins from your address. Try again in ten minutes.", 429)
+            return render_form(
+                request, then, "Too many failed logins from your address. Try again in ten minutes.", 429
+            )
         verdict = await authenticator.check(user, password, client_ip=client)
         if verdict is AuthVerdict.UNAVAILABLE:
             log_login(LOGIN_UNAVAILABLE, client)
-            return form(then, "The authentication backend is unavailable. Try again later.", 503)
+            return render_form(request, then, "The authentication backend is unavailable. Try again later.", 503)
         if verdict is not AuthVerdict.ACCEPTED:
             log_login(LOGIN_REFUSED, client)
             failures.add(client, time.monotonic())
             await asyncio.sleep(FAILURE_DELAY_S)
-            return form(then, "Incorrect username or password.", 401)
+            return render_form(request, then, "Incorrect username or password.", 401)
         if viewer_for_user(user, options) is None:
-            return form(then, f"{user} has no role. An administrator can assign one with www-roles.", 403)
+            return render_form(
+                request, then, f"{user} has no role. An administrator can assign one with www-roles.", 403
+            )
         log_login(LOGIN_ACCEPTED, client, user)
-        response = RedirectResponse(_safe_redirect_path(then), status_code=303)
+        response = RedirectResponse(public_path(request, safe_redirect_path(then)), status_code=303)
         response.set_cookie(
-            SESSION_COOKIE, sessions.create(user, time.time()), max_age=SESSION_TTL_S, httponly=True, samesite="lax",
-            secure=request.url.scheme == "https",
-        )  # fmt: skip
+            SESSION_COOKIE, sessions.create(user, time.time()), max_age=SESSION_TTL_S, **cookie_options(request)
+        )
         return response
 
     @router.post("/logout", name="logout")
     async def log_out(request: Request) -> Response:
-        response: Response = RedirectResponse("/login", status_code=303)
+        response: Response = RedirectResponse(public_path(request, "/login"), status_code=303)
         try:
             sessions.revoke(request.cookies.get(SESSION_COOKIE, ""), time.time())
         except OSError as error:
             response = problem_response(
                 503, f"You are logged out, but the logout could not be saved: {error.strerror}."
             )
-        response.delete_cookie(SESSION_COOKIE)
+        response.delete_cookie(SESSION_COOKIE, **cookie_options(request))
         return response
 
     return router
-
-
-def _safe_redirect_path(path: str) -> str:
-    """Return *path* if it is local and ``/`` otherwise, to prevent open redirects."""
-    is_local = path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable()
-    return path if is_local else "/"

@@ -6,7 +6,7 @@ import re
 from typing import Literal
 
 Scope = Literal["view", "send", "inject", "operate", "admin"]
-"""Permissions: read, send mail, send mail with any property, change rules and queues, manage tokens and keys."""
+"""Permissions: read, send mail, send mail with any property, change rules and queues, manage credentials."""
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
@@ -17,8 +17,11 @@ _SELF_SERVICE_PATHS = re.compile(r"/(logout|preferences)")
 """Paths that any logged-in user may post to."""
 
 _INJECT_PATHS = re.compile(r"(/api/v1)?/inject")
-_ADMIN_PATHS = re.compile(r"(/api/v1)?/(tokens|dkim-keys)(/.*)?|/signing(/.*)?")
-_DOMAIN_USER_PATHS = re.compile(r"(/api/v1)?/(messages(/.*)?|tail|frame|keys|preferences|logout)|/login|/static/.*")
+_ADMIN_PATHS = re.compile(r"(/api/v1)?/(tokens|dkim-keys|signing/keys|routes|sender-permissions)(/.*)?")
+"""Credentials, and the limits on what their holders may send."""
+_DOMAIN_USER_PATHS = re.compile(
+    r"(/api/v1)?/(messages(/.*|\.csv)?|tail|frame|keys|preferences|logout)|/login|/static/.*"
+)
 """Paths open to domain-restricted users. Each must filter its response by the user's domains."""
 
 

@@ -1,7 +1,7 @@
-"""Rule editor forms, laid out as sentences with inline fields.
+"""Build and parse the rule forms.
 
 The fields and their parsers come from the ``add`` command, so the console and the CLI accept the same input and give
-the same errors. Rule types without a template get a plain list of fields.
+the same errors. Their labels are in ``form_layouts``.
 """
 
 from __future__ import annotations
@@ -12,65 +12,17 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.schemas import EntryRow
 from mtaq.model.masking import MASK, mask_properties
 from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_arguments
 from mtaq.state.values import parse_ip, parse_property
 
-FORM_LAYOUTS = {
-    "throttles": (
-        "From source IP or pool {from|any} to {to|any destination} max. connections {connections|unlimited} "
-        "messages per minute {messages_per_minute|unlimited} shared across {together|none} expires "
-        "{expires_at|never} reason {reason}"
-    ),
-    "warm_ups": (
-        "From source IP or pool {from|192.0.2.10} to {to|any destination} daily caps {steps|50,100,200} starting "
-        "{starts_on|today} expires {expires_at|never} reason {reason}"
-    ),
-    "pauses": (
-        "Pause all mail {all} or only from source IP or pool {from|any} to {to|any destination} with tag "
-        "{tag|any} and sender domain {sender_domain|any} expires {expires_at|never} reason {reason}"
-    ),
-    "flood_patterns": (
-        "When source IP or pool {from|any} gets a reply from {to|any destination} with code {code|any} and text "
-        "{text|any} pause for {pause_s|0} then limit messages per minute to {messages_per_minute|unlimited} for "
-        "{limits_s|0} reason {reason}"
-    ),
-    "response_patterns": (
-        "When {to|any destination} replies with code {code|any} and text {text|any} action {action|default} retry "
-        "delay {delay_s|default} reason {reason}"
-    ),
-    "rewrite_rules": (
-        "For mail to {recipient|any recipient} from {envelope|any sender} with tag {tag|any} set recipient "
-        "{new_recipient|unchanged} sender {new_envelope|unchanged} and properties {properties|unchanged} reason "
-        "{reason}"
-    ),
-    "suppressions": (
-        "Suppress mail to {pattern|ann@example.com} from sender domain {sender_domain|any} with tag {tag|any} "
-        "expires {expires_at|never} reason {reason}"
-    ),
-    "forced_errors": (
-        "Fail mail to {pattern|ann@example.com} with code {code|550} status {status|5.0.0} text {text|refused by "
-        "the operator} expires {expires_at|never} reason {reason}"
-    ),
-    "sources": "Source IP {ip|192.0.2.10} uses the EHLO name {ehlo_name|mail.example.com}",
-    "pools": (
-        "Pool {name|bulk} sends from {members|192.0.2.10 192.0.2.11=3} expires {expires_at|never} reason {reason}"
-    ),
-    "tls_levels": "Connections to {to|any destination} use TLS level {level} expires {expires_at|never} reason "
-    "{reason}",
-    "dns_overrides": (
-        "Deliver mail for {domain|example.com} to {hosts|mail.example.com [2001:db8::1]:2525} expires "
-        "{expires_at|never} reason {reason}"
-    ),
-    "blocks": "Block connections from {network|192.0.2.0/24} expires {expires_at|never} reason {reason}",
-    "local_addresses": "Accept local mail for {pattern|*@example.com} comment {comment|optional}",
-}
-"""The form layout of each rule type, with ``{field|placeholder}`` slots. ``from`` and ``to`` set the scope."""
-
-_FROM, _TO = ("source", "pool"), ("domain", "site")
-_split_layout = re.compile(r"\{(\w+)(?:\|([^}]*))?\}").split
-_WIDE_FIELDS = frozenset({"reason", "comment", "hosts", "members", "properties"})
+_SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
+"""The fields that stand for either of two arguments."""
+_SCOPE_HELP = {"from": "a source IP or pool name", "to": "a recipient domain or MX host; *.example.com for subdomains"}
+#: The field of a warm-up's argument ``to``, whose own name is taken by the destination.
+_FINAL_CAP = "final_cap"
 
 
 class FormField(NamedTuple):
@@ -78,13 +30,14 @@ class FormField(NamedTuple):
 
     Attributes:
         name: The argument name. ``from`` covers source and pool; ``to`` covers domain and site.
-        label: The text in front of the field.
+        label: The field's label.
         placeholder: The text shown in an empty field.
         help: The tooltip and accessible description.
         choices: The allowed values; empty for free text.
         is_flag: Whether the field is a checkbox.
-        is_wide: Whether the field takes a full line.
+        is_wide: Whether the field takes a full row.
         is_required: Whether a value is required.
+        is_multiline: Whether the field takes several values, one per line.
     """
 
     name: str
@@ -95,6 +48,7 @@ class FormField(NamedTuple):
     is_flag: bool = False
     is_wide: bool = False
     is_required: bool = False
+    is_multiline: bool = False
 
 
 def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
@@ -113,51 +67,43 @@ def form_fields(rule_type: RuleType) -> tuple[list[FormField], list[FormField]]:
     return layout_fields(rule_type.name, rule_arguments(rule_type))
 
 
-def layout_fields(name: str, specs: Mapping[str, Argument]) -> tuple[list[FormField], list[FormField]]:
-    """Return the fields in the template *name*, and the remaining fields of *specs*."""
-    label, *rest = _split_layout(FORM_LAYOUTS.get(name, ""))
-    main_fields, placed = [], set()
-    for name, placeholder, next_label in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
-        placed |= {"from": set(_FROM), "to": set(_TO)}.get(name, {name})
-        main_fields.append(_build_field(name, specs.get(name), label.strip(" "), placeholder or ""))
-        label = next_label
-    advanced_fields = [
-        _build_field(name, specs[name], name.replace("_", " "), "") for name in specs if name not in placed
-    ]
-    return (main_fields, advanced_fields) if main_fields else (advanced_fields, [])
-
-
-_TEST_LABELS = {
-    "source": ("From", "any source IP"),
-    "pools": ("in the pools", "none"),
-    "domain": ("to the domain", "example.com"),
-    "site": ("with the MX host", "any"),
-    "text": ("Reply text", "try again later"),
-    "code": ("with code", "421"),
-    "status": ("and enhanced code", "4.7.0"),
-    "addresses": ("Addresses", "ann@example.com"),
-}
+def layout_fields(type_name: str, specs: Mapping[str, Argument]) -> tuple[list[FormField], list[FormField]]:
+    """Return the main and the advanced fields for the arguments *specs*, in the layout of *type_name*."""
+    layout = FORM_LAYOUTS.get(type_name, FormLayout(()))
+    specs = {_FINAL_CAP if name == "to" else name: argument for name, argument in specs.items()}
+    placed = {name for label in layout.main + layout.advanced for name in _SCOPE_FIELDS.get(label.name, [label.name])}
+    advanced_labels = (*layout.advanced, *(_default_label(name) for name in specs if name not in placed))
+    main, advanced = (
+        [_build_field(label, specs) for label in labels if label.name in specs or label.name in _SCOPE_FIELDS]
+        for labels in (layout.main, advanced_labels)
+    )
+    return (main, advanced) if main else (advanced, [])
 
 
 def build_test_fields(test: RuleTestCommand) -> list[FormField]:
     """Return the fields of a rule type's test form."""
-    return [_build_field(name, each, *_TEST_LABELS.get(name, (name, ""))) for name, each in test.arguments.items()]
+    return [_build_field(TEST_LABELS.get(name) or _default_label(name), test.arguments) for name in test.arguments]
 
 
-def _build_field(name: str, argument: Argument | None, label: str, placeholder: str) -> FormField:
-    if argument is None:
-        help = "a source IP or pool name" if name == "from" else "a recipient domain or MX host"
-        return FormField(name, label, placeholder, help)
+def _default_label(name: str) -> FieldLabel:
+    return FieldLabel(name, name.replace("_", " ").capitalize())
+
+
+def _build_field(label: FieldLabel, specs: Mapping[str, Argument]) -> FormField:
+    if label.name in _SCOPE_FIELDS:
+        return FormField(label.name, label.label, label.placeholder, _SCOPE_HELP[label.name])
+    argument = specs[label.name]
     options = argument.options
     return FormField(
-        name,
-        label,
-        placeholder,
-        options["help"],
-        tuple(map(str, options.get("choices", ()))),
-        options.get("action") == "store_true",
-        name in _WIDE_FIELDS,
-        not argument.flags or bool(options.get("required")),
+        label.name,
+        label.label,
+        label.placeholder,
+        _replace_options(r"“\1”", options["help"]),
+        choices=tuple(map(str, options.get("choices", ()))),
+        is_flag=options.get("action") == "store_true",
+        is_wide=label.is_wide,
+        is_required=not argument.flags or bool(options.get("required")),
+        is_multiline=options.get("action") == "append",
     )
 
 
@@ -178,13 +124,13 @@ class ParsedForm(NamedTuple):
 def parse_rule_form(rule_type: RuleType, form: Mapping[str, str]) -> ParsedForm:
     """Parse a rule editor's form. Empty fields count as omitted."""
     inputs = {name: text.strip() for name, text in form.items() if text.strip()}
-    field_by_argument = {
-        name: field for field, names in (("from", _FROM), ("to", _TO)) if field in inputs for name in names
-    }
+    field_by_argument = {name: field for field, names in _SCOPE_FIELDS.items() if field in inputs for name in names}
     if source := inputs.pop("from", ""):
         inputs["source" if _is_ip(source) else "pool"] = source
     if destination := inputs.pop("to", ""):
         inputs["site" if form.get("to_what") == "site" else "domain"] = destination
+    if _FINAL_CAP in inputs:
+        inputs["to"], field_by_argument["to"] = inputs.pop(_FINAL_CAP), _FINAL_CAP
     parsed = parse_arguments(rule_arguments(rule_type), inputs, rule_type.repeated_field)
     return parsed._replace(errors={field_by_argument.get(name, name): text for name, text in parsed.errors.items()})
 
@@ -271,8 +217,8 @@ def form_values(rule_type: RuleType, row: EntryRow) -> dict[str, str]:
         values["all"] = "on"
     if "site" in values:
         values["to_what"] = "site"
-    visible = {field.name for field in form_fields(rule_type)[0]}
-    for field, names in (("from", _FROM), ("to", _TO)):
+    visible = {field.name for fields in form_fields(rule_type) for field in fields}
+    for field, names in _SCOPE_FIELDS.items():
         for name in names:
             if name in values and field in visible:
                 values[field] = values.pop(name)

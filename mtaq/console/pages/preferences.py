@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from typing import Annotated
-from urllib.parse import urlsplit
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import HTMLResponse, RedirectResponse
 
 from mtaq.console.pages.view import render_page
+from mtaq.console.proxy import cookie_options, public_path, referring_path
 
 router = APIRouter()
 
@@ -35,25 +35,21 @@ SHORTCUTS = (
 
 
 @router.get("/keys", name="page:keys")
-async def keys(request: Request) -> HTMLResponse:
+async def shortcuts(request: Request) -> HTMLResponse:
     """List the keyboard shortcuts, with a switch for the single-letter ones."""
     frame = await request.app.state.console.frame()
-    return render_page(request, "keys.html", frame, "keys", keys=SHORTCUTS)
+    return render_page(request, "shortcuts.html", frame, "keys", shortcuts=SHORTCUTS)
 
 
 @router.post("/preferences", name="page:preferences")
-async def prefer(
+async def save_preferences(
     request: Request, theme: Annotated[str, Form()] = "", letters: Annotated[str, Form()] = ""
 ) -> RedirectResponse:
     """Store the preferences and redirect to the referring page."""
-    referrer = urlsplit(request.headers.get("referer", ""))
-    return_url = f"{referrer.path}?{referrer.query}" if referrer.query else referrer.path
-    response = RedirectResponse(
-        return_url if return_url.startswith("/") and not return_url.startswith("//") else "/", status_code=303
-    )
+    response = RedirectResponse(public_path(request, referring_path(request)), status_code=303)
     for name, value, default in (("theme", theme, "system"), ("letters", letters, "on")):
         if value == default:
-            response.delete_cookie(name)
+            response.delete_cookie(name, **cookie_options(request))
         elif value in ("light", "dark", "off"):
-            response.set_cookie(name, value, max_age=_YEAR_S, samesite="lax", httponly=True)
+            response.set_cookie(name, value, max_age=_YEAR_S, **cookie_options(request))
     return response

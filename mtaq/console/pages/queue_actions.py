@@ -27,7 +27,7 @@ async def requeue(request: Request, reason: Annotated[str, Form()] = "") -> Resp
 
 
 @router.get("/queues/{name:path}", name="page:queue")
-async def read(request: Request, name: str, delayed: bool = False) -> Response:
+async def show_queue(request: Request, name: str, delayed: bool = False) -> Response:
     """Show the first messages of a queue."""
     console = request.app.state.console
     answer = await console.queue(name, delayed=delayed)
@@ -38,7 +38,7 @@ async def read(request: Request, name: str, delayed: bool = False) -> Response:
 
 
 @router.get("/inject", name="page:inject")
-async def write(request: Request) -> Response:
+async def compose(request: Request) -> Response:
     """Show the form for composing a message."""
     return await _render_compose_form(request, {}, {})
 
@@ -76,6 +76,4 @@ async def _render_compose_form(request: Request, values: dict[str, str], errors:
     headline = Headline(text="Send a message.", more=("It goes directly to the outbox, bypassing your script."))
     frame = await request.app.state.console.frame()
     status = 422 if errors else 200
-    return render_page(
-        request, "inject.html", frame, "queues", status, headline=headline, typed=values, mistakes=errors
-    )
+    return render_page(request, "inject.html", frame, "queues", status, headline=headline, inputs=values, errors=errors)

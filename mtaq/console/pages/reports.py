@@ -25,11 +25,11 @@ async def reports(request: Request, kind: str = "failures") -> Response:
     kinds = [
         (name, link(request, "reports", {"kind": each}), each == report.kind) for each, name in REPORT_LABELS.items()
     ]
-    return render_page(request, "reports.html", await console.frame(), "reports", answer=report, kinds=kinds)
+    return render_page(request, "reports.html", await console.frame(), "reports", report=report, kinds=kinds)
 
 
 @router.get("/reports/{kind}.csv", name="page:report_file")
-async def file(request: Request, kind: str) -> Response:
+async def export(request: Request, kind: str) -> Response:
     """Return a report as CSV."""
     if kind not in REPORTS:
         return Response(status_code=404)

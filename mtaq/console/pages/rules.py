@@ -10,6 +10,7 @@ from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, Response
 
 from mtaq.console import formatting
+from mtaq.console.auth.permissions import required_scope_for
 from mtaq.console.pages.forms import (
     ParsedForm,
     build_test_fields,
@@ -19,11 +20,13 @@ from mtaq.console.pages.forms import (
     format_error,
     parse_arguments,
     parse_rule_form,
+    rule_arguments,
 )
 from mtaq.console.pages.side_panels import build_status_panel
 from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule, format_rule_row
+from mtaq.console.rules.nouns import rule_noun
 from mtaq.console.schemas import Chip, EntryList, EntryRow
 from mtaq.model.times import utc_now
 from mtaq.state.rule import RuleType
@@ -43,19 +46,31 @@ class RulePage(NamedTuple):
 PAGES = {
     "limits": RulePage("Limits and warm-up", {"throttles": "Limits", "warm_ups": "Warm-up"}),
     "pauses": RulePage("Pauses", {"pauses": "Pauses"}),
-    "replies": RulePage("Reply patterns", {"flood_patterns": "Backoff (flood)", "response_patterns": "Responses"}),
+    "dns-overrides": RulePage("DNS overrides", {"dns_overrides": "DNS overrides"}),
+    "replies": RulePage(
+        "Reply patterns", {"flood_patterns": "Flood patterns", "response_patterns": "Response patterns"}
+    ),
     "rewrites": RulePage("Rewrites", {"rewrite_rules": "Rewrites"}),
     "errors": RulePage("Forced errors", {"forced_errors": "Forced errors"}),
-    "sources": RulePage("Sources and pools", {"sources": "EHLO names", "pools": "Pools"}),
-    "signing": RulePage("TLS and DNS", {"tls_levels": "TLS", "dns_overrides": "DNS"}),
-    "clients": RulePage("Clients", {"blocks": "Blocked", "local_addresses": "Local addresses"}),
+    "clients": RulePage("Clients", {"blocks": "Blocked"}),
+    "local-addresses": RulePage("Local addresses", {"local_addresses": "Local addresses"}),
+    "sender-permissions": RulePage("Sender permissions", {"sender_permissions": "Sender permissions"}),
+    "sources": RulePage("Source IPs and pools", {"sources": "EHLO names", "pools": "Pools"}),
+    "tls": RulePage("TLS", {"tls_levels": "TLS"}),
 }
+"""The rule pages by path, which is also their menu key."""
 
-#: The menu item to highlight for pages that have none of their own.
-_MENU = {"errors": "suppressed"}
+#: Keeps bookmarks working: the page for a former path and ``kind`` parameter.
+_MOVED_TABS = {("signing", "dns_overrides"): "dns-overrides", ("clients", "local_addresses"): "local-addresses"}
+_MOVED_PAGES = {"signing": "tls"}
 
 #: Omitted from the type-specific columns, since every list ends with the expiry and reason.
 _COMMON_COLUMNS = frozenset({"reason", "expires", "added", "set", "automatic", "comment"})
+_CONDITION_COLUMNS = frozenset({"from", "to", "tag", "sender", "recipient", "envelope", "code", "status", "text"})
+_COLUMN_LABELS = {
+    "to": "Destination", "from": "Source", "together": "Shared across", "ip": "Source IP", "kind": "Type",
+    "ehlo": "EHLO name", "counts": "In effect", "because": "Reason", "id": "ID", "expires_at": "Expires",
+}  # fmt: skip
 
 
 class RulePageRequest(NamedTuple):
@@ -75,8 +90,10 @@ class RulePageRequest(NamedTuple):
     base_query: Mapping[str, str]
 
 
-async def _parse_request(request: Request, group: str) -> RulePageRequest:
-    tabs, query = PAGES[group].tabs, request.query_params
+async def _parse_request(request: Request, path: str) -> RulePageRequest:
+    query = request.query_params
+    group = _MOVED_TABS.get((path, query.get("kind", ""))) or _MOVED_PAGES.get(path, path)
+    tabs = PAGES[group].tabs
     first = next(iter(tabs))
     name = query["kind"] if query.get("kind") in tabs else first
     listing = await request.app.state.console.list_rules(name)
@@ -97,31 +114,39 @@ async def render_rule_page(
     if texts is None and (edited is not None or "new" in query):
         texts = dict(query) if edited is None else form_values(rule_type, edited)
     columns = _columns(listing)
-    view = {
-        "name": PAGES[group].name,
-        "one": rule_type.singular_name or "rule",
-        "href": link(request, group, base_query),
-        "new": link(request, group, {**base_query, "new": "1"}),
-        "kinds": [
-            {"name": name, "href": link(request, group, {"kind": each}), "is_here": each == rule_type.name}
-            for each, name in PAGES[group].tabs.items()
-        ],
-        "columns": [*(name.replace("_", " ").capitalize() for name in columns), "Expires", "Reason"],
-        "rows": [_row(request, selection, columns, row) for row in listing.rows],
-        "what": f"{rule_type.add_help[0].upper()}{rule_type.add_help[1:]}.",
-        "editor": None if texts is None else _editor_context(request, selection, texts, error_message),
-        "test": await _test_context(request, selection),
-        "beside": await build_status_panel(request, group),
-    }
+    tabs = [
+        {"name": name, "href": link(request, group, {"kind": each}), "is_current": each == rule_type.name}
+        for each, name in PAGES[group].tabs.items()
+    ]
     return render_page(
         request,
-        "entries.html",
+        "rules.html",
         await console.frame(),
-        _MENU.get(group, group),
+        group,
         status=status,
-        answer=listing,
-        view=view,
+        title=PAGES[group].name,
+        tabs=tabs,
+        listing=listing,
+        noun=rule_noun(rule_type.name),
+        description=f"{rule_type.add_help[0].upper()}{rule_type.add_help[1:].partition('; replaces')[0]}.",
+        role=required_scope_for("POST", f"/{group}"),
+        list_href=link(request, group, base_query),
+        new_href=link(request, group, {**base_query, "new": "1"}),
+        columns=[*map(_column_label, columns), *map(_column_label, _note_columns(rule_type))],
+        rows=[_row(request, selection, columns, row) for row in listing.rows],
+        editor=None if texts is None else _editor_context(request, selection, texts, error_message),
+        tester=await _test_context(request, selection),
+        panel=await build_status_panel(request, group),
     )
+
+
+def _column_label(name: str) -> str:
+    return _COLUMN_LABELS.get(name) or name.replace("_", " ").replace("-", " ").capitalize()
+
+
+def _note_columns(rule_type: RuleType) -> list[str]:
+    """Return the columns that follow the type-specific ones."""
+    return [name for name in ("expires_at", "reason", "comment") if name in rule_arguments(rule_type)]
 
 
 def _columns(listing: EntryList) -> list[str]:
@@ -132,16 +157,24 @@ def _columns(listing: EntryList) -> list[str]:
 
 
 def _row(request: Request, selection: RulePageRequest, columns: Sequence[str], row: EntryRow) -> dict[str, Any]:
-    cells = [
-        "everything" if name == "to" and row.cells[name] == "*" else _format_cell(row.cells[name]) for name in columns
-    ]
-    until = "never" if row.expires_at is None else formatting.format_time(row.expires_at, now=utc_now())
-    reason = row.reason or str(row.cells.get("comment") or "")
+    cells = [_format_column(name, row.cells[name]) for name in columns]
+    notes = {
+        "expires_at": "never" if row.expires_at is None else _format_cell(row.expires_at),
+        "reason": f"Automatic: {row.reason}" if row.automatic else row.reason,
+        "comment": row.cells.get("comment"),
+    }
     return {
-        "cells": [*cells, until, f"Automatic: {reason}" if row.automatic else reason],
+        "cells": [*cells, *(notes[name] or "–" for name in _note_columns(selection.rule_type))],
         "href": link(request, selection.group, {**selection.base_query, "edit": row.id}),
         "is_open": selection.edited is not None and row.id == selection.edited.id,
     }
+
+
+def _format_column(name: str, value: str | bool | datetime | None) -> str:
+    """Format a value of the column *name*. An empty condition matches anything; other empty values are unset."""
+    if name == "to" and value == "*":
+        return "all destinations"
+    return "–" if value in (None, "") and name not in _CONDITION_COLUMNS else _format_cell(value)
 
 
 def _format_cell(value: str | bool | datetime | None) -> str:
@@ -157,7 +190,7 @@ def _editor_context(
 ) -> dict[str, Any]:
     """Return the editor's template context: its fields, a preview and the equivalent command."""
     rule_type, edited = selection.rule_type, selection.edited
-    parsed, noun = parse_rule_form(rule_type, texts), rule_type.singular_name or "rule"
+    parsed, noun = parse_rule_form(rule_type, texts), rule_noun(rule_type.name)
     is_untouched = not error_message and "do" not in texts
     main_fields, advanced_fields = form_fields(rule_type)
     return {
@@ -167,13 +200,21 @@ def _editor_context(
         ),
         "is_new": edited is None,
         "fields": main_fields,
-        "others": advanced_fields,
-        "texts": texts,
-        "mistakes": {} if is_untouched else parsed.errors | ({"": error_message} if error_message else {}),
+        "advanced_fields": advanced_fields,
+        "inputs": texts,
+        "errors": {} if is_untouched else parsed.errors | ({"": error_message} if error_message else {}),
         "command": format_command(rule_type, parsed.texts),
         "effects": [] if is_untouched and edited is None else _preview_effects(request, selection, parsed),
-        "is_open": any(field.name in parsed.errors or texts.get(field.name) for field in advanced_fields),
+        "shows_advanced": any(
+            field.name in parsed.errors or _is_set(rule_type, field.name, texts) for field in advanced_fields
+        ),
     }
+
+
+def _is_set(rule_type: RuleType, name: str, texts: Mapping[str, str]) -> bool:
+    """Return whether the field *name* holds something other than its default."""
+    argument = rule_arguments(rule_type).get(name)
+    return texts.get(name, "") not in ("", str(argument.options.get("default", "")) if argument else "")
 
 
 def _preview_effects(request: Request, selection: RulePageRequest, parsed: ParsedForm) -> list[Chip]:
@@ -192,8 +233,8 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
         sentences = [
             Chip(
                 text=(
-                    f"{name.replace('_', ' ').capitalize()}: "
-                    f"{_format_cell(value)} (was {_format_cell(before.cells.get(name))})."
+                    f"{_column_label(name)}: "
+                    f"{_format_column(name, value)} (was {_format_column(name, before.cells.get(name))})."
                 )
             )
             for name, value in new.cells.items()
@@ -221,27 +262,33 @@ async def _test_context(request: Request, selection: RulePageRequest) -> dict[st
     rows = None
     if "test" in query and not parsed.errors:
         why = {"why": True} if "why" in test.arguments else {}  # the console always explains the result
-        rows = await request.app.state.console.test_rule_values(selection.rule_type.name, parsed.values | why)
+        try:
+            rows = await request.app.state.console.test_rule_values(selection.rule_type.name, parsed.values | why)
+        except ValueError as error:
+            parsed.errors[""] = format_error(error)
     return {
         "title": _TEST_TITLES.get(selection.rule_type.name, "Test the rules"),
         "fields": [field for field in build_test_fields(test) if field.name != "why"],
-        "texts": texts,
-        "mistakes": parsed.errors if "test" in query else {},
-        "columns": [name.replace("_", " ").capitalize() for name in rows[0]] if rows else [],
-        "rows": None if rows is None else [[_format_cell(value) for value in row.values()] for row in rows],
-        "nothing": format_error(test.empty_text or selection.rule_type.empty_text),
-        "kind": selection.rule_type.name,
+        "inputs": texts,
+        "errors": parsed.errors if "test" in query else {},
+        "columns": [*map(_column_label, rows[0])] if rows else [],
+        "rows": None if rows is None else [[_format_column(*cell) for cell in row.items()] for row in rows],
+        "empty_text": format_error(test.empty_text or selection.rule_type.empty_text),
     }
 
 
-_TEST_TITLES = {"throttles": "Show effective limits", "local_addresses": "Test an address"}
+_TEST_TITLES = {
+    "throttles": "Show effective limits",
+    "local_addresses": "Test an address",
+    "sender_permissions": "Test a sender",
+}
 
 
 async def handle_editor_form(request: Request, selection: RulePageRequest) -> Response:
     """Handle the editor's save, preview or remove button."""
     form = {name: str(value) for name, value in (await request.form()).items()}
     rule_type, edited = selection.rule_type, selection.edited
-    return_url, noun = link(request, selection.group, selection.base_query), rule_type.singular_name or "rule"
+    return_url, noun = link(request, selection.group, selection.base_query), rule_noun(rule_type.name)
     if form.get("do") == "remove":
         if edited is None:  # expired or removed while the page was open
             return redirect_with_flash(request, f"This {noun} no longer exists.", None, return_url)
@@ -263,13 +310,13 @@ async def handle_editor_form(request: Request, selection: RulePageRequest) -> Re
 
 def _add_routes(group: str) -> None:
     @router.get(f"/{group}", name=f"page:{group}")
-    async def read_entries(request: Request) -> Response:
+    async def show_rules(request: Request) -> Response:
         return await render_rule_page(request, await _parse_request(request, group))
 
     @router.post(f"/{group}", name=f"page:save_{group}")
-    async def change_entries(request: Request) -> Response:
+    async def change_rules(request: Request) -> Response:
         return await handle_editor_form(request, await _parse_request(request, group))
 
 
-for _group in PAGES:
+for _group in (*PAGES, *_MOVED_PAGES):
     _add_routes(_group)

@@ -30,16 +30,17 @@ async def dkim(request: Request) -> Response:
 
 async def _render_dkim_page(request: Request, texts: dict[str, str], errors: dict[str, str]) -> Response:
     console = request.app.state.console
-    answer = await console.identity.signing()
+    signing = await console.identity.signing()
     is_open = bool(texts) or "new" in request.query_params
     return render_page(
         request, "dkim.html", await console.frame(), "signing", 422 if errors else 200,
-        answer=answer, texts=texts, mistakes=errors, algorithms=get_args(Algorithm), is_open=is_open,
+        signing=signing, inputs=texts, errors=errors, is_open=is_open,
+        algorithms=[(name, name) for name in get_args(Algorithm)],
     )  # fmt: skip
 
 
-@router.post("/signing/keys", name="page:make_dkim")
-async def make_dkim(request: Request) -> Response:
+@router.post("/signing/keys", name="page:create_dkim")
+async def create_dkim(request: Request) -> Response:
     """Generate a DKIM key and start signing with it."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     rule_type, console = RULE_TYPES["dkim_keys"], request.app.state.console
@@ -81,12 +82,13 @@ async def _render_tokens_page(request: Request, texts: dict[str, str], errors: d
     text = f"{spell_count(len(listing.rows), 'API token')}." if listing.rows else "No API tokens yet."
     return render_page(
         request, "tokens.html", await console.frame(), "settings", 422 if errors else 200,
-        headline=Headline(text=text), found=listing, texts=texts, mistakes=errors, token=token, scopes=SCOPES,
+        headline=Headline(text=text), listing=listing, inputs=texts, errors=errors, token=token,
+        scopes=[(name, name) for name in SCOPES],
     )  # fmt: skip
 
 
-@router.post("/tokens", name="page:make_token")
-async def make_token(request: Request) -> Response:
+@router.post("/tokens", name="page:create_token")
+async def create_token(request: Request) -> Response:
     """Generate a token and show it once."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     try:

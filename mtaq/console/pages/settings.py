@@ -15,7 +15,7 @@ async def changes(request: Request, cursor: str = "") -> HTMLResponse:
     """Show the audit log."""
     console = request.app.state.console
     return render_page(
-        request, "changes.html", await console.frame(), "settings", answer=await console.changes.list(cursor)
+        request, "audit_log.html", await console.frame(), "settings", log=await console.changes.list(cursor)
     )
 
 
@@ -23,15 +23,15 @@ async def changes(request: Request, cursor: str = "") -> HTMLResponse:
 async def settings(request: Request, find: str = "", changed: str = "") -> HTMLResponse:
     """List the settings, optionally only those that match *find* or differ from their defaults."""
     console = request.app.state.console
-    answer = console.settings()
+    listing = await console.settings()
     search_terms = find.lower().split()
     rows = [
         row
-        for row in answer.rows
+        for row in listing.rows
         if all(word in f"{row.key} {row.value} {row.help}".lower() for word in search_terms)
         and (not changed or row.origin != "default")
     ]
     return render_page(
         request, "settings.html", await console.frame(), "settings",
-        answer=answer, rows=rows, find=find, changed=changed,
+        listing=listing, rows=rows, find=find, changed=changed,
     )  # fmt: skip

@@ -1,9 +1,8 @@
-"""Live status panels on the rule pages for source IPs and clients."""
+"""Live status panels on the rule pages for source IPs, clients and TLS."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, NamedTuple
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
@@ -13,18 +12,32 @@ from mtaq.console.pages.undo import change_rules_with_undo
 from mtaq.console.pages.view import link
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.editing import build_rule
+from mtaq.console.schemas import Headline
 from mtaq.state.rules import RULE_TYPES
 
 router = APIRouter()
 
 
-async def build_status_panel(request: Request, group: str) -> Mapping[str, Any] | None:
-    """Return the template and data of the panel for the page *group*, or ``None`` if it has none."""
+class StatusPanel(NamedTuple):
+    """A panel above a rule list. Its *headline*, if any, becomes that of the page."""
+
+    template: str
+    data: object
+    headline: Headline | None = None
+
+
+async def build_status_panel(request: Request, group: str) -> StatusPanel | None:
+    """Return the panel for the page *group*, or ``None`` if it has none."""
     console = request.app.state.console
-    if group == "sources":
-        return {"template": "addresses.html", "answer": console.identity.addresses()}
-    if group == "clients" and request.query_params.get("kind", "blocks") == "blocks":
-        return {"template": "clients.html", "answer": await console.clients()}
+    match group:
+        case "sources":
+            addresses = console.identity.addresses()
+            return StatusPanel("source_ips.html", addresses, addresses.headline)
+        case "clients":
+            clients = await console.clients()
+            return StatusPanel("clients.html", clients, clients.headline)
+        case "tls":
+            return StatusPanel("certificates.html", (await console.identity.signing()).certificates)
     return None
 
 
@@ -41,8 +54,8 @@ async def block(request: Request, client: Annotated[str, Form()]) -> Response:
     )
 
 
-@router.post("/clients/let-in", name="page:let_in")
-async def let_in(request: Request, block: Annotated[str, Form()]) -> Response:
+@router.post("/clients/unblock", name="page:unblock_client")
+async def unblock(request: Request, block: Annotated[str, Form()]) -> Response:
     """Unblock a network."""
     return await change_rules_with_undo(
         request, "blocks", f"Unblocked {block}.", link(request, "clients"), remove=[block]

@@ -13,7 +13,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import UploadFile
 
 from mtaq.console.pages.forms import layout_fields, parse_arguments
-from mtaq.console.pages.undo import redirect_with_flash
+from mtaq.console.pages.undo import Undo, redirect_with_flash
 from mtaq.console.pages.view import link, redirect_to, render_page
 from mtaq.console.problems import FieldError
 from mtaq.console.rules.imports import MAX_UPLOAD_BYTES, SuppressionImport
@@ -38,9 +38,10 @@ async def _render_list(request: Request, find: str, texts: dict[str, str], error
     except FieldError as error:
         listing, search_error = await console.suppressed.list(), str(error)
     return render_page(
-        request, "suppressed.html", await console.frame(), "suppressed", 422 if errors or search_error else 200,
-        found=listing, find=find, wrong=search_error, next_href=link(request, "suppressed", {"cursor": listing.next}),
-        fields=layout_fields("suppressions", declared_arguments(Suppression))[0], texts=texts, mistakes=errors,
+        request, "suppressions.html", await console.frame(), "suppressed", 422 if errors or search_error else 200,
+        listing=listing, find=find, search_error=search_error,
+        next_href=link(request, "suppressed", {"cursor": listing.next}),
+        fields=layout_fields("suppressions", declared_arguments(Suppression))[0], inputs=texts, errors=errors,
         is_open=bool(texts or errors) or "new" in request.query_params,
     )  # fmt: skip
 
@@ -54,8 +55,10 @@ async def suppress(request: Request) -> Response:
         return await _render_list(request, "", form, parsed.errors)
     entry = build_from_arguments(Suppression, parsed.values, created_at=utc_now())
     store = request.app.state.console.suppressed
-    await store.put([entry])
-    undo = partial(store.remove, entry.pattern, entry.sender_domain, entry.tag)
+    replaced = await store.replace(entry)
+    undo: Undo = partial(store.remove, entry.pattern, entry.sender_domain, entry.tag)
+    if replaced is not None:
+        undo = partial(store.put, [replaced])
     return redirect_with_flash(
         request, f"{entry.pattern} was added to the suppression list.", undo, link(request, "suppressed")
     )
@@ -71,14 +74,15 @@ async def remove(
     """Remove a suppression."""
     store = request.app.state.console.suppressed
     entry = await store.remove(pattern, "" if sender == "<>" else sender or None, tag or None)
-    undo = None if entry is None else partial(store.put, [entry])
-    return redirect_with_flash(
-        request, f"{pattern} was removed from the suppression list.", undo, link(request, "suppressed")
-    )
+    return_url = link(request, "suppressed")
+    if entry is None:
+        return redirect_with_flash(request, f"{pattern} is no longer in the suppression list.", None, return_url)
+    text = f"{pattern} was removed from the suppression list."
+    return redirect_with_flash(request, text, partial(store.put, [entry]), return_url)
 
 
-@router.get("/suppressed.csv", name="page:suppressed_file")
-async def file(request: Request) -> Response:
+@router.get("/suppressed.csv", name="page:export_suppressions")
+async def export(request: Request) -> Response:
     """Export all suppressions as CSV, with a byte order mark for spreadsheets."""
     chunks: Iterator[str] = request.app.state.console.suppressed.export_csv()
     first = await run_in_threadpool(next, chunks)  # report early errors before the response starts
@@ -88,8 +92,8 @@ async def file(request: Request) -> Response:
     )  # fmt: skip
 
 
-@router.get("/suppressed/import", name="page:bring_suppressed")
-async def bring(request: Request) -> Response:
+@router.get("/suppressed/import", name="page:import_form")
+async def show_upload_form(request: Request) -> Response:
     """Show the upload form."""
     return await _render_import_page(request, {}, {})
 
@@ -101,14 +105,14 @@ async def _render_import_page(
     text = "Import a suppression list." if effect is None else effect.sentences[0].text
     detail = "" if effect is None else "Nothing has been changed yet."
     return render_page(
-        request, "suppressed_import.html", await request.app.state.console.frame(), "suppressed",
+        request, "suppressions_import.html", await request.app.state.console.frame(), "suppressed",
         422 if errors else 200, headline=Headline(text=text, more=detail),
-        texts=texts, mistakes=errors, effect=effect, name=name,
+        inputs=texts, errors=errors, effect=effect, name=name,
     )  # fmt: skip
 
 
-@router.post("/suppressed/import", name="page:check_suppressed")
-async def check(request: Request) -> Response:
+@router.post("/suppressed/import", name="page:upload_import")
+async def upload_file(request: Request) -> Response:
     """Store an uploaded file and redirect to its preview."""
     if int(request.headers.get("content-length", MAX_UPLOAD_BYTES)) >= MAX_UPLOAD_BYTES:
         return await _render_import_page(
@@ -126,15 +130,15 @@ async def check(request: Request) -> Response:
     except FieldError as error:
         upload.file.close()
         return await _render_import_page(request, texts, {error.field: str(error)})
-    return redirect_to(request, "import_suppressed", name=console.uploads.add(pending_import))
+    return redirect_to(request, "preview_import", name=console.uploads.add(pending_import))
 
 
-@router.get("/suppressed/import/{name}", name="page:import_suppressed")
-async def look(request: Request, name: str) -> Response:
+@router.get("/suppressed/import/{name}", name="page:preview_import")
+async def preview_import(request: Request, name: str) -> Response:
     """Show the preview of an import."""
     pending_import = request.app.state.console.uploads.find(name)
     if pending_import is None:
-        return redirect_to(request, "bring_suppressed")
+        return redirect_to(request, "import_form")
     return await _render_import_page(request, {}, {}, pending_import.effect, name)
 
 
@@ -158,8 +162,8 @@ def build_import(file: IO[bytes], texts: Mapping[str, str]) -> SuppressionImport
     return SuppressionImport(file, parsed.values, encoding, flags | ({"--encoding": encoding} if encoding else {}))
 
 
-@router.post("/suppressed/import/{name}", name="page:take_suppressed")
-async def take(request: Request, name: str) -> Response:
+@router.post("/suppressed/import/{name}", name="page:apply_import")
+async def apply_import(request: Request, name: str) -> Response:
     """Apply an import that has been previewed."""
     console = request.app.state.console
     pending_import = console.uploads.find(name)

@@ -9,6 +9,7 @@ from fastapi.responses import Response
 
 from mtaq.console.pages.mail import build_token_links, render_query_error
 from mtaq.console.pages.view import link, redirect_to, render_page
+from mtaq.console.proxy import public_path
 from mtaq.console.schemas import Headline
 from mtaq.model.times import utc_now
 from mtaq.telemetry.query import QueryError, parse_query
@@ -42,7 +43,7 @@ async def tail(request: Request, query: str = "", kept: str = "") -> Response:
         tokens=token_links,
         search_at=link(request, "tail"),
         search_for="add a filter; -word excludes",
-        stream=f"/api/v1/tail?{urlencode({'query': normalized_query})}",
+        stream=public_path(request, f"/api/v1/tail?{urlencode({'query': normalized_query})}"),
         filter=link(request, "tail", {"query": f"{normalized_query} "})
         if normalized_query
         else f"{link(request, 'tail')}?query=",

@@ -17,6 +17,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.rules.editing import build_rule
 from mtaq.console.schemas import Effect, EntryRow
 from mtaq.console.stats.rates import Span
+from mtaq.console.stats.site_order import SiteOrder
 from mtaq.state.rules import RULE_TYPES
 
 router = APIRouter()
@@ -56,12 +57,24 @@ def _period_links(request: Request, selected: Span, route: str, **parts: str) ->
     ]
 
 
+SITE_ORDERS: dict[SiteOrder, str] = {
+    "queued": "largest backlog",
+    "rate": "highest rate",
+    "success": "lowest success",
+    "name": "name",
+}
+
+
 @router.get("/sites", name="page:sites")
-async def sites(request: Request, cursor: str = "") -> HTMLResponse:
-    """List sites, ordered by the number of waiting messages."""
+async def sites(request: Request, find: str = "", sort: SiteOrder = "queued", cursor: str = "") -> HTMLResponse:
+    """List the sites that match *find*."""
     console = request.app.state.console
-    answer = await console.sites(cursor or None)
-    return render_page(request, "sites.html", await console.frame(), "sites", answer=answer)
+    listing = await console.sites(cursor or None, find, sort)
+    return render_page(
+        request, "sites.html", await console.frame(), "sites",
+        listing=listing, find=find, sort=sort, orders=SITE_ORDERS,
+        next_href=link(request, "sites", {"find": find, "sort": sort, "cursor": listing.next}),
+    )  # fmt: skip
 
 
 @router.get("/queues", name="page:queues")
@@ -106,12 +119,13 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
         "site.html",
         frame,
         "sites",
-        answer=answer,
+        site=answer,
         chart=charts.site_traffic_chart(answer.rates),
         spans=_period_links(request, span, "site", site=site),
         hour=_format_hour_figures(answer.hour),
-        lengths=PAUSE_DURATIONS,
+        durations=PAUSE_DURATIONS,
         pauses=[_describe_pause(row) for row in answer.pauses],
+        messages_href=link(request, "messages", {"query": f"to:{site}" if site.startswith("@") else f"site:{site}"}),
         limit_href=link(request, "limits", limit if throttle_id is None else {"edit": throttle_id}),
     )
 

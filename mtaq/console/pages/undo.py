@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 from fastapi import APIRouter, Request
 from fastapi.responses import RedirectResponse
 
+from mtaq.console.proxy import public_path, referring_path
+from mtaq.state.database import StateUnavailable
 from mtaq.state.rule import Rule
 
 router = APIRouter()
@@ -42,9 +44,9 @@ class CompletedAction(NamedTuple):
 
 def _recent_actions(request: Request) -> dict[str, CompletedAction]:
     state = request.app.state
-    if not hasattr(state, "done"):
-        state.done = {}
-    actions: dict[str, CompletedAction] = state.done
+    if not hasattr(state, "recent_actions"):
+        state.recent_actions = {}
+    actions: dict[str, CompletedAction] = state.recent_actions
     return actions
 
 
@@ -73,16 +75,21 @@ def get_flash(request: Request) -> dict[str, Any] | None:
     action = _recent_actions(request).get(token)
     if action is None or action.deadline_s < time.monotonic():
         return None
-    undo = None if action.undo is None else str(request.app.url_path_for("page:undo", token=token))
+    undo = None if action.undo is None else public_path(request, f"/undo/{token}")
     return {"text": action.text, "undo": undo}
 
 
 @router.post("/undo/{token}", name="page:undo")
 async def undo(request: Request, token: str) -> RedirectResponse:
-    """Revert a recent action."""
-    action = _recent_actions(request).pop(token, None)
-    if action is None or action.undo is None:
-        return RedirectResponse("/", status_code=303)
-    if action.deadline_s >= time.monotonic():
+    """Revert a recent action, or say that it is too late."""
+    actions = _recent_actions(request)
+    action = actions.pop(token, None)
+    if action is None or action.undo is None or action.deadline_s < time.monotonic():
+        return_url = public_path(request, referring_path(request)) if action is None else action.return_url
+        return redirect_with_flash(request, "Nothing was undone: this Undo has expired or was used.", None, return_url)
+    try:
         await action.undo()
-    return RedirectResponse(action.return_url, status_code=303)
+    except (StateUnavailable, TimeoutError):
+        actions[token] = action  # the user can try again
+        raise
+    return redirect_with_flash(request, "The change was undone.", None, action.return_url)

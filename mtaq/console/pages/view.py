@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
@@ -23,6 +23,7 @@ from mtaq.console import formatting
 from mtaq.console.auth.permissions import allows_domain_users
 from mtaq.console.pages.charts import build_sparkline
 from mtaq.console.pages.undo import get_flash
+from mtaq.console.proxy import public_path
 from mtaq.console.schemas import Frame
 
 STATIC_DIRECTORY = Path(__file__).parents[1] / "static"
@@ -79,21 +80,31 @@ MENU: tuple[tuple[str, tuple[MenuEntry, ...]], ...] = (
         ),
     ),
     (
-        "Rules",
+        "Delivery",
         (
             MenuEntry("limits", "Limits and warm-up", "limits", letter="l"),
             MenuEntry("pauses", "Pauses", "pauses"),
+            MenuEntry("dns-overrides", "DNS overrides", "dns-overrides"),
             MenuEntry("replies", "Reply patterns", "replies"),
             MenuEntry("rewrites", "Rewrites", "rewrites"),
             MenuEntry("suppressed", "Suppression list", "suppressed"),
+            MenuEntry("errors", "Forced errors", "errors"),
+        ),
+    ),
+    (
+        "Inbound",
+        (
+            MenuEntry("clients", "Clients", "clients"),
+            MenuEntry("local-addresses", "Local addresses", "local-addresses"),
+            MenuEntry("sender-permissions", "Sender permissions", "sender-permissions"),
         ),
     ),
     (
         "Identity",
         (
-            MenuEntry("sources", "Sources and pools", "sources"),
-            MenuEntry("signing", "DKIM and TLS", "dkim"),
-            MenuEntry("clients", "Clients", "clients"),
+            MenuEntry("sources", "Source IPs and pools", "sources"),
+            MenuEntry("signing", "DKIM keys", "dkim"),
+            MenuEntry("tls", "TLS", "tls"),
         ),
     ),
     ("", (MenuEntry("reports", "Reports", "reports"), MenuEntry("settings", "Settings", "settings"))),
@@ -104,8 +115,8 @@ _TABS = {"now": "Dashboard", "sites": "Sites", "messages": "Search", "tail": "Ta
 
 
 @cache
-def static_url(name: str) -> str:
-    """Return the URL of a static file, with a content hash for cache busting."""
+def static_path(name: str) -> str:
+    """Return the path of a static file, with a content hash for cache busting."""
     digest = hashlib.blake2b((STATIC_DIRECTORY / name).read_bytes(), digest_size=6).hexdigest()
     return f"/static/{name}?{digest}"
 
@@ -113,12 +124,12 @@ def static_url(name: str) -> str:
 @lru_cache(maxsize=2000)
 def _path(app: FastAPI, route: str, parts: tuple[tuple[str, str], ...]) -> str:
     """Return the path of a page. Cached because Starlette searches all routes for every link."""
-    return quote(str(app.url_path_for(f"page:{route}", **dict(parts))), safe="/,:*@=+")
+    return str(app.url_path_for(f"page:{route}", **{name: quote(value, safe=",:*@=+") for name, value in parts}))
 
 
 def link(request: Request, route: str, /, query: Mapping[str, object] | None = None, **parts: str) -> str:
     """Return the URL of a page."""
-    path = _path(request.app, route, tuple(parts.items()))
+    path = public_path(request, _path(request.app, route, tuple(parts.items())))
     query_string = urlencode({name: value for name, value in (query or {}).items() if value not in (None, "")})
     return f"{path}?{query_string}" if query_string else path
 
@@ -145,10 +156,10 @@ def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, A
     ]
     theme = request.cookies.get("theme", "")
     return {
-        "search_at": link(request, "messages") if _route_exists(request, "messages") else "",
-        "live_at": "/api/v1/live" if frame.domains is None else "",
+        "search_url": link(request, "messages"),
+        "live_url": public_path(request, "/api/v1/live") if frame.domains is None else "",
         "name": frame.node,
-        "hosts": frame.summary,
+        "summary": frame.summary,
         "menu": [(group, entries) for group, entries in menu if entries],
         "tabs": [entry | {"name": _TABS[entry["key"]]} for entry in menu[0][1] if entry["key"] in _TABS],
         "user": f"{frame.user or 'Authentication disabled'} ({_ROLE_LABELS[frame.role]}{_format_domains(frame)})",
@@ -156,7 +167,7 @@ def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, A
         "login": frame.user,
         "now": frame.at,
         "tone": frame.tone,
-        "news": "Live" if frame.tone in ("gone", "plain") else frame.summary,
+        "status": "Live" if frame.tone in ("gone", "plain") else frame.summary,
         "theme": theme if theme in ("light", "dark") else "",
         "letters": request.cookies.get("letters") != "off",
     }
@@ -174,7 +185,7 @@ def _route_exists(request: Request, route: str, **parts: str) -> bool:
 def _is_accessible(request: Request, item: MenuEntry, frame: Frame) -> bool:
     """Return whether a menu item's page exists and the current user can access it."""
     return _route_exists(request, item.route) and (
-        frame.domains is None or allows_domain_users(link(request, item.route))
+        frame.domains is None or allows_domain_users(_path(request.app, item.route, ()))
     )
 
 
@@ -191,8 +202,8 @@ def _menu_item_context(request: Request, item: MenuEntry, frame: Frame, menu_key
         "name": item.name,
         "letter": item.letter,
         "href": link(request, item.route),
-        "is_here": item.key == menu_key,
-        "looks": frame.badges.get(item.key),
+        "is_current": item.key == menu_key,
+        "badge": frame.badges.get(item.key),
     }
 
 
@@ -200,7 +211,6 @@ def render_page(
     request: Request, template: str, frame: Frame, menu_key: str, /, status: int = 200, **values: Any
 ) -> HTMLResponse:
     """Render a page. *menu_key* selects the highlighted menu item."""
-    shell = layout_context(request, frame, menu_key)
 
     def url(route: str, /, **parts: str) -> str:
         return link(request, route, None, **parts)
@@ -211,12 +221,13 @@ def render_page(
         return Markup("") if allowed else Markup(' disabled title="Requires the role {}"').format(role)
 
     common = {
-        "shell": shell,
+        "layout": layout_context(request, frame, menu_key),
         "url": url,
         "may": may,
-        "done": get_flash(request),
+        "flash": get_flash(request),
         "exists": lambda route, **parts: _route_exists(request, route, **parts),
-        "static": static_url,
+        "public_path": partial(public_path, request),
+        "static": lambda name: public_path(request, static_path(name)),
         "csrf": lambda: "",
         "draw_spark": build_sparkline,
         "tokens": (),

@@ -8,11 +8,12 @@ from datetime import UTC
 from typing import TypeVar
 
 from mtaq.console.auth.viewer import current_author
+from mtaq.console.formatting import pluralize
+from mtaq.console.rules.nouns import rule_noun
 from mtaq.console.schemas import ChangeList, ChangeRow, Chip, Effect, Headline
 from mtaq.state.audit_log import AuditRecord
 from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import Database, StateUnavailable
-from mtaq.state.rules import RULE_TYPES
 
 T = TypeVar("T")
 
@@ -71,10 +72,9 @@ def _format_row(change: AuditRecord) -> ChangeRow:
     description = change.what
     if change.before is not None or change.after is not None:
         action = "Added" if change.before is None else "Removed" if change.after is None else "Changed"
-        rule_type = RULE_TYPES.get(change.kind)
-        name = (rule_type.singular_name if rule_type else "") or change.kind.replace("_", " ").removesuffix("s")
+        noun = rule_noun(change.kind)
         number = (change.after or change.before or {}).get("entries") if not description else None
-        description = f"{action} {number:,} {name}s" if number else f"{action} {name} {description}"
+        description = f"{action} {pluralize(number, noun)}" if number else f"{action} {noun} {description}"
     return ChangeRow(
         at=change.at.astimezone(UTC),
         user=change.author.name,

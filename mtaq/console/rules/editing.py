@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from mtaq.console.auth.viewer import current_author
 from mtaq.console.formatting import spell_count
+from mtaq.console.rules.nouns import rule_noun
 from mtaq.console.schemas import EntryField, EntryList, EntryRow, Headline
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
@@ -133,8 +134,7 @@ class RuleService:
 def _headline(rule_type: RuleType, number: int) -> str:
     if not number:
         return f"{rule_type.empty_text[0].upper()}{rule_type.empty_text[1:]}."
-    plural = f"{rule_type.singular_name}s" if rule_type.singular_name else rule_type.name.replace("_", " ")
-    return f"{spell_count(number, rule_type.singular_name or 'rule', plural)} {'is' if number == 1 else 'are'} active."
+    return f"{spell_count(number, rule_noun(rule_type.name))} {'is' if number == 1 else 'are'} active."
 
 
 def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:

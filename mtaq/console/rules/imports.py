@@ -77,9 +77,13 @@ class SuppressionImport:
         )
 
     async def undo(self, suppressions: SuppressionService) -> None:
-        """Remove the imported entries and restore those that they replaced."""
-        if self.file.closed or self.backup is None:  # the upload has been discarded
-            return
+        """Remove the imported entries and restore those that they replaced.
+
+        Raises:
+            FieldError: The upload has been discarded.
+        """
+        if self.file.closed or self.backup is None:
+            raise FieldError("file", "Nothing was undone: newer uploads have replaced this file.", 410)
         backup = self.backup
 
         def work(store: SuppressionStore) -> None:
@@ -184,16 +188,14 @@ class _ImportStats:
                 Chip(text=f"{spell_count(self.total, 'entry', 'entries')} {verb} added to the suppression list.")
             ]
         if self.replaced:
-            verb = "takes" if self.replaced == 1 else "take"
-            sentences.append(
-                Chip(text=f"{spell_count(self.replaced, 'of them', 'of them')} {verb} the place of an existing entry.")
-            )
+            verb = "replaces" if self.replaced == 1 else "replace"
+            sentences.append(Chip(text=f"{spell_count(self.replaced, 'of them', 'of them')} {verb} an existing entry."))
         if self.wildcards:
             names = ", ".join(self._listed_patterns) + (" …" if self.wildcards > len(self._listed_patterns) else "")
-            verb = "stands" if self.wildcards == 1 else "stand"
+            verb = "matches" if self.wildcards == 1 else "match"
             sentences.append(
                 Chip(
-                    text=f"{spell_count(self.wildcards, 'of them', 'of them')} {verb} for many addresses: {names}.",
+                    text=f"{spell_count(self.wildcards, 'of them', 'of them')} {verb} many addresses: {names}.",
                     tone="later",
                 )
             )

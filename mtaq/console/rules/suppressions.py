@@ -66,6 +66,17 @@ class SuppressionService:
         """Add suppressions, replacing any with the same pattern, sender and tag."""
         await self.with_store(lambda store: store.put(entries, now=utc_now()))
 
+    async def replace(self, entry: Suppression) -> Suppression | None:
+        """Add a suppression and return the one that it replaces, if any."""
+
+        def work(store: SuppressionStore) -> Suppression | None:
+            now = utc_now()
+            existing = store.find(entry, now)
+            store.put([entry], now=now)
+            return existing
+
+        return await self.with_store(work)
+
     async def remove(self, pattern: str, sender_domain: str | None, tag: str | None) -> Suppression | None:
         """Remove a suppression and return it, or ``None`` if it did not exist."""
 

@@ -31,7 +31,7 @@ function checkStale() {
   const idleSeconds = Math.round((Date.now() - lastUpdateAt) / 1000), isStale = idleSeconds > STALE_AFTER_S;
   document.documentElement.classList.toggle("stale", isStale);
   if (isStale) {
-    const label = document.querySelector("[data-news]");
+    const label = document.querySelector("[data-status]");
     if (label) label.textContent = `No updates for ${idleSeconds} s`;
     document.querySelector(".live .dot")?.setAttribute("class", "dot");
     if (stream?.readyState === EventSource.CLOSED && idleSeconds % STALE_AFTER_S === 0) { close(); open(); }

@@ -2,7 +2,7 @@
 
 const MAX_LINES = 500, MAX_SAVED_EVENTS = 2000, SECONDS = 60;
 const ICONS = { gone: "tick", later: "clock", held: "bars", lost: "cross", plain: "plain" };
-const TONES = { delivered: "gone", deferred: "later", failed: "lost", refused: "lost", held: "held" };
+const TONES = { delivered: "gone", deferred: "later", failed: "lost", refused: "lost", held: "held", parked: "held", throttled: "held" };
 const OMITTED_FIELDS = new Set(["at", "event", "level", "node", "shape", "script", "traceparent", "dialogue"]);
 
 export function startTail() {
@@ -21,13 +21,13 @@ export function startTail() {
     setText("time", String(event.at).slice(11, 23));
     row.querySelector("time").dateTime = event.at;
     const tone = TONES[kind] ?? "plain";
-    setText(".what span", kind);
-    row.querySelector(".what").classList.add(tone);
+    setText(".event span", kind);
+    row.querySelector(".event").classList.add(tone);
     row.querySelector("use").setAttribute("href", `#${ICONS[tone]}`);
-    setText(".whom", event.forward_path ?? event.site ?? event.peer_ip ?? name);
+    setText(".recipient", event.forward_path ?? event.site ?? event.peer_ip ?? name);
     setText(".from", event.egress_source ?? event.peer_ip);
-    setText(".said", [event.reply_code, event.enhanced_code, event.reply_text ?? event.reason].filter(Boolean).join(" "));
-    setText(".took", event.duration_ms === undefined ? "" : `${Math.round(event.duration_ms)} ms`);
+    setText(".reply", [event.reply_code, event.enhanced_code, event.reply_text ?? event.reason].filter(Boolean).join(" "));
+    setText(".duration", event.duration_ms === undefined ? "" : `${Math.round(event.duration_ms)} ms`);
     row.addEventListener("toggle", () => { if (row.open) open(row, event); });
     return row;
   }
@@ -47,7 +47,7 @@ export function startTail() {
     for (const link of row.querySelectorAll("[data-to]")) {
       const query = to[link.dataset.to];
       if (query) link.href = list.dataset.filter + encodeURIComponent(query);
-      else if (event.message_id) link.href = list.dataset.story + encodeURIComponent(event.message_id);
+      else if (event.message_id) link.href = list.dataset.trace + encodeURIComponent(event.message_id);
       else link.remove();
     }
   }

@@ -71,6 +71,8 @@ RuleType(
     singular_name="token",
     empty_text="no API tokens",
     row=_row,
+    id_metavar="NAME",
+    name_field="name",
     sort_key=lambda token: token.name,
     extra_commands_module="mtaq.cli.rules.token",
 )

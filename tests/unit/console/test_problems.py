@@ -50,5 +50,5 @@ def test_the_form_says_it_at_the_field(client: TestClient) -> None:
     """A person who writes a message keeps what was typed."""
     answer = client.post("/inject", data={"sender": "me@example.org", "recipient": "nobody", "text": "Hello there"})
     assert answer.status_code == 422
-    assert 'id="recipient-wrong"' in answer.text
+    assert 'id="recipient-error"' in answer.text
     assert "Hello there" in answer.text

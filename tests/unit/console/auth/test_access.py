@@ -23,6 +23,7 @@ from mtaq.console.auth.permissions import required_scope_for
 from mtaq.console.auth.send_scope import PRIVILEGED_PROPERTIES
 from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.console import Console
+from mtaq.console.pages.rules import PAGES
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database
 from mtaq.state.rules import RULE_TYPES
@@ -348,3 +349,24 @@ def test_smarthost_passwords_are_masked_and_survive_editing(console: Open) -> No
     [rule] = database.list_rules("rewrite_rules")
     database.close()
     assert (rule.recipient, rule.properties) == ("*@example.net", {"smarthost": smarthost})
+
+
+@pytest.mark.parametrize("path", ["/api/v1/tokens", "/api/v1/tokens%0A", "/tokens%0A", "/signing/keys%0A"])
+def test_operators_cannot_create_secrets(console: Open, path: str) -> None:
+    """The router and the permission check must agree on the path."""
+    client = console(www_auth=LOGINS, www_roles=ROLES)
+    log_in(client, "bob")
+    assert client.post(path, json={"name": "ci"}).status_code in (403, 404)
+
+
+def test_rule_pages_need_the_same_role_as_the_api() -> None:
+    """Otherwise a form offers what it cannot save."""
+    for path, page in PAGES.items():
+        for name in page.tabs:
+            api_scope = required_scope_for("POST", f"/api/v1/{name.replace('_', '-')}")
+            assert required_scope_for("POST", f"/{path}") == api_scope, name
+
+
+def test_metrics_without_credentials_are_401(console: Open) -> None:
+    """Prometheus would follow a redirect and fail to parse the login page."""
+    assert console(www_auth=LOGINS).get("/metrics").status_code == 401

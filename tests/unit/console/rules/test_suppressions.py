@@ -34,7 +34,7 @@ def test_a_file_does_nothing_before_it_is_saved(client: TestClient) -> None:
     assert (said["entries"], said["wrong"], said["done"]) == (3, 1, False)
     assert [mistake["line"] for mistake in said["mistakes"]] == [5]
     texts = " ".join(chip["text"] for chip in said["sentences"])
-    assert "One of them takes the place of an existing entry." in texts
+    assert "One of them replaces an existing entry." in texts
     assert "example.net" in texts
     assert said["command"] == "mtaq suppress import FILE --reason 'old list'"
     assert reasons(client) == {"ann@example.com": "before"}
