@@ -45,6 +45,12 @@ def check_console(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that the console has its own port and is exposed only with authentication."""
     settings = draft.settings
     console, metrics = settings.console, settings.process.metrics_port
+    if console.www_url is not None and not console.requires_auth:
+        problem = "www-auth is not set, so everyone whom the reverse proxy lets through has full access"
+        draft.report_warning(findings, problem, "www-url")
+    if console.www_proxies.covers_internet:
+        problem = "any client can forge its address and evade the login lockout; expected only your proxies"
+        draft.report_warning(findings, problem, "www-proxies")
     if console.www_port is None:
         return
     if console.www_port in draft.ports() or (metrics is not None and metrics.port == console.www_port):
@@ -250,7 +256,7 @@ _QUEUES = ("rabbitmq-outbox", *_MAY_BE_OUTBOX, *_NEVER_OUTBOX)
 
 CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], None]], ...] = (
     (("smtp-port", "smtp-secure-port", "metrics-port"), check_ports),
-    (("smtp-port", "smtp-secure-port", "metrics-port", "www-port", "www-ip"), check_console),
+    (("smtp-port", "smtp-secure-port", "metrics-port", "www-port", "www-ip", "www-url", "www-proxies"), check_console),
     (("smtp-enabled", "smtp-certificate", "smtp-key", "user"), check_certificates),
     (("smtp-enabled", "smtp-auth", "smtp-certificate", "smtp-key", "user"), check_auth_backends),
     (("smtp-enabled", "smtp-certificate", "smtp-tls-client-ca", "user"), check_client_cas),

@@ -34,6 +34,7 @@ from mtaq.console.rules.audit_log import AuditLog
 from mtaq.console.rules.editing import SECRET_FIELDS, RuleService, build_rule
 from mtaq.console.rules.effects import describe_affected_mail, describe_effects
 from mtaq.console.rules.imports import Uploads
+from mtaq.console.rules.nouns import rule_noun
 from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas import (
     Chip,
@@ -55,7 +56,7 @@ from mtaq.console.schemas import (
     SiteList,
 )
 from mtaq.console.schemas.clients import ClientList
-from mtaq.console.settings import list_settings
+from mtaq.console.settings import list_settings, read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats import timeline
 from mtaq.console.stats.clients import list_clients
@@ -64,6 +65,7 @@ from mtaq.console.stats.limits import LIMIT_RULE_TYPES, get_limit_usage, get_war
 from mtaq.console.stats.rates import Span
 from mtaq.console.stats.reports import REPORTS
 from mtaq.console.stats.ring_storage import ChartStore
+from mtaq.console.stats.site_order import SiteOrder
 from mtaq.console.stats.sites import build_site_details, list_replies, list_sites
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.model.errors import BrokerError
@@ -242,9 +244,9 @@ class Console:
         """Return the dashboard, with rates for the period *span*."""
         return build_dashboard(self._state, self._alerts.visible(time.time()), int(time.time()), span)
 
-    async def sites(self, cursor: str | None = None) -> SiteList:
-        """Return a page of sites, ordered by the number of waiting messages."""
-        return list_sites(self._state, int(time.time()), cursor)
+    async def sites(self, cursor: str | None = None, find: str = "", order: SiteOrder = "queued") -> SiteList:
+        """Return a page of the sites that match *find*."""
+        return list_sites(self._state, int(time.time()), cursor, find, order)
 
     async def site(self, site: str, span: Span = "hour") -> SiteAnswer | None:
         """Return details of *site* with rates for *span*, or ``None`` if it has had no mail."""
@@ -320,9 +322,9 @@ class Console:
 
         return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
 
-    def settings(self) -> SettingList:
+    async def settings(self) -> SettingList:
         """Return all configuration keys with their values and origins."""
-        return list_settings(self.settings_now)
+        return list_settings(await read_settings_in_force(self.settings_now))
 
     async def inject(self, message: dict[str, object], key: str = "", *, dry_run: bool = False) -> Effect:
         """Put a message into the outbox; see ``actions.inject``."""
@@ -394,7 +396,7 @@ class Console:
         if not dry_run:
             await self._rules.change(type_name, remove=[id])
             await self._notify_workers()
-        noun = rule_type.singular_name or rule_type.command.replace("-", " ")
+        noun = rule_noun(type_name)
         text = f"The {noun} {'would be' if dry_run else 'was'} removed. Changes take effect within two seconds."
         return Effect(
             sentences=[Chip(text=text)],

@@ -170,6 +170,8 @@ class Supervisor:
         """Answer a request on the control socket."""
         if request.get("command") == "status":
             return self.report()
+        if request.get("command") == "settings":
+            return {"settings": self._settings.to_raw()}
         if request.get("command") == "reload":
             return await self._reload_and_confirm()
         return await self.queries.query_all(request, self.workers)

@@ -1,6 +1,6 @@
 """Base classes and field declarations shared by all rule types.
 
-Each rule type is one module in ``mtaq/state/kinds``. It defines a dataclass whose fields declare their command-line
+Each rule type is one module in ``mtaq/state/rules``. It defines a dataclass whose fields declare their command-line
 arguments, a lookup table, and a ``RuleType`` that registers both with the database, the CLI and the workers. Invalid
 rules raise ``ValueError`` with a message for the user.
 """
@@ -58,7 +58,7 @@ def cli_field(
     flags: str, metavar: str, parse: Callable[[str], Any] | None, help: str,
     *, default: Any = MISSING, cli_default: Any = None, **options: Any,
 ) -> Any:  # fmt: skip
-    """Declare a dataclass field and the argument of the ``add_command`` command that sets it.
+    """Declare a dataclass field and the argument of the ``add`` command that sets it.
 
     Args:
         default: The field's default. Default values are not stored, so a released default must never change.
@@ -239,7 +239,7 @@ class RuleType:
     Attributes:
         name: The name used in the database and by ``LiveRules.on_change``.
         rule_class: The rule's dataclass.
-        table: Builds the lookup table from all rules. Types with automatic rules need an ``add_command`` method on it.
+        table: Builds the lookup table from all rules. Types with automatic rules need an ``add`` method on it.
         command: The CLI command and module name. `mtaq help` shows the first line of the module's docstring.
         add_command: The subcommand that adds a rule.
         add_help: The help text of that subcommand.
@@ -248,12 +248,13 @@ class RuleType:
         row: Returns a rule's table columns, apart from its ID, expiry and reason.
         sort_key: The sort key for listings.
         id_metavar: The placeholder for the ID in the usage text.
+        name_field: A unique field that ``show`` and ``remove`` accept in place of the ID.
         repeated_field: A field that accepts several values and creates one rule for each. Users refer to such rules by
             this value instead of an ID, and ``row`` returns all their columns.
         key_fields: The fields that identify a rule when ``repeated_field`` is set.
         format_added: Formats the confirmation message, given the added rule and whether it is new.
         arguments: Additional arguments that are not fields, by name.
-        exclude: Fields of ``FaultRule`` that this type does not support.
+        exclude: Fields of ``Rule`` that this type does not support.
         convert_arguments: Converts parsed arguments to field values.
         test: The ``test`` subcommand, if any.
         extra_commands_module: A module that registers additional subcommands.
@@ -272,6 +273,7 @@ class RuleType:
     row: Callable[[Any], Row]
     sort_key: Callable[[Any], Any] = _default_sort_key
     id_metavar: str = "ID"
+    name_field: str = ""
     repeated_field: str = ""
     key_fields: Sequence[str] = ()
     format_added: Callable[[Any, bool], str] | None = None

@@ -163,10 +163,18 @@ def _show(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 def find_rule(args: argparse.Namespace, rule_type: RuleType) -> Any:
     """Return the rule with the ID in *args*, or print an error and return ``None``."""
-    rule = next((rule for rule in list_rules(args, rule_type) if rule.id == args.id), None)
+    [id] = _resolve_ids(args, rule_type, [args.id])
+    rule = next((rule for rule in list_rules(args, rule_type) if rule.id == id), None)
     if rule is None:
         print(f"mtaq: there is no {rule_type.singular_name} {args.id}", file=sys.stderr)
     return rule
+
+
+def _resolve_ids(args: argparse.Namespace, rule_type: RuleType, texts: Sequence[str]) -> list[str]:
+    """Replace the rule names among *texts* with IDs. An existing ID takes precedence over a name."""
+    rules = list_rules(args, rule_type) if rule_type.name_field else []
+    ids = {getattr(rule, rule_type.name_field): rule.id for rule in rules} | {rule.id: rule.id for rule in rules}
+    return [ids.get(text, text) for text in texts]
 
 
 def _print_details(details: Mapping[str, Any], *, as_json: bool) -> int:
@@ -182,7 +190,7 @@ def _remove(args: argparse.Namespace, rule_type: RuleType) -> int:
     if rule_type.repeated_field:
         names = {rule.id: getattr(rule, rule_type.repeated_field) for rule in build_rules(args, rule_type)}
     else:
-        names = {id: f"{rule_type.singular_name} {id}" for id in args.ids}
+        names = {id: f"{rule_type.singular_name} {id}" for id in _resolve_ids(args, rule_type, args.ids)}
     return remove_rules(args, rule_type, names)
 
 

@@ -159,7 +159,7 @@ async def report(console: ConsoleDep, kind: Literal["failures", "sites", "dmarc"
 @router.get("/settings")
 async def settings(console: ConsoleDep) -> SettingList:
     """List all configuration keys with their values and origins."""
-    return console.settings()
+    return await console.settings()
 
 
 @router.get("/changes")

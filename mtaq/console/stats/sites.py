@@ -24,6 +24,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.rates import HOUR_S, Span, build_rates
 from mtaq.console.stats.rings import TimeSeriesCounters
 from mtaq.console.stats.site_names import abbreviate_hosts, display_name, provider_name
+from mtaq.console.stats.site_order import SiteOrder, select_sites
 from mtaq.console.stats.traffic import SITE_COUNTERS, ratio
 
 PAGE_SIZE = 50
@@ -85,7 +86,9 @@ def _main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog | Non
     return Chip(text=(replies[0].text if replies else "") or "Retry", tone="later")
 
 
-def list_sites(state: ConsoleState, now: int, cursor: str | None) -> SiteList:
+def list_sites(
+    state: ConsoleState, now: int, cursor: str | None, find: str = "", order: SiteOrder = "queued"
+) -> SiteList:
     """Return a page of sites. *cursor* is the previous page's ``next``.
 
     Raises:
@@ -102,6 +105,7 @@ def list_sites(state: ConsoleState, now: int, cursor: str | None) -> SiteList:
     )
     if not names:
         text = "No mail has been sent yet."
+    names = select_sites(state, names, find, order, now)
     start = parse_cursor(cursor) or 0  # an offset, so that paging ends even though the order keeps changing
     page, next_cursor = names[start : start + PAGE_SIZE], start + PAGE_SIZE
     return SiteList(
