@@ -98,6 +98,22 @@ def check_submission(draft: DraftSettings, findings: ConfigProblems) -> None:
             draft.report_warning(findings, problem, "smtp-auth", "smtp-tls-client-ca", "smtp-range", port=port)
 
 
+def check_legacy_clients(draft: DraftSettings, findings: ConfigProblems) -> None:
+    """Warn about the settings that weaken security for legacy devices."""
+    for port, options in draft.enabled_ports():
+        networks = options.smtp_auth_plaintext_range
+        if networks and options.smtp_auth:
+            clients = "any client" if networks.covers_internet else "these networks"
+            problem = f"port {port} accepts unencrypted passwords from {clients}; list only devices that cannot use TLS"
+            draft.report_warning(findings, problem, "smtp-auth-plaintext-range", port=port)
+        if options.smtp_tls_min in ("1.0", "1.1") and options.smtp_certificate:
+            problem = (
+                f"port {port} accepts TLS {options.smtp_tls_min} and weak ciphers, which are insecure; use this port "
+                "only for legacy devices"
+            )
+            draft.report_warning(findings, problem, "smtp-tls-min", port=port)
+
+
 def check_open_relay(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Reject a configuration that would make mtaq an open relay."""
     if draft.settings.queues.rabbitmq_inbox != draft.settings.queues.rabbitmq_outbox:
@@ -258,7 +274,11 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("smtp-port", "smtp-secure-port", "metrics-port"), check_ports),
     (("smtp-port", "smtp-secure-port", "metrics-port", "www-port", "www-ip", "www-url", "www-proxies"), check_console),
     (("smtp-enabled", "smtp-certificate", "smtp-key", "user"), check_certificates),
-    (("smtp-enabled", "smtp-auth", "smtp-certificate", "smtp-key", "user"), check_auth_backends),
+    (
+        ("smtp-enabled", "smtp-auth", "smtp-auth-plaintext-range", "smtp-certificate", "smtp-key", "user"),
+        check_auth_backends,
+    ),
+    (("smtp-enabled", "smtp-auth", "smtp-auth-plaintext-range", "smtp-tls-min"), check_legacy_clients),
     (("smtp-enabled", "smtp-certificate", "smtp-tls-client-ca", "user"), check_client_cas),
     (("smtp-enabled", "smtp-hook", "smtp-pipeline", "user"), check_hooks),
     (("spool-directory", "spool-fail-directory", "user"), check_spool),

@@ -103,8 +103,13 @@ def check_client_cas(draft: DraftSettings, findings: ConfigProblems) -> None:
 def check_auth_backends(draft: DraftSettings, findings: ConfigProblems) -> None:
     """Check that ports with SMTP AUTH have TLS and that the backends' files are accessible."""
     for port, options in draft.enabled_ports():
-        if options.smtp_auth and not options.smtp_certificate and not options.smtp_key:
-            problem = f"port {port} has no certificate, and SMTP AUTH requires TLS; expected smtp-certificate too"
+        if options.smtp_auth and not (
+            options.smtp_certificate or options.smtp_key or options.smtp_auth_plaintext_range
+        ):
+            problem = (
+                f"port {port} has no certificate, and SMTP AUTH requires TLS; expected smtp-certificate too, or "
+                "smtp-auth-plaintext-range for legacy devices"
+            )
             draft.report_error(findings, problem, "smtp-auth", port=port)
         for backend in options.smtp_auth:
             problem = _describe_access_problem(backend, draft.settings.process.user)

@@ -37,7 +37,7 @@ from mtaq.model.address import Address
 
 Strictness = Literal["strict", "loose"]
 EnvelopeSyntax = Literal["strict", "common", "loose"]
-MinTlsVersion = Literal["1.2", "1.3"]
+MinTlsVersion = Literal["1.0", "1.1", "1.2", "1.3"]
 DomainRequirement = Literal["any", "qualified", "resolvable"]
 RelayPolicy = Literal["authenticated", "range", "none"]
 ExtractMode = Literal["true", "false", "trusted"]
@@ -130,10 +130,11 @@ class ReceiveOptions:
     smtp_ciphers: str | None = option(
         optional(cipher_string), "", per_port=True, reload=True, default_doc="OpenSSL's default",
         example="ECDHE+AESGCM:ECDHE+CHACHA20",
-        doc="OpenSSL cipher string for TLS 1.2. It does not affect TLS 1.3.")
+        doc="OpenSSL cipher string for TLS 1.2 and older. It does not affect TLS 1.3.")
     smtp_tls_min: MinTlsVersion = option(
-        choice("1.2", "1.3"), "1.2", per_port=True, reload=True, rfc="RFC 8996",
-        doc="Minimum TLS version.")
+        choice("1.0", "1.1", "1.2", "1.3"), "1.2", per_port=True, reload=True, rfc="RFC 8996",
+        doc="Minimum TLS version. `1.0` and `1.1` are insecure and also enable weak ciphers; use them only on a "
+            "separate port for legacy devices.")
     smtp_tls_client_ca: str | None = option(
         optional(absolute_path), "", per_port=True, reload=True, rfc="RFC 8446 §4.3.2",
         example="/etc/mtaq/clients-ca.pem",
@@ -145,7 +146,12 @@ class ReceiveOptions:
         secret=mask_auth_backends, rfc="RFC 4954", example="file:///etc/mtaq/users",
         doc="SMTP AUTH backends: `hardcoded://user:password,…`, `file:///path`, `exec:///path`, "
             "`http(s)://host/path`, `ldap(s)://host:port/base_dn`, `radius://identifier:secret@host:port`, "
-            "`users://name,pattern*`. AUTH is offered only over TLS, so the port needs a certificate.")
+            "`users://name,pattern*`. AUTH is offered only over TLS, so the port needs a certificate, unless "
+            "`smtp-auth-plaintext-range` is set.")
+    smtp_auth_plaintext_range: IpRanges = option(
+        ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True, example="192.168.20.0/24",
+        doc="Networks whose clients may use SMTP AUTH without TLS, for legacy devices. Their passwords cross the "
+            "network unencrypted.")
     smtp_auth_failures: int = option(
         integer(1, 1_000_000), "5", reload=True,
         doc="Block a client IP for 10 minutes after this many failed logins within 10 minutes.")

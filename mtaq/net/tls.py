@@ -1,4 +1,4 @@
-"""Create TLS contexts, with TLS 1.2 as the minimum (RFC 8996) and without renegotiation or compression.
+"""Create TLS contexts, with TLS 1.2 as the default minimum (RFC 8996) and without renegotiation or compression.
 
 A file that cannot be loaded raises ``ConfigError`` with its name.
 """
@@ -6,6 +6,7 @@ A file that cannot be loaded raises ``ConfigError`` with its name.
 from __future__ import annotations
 
 import ssl
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -14,9 +15,14 @@ from mtaq.model.errors import ConfigError
 if TYPE_CHECKING:
     from mtaq.model.message import TlsInfo
 
-TlsVersion = Literal["1.2", "1.3"]
+TlsVersion = Literal["1.0", "1.1", "1.2", "1.3"]
 
-_TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_TLS_VERSIONS = {
+    "1.0": ssl.TLSVersion.TLSv1,
+    "1.1": ssl.TLSVersion.TLSv1_1,
+    "1.2": ssl.TLSVersion.TLSv1_2,
+    "1.3": ssl.TLSVersion.TLSv1_3,
+}
 
 
 def client_context(*, verified: bool, ca_file: Path | None = None) -> ssl.SSLContext:
@@ -61,7 +67,7 @@ def server_context(
         certificate: A PEM file with the certificate and its intermediates.
         key: The unencrypted PEM private key; ``None`` if it is in *certificate*.
         ciphers: The OpenSSL cipher string for TLS 1.2; ``None`` for the default.
-        min_version: The minimum TLS version.
+        min_version: The minimum TLS version. Below 1.2, OpenSSL's security level drops to 0.
         client_ca_file: PEM CAs for optional client certificates. An invalid certificate fails the handshake.
 
     Raises:
@@ -76,9 +82,12 @@ def server_context(
     except (OSError, ValueError) as error:
         files = f"{certificate} and {key}" if key else f"{certificate}"
         raise ConfigError(f"no usable certificate and key in {files}: {_describe_error(error)}") from error
+    # Python's default list omits ciphers that old mail servers need, which would make them fall back to plaintext.
+    cipher_string = "DEFAULT" if ciphers is None else ciphers
+    if min_version in ("1.0", "1.1"):
+        cipher_string += ":@SECLEVEL=0"  # these versions sign with MD5 and SHA-1, which higher levels forbid
     try:
-        # Python's default list omits ciphers that old mail servers need, which would make them fall back to plaintext.
-        context.set_ciphers("DEFAULT" if ciphers is None else ciphers)
+        context.set_ciphers(cipher_string)
     except ssl.SSLError as error:
         raise ConfigError(f"the cipher string {ciphers!r} selects no ciphers") from error
     if client_ca_file is not None:
@@ -99,7 +108,8 @@ def tls_info(session: ssl.SSLObject) -> TlsInfo:
 
 
 def _harden(context: ssl.SSLContext, min_version: TlsVersion) -> None:
-    context.minimum_version = _TLS_VERSIONS[min_version]
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the configuration check warns
+        context.minimum_version = _TLS_VERSIONS[min_version]
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
 
 

@@ -87,9 +87,10 @@ class PortPolicy:
         self._scram_secret = scram_secret
         self._hostnames = hostnames
         self._starttls = starttls
+        self._has_plaintext_auth = bool(options.smtp_auth_plaintext_range)
         self._max_size_bytes = advertised_size(options.smtp_maxsize, broker_max_bytes)
         self._range_is_trusted = not options.smtp_range.covers_internet and self.may_relay(authenticated=False)
-        self._session_options: dict[tuple[str, bool], SessionOptions] = {}
+        self._session_options: dict[tuple[str, bool, bool], SessionOptions] = {}
 
     @property
     def handshake_timeout_s(self) -> float:
@@ -152,10 +153,11 @@ class PortPolicy:
 
     def session_options(self, local_ip: str, remote_ip: str, *, authenticated: bool) -> SessionOptions:
         """Return the extensions and limits for a session with this client."""
-        key = self.hostname(local_ip), self.is_internal_client(remote_ip, authenticated=authenticated)
+        plaintext_auth = self._has_plaintext_auth and self.options.smtp_auth_plaintext_range.contains(remote_ip)
+        key = self.hostname(local_ip), self.is_internal_client(remote_ip, authenticated=authenticated), plaintext_auth
         cached = self._session_options.get(key)
         if cached is None:
-            hostname, is_internal_client = key
+            hostname, is_internal_client, _ = key
             options = self.options
             cached = self._session_options[key] = SessionOptions(
                 hostname=hostname,
@@ -167,6 +169,7 @@ class PortPolicy:
                 starttls=self._starttls,
                 timeout_s=self.options.smtp_timeout,
                 auth_mechanisms=self._auth_mechanisms(),
+                plaintext_auth=plaintext_auth,
                 dsn=is_internal_client and options.dsn_advertise,
                 repairs=tuple(repair for repair in options.smtp_repair if is_internal_client or repair != "line-ends"),
                 lenient="commands" in options.smtp_repair,

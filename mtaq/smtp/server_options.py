@@ -28,6 +28,7 @@ class SessionOptions:
         max_errors: The number of bad commands tolerated since the last accepted message.
         timeout_s: The idle timeout, enforced by the caller.
         auth_mechanisms: The SASL mechanisms to offer over TLS, in order (RFC 4954 §3). Empty disables AUTH.
+        plaintext_auth: Offer them without TLS as well.
         dsn: Offer DSN (RFC 3461); otherwise its parameters are rejected as unknown.
         requiretls: Offer REQUIRETLS over TLS (RFC 8689 §2).
         limits: Advertise ``max_recipients`` with LIMITS (RFC 9422).
@@ -51,6 +52,7 @@ class SessionOptions:
     max_errors: int = 20
     timeout_s: float = 300
     auth_mechanisms: tuple[str, ...] = ()
+    plaintext_auth: bool = False
     dsn: bool = False
     requiretls: bool = False
     limits: bool = False
@@ -65,8 +67,8 @@ class SessionOptions:
         return self.starttls and not secure
 
     def offers_auth(self, secure: bool) -> bool:
-        """Return whether AUTH and the AUTH parameter of MAIL are available. Both require TLS."""
-        return secure and bool(self.auth_mechanisms)
+        """Return whether AUTH and the AUTH parameter of MAIL are available."""
+        return (secure or self.plaintext_auth) and bool(self.auth_mechanisms)
 
     def offers_requiretls(self, secure: bool) -> bool:
         """Return whether REQUIRETLS is available."""

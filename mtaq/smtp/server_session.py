@@ -15,7 +15,7 @@ Choices that the standards leave open (see docs/reference/standards.md):
 - Data pipelined after STARTTLS is discarded.
 - A BDAT with an unparsable size ends the session, since its chunk would be read as commands.
 - Malformed addresses and rejected recipients do not count toward the error limit; mailing lists contain them.
-- AUTH is neither advertised nor accepted without TLS.
+- AUTH is neither advertised nor accepted without TLS, unless ``SessionOptions.plaintext_auth`` is set.
 """
 
 from __future__ import annotations
@@ -350,7 +350,7 @@ class ServerSession:
     def _check_auth_allowed(self, mechanism: str) -> Reply | None:
         if not self.options.auth_mechanisms:
             return codes.NOT_IMPLEMENTED
-        if not self.secure:
+        if not self.options.offers_auth(self.secure):
             return codes.AUTH_NEEDS_TLS
         if not self.esmtp:
             return codes.NEED_HELO

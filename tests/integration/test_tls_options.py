@@ -194,14 +194,14 @@ def test_mistakes_are_told_at_once(tmp_path: Path) -> None:
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "both.pem"))
     relay = Relay(
         tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_certificate=tmp_path / "both.pem",
-        smtp_key=tmp_path / "both.pem", smtp_ciphers="NOPE", smtp_tls_min="1.1",
+        smtp_key=tmp_path / "both.pem", smtp_ciphers="NOPE", smtp_tls_min="0.9",
         smtp_tls_client_ca=tmp_path / "missing.pem",
     )  # fmt: skip
     relay.start()
     try:
         assert relay.wait() == 78
         log = relay.log.read_text()
-        for words in ("smtp-ciphers: 'NOPE' selects no", "smtp-tls-min: '1.1'", "missing.pem cannot be read"):
+        for words in ("smtp-ciphers: 'NOPE' selects no", "smtp-tls-min: '0.9'", "missing.pem cannot be read"):
             assert words in log
     finally:
         relay.cleanup()
