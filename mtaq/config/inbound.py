@@ -154,7 +154,8 @@ class ReceiveOptions:
             "network unencrypted.")
     smtp_auth_failures: int = option(
         integer(1, 1_000_000), "5", reload=True,
-        doc="Block a client IP for 10 minutes after this many failed logins within 10 minutes.")
+        doc="Failed logins within 10 minutes after which a client IP gets `421 4.7.0` for that username. If the "
+            "credentials all differed, the IP is blocked for 10 minutes.")
     smtp_auth_required: bool = option(
         boolean, "false", per_port=True, reload=True, rfc="RFC 6409 §4.3",
         doc="Require authentication for all mail, even to local addresses; other clients get `530 5.7.0` at MAIL. "
@@ -200,8 +201,8 @@ class ReceiveOptions:
         doc="Maximum recipients per transaction; further recipients get `452 4.5.3`.")
     smtp_protection: bool = option(
         boolean, "true", per_port=True, reload=True,
-        doc="Reject clients on the blocklist (`mtaq block`) with `554 5.7.1`, and automatically block clients for "
-            "10 minutes after failed logins (`smtp-auth-failures`) or repeated protocol abuse.")
+        doc="Reject clients on the blocklist (`mtaq block`) with `554 5.7.1`, and automatically block clients with "
+            "`421 4.7.0` for 10 minutes after failed logins (`smtp-auth-failures`) or repeated protocol abuse.")
     smtp_timeout: int = option(
         seconds, "300", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2.7",
         doc="Idle timeout. The session is closed with `421 4.4.2`.")

@@ -2,6 +2,9 @@
 
 ``mtaq.limits.clients`` defines what counts as one client. Counts are shared by an instance's processes; the resulting
 blocks apply to all instances.
+
+A device that keeps retrying an outdated password is not guessing, and others may share its IP address. Repeating a
+failed login therefore locks out only that username at that address; blocking the address takes different attempts.
 """
 
 from __future__ import annotations
@@ -32,18 +35,27 @@ class AbuseTracker:
         self._state = state
         self._now = now
 
-    def failed_logins(self, ip: str) -> int:
-        """Return how many logins from this client failed within the window."""
-        return self._counts.count(_counter_key(b"login ", ip), now=self._now())
+    def is_locked_out(self, ip: str, user: str, *, max_failures: int) -> bool:
+        """Return whether the client has reached the limit, either for *user* or with different credentials."""
+        keys = _counter_key(b"login ", ip), _user_key(ip, user)
+        return any(self._counts.count(key, now=self._now()) >= max_failures for key in keys)
 
-    async def record_failed_login(self, ip: str, *, max_failures: int, block: bool) -> bool:
-        """Count a failed login; return whether the limit is reached, blocking the client if *block* is set."""
-        count = self._counts.add(_counter_key(b"login ", ip), now=self._now())
-        if count < max_failures:
-            return False
-        if block:
-            await self._block(ip, f"{count} failed logins")
-        return True
+    async def record_failed_login(
+        self, ip: str, user: str, password_digest: bytes, *, max_failures: int, block: bool
+    ) -> bool:
+        """Count a failed login, and return whether *user* is now locked out at this client.
+
+        Args:
+            password_digest: A keyed hash that identifies a repeated password.
+            block: Whether to block a client that reaches the limit with different credentials.
+        """
+        now, user_key = self._now(), _user_key(ip, user)
+        self._counts.add(user_key, now=now)
+        if self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1:
+            count = self._counts.add(_counter_key(b"login ", ip), now=now)
+            if count >= max_failures and block:
+                await self._block(ip, f"{count} failed logins")
+        return self.is_locked_out(ip, user, max_failures=max_failures)
 
     async def record_abuse(self, ip: str, *, block: bool) -> None:
         """Count a session closed for protocol abuse, and block the client once it reaches the limit."""
@@ -64,6 +76,10 @@ def is_abuse(final_reply: Reply, client: ConnectionInfo) -> bool:
     if final_reply in (codes.NOT_HTTP, codes.EARLY_TALKER):
         return client.remote_ip != client.local_ip and not is_internal(client.remote_ip)
     return final_reply == codes.TOO_MANY_ERRORS
+
+
+def _user_key(ip: str, user: str) -> bytes:
+    return _counter_key(b"user ", ip) + user.encode(errors="replace")
 
 
 def _counter_key(prefix: bytes, ip: str) -> bytes:

@@ -7,6 +7,7 @@ never logged, nor are usernames of failed attempts, since users sometimes swap t
 from __future__ import annotations
 
 import asyncio
+import hmac
 
 from mtaq.model.login import AuthVerdict
 from mtaq.model.reply import Reply
@@ -53,17 +54,17 @@ class AuthHandler:
         self, login: PasswordLogin, authenticator: Authenticator, context: SessionContext
     ) -> Reply:
         """Verify a username and password, and return the reply."""
-        if self._is_locked_out(context):
+        if self._is_locked_out(login.user, context):
             return codes.TOO_MANY_LOGINS
         client_ip = context.connection.remote_ip
         verdict = await authenticator.check(login.user, login.password, client_ip=client_ip)
-        return await self._finish_attempt(verdict, login.mechanism, login.user, context)
+        return await self._finish_attempt(verdict, login.mechanism, login.user, context, login.password)
 
     async def scram_keys(
         self, request: ScramKeysRequest, authenticator: Authenticator, context: SessionContext
     ) -> ScramKeys | Reply | None:
         """Return the user's SCRAM keys, or a rejection if the client is locked out."""
-        if self._is_locked_out(context):
+        if self._is_locked_out(request.user, context):
             return codes.TOO_MANY_LOGINS
         return await authenticator.scram_keys(request.user)
 
@@ -73,11 +74,13 @@ class AuthHandler:
             AuthVerdict.ACCEPTED if proof.ok else AuthVerdict.REFUSED, proof.mechanism, proof.user, context
         )
 
-    def _is_locked_out(self, context: SessionContext) -> bool:
+    def _is_locked_out(self, user: str, context: SessionContext) -> bool:
         max_failures = context.policy.options.smtp_auth_failures
-        return self._abuse_tracker.failed_logins(context.connection.remote_ip) >= max_failures
+        return self._abuse_tracker.is_locked_out(context.connection.remote_ip, user, max_failures=max_failures)
 
-    async def _finish_attempt(self, verdict: AuthVerdict, mechanism: str, user: str, context: SessionContext) -> Reply:
+    async def _finish_attempt(
+        self, verdict: AuthVerdict, mechanism: str, user: str, context: SessionContext, password: str = ""
+    ) -> Reply:
         LOGINS.labels(verdict.value).inc()
         log_fields: Fields = {
             "session_id": context.session_id,
@@ -93,8 +96,15 @@ class AuthHandler:
             return codes.AUTH_TEMPORARY_FAILURE
         self._events.write(LOGIN_REFUSED, **log_fields)
         options = context.policy.options
+        digest = hmac.digest(
+            context.policy.scram_secret, b"failed login " + password.encode(errors="replace"), "sha256"
+        )
         is_locked_out = await self._abuse_tracker.record_failed_login(
-            context.connection.remote_ip, max_failures=options.smtp_auth_failures, block=options.smtp_protection
+            context.connection.remote_ip,
+            user,
+            digest,
+            max_failures=options.smtp_auth_failures,
+            block=options.smtp_protection,
         )
         await asyncio.sleep(self._failure_delay_s)
         return codes.TOO_MANY_LOGINS if is_locked_out else codes.LOGIN_FAILED

@@ -19,6 +19,7 @@ from mtaq.smtp.server_options import SessionOptions
 from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.spam.filter import SpamFilter
 from mtaq.state.hostnames import Hostnames
+from mtaq.state.rules.block import Block
 
 #: TLS handshake timeout, unless ``smtp-timeout`` is shorter.
 HANDSHAKE_TIMEOUT_S = 30.0
@@ -54,6 +55,7 @@ class PortPolicy:
         needs_body: Whether large messages stay in memory for processing instead of streaming to the store.
         checks: The check runner, if any.
         spam: The spam filter, if any.
+        scram_secret: A random key that all workers of a supervisor share.
     """
 
     def __init__(
@@ -84,7 +86,7 @@ class PortPolicy:
         self.spam = spam
         self._relay = options.relay
         self._local_authserv_ids = frozenset(local_authserv_ids)
-        self._scram_secret = scram_secret
+        self.scram_secret = scram_secret
         self._hostnames = hostnames
         self._starttls = starttls
         self._has_plaintext_auth = bool(options.smtp_auth_plaintext_range)
@@ -98,13 +100,19 @@ class PortPolicy:
         return min(HANDSHAKE_TIMEOUT_S, float(self.options.smtp_timeout))
 
     def check_connection(
-        self, remote_ip: str, broker: BrokerState, *, blocked: bool = False, any_ip: bool = False
+        self, remote_ip: str, broker: BrokerState, *, block: Block | None = None, any_ip: bool = False
     ) -> Reply | None:
-        """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``."""
-        if blocked and self.options.smtp_protection:
+        """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``.
+
+        An automatic *block* is transient, because innocent clients may share the IP address and must not bounce mail.
+        """
+        block = block if self.options.smtp_protection else None
+        if block is not None and not block.automatic:
             return codes.BLOCKED
         if not any_ip and not self.options.smtp_range.contains(remote_ip):
             return codes.NOT_ALLOWED
+        if block is not None:
+            return codes.TEMPORARILY_BLOCKED
         if broker is not BrokerState.UP:
             return codes.UNAVAILABLE
         return None
@@ -177,7 +185,7 @@ class PortPolicy:
                 requiretls=True,
                 limits=True,
                 intercepted_commands=self.hook.commands if self.hook is not None else frozenset(),
-                scram_secret=self._scram_secret,
+                scram_secret=self.scram_secret,
             )
         return cached
 

@@ -150,11 +150,11 @@ def test_stopping_while_a_back_end_hangs(start: Callable[..., Relay], tmp_path: 
 def test_failures_block_a_client_in_every_process(start: Callable[..., Relay]) -> None:
     """The fifth failure, whichever processes the others met, ends its session and blocks the client for ten minutes."""
     relay = start(smtp_threads=2)
-    assert {log_in(relay, "wrong")[:9] for _ in range(4)} == {"535 5.7.8"}
+    assert {log_in(relay, f"guess{number}")[:9] for number in range(4)} == {"535 5.7.8"}
     assert log_in(relay, "secret", "127.0.0.2").startswith("235")
     assert log_in(relay, "wrong").startswith("421 4.7.0")
     wait_until(
-        lambda: {relay.greeting()[:9] for _ in range(20)} == {"554 5.7.1"}, "both processes to refuse the client"
+        lambda: {relay.greeting()[:9] for _ in range(20)} == {"421 4.7.0"}, "both processes to refuse the client"
     )
     [block] = blocks(relay)
     assert (block["network"], block["automatic"]) == ("127.0.0.1/32", True)
@@ -164,6 +164,15 @@ def test_failures_block_a_client_in_every_process(start: Callable[..., Relay]) -
     assert log_in(relay, "secret", "127.0.0.2").startswith("235")
     [added] = relay.events("block.added")
     assert added["network"] == "127.0.0.1/32"
+
+
+def test_an_outdated_password_does_not_affect_other_users(start: Callable[..., Relay]) -> None:
+    """Several devices often share one IP address."""
+    relay = start(smtp_auth="hardcoded://ada:secret,grace:other", smtp_auth_failures=2)
+    assert [log_in(relay, "outdated")[:3] for _ in range(4)] == ["535", "421", "421", "421"]
+    with session(relay) as wire:
+        assert wire.say(b"AUTH PLAIN " + base64.b64encode(b"\0grace\0other")).startswith("235")
+    assert relay.events("block.added") == []
 
 
 def test_failures_without_protection(start: Callable[..., Relay]) -> None:

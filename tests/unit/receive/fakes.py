@@ -21,6 +21,7 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.receive.rejected_mail import RejectedMailSaver
 from mtaq.receive.service import ServerResources
 from mtaq.smtpauth.authenticator import Authenticator
+from mtaq.state.rules.block import Block
 from mtaq.telemetry.events import EventLog
 
 NOW = datetime(2026, 5, 1, 5, 59, 58, tzinfo=UTC)
@@ -94,9 +95,9 @@ class State:
         """Is it among ours?"""
         return address in self.local
 
-    def block_for(self, ip: str) -> object | None:
+    def block_for(self, ip: str) -> Block | None:
         """Is it among the blocked?"""
-        return ip if ip in self.blocked else None
+        return Block(network=ip, created_at=NOW) if ip in self.blocked else None
 
     async def add_block(self, network: str, *, reason: str, duration_s: float, automatic: bool = True) -> None:
         """Note it."""

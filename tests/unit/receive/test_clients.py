@@ -19,17 +19,31 @@ def misdeeds() -> tuple[AbuseTracker, State]:
 async def test_the_last_failed_login_blocks() -> None:
     """It says so, and whoever fails on is blocked anew."""
     counted, state = misdeeds()
-    told = [await counted.record_failed_login("192.0.2.1", max_failures=3, block=True) for _ in range(4)]
+    told = [
+        await counted.record_failed_login("192.0.2.1", "ada", bytes(n), max_failures=3, block=True) for n in range(4)
+    ]
     assert told == [False, False, True, True]
     assert state.added == [("192.0.2.1", "3 failed logins"), ("192.0.2.1", "4 failed logins")]
-    assert counted.failed_logins("192.0.2.1") == 4
-    assert counted.failed_logins("192.0.2.2") == 0
+    assert counted.is_locked_out("192.0.2.1", "grace", max_failures=3)
+    assert not counted.is_locked_out("192.0.2.2", "ada", max_failures=3)
+
+
+async def test_a_repeated_password_locks_out_only_its_user() -> None:
+    """A device with an outdated password does not block the other clients at its IP address."""
+    counted, state = misdeeds()
+    told = [await counted.record_failed_login("192.0.2.1", "ada", b"old", max_failures=3, block=True) for _ in range(4)]
+    assert told == [False, False, True, True]
+    assert not counted.is_locked_out("192.0.2.1", "grace", max_failures=3)
+    assert state.added == []
 
 
 async def test_addresses_of_one_customer_count_together() -> None:
     """Who tries from each address of a /64 in turn is one client all the same."""
     counted, state = misdeeds()
-    told = [await counted.record_failed_login(f"2001:db8::{number}", max_failures=2, block=True) for number in (1, 2)]
+    told = [
+        await counted.record_failed_login(f"2001:db8::{number}", f"user{number}", b"", max_failures=2, block=True)
+        for number in (1, 2)
+    ]
     assert told == [False, True]
     assert state.added == [("2001:db8::2", "2 failed logins")]
 
@@ -37,7 +51,7 @@ async def test_addresses_of_one_customer_count_together() -> None:
 async def test_without_protection_nobody_is_blocked() -> None:
     """Failures are counted and told of; the list does not grow."""
     counted, state = misdeeds()
-    assert await counted.record_failed_login("192.0.2.1", max_failures=1, block=False)
+    assert await counted.record_failed_login("192.0.2.1", "ada", b"", max_failures=1, block=False)
     for _ in range(MAX_ABUSIVE_SESSIONS):
         await counted.record_abuse("192.0.2.1", block=False)
     assert state.added == []

@@ -95,7 +95,8 @@ async def test_a_back_end_that_is_down_is_nobodys_failure() -> None:
 async def test_too_many_failures() -> None:
     """The last one is told so and blocks; from then on nobody is asked, right password or not, by any mechanism."""
     world = World()
-    assert [await world.say(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
+    guesses = (LOGIN, PasswordLogin("PLAIN", "ada", "hunter3"))
+    assert [await world.say(guess) for guess in guesses] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
     assert world.state.added == [("198.51.100.7", "2 failed logins")]
     world.back_ends.verdict = AuthVerdict.ACCEPTED
     asked = len(world.back_ends.asked)
