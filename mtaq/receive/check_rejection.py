@@ -1,7 +1,8 @@
 """Reject messages that fail SPF, DMARC or spam checks (``smtp-check-reject``).
 
 Only definite failures are rejected, never ``temperror``. Authenticated users are exempt from SPF and DMARC, but not
-from the spam check, because accounts can be compromised.
+from the spam check, because accounts can be compromised. Rspamd's ``soft reject``, which its greylisting and
+rate limits use, defers the message unless another check rejects it.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ def find_check_rejection(
         rejection = _rejection_for(report.results.get(check))
         if rejection is not None:
             return rejection
+    spam = report.results.get("spam") if "spam" in enforced_checks else None
+    if isinstance(spam, SpamResult) and spam.action == "soft reject":
+        return codes.SPAM_DEFERRED, f"spam: soft reject from {spam.engine}"
     return None
 
 

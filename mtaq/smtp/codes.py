@@ -36,6 +36,7 @@ TEMPORARILY_BLOCKED: Final = reply(421, "4.7.0", "your IP address is temporarily
 TOO_MANY_ERRORS: Final = reply(421, "4.7.0", "too many errors")
 DNS_TEMPORARY_FAILURE: Final = reply(451, "4.4.3", "temporary DNS lookup failure, try again later")
 RATE_EXCEEDED: Final = reply(450, "4.7.1", "too many messages from your address, try again later")
+SPAM_DEFERRED: Final = reply(451, "4.7.1", "message deferred by the spam filter, try again later")
 TRY_LATER: Final = reply(451, "4.3.0", "temporary local error, try again later")
 NO_MEMORY: Final = reply(452, "4.3.1", "too many concurrent messages, try again later")
 NO_STORAGE: Final = reply(452, "4.3.1", "insufficient system storage, try again later")

@@ -12,6 +12,7 @@ from mtaq.mailauth.spam import SpamResult
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.check_report import CheckReport, InconclusiveResult
 from mtaq.receive.checks import CheckRunner
+from mtaq.spam.rspamd import parse_response
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, SPAM, Dns
 from tests.unit.receive.fakes import event_log
 
@@ -135,3 +136,14 @@ async def test_who_has_logged_in() -> None:
     assert find_check_rejection(await spf_report(b"v=spf1 -all"), ALL, user) is None
     assert find_check_rejection(CheckReport({"dmarc": FAILED}), ALL, user) is None
     assert find_check_rejection(CheckReport({"dmarc": FAILED, "spam": SPAM}), ALL, user) is not None
+
+
+@pytest.mark.parametrize("is_skipped", [b"false", b"true"])
+def test_a_soft_reject_defers_the_message(is_skipped: bytes) -> None:
+    """It applies only where the spam check is enforced, and a permanent rejection takes precedence."""
+    spam = parse_response(b'{"action": "soft reject", "score": 0, "required_score": 15, "is_skipped": %s}' % is_skipped)
+    reply, _ = find_check_rejection(CheckReport({"spam": spam}), ALL, replace(ORIGIN, user="ada"))
+    assert (reply.code, reply.status) == (451, "4.7.1")
+    assert find_check_rejection(CheckReport({"spam": spam}), ("spf",), ORIGIN) is None
+    reply, _ = find_check_rejection(CheckReport({"spam": spam, "dmarc": FAILED}), ("spam", "dmarc"), ORIGIN)
+    assert reply.code == 550
