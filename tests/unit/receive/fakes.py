@@ -198,7 +198,7 @@ def no_evidence(broker: Broker, queue: str | None = None) -> RejectedMailSaver:
     return RejectedMailSaver(queue, broker=broker, track_task=tasks.add, server_id="test", clock=lambda: NOW)
 
 
-def session_info(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionContext:
+def facts(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionContext:
     """Return the facts of a plain session."""
     connection = ConnectionInfo(
         local_ip=local_ip, local_port=25, remote_ip="198.51.100.7", remote_port=40112, helo="client.test"
