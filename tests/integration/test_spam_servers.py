@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from mtaq.mailauth.spam import SpamResult
+from mtaq.receive.check_rejection import find_check_rejection
+from mtaq.receive.check_report import CheckReport
 from mtaq.spam.filter import SpamEngine, SpamFilter
 from mtaq.spam.rspamd import Rspamd
 from mtaq.spam.spamassassin import SpamAssassin
@@ -102,6 +104,13 @@ async def test_rspamd_knows_the_envelope(rspamd: int) -> None:
     assert (result.result, result.action, result.threshold) == ("ham", "no action", 15.0)
     asked = "ASKED_grace@example.com+joan@example.com|ada@example.org|193.0.6.139|client.test||srv.id"
     assert asked in result.rules
+
+
+async def test_rspamd_defers(rspamd: int) -> None:
+    """Its soft reject becomes a temporary SMTP reply."""
+    result, _ = await judged(Rspamd(f"http://127.0.0.1:{rspamd}"), HAM + b"ratelimited\r\n")
+    reply, _ = find_check_rejection(CheckReport({"spam": result}), ("spam",), GLOBAL)
+    assert (reply.code, reply.status) == (451, "4.7.1")
 
 
 async def test_rspamd_marks(rspamd: int) -> None:

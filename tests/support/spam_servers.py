@@ -1,4 +1,4 @@
-"""Real spam filters, each private to a test: spamd with its own rules alone, and Rspamd with two rules of ours.
+"""Real spam filters, each private to a test: spamd with its own rules alone, and Rspamd with three rules of ours.
 
 Both listen on a free port of loopback, ask nobody on the network, and keep their files in a folder that the test gives.
 """
@@ -46,7 +46,7 @@ worker "normal" {{ bind_socket = "127.0.0.1:{port}"; count = 1; }}
 lua = "{folder}/rules.lua";
 """
 
-#: One rule tells what it was asked about, another finds a word.
+#: One rule tells what it was asked about, another finds a word, and the third defers as the ratelimit module does.
 _RSPAMD_RULES = """\
 rspamd_config:register_symbol{
   name = 'ASKED', score = 0.5, callback = function(task)
@@ -62,6 +62,10 @@ rspamd_config:register_symbol{
 rspamd_config:register_symbol{
   name = 'WORD', score = 7.0, callback = function(task)
     return string.find(tostring(task:get_content()), 'bargain') ~= nil
+  end}
+rspamd_config:register_symbol{
+  name = 'DEFER', type = 'prefilter', callback = function(task)
+    if string.find(tostring(task:get_content()), 'ratelimited') then task:set_pre_result('soft reject', 'later') end
   end}
 """
 
