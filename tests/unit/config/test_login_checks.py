@@ -11,7 +11,10 @@ from tests.unit.config.test_checks import certificate, loaded, mistakes
 
 __all__ = ["certificate"]  # a fixture
 
-CERTIFIED_ONLY = "port {} has no certificate, and SMTP AUTH requires TLS; expected smtp-certificate too"
+CERTIFIED_ONLY = (
+    "port {} has no certificate, and SMTP AUTH requires TLS; expected smtp-certificate too, or "
+    "smtp-auth-plaintext-range for legacy devices"
+)
 
 
 def test_logins_need_a_certificate(certificate):

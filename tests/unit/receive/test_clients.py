@@ -60,7 +60,7 @@ async def test_without_protection_nobody_is_blocked() -> None:
 async def test_repeated_abuse_blocks() -> None:
     """One abused session is forgiven, many are not; failed logins are another matter."""
     counted, state = misdeeds()
-    await counted.record_failed_login("192.0.2.1", max_failures=5, block=True)
+    await counted.record_failed_login("192.0.2.1", "ada", b"", max_failures=5, block=True)
     for _ in range(MAX_ABUSIVE_SESSIONS - 1):
         await counted.record_abuse("192.0.2.1", block=True)
     assert state.added == []

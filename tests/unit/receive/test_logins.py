@@ -129,7 +129,7 @@ async def test_a_failure_is_counted_before_its_answer_is_delayed() -> None:
     for _ in range(5):
         await asyncio.sleep(0)
     assert not asking.done()
-    assert world.counts.counts == {b"login " + client_key("198.51.100.7"): 1}
+    assert world.counts.counts[b"login " + client_key("198.51.100.7")] == 1
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking
