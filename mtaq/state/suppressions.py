@@ -4,7 +4,7 @@ The list can have millions of entries and changes while mail is flowing. Address
 dictionary whose integer values pack the expiry and a reason index. This takes 130 bytes per entry and creates no work
 for the garbage collector. The few wildcards are matched separately.
 
-For the same reason a suppression is not a ``FaultRule``, and the list is loaded in pages. Incremental changes apply
+For the same reason a suppression is not a ``Rule``, and the list is loaded in pages. Incremental changes apply
 immediately; during a full reload the old list stays in use until the new one is complete.
 """
 
