@@ -87,6 +87,14 @@ class Parser(argparse.ArgumentParser):
             self._reject_unknown_options(arguments)
         return super().parse_known_args(arguments, namespace)
 
+    def _match_arguments_partial(self, actions: Sequence[argparse.Action], arg_strings_pattern: str) -> list[int]:
+        """Let an optional list of positionals follow the options, as argparse does from Python 3.12.7."""
+        counts = super()._match_arguments_partial(actions, arg_strings_pattern)
+        if arg_strings_pattern[sum(counts) :].startswith("O"):
+            while counts and not counts[-1]:
+                counts.pop()
+        return counts
+
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if not isinstance(action, _CommandsAction):
             super()._check_value(action, value)

@@ -6,12 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from mtaq.config.addresses import HostPort, host, ip_addresses, nameservers, port, ports, sink_host
+from mtaq.config.addresses import HostPort, ip_addresses, nameservers, port, ports, sink_host
 from mtaq.config.inbound import Strictness
 from mtaq.config.mailboxes import mailbox
 from mtaq.config.option import option
+from mtaq.config.providers import provider_name, smarthost_providers
+from mtaq.config.smarthost import route_name, smarthost_list, tenant, token_url
 from mtaq.config.values import (
     DeliveryTimeouts,
+    absolute_path,
     boolean,
     choice,
     credential,
@@ -56,17 +59,57 @@ class DeliverOptions:
             "domain treated as a separate site. Empty or `0.0.0.0` disables it.")
     smtp_sink_port: int = option(port, "25", reload=True, doc="Port of the test sink.")
     smarthost: str | None = option(
-        optional(host), "", reload=True, example="relay.example.com",
-        doc="Relay all mail through this host instead of delivering to the recipients' MX hosts.")
-    smarthost_port: int = option(port, "25", reload=True, doc="Port of the smarthost.")
+        optional(smarthost_list), "", unit="hosts with optional port, `,`", reload=True, example="relay.example.com",
+        doc="Relay mail through these hosts, in order of preference, instead of delivering to the recipients' MX "
+            "hosts. Postfix's `[host]:port` works too. Named routes and DNS overrides take precedence.")
+    smarthost_provider: str | None = option(
+        optional(provider_name), "", reload=True, example="microsoft365",
+        doc="Preset for the smarthost's address, TLS level, limits and quota handling: `microsoft365`, `gmail` or "
+            "`ses`. Other keys and rules override it; `mtaq route providers` lists the values.")
+    smarthost_port: int = option(
+        lambda text: port(text) if text else 0, "", default_doc="25, or the provider's", reload=True, example="587",
+        doc="Port of smarthosts that are listed without one.")
     smarthost_username: str | None = option(
         optional(credential), "", reload=True, rfc="RFC 4954", example="mtaq",
-        doc="SMTP AUTH username for the smarthost. Uses PLAIN or LOGIN, and only over TLS.")
+        doc="SMTP AUTH username for the smarthost. A password is sent with PLAIN or LOGIN, and an OAuth2 token "
+            "with XOAUTH2.")
     smarthost_password: str | None = option(
         optional(credential), "", reload=True, secret=mask_all, example="change-me",
         doc="SMTP AUTH password for the smarthost. Set `MTAQ_SMARTHOST_PASSWORD_FILE` to read it from a file.")
+    smarthost_oauth2_tenant: str | None = option(
+        optional(tenant), "", reload=True, example="example.onmicrosoft.com",
+        doc="Tenant ID or domain for the `microsoft365` provider's token endpoint.")
+    smarthost_oauth2_client_id: str | None = option(
+        optional(credential), "", reload=True, rfc="RFC 6749 §2.2", example="my-client-id",
+        doc="OAuth2 client ID. Enables XOAUTH2, which always requires verified TLS.")
+    smarthost_oauth2_client_secret: str | None = option(
+        optional(credential), "", reload=True, secret=mask_all, rfc="RFC 6749 §4.4", example="change-me",
+        doc="OAuth2 client secret. Without a refresh token, mtaq uses the client credentials grant.")
+    smarthost_oauth2_refresh_token: str | None = option(
+        optional(credential), "", reload=True, secret=mask_all, rfc="RFC 6749 §6", example="change-me",
+        doc="OAuth2 refresh token.")
+    smarthost_oauth2_token_url: str | None = option(
+        optional(token_url), "", default_doc="the provider's", reload=True, example="https://login.example.com/token",
+        doc="OAuth2 token endpoint. It must use HTTPS unless it is on a loopback address.")
+    smarthost_oauth2_scope: str | None = option(
+        optional(credential), "", default_doc="the provider's", reload=True, example="mail.send",
+        doc="OAuth2 scope to request.")
+    smarthost_oauth2_token_file: str | None = option(
+        optional(absolute_path), "", reload=True, example="/run/mtaq-token/token",
+        doc="File in which another program keeps an OAuth2 access token, bare or as JSON with `access_token`. It is "
+            "read for each connection, and replaces the other OAuth2 keys.")
+    smarthost_allow_plaintext_auth: bool = option(
+        boolean, "false", reload=True,
+        doc="Send the password even if the smarthost offers no TLS. Only for an internal host on a trusted network.")
+    smarthost_replace_sender: str | None = option(
+        optional(lambda text: str(mailbox(text))), "", reload=True, example="office@example.com",
+        doc="Use this envelope sender and `From:` address for all mail through the smarthost, including bounces. The "
+            "original `From:` becomes `Reply-To:`, unless the message has one.")
+    smarthost_fallback: str | None = option(
+        optional(route_name), "", reload=True, example="backup",
+        doc="Named route (`mtaq route`) to use when no smarthost is usable.")
     smarthost_security: Security | None = option(
-        optional(_security), "", default_doc="the message's TLS level",
+        optional(_security), "", default_doc="`verified` with a provider, otherwise the message's TLS level",
         reload=True, rfc="RFC 3207", example="verified",
         doc="TLS level for the smarthost; see `delivery-security`. With credentials, the minimum is `required`.")
     delivery_port: int = option(port, "25", reload=True, doc="Port of the recipients' MX hosts.")
@@ -151,6 +194,14 @@ class DeliverOptions:
         boolean, "false", reload=True,
         doc="Allow delivery to MX hosts that resolve to loopback, private or this server's own addresses. The "
             "configured smarthost and test sink are always allowed.")
+
+    def __post_init__(self) -> None:
+        """Default the smarthost's address to the provider's."""
+        provider = smarthost_providers()[self.smarthost_provider] if self.smarthost_provider else None
+        if provider is not None and self.smarthost is None:
+            object.__setattr__(self, "smarthost", provider.host)
+        if not self.smarthost_port:
+            object.__setattr__(self, "smarthost_port", 25 if provider is None else provider.port)
 
 
 @dataclass(frozen=True, kw_only=True)

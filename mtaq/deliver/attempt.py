@@ -1,6 +1,8 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
 """A single delivery attempt: rewrite, validate, route, choose a source IP, and send.
 
+A route's fallback is tried if the route fails before MAIL or mtaq has paused it.
+
 A source IP is skipped if it is unusable, blocked by the site, paused, or at its daily warm-up cap. The result is
 ``bind``/``error`` only if no source IP can be bound. A message that has to wait raises ``Postponed`` before anything is
 sent.
@@ -17,15 +19,19 @@ from functools import partial
 from typing import Final, get_args
 
 from mtaq.config import DeliverOptions
+from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
 from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
 from mtaq.deliver.connector import is_source_unusable
 from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.deliver.routing.accounts import SmarthostAccounts
 from mtaq.deliver.routing.egress import SourceIps, choose_sources
 from mtaq.deliver.routing.ip_backoff import SourceIpBackoff
+from mtaq.deliver.routing.limits import route_limits
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
 from mtaq.deliver.routing.router import Route, Router
+from mtaq.deliver.routing.sender import replace_sender
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
 from mtaq.deliver.signing import SigningPlanner
@@ -36,7 +42,7 @@ from mtaq.model.message import OutboxMessage
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.data import has_long_line
 from mtaq.state.rules.pool import find_pool
-from mtaq.state.rules.throttle import NO_LIMITS, limits_for
+from mtaq.state.rules.route import RouteRule
 from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity, tls_level
 from mtaq.state.rules.warm_up import daily_cap
 from mtaq.state.scopes import DeliveryPath
@@ -66,7 +72,9 @@ def required_tls_level(
     security: TlsRuleSecurity = route.security or message.security or level or options.delivery_security
     if level is not None and route.security is not None and message.smarthost is None:
         security = _stricter_level(security, level)  # the smarthost's own level applies to all mail
-    if route.credentials is not None:
+    if isinstance(route.credentials, OAuth2Login):
+        security = _stricter_level(security, "verified")  # RFC 6750 §5.3: whoever gets a token can use it
+    elif route.credentials is not None and not route.allow_plaintext_auth:
         security = _stricter_level(security, "required")  # RFC 4954 §4: never send a password in plaintext
     if message.requiretls:
         security = _stricter_level(security, "verified")  # RFC 8689 §4.2.1 requires a verified certificate
@@ -85,6 +93,9 @@ class _AttemptContext:
     expires_at: datetime
     parked: ParkingState | None
     urgent: bool
+    sender_domain: str = ""
+    route_name: str | None = None
+    site: str = ""
 
 
 class AttemptRunner:
@@ -100,6 +111,7 @@ class AttemptRunner:
         options: DeliverOptions,
         *,
         router: Router,
+        accounts: SmarthostAccounts,
         dispatcher: Dispatcher,
         delivery_rules: DeliveryRules,
         signing_planner: SigningPlanner,
@@ -113,6 +125,7 @@ class AttemptRunner:
         self._tls = tls
         self._lookups = lookups
         self._router = router
+        self._accounts = accounts
         self._dispatcher = dispatcher
         self._delivery_rules = delivery_rules
         self._signing_planner = signing_planner
@@ -146,60 +159,44 @@ class AttemptRunner:
             Postponed: No attempt was made; the message must be parked.
             ShuttingDown: No attempt was made.
         """
-        delivery_rules, options = self._delivery_rules, self.options
+        delivery_rules = self._delivery_rules
         while True:
-            rewritten, site = message, ""
+            rewritten, options = message, self.options
+            context = _AttemptContext(deadline, expires_at, parked, urgent)
             has_rules = bool(delivery_rules.rules.tables)  # skip rule lookups when no rules exist
             try:
                 if has_rules:
                     rewritten = delivery_rules.apply_rewrites(message, options)
                 sender, recipient = parse_envelope(rewritten, options)
-                domain, sender_domain = recipient.domain, "" if sender is None else sender.domain
+                domain = recipient.domain
+                context.sender_domain = "" if sender is None else sender.domain
                 if has_rules:
-                    if (rejection := delivery_rules.check_recipient(recipient, sender_domain, rewritten)) is not None:
+                    rejection = delivery_rules.check_recipient(recipient, context.sender_domain, rewritten)
+                    if rejection is not None:
                         return rejection, rewritten
-                    if (
-                        pause := delivery_rules.check_pause(
-                            DeliveryPath(domain), sender_domain, rewritten, self._clock()
-                        )
-                    ) is not None:
+                    pause = delivery_rules.check_pause(
+                        DeliveryPath(domain), context.sender_domain, rewritten, self._clock()
+                    )
+                    if pause is not None:
                         raise pause
 
-                find_route = partial(self._router.route, domain, rewritten.smarthost)
-                route = await self._lookups.run(domain, find_route, parked)
-                site = route.site
+                rules = self._router.select(rewritten, sender, domain)
                 transaction = build_transaction(rewritten, sender, recipient, on_content)
-                if transaction.body != "binarymime" and has_long_line(transaction.content):
-                    transaction = await self._fold_long_lines(transaction, rewritten)
-                transaction = await self._signing_planner.plan(rewritten, transaction)
-                level = tls_level(delivery_rules.rules, DeliveryPath(domain, site)) if has_rules else None
-                find_tls_requirement = partial(
-                    self._tls.build_requirement,
-                    transaction,
-                    route,
-                    required_tls_level(rewritten, route, options, level),
-                )
-                tls_requirement = await self._lookups.run(domain, find_tls_requirement, parked)
-
-                sources = self._select_sources(rewritten, parked)
-                context = _AttemptContext(deadline, expires_at, parked, urgent)
-                result = await self._send(rewritten, transaction, route, tls_requirement, sources.preferred, context)
-                if result.result == "accepted":
-                    result.site = site
-                    return result, rewritten
-                if sources.fallback and is_source_unusable(result):
-                    self._log_fallback(rewritten, sources, result)
-                    result = await self._send(rewritten, transaction, route, tls_requirement, sources.fallback, context)
-                if result.state == "bind" and not sources.is_mandatory:
-                    # A misconfigured or temporarily missing source IP must not bounce all mail.
-                    result = replace(result, final=False, status="4.3.5")
-                return replace(result, site=site), rewritten
+                for rule in rules[:-1]:
+                    if rule is not None and not self._accounts.is_paused(rule.name):
+                        result = await self._try_route(rewritten, transaction, rule, context)
+                        if not _failed_before_mail(result):
+                            return result, rewritten
+                result = await self._try_route(rewritten, transaction, rules[-1], context)
+                if len(rules) > 1 and _failed_before_mail(result):
+                    result = replace(result, final=False)  # an earlier route may recover
+                return result, rewritten
             except HostFailure as failure:
-                return replace(failure.result, site=site), rewritten
+                return failure.result, rewritten
             except StoreError as error:
-                return replace(result_from_store_error(error), site=site), rewritten
+                return replace(result_from_store_error(error), site=context.site), rewritten
             except OutOfFiles as shortage:
-                raise self._postpone_for_fd_shortage(shortage, site) from shortage
+                raise self._postpone_for_fd_shortage(shortage, context.site) from shortage
             except RulesChanged:
                 continue
             except (BadMessage, Postponed, ShuttingDown):
@@ -207,6 +204,43 @@ class AttemptRunner:
             except Exception as bug:  # unclassified failures are transient
                 self._events.bug(bug, message_id=message.message_id)
                 return _INTERNAL_ERROR, rewritten
+
+    async def _try_route(
+        self, message: OutboxMessage, transaction: Transaction, rule: RouteRule | None, context: _AttemptContext
+    ) -> AttemptResult:
+        """Send *transaction* on the route of *rule*, or through the message's own smarthost."""
+        rules, parked, domain = self._delivery_rules.rules, context.parked, transaction.forward_paths[0].domain
+        context.site, context.route_name = "", None if rule is None else rule.name
+        try:
+            route = await self._lookups.run(
+                domain, partial(self._router.route, domain, message.smarthost, rule), parked
+            )
+            site = context.site = route.site
+            if rule is not None and rule.replace_sender is not None:
+                transaction = replace_sender(transaction, rule.replace_sender)
+            if transaction.body != "binarymime" and has_long_line(transaction.content):
+                transaction = await self._fold_long_lines(transaction, message)
+            transaction = await self._signing_planner.plan(message, transaction)
+            level = tls_level(rules, DeliveryPath(domain, site)) if rules.tables else None
+            find_tls_requirement = partial(
+                self._tls.build_requirement, transaction, route, required_tls_level(message, route, self.options, level)
+            )
+            tls_requirement = await self._lookups.run(domain, find_tls_requirement, parked)
+
+            sources = self._select_sources(message, parked)
+            result = await self._send(message, transaction, route, tls_requirement, sources.preferred, context)
+            if result.result == "accepted":
+                result.site = site
+                return result
+            if sources.fallback and is_source_unusable(result):
+                self._log_fallback(message, sources, result)
+                result = await self._send(message, transaction, route, tls_requirement, sources.fallback, context)
+            if result.state == "bind" and not sources.is_mandatory:
+                # A misconfigured or temporarily missing source IP must not bounce all mail.
+                result = replace(result, final=False, status="4.3.5")
+            return replace(result, site=site)
+        except HostFailure as failure:
+            return replace(failure.result, site=context.site)
 
     async def _send(
         self,
@@ -223,17 +257,19 @@ class AttemptRunner:
             self._delivery_rules.rules,
             transaction.forward_paths[0].domain,
         )
-        sender_domain = "" if transaction.reverse_path is None else transaction.reverse_path.domain
         failures: list[AttemptResult] = []
         postponements: list[Postponed] = []
         for source in sources:
-            path, now = DeliveryPath(domain, route.site, source), self._clock()
-            limits, daily = NO_LIMITS, None
+            path, now = (
+                DeliveryPath(domain, route.site, source, (), context.route_name, route.is_smarthost),
+                self._clock(),
+            )
+            limits, daily = route_limits(rules, path, route, self.options), None
             if rules.tables:
-                if (pause := delivery_rules.check_pause(path, sender_domain, message, now)) is not None:
+                if (pause := delivery_rules.check_pause(path, context.sender_domain, message, now)) is not None:
                     postponements.append(pause)
                     continue
-                limits, daily = limits_for(rules, path), daily_cap(rules, path, today=now.astimezone(UTC).date())
+                daily = daily_cap(rules, path, today=now.astimezone(UTC).date())
             result = self.ip_backoff.cached_rejection(source, route, now)
             if result is None:
                 try:
@@ -262,6 +298,8 @@ class AttemptRunner:
                     return result
                 if result.final and route.is_smarthost and is_account_problem(result):
                     result = replace(result, final=False)
+                if route.name:
+                    result = self._accounts.handle_failure(route, path, result)
                 if is_ip_blocked(result):
                     self._start_backoff(source, route, result)
             if not result.try_next_source:
@@ -333,6 +371,11 @@ class AttemptRunner:
         today = now.astimezone(UTC).date()
         tomorrow = datetime.combine(today + timedelta(days=1), time(), UTC)
         return (tomorrow - now).total_seconds() + self._rng.uniform(0.0, WARM_UP_SPREAD_S)
+
+
+def _failed_before_mail(result: AttemptResult) -> bool:
+    """Return whether no server saw the message, so that trying another route cannot duplicate it."""
+    return result.state in ("dns", "connect", "handshake", "intro", "ehlo", "starttls", "auth")
 
 
 def _select_failure(failures: Sequence[AttemptResult], postponements: Sequence[Postponed]) -> AttemptResult:

@@ -1,9 +1,9 @@
 """Connect to a site, trying its MX addresses in order until one accepts EHLO and meets the TLS policy.
 
 The next address is tried after a connection failure, a missing greeting, a rejection up to EHLO, or a TLS policy
-failure. The search stops after two rejections, or one that concerns our IP. If the policy allows it, a failed handshake
-is retried on a new connection with weaker security (RFC 7435 §3), but passwords are never sent in plaintext. Handshakes
-are recorded as ``TlsSession``.
+failure. The search stops after two rejections, or one that concerns our IP, but every smarthost in a list gets a turn.
+If the policy allows it, a failed handshake is retried on a new connection with weaker security (RFC 7435 §3). Passwords
+are sent in plaintext only if the route allows it. Handshakes are recorded as ``TlsSession``.
 
 The caller charges the first connection to the rate limit; further ones are charged here. If all addresses fail, a
 transient failure takes precedence, because an unreachable host might still accept the mail.
@@ -13,16 +13,20 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, PeerInfo, result_from_reply
 from mtaq.deliver.category import is_site_wide_rejection
 from mtaq.deliver.connection import OutboundConnection, UntrustedCertificate
+from mtaq.deliver.routing.accounts import SmarthostAccounts, is_login_rejected
+from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.offline import OfflineAddresses
-from mtaq.deliver.routing.router import NetworkContext, Route, Router, SmarthostCredentials, Target, is_ip
+from mtaq.deliver.routing.router import NetworkContext, Route, Router, Target, is_ip
 from mtaq.deliver.tls.policy import TlsCheck, TlsPlan, TlsPolicies, TlsPolicyViolation, TlsRequirement
 from mtaq.deliver.tls.session import TlsProblem, TlsSession, classify_handshake_error, count_session
 from mtaq.model.errors import OutOfFiles, SourceUnusable, is_out_of_files
@@ -72,6 +76,7 @@ class Connector:
         options: DeliverOptions,
         *,
         router: Router,
+        accounts: SmarthostAccounts,
         network: NetworkContext,
         ehlo_name: Callable[[str | None], str],
         now: Callable[[], float],
@@ -80,6 +85,7 @@ class Connector:
     ) -> None:
         self.options = options
         self._router = router
+        self._accounts = accounts
         self._network = network
         self._ehlo_name = ehlo_name
         self._now = now
@@ -116,21 +122,20 @@ class Connector:
         sessions: list[TlsSession] = []
         transcript: list[Chunk] = []
         budget = _ConnectionBudget(try_acquire)
-        rejections = 0
+        rejections: Counter[tuple[str, int] | None] = Counter()
         for target in usable_targets:
+            server = (target.host, target.port) if route.is_smarthost else None  # a site's MX hosts count as one
+            if rejections[server] >= MAX_REJECTIONS:
+                continue
             try:
-                connection = await self._open_one(
-                    target, source, tls, route.credentials, deadline, sessions, budget, transcript
-                )
+                connection = await self._open_one(target, source, tls, route, deadline, sessions, budget, transcript)
             except HostFailure as failure:
                 failures.append(failure.result)
                 if _is_unreachable(failure.result):
                     self._offline.record_failure(source, target, failure.result.description)
-                rejections += _is_session_rejection(failure.result)
-                should_stop = (
-                    rejections >= MAX_REJECTIONS or is_site_wide_rejection(failure.result) or self._now() >= deadline
-                )
-                if failure.result.try_next_source or should_stop:
+                is_decisive = is_site_wide_rejection(failure.result) or is_login_rejected(failure.result)
+                rejections[server] += MAX_REJECTIONS if is_decisive else _is_session_rejection(failure.result)
+                if failure.result.try_next_source or self._now() >= deadline:
                     break
             else:
                 connection.set_tls_sessions(tuple(sessions))
@@ -142,7 +147,7 @@ class Connector:
         target: Target,
         source: str | None,
         tls: TlsRequirement,
-        credentials: SmarthostCredentials | None,
+        route: Route,
         deadline: float,
         sessions: list[TlsSession],
         budget: _ConnectionBudget,
@@ -160,14 +165,37 @@ class Connector:
                 tls_plan, checks=tls_plan.checks or (TlsCheck(server_name=target.host),), allow_plaintext=False
             )
         candidate = _Candidate(target, source, tls_plan, deadline, budget, implicit_tls, transcript)
+        open_session = partial(self._open_session, candidate, tls, route, sessions)
+        credentials = await self._accounts.get_credentials(route, target)
+        if credentials is not None and credentials.is_token:
+            try:
+                return await open_session(credentials, will_refresh=True)
+            except HostFailure as failure:
+                if not is_login_rejected(failure.result):
+                    raise
+            credentials = await self._accounts.get_credentials(route, target, rejected=credentials)
+        return await open_session(credentials, will_refresh=False)
+
+    async def _open_session(
+        self,
+        candidate: _Candidate,
+        tls: TlsRequirement,
+        route: Route,
+        sessions: list[TlsSession],
+        credentials: SmarthostCredentials | None,
+        *,
+        will_refresh: bool,
+    ) -> OutboundConnection:
+        """Connect, start TLS and authenticate; see ``SmarthostAccounts.log_in`` for *will_refresh*."""
         connection = await self._connect_with_tls(candidate, sessions)
         async with _close_on_failure(connection):
             if tls.requiretls and not connection.offers_requiretls:
                 raise HostFailure(_requiretls_unsupported_result(connection.peer_info))
-            if credentials is not None and not connection.is_secure:
-                raise HostFailure(_tls_unavailable_result(candidate))
             if credentials is not None:
-                await connection.authenticate(credentials, deadline)
+                if not connection.is_secure and not route.allow_plaintext_auth:
+                    raise HostFailure(_tls_unavailable_result(candidate))
+                authenticate = partial(connection.authenticate, credentials, candidate.deadline)
+                await self._accounts.log_in(route, candidate.target, authenticate, will_refresh=will_refresh)
         return connection
 
     async def _connect_with_tls(self, candidate: _Candidate, sessions: list[TlsSession]) -> OutboundConnection:

@@ -28,13 +28,13 @@ from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.senders import is_sender_credible, is_trusted
 from mtaq.deliver.service import DeliveryResources, DeliveryService
 from mtaq.deliver.store_sweep import sweep_store
+from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.setup import TlsManager
 from mtaq.dns.resolver import create_resolver
 from mtaq.model.queue_message import BrokerState, QueueSpec
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import host_ips, is_local_ip, is_private, local_networks
 from mtaq.net.slots import open_slots
-from mtaq.net.tls import client_context
 from mtaq.state.hostnames import Hostnames
 from mtaq.state.state import ANNOUNCE_TIMEOUT_S, state_for
 from mtaq.store.content import open_message_store
@@ -73,6 +73,7 @@ class DeliveryWorker:
         self._is_first = is_first
         self._tls: TlsManager | None = None
         self._auto_requeuer: AutoRequeuer | None = None
+        self._release_policy: ReleasePolicy | None = None
         self._store_sweep_task: asyncio.Task[None] | None = None
 
     @property
@@ -127,8 +128,8 @@ class DeliveryWorker:
             network=NetworkContext(
                 is_own=partial(is_local_ip, networks=local_networks()),
                 is_private=is_private,
-                unverified_tls=client_context(verified=False),
-                verified_tls=client_context(verified=True),
+                unverified_tls=smtp_client_context(verified=False),
+                verified_tls=smtp_client_context(verified=True),
             ),
             events=self._events,
             new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
@@ -175,6 +176,8 @@ class DeliveryWorker:
             self._service.reload(settings.deliver)
         if self._tls is not None:
             self._tls.reload(settings)
+        if self._release_policy is not None:
+            self._release_policy.reload(settings.deliver)
 
     async def stop(self) -> None:
         """Finish running attempts, requeue the remaining messages, and close all resources."""
@@ -203,7 +206,7 @@ class DeliveryWorker:
 
     def _build_auto_requeuer(self) -> AutoRequeuer:
         rules = self._state.rules
-        release_policy = ReleasePolicy(
+        release_policy = self._release_policy = ReleasePolicy(
             self._settings.deliver,
             rules=rules,
             # Only used for jitter.

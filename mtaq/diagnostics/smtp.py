@@ -10,15 +10,17 @@ import aiosmtplib
 
 from mtaq.config import Settings
 from mtaq.config.logins import HardcodedAuthConfig
+from mtaq.deliver.routing.credentials import SmarthostCredentials
+from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.net.listeners import bind
-from mtaq.net.tls import client_context
+from mtaq.smtp.client_commands import PeerExtensions, build_auth_commands
 
 _TIMEOUT_S = 10.0
 _MAX_REPLY_CHARS = 200
 
 
-class _ProbeFailed(Exception):
+class ProbeFailed(Exception):
     """An SMTP probe failed at ``step``. The cause is the underlying error."""
 
     def __init__(self, step: str, reason: str) -> None:
@@ -38,7 +40,7 @@ async def _check_port(settings: Settings, port: int) -> Finding:
     ip = next(iter(settings.listen.smtp_ip), "127.0.0.1")
     find_owner = f"ss -ltnp 'sport = :{port}'"
     try:
-        summary = await _probe(
+        summary = await probe_smtp(
             settings,
             ip,
             port,
@@ -46,7 +48,7 @@ async def _check_port(settings: Settings, port: int) -> Finding:
             security="opportunistic",
             credentials=_find_test_credentials(settings, port),
         )
-    except _ProbeFailed as failure:
+    except ProbeFailed as failure:
         cause = failure.__cause__
         if failure.step != "connection":
             return Finding(ERROR, f"port {port}: {failure}", "mtaq config check && mtaq reload")
@@ -63,46 +65,27 @@ async def _check_port(settings: Settings, port: int) -> Finding:
     return Finding(OK, f"port {port}: {summary}")
 
 
-def _find_test_credentials(settings: Settings, port: int) -> tuple[str, str] | None:
+def _find_test_credentials(settings: Settings, port: int) -> SmarthostCredentials | None:
     """Return a ``hardcoded://`` user and password. Other authentication backends do not reveal passwords."""
     backends = settings.receive(port).smtp_auth
-    return next((backend.passwords[0] for backend in backends if isinstance(backend, HardcodedAuthConfig)), None)
+    logins = (backend.passwords[0] for backend in backends if isinstance(backend, HardcodedAuthConfig))
+    return next((SmarthostCredentials(*login) for login in logins), None)
 
 
-async def check_smarthost(settings: Settings, host: str) -> Finding:
-    """Connect and authenticate to the smarthost with the TLS requirements that delivery uses."""
-    options = settings.deliver
-    port, security = options.smarthost_port, options.smarthost_security or options.delivery_security
-    credentials = None
-    if options.smarthost_username is not None and options.smarthost_password is not None:
-        credentials = options.smarthost_username, options.smarthost_password
-        security = "verified" if security == "verified" else "required"
-    try:
-        summary = await _probe(
-            settings,
-            host,
-            port,
-            implicit_tls=port in options.delivery_secure_port,
-            security=security,
-            credentials=credentials,
-        )
-    except _ProbeFailed as failure:
-        text = f"smarthost {host}, port {port}: {failure}"
-        if failure.step == "AUTH":
-            return Finding(ERROR, text, "check smarthost-username and smarthost-password")
-        if failure.step == "STARTTLS" and security == "opportunistic":
-            return Finding(WARNING, f"{text}; mail will be sent unencrypted")
-        return Finding(ERROR, text, "check smarthost, smarthost-port and smarthost-security")
-    return Finding(OK, f"smarthost {host}, port {port}: {summary}")
-
-
-async def _probe(
-    settings: Settings, host: str, port: int, *, implicit_tls: bool, security: str, credentials: tuple[str, str] | None
+async def probe_smtp(
+    settings: Settings,
+    host: str,
+    port: int,
+    *,
+    implicit_tls: bool,
+    security: str,
+    credentials: SmarthostCredentials | None,
+    allow_plaintext_auth: bool = False,
 ) -> str:
-    """Run EHLO, STARTTLS and AUTH as applicable, and summarise the session. Credentials are only sent over TLS.
+    """Run EHLO, STARTTLS and AUTH as applicable, and summarise the session.
 
     Raises:
-        _ProbeFailed: One of the steps failed.
+        ProbeFailed: One of the steps failed.
     """
     client = aiosmtplib.SMTP(
         hostname=host,
@@ -110,7 +93,7 @@ async def _probe(
         local_hostname=settings.reception.smtp_hostname or platform.node(),
         use_tls=implicit_tls,
         start_tls=False,
-        tls_context=client_context(verified=security == "verified"),
+        tls_context=smtp_client_context(verified=security == "verified"),
         timeout=_TIMEOUT_S,
     )
     steps = ["connection"]
@@ -127,26 +110,32 @@ async def _probe(
             steps.append("STARTTLS")
             await client.starttls()
             await client.ehlo()
-        if credentials is not None and (implicit_tls or "STARTTLS" in steps):
+        if credentials is not None and (implicit_tls or "STARTTLS" in steps or allow_plaintext_auth):
             steps.append("AUTH")
-            await _authenticate(client, *credentials)
+            await _authenticate(client, credentials)
     except aiosmtplib.SMTPResponseException as error:
-        if steps[-1] == "AUTH":  # the reply text could echo the password
-            raise _ProbeFailed("AUTH", f"the server replied {error.code}") from error
-        raise _ProbeFailed(steps[-1], f"{error.code} {error.message}" if error.code > 0 else error.message) from error
+        if steps[-1] == "AUTH" and credentials is not None and credentials.is_leaked_in(error.message):
+            raise ProbeFailed("AUTH", f"the server replied {error.code}") from error
+        raise ProbeFailed(steps[-1], f"{error.code} {error.message}" if error.code > 0 else error.message) from error
     except (aiosmtplib.SMTPException, OSError, ValueError) as error:
-        raise _ProbeFailed(steps[-1], str(error) or "connection closed") from error
+        raise ProbeFailed(steps[-1], str(error) or "connection closed") from error
     finally:
         with contextlib.closing(client), contextlib.suppress(aiosmtplib.SMTPException, OSError):
             await client.quit(timeout=1)
     return f"{', '.join(steps[1:])} succeeded ({greeting.code} {greeting.message[:_MAX_REPLY_CHARS]})"
 
 
-async def _authenticate(client: aiosmtplib.SMTP, username: str, password: str) -> None:
+async def _authenticate(client: aiosmtplib.SMTP, credentials: SmarthostCredentials) -> None:
     """Make one attempt. ``SMTP.login`` would try every mechanism, which can lock the account."""
-    if "plain" in client.server_auth_methods:
-        await client.auth_plain(username, password)
-    elif "login" in client.server_auth_methods:
-        await client.auth_login(username, password)
-    else:
-        raise _ProbeFailed("AUTH", "the server offers neither PLAIN nor LOGIN")
+    peer = PeerExtensions(auth=frozenset(map(str.upper, client.server_auth_methods)))
+    commands = build_auth_commands(credentials.user, credentials.password, peer, credentials.is_token)
+    if commands is None:
+        raise ProbeFailed(
+            "AUTH", f"the server does not offer {'XOAUTH2' if credentials.is_token else 'PLAIN or LOGIN'}"
+        )
+    for line in commands.lines:
+        response = await client.execute_command(line.rstrip())
+        if response.code != aiosmtplib.SMTPStatus.auth_continue:
+            break
+    if response.code != aiosmtplib.SMTPStatus.auth_successful:
+        raise aiosmtplib.SMTPAuthenticationError(response.code, response.message)

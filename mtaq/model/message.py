@@ -131,6 +131,7 @@ class OutboxMessage:
         retries_s: Retry intervals; ``None`` for the configured default.
         ips: The requested source IPs.
         pool: The requested IP pool, used if ``ips`` is empty.
+        route: The name of the requested route, used if there is no ``smarthost``.
         tags: Sender-defined labels.
         local_ip: The IP that the message was received on (``connection.local-ip``).
         body: The BODY type. ``binarymime`` requires BDAT and keeps its line endings.
@@ -161,6 +162,7 @@ class OutboxMessage:
     retries_s: tuple[int, ...] | None = None
     ips: tuple[str, ...] = ()
     pool: str | None = None
+    route: str | None = None
     tags: tuple[str, ...] = ()
     local_ip: str | None = None
     body: Body | None = None

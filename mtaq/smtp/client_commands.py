@@ -142,8 +142,15 @@ class AuthCommands(NamedTuple):
     lines: tuple[bytes, ...]
 
 
-def build_auth_commands(user: str, password: str, peer: PeerExtensions) -> AuthCommands | None:
-    """Build the commands for PLAIN (RFC 4616), falling back to LOGIN; ``None`` if the server offers neither."""
+def build_auth_commands(user: str, password: str, peer: PeerExtensions, is_token: bool = False) -> AuthCommands | None:
+    """Build the commands for PLAIN (RFC 4616) or else LOGIN; ``None`` if the server offers no suitable mechanism.
+
+    With *is_token*, the password is an OAuth2 access token and the mechanism is XOAUTH2.
+    """
+    if is_token:
+        # Tokens exceed the command line limit. A rejection can start with another challenge, which takes an empty line.
+        lines = (b"AUTH XOAUTH2\r\n", encode_xoauth2(user, password) + b"\r\n", b"\r\n")
+        return AuthCommands("XOAUTH2", lines) if "XOAUTH2" in peer.auth else None
     if "PLAIN" in peer.auth:
         response = b64encode(f"\0{user}\0{password}".encode())
         if len(response) <= MAX_INITIAL_RESPONSE:
@@ -153,6 +160,11 @@ def build_auth_commands(user: str, password: str, peer: PeerExtensions) -> AuthC
         responses = (b64encode(text.encode()) + b"\r\n" for text in (user, password))
         return AuthCommands("LOGIN", (b"AUTH LOGIN\r\n", *responses))
     return None
+
+
+def encode_xoauth2(user: str, token: str) -> bytes:
+    """Return the base64 client response of XOAUTH2."""
+    return b64encode(f"user={user}\x01auth=Bearer {token}\x01\x01".encode())
 
 
 def find_incompatibility(transaction: Transaction, peer: PeerExtensions) -> Reply | None:

@@ -27,7 +27,9 @@ MAX_INDIVIDUAL_CHANGES = 50
 #: Maximum stored length of a text value and of a rule's JSON.
 MAX_TEXT_LENGTH, MAX_JSON_LENGTH = 300, 4_000
 
-_SECRET_FIELDS = frozenset({"pem", "sha256", "password", "key", "dkim", "smarthost"})
+_SECRET_FIELDS = frozenset(
+    {"pem", "sha256", "password", "oauth2_client_secret", "oauth2_refresh_token", "key", "dkim", "smarthost"}
+)
 _ADVISORY_LOCK = 0x6D746171  # the same advisory lock that migrations take
 
 

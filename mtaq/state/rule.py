@@ -13,14 +13,15 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, astuple, dataclass, field, fields, replace
 from datetime import datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
-from mtaq.model.masking import unmask_properties
+from mtaq.model.masking import MASK, unmask_properties
 from mtaq.state.values import (
     parse_count,
     parse_future_time,
     parse_property,
     parse_reason,
+    parse_secret,
     parse_sender_domain,
     parse_tag,
 )
@@ -36,6 +37,16 @@ class Argument(NamedTuple):
 
     flags: tuple[str, ...]
     options: Mapping[str, Any]
+
+    @property
+    def is_required(self) -> bool:
+        """Whether a value must be given."""
+        return bool(self.options.get("required", not self.flags and self.options.get("nargs") != "*"))
+
+    @property
+    def is_list(self) -> bool:
+        """Whether the argument takes several values."""
+        return self.options.get("action") == "append" or self.options.get("nargs") in ("+", "*")
 
 
 def argument(flags: str, metavar: str, parse: Callable[[str], Any] | None, help: str, **options: Any) -> Argument:
@@ -68,6 +79,17 @@ def cli_field(
         options["default"] = cli_default
     default_options: Any = {"default_factory": dict} if default == {} else {"default": default}
     return field(metadata={"argument": argument(flags, metavar, parse, help, **options)}, **default_options)
+
+
+def secret_field(flags: str, help: str) -> Any:
+    """Declare an optional secret. The command line reads it from a file, which keeps it out of process lists."""
+    metadata = {"argument": argument(flags, "FILE", parse_secret, help), "secret": True}
+    return field(default=None, repr=False, metadata=metadata)
+
+
+def secret_fields(cls: type) -> tuple[str, ...]:
+    """Return the names of the fields that *cls* declares with ``secret_field``."""
+    return tuple(each.name for each in fields(cls) if "secret" in each.metadata)
 
 
 def nested_field(cls: type, *, default: Any = MISSING, exclude: Sequence[str] = ()) -> Any:
@@ -193,6 +215,15 @@ class Rule:
         """Return whether the rule has expired."""
         return self.expires_at is not None and self.expires_at <= now
 
+    def masked(self) -> Self:
+        """Return the rule with ``MASK`` in its secret fields, for display."""
+        masks: dict[str, Any] = {name: MASK for name in secret_fields(type(self)) if getattr(self, name) is not None}
+        return replace(self, **masks) if masks else self
+
+    def may_inherit_secrets(self, previous: Rule) -> bool:
+        """Return whether masked secret fields may be filled in from the rule that this one replaces."""
+        return False
+
 
 def restore_secrets(rule: Any, previous: Rule | None) -> Any:
     """Return *rule* with its masked credentials taken from the rule that it replaces.
@@ -200,6 +231,12 @@ def restore_secrets(rule: Any, previous: Rule | None) -> Any:
     Raises:
         ValueError: That rule has no matching credentials.
     """
+    for name in secret_fields(type(rule)):
+        if getattr(rule, name) == MASK:
+            if previous is None or getattr(previous, name) is None or not rule.may_inherit_secrets(previous):
+                label = name.replace("_", " ")
+                raise ValueError(f"the destination is new or has changed; enter the real {label} instead of {MASK}")
+            rule = replace(rule, **{name: getattr(previous, name)})
     if not getattr(rule, "properties", None):
         return rule
     return replace(rule, properties=unmask_properties(rule.properties, getattr(previous, "properties", {})))

@@ -1,6 +1,6 @@
 """The in-memory copy of the rules in one process, indexed for fast lookups.
 
-Each rule type defines its own lookup functions, such as ``pause_for`` in ``kinds/pause.py``. Indexes are built at load
+Each rule type defines its own lookup functions, such as ``pause_for`` in ``rules/pause.py``. Indexes are built at load
 time, so lookup cost does not depend on the number of rules. Expiry is checked at lookup time.
 
 Automatic rules apply locally at once and stay in ``unsaved`` until they reach the database. Adding the same rule
@@ -43,13 +43,15 @@ class LiveRules:
         tables: The lookup table of each rule type that has at least one rule.
         now: Returns the current wall-clock time.
         unsaved: Rules added by this process that are not in the database yet, by type and ID.
+        unremoved: The types and IDs of rules that this process removed, but that are still in the database.
     """
 
     def __init__(self, clock: Callable[[], datetime], on_add: Callable[[], None]) -> None:
-        """Create an empty rule set. *on_add* is called whenever a new rule needs saving."""
+        """Create an empty rule set. *on_add* is called whenever a change needs saving."""
         self.tables: dict[str, Any] = {}
         self.now = clock
         self.unsaved: dict[tuple[str, str], Rule] = {}
+        self.unremoved: set[tuple[str, str]] = set()
         self._rules: dict[str, dict[str, Rule]] = {}
         self._on_add = on_add
         self._callbacks: list[Callable[[frozenset[str]], None]] = []
@@ -102,6 +104,15 @@ class LiveRules:
         self._insert(rule_type, rule)
         self._on_add()
         return True
+
+    def remove(self, rule: Rule) -> None:
+        """Remove an automatic rule, locally at once and from the database in the background."""
+        rule_type = rule_type_of(rule).name
+        self.unsaved.pop((rule_type, rule.id), None)
+        self.unremoved.add((rule_type, rule.id))
+        remaining = [other for other in self.list_rules(rule_type) if other.id != rule.id]
+        self.replace(rule_type, build_index(rule_type, remaining))
+        self._on_add()
 
     def _insert(self, rule_type: str, rule: Rule) -> None:
         self._rules.setdefault(rule_type, {})[rule.id] = rule

@@ -43,12 +43,16 @@ class DeliveryPath(NamedTuple):
         site: The site name, or ``None`` if not resolved yet.
         source: The source IP, or ``None`` if not selected yet or left to the kernel.
         pools: The pools that contain the source IP; ``LiveRules`` adds those that it knows.
+        route: The name of the route, or ``None`` if it is not selected yet or has no name.
+        is_smarthost: Whether the site relays for us rather than serving the recipient's domain.
     """
 
     domain: str
     site: str | None = None
     source: str | None = None
     pools: tuple[str, ...] = ()
+    route: str | None = None
+    is_smarthost: bool = False
 
 
 def path_arguments(*, needs_domain: bool) -> dict[str, Argument]:

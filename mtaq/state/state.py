@@ -201,6 +201,9 @@ class State:
 
     async def _save_pending(self) -> None:
         now = self._clock()
+        for rule_type, id in list(self.rules.unremoved):
+            await self._call(partial(self._database.remove, rule_type, [id], now=now))
+            self.rules.unremoved.discard((rule_type, id))
         rules = [rule for rule in self.rules.unsaved.values() if not rule.is_expired(now)]
         if rules:
             await self._call(lambda: self._database.put(rules, now=now))

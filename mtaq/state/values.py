@@ -25,6 +25,8 @@ from mtaq.state.patterns import PatternKind, compile_pattern
 MAX_TEXT_LENGTH = 500
 #: Maximum length of a property value, as JSON.
 MAX_VALUE_LENGTH = 2000
+#: Maximum length of a password or token, in characters.
+MAX_SECRET_LENGTH = 8192
 #: Maximum length of a list in a rule: tags, properties, members, steps or hosts.
 MAX_ITEMS = 1000
 #: Automatic blocks cover an IPv6 client's whole network, as the per-client limits do.
@@ -81,6 +83,13 @@ def _validate_text(text: str, label: str) -> str:
         raise ValueError(f"{label} has {len(text)} characters; expected at most {MAX_TEXT_LENGTH}")
     if _find_unprintable(text):
         raise ValueError(f"{label} contains a control character; expected plain text")
+    return text
+
+
+def parse_secret(text: str) -> str:
+    """Validate a password or token, without echoing it."""
+    if not text.isprintable() or not 0 < len(text) <= MAX_SECRET_LENGTH:
+        raise ValueError(f"the secret is not valid; expected one line of 1 to {MAX_SECRET_LENGTH} characters")
     return text
 
 

@@ -17,7 +17,7 @@ import orjson
 #: Properties whose values are kept.
 _STORED_PROPERTIES: Final = frozenset(
     ("envelope", "pool", "tags", "ips", "priority", "maxdelivertime", "maxattempts", "retries", "delayed", "security",
-     "queues", "body", "smtputf8", "requiretls", "keepmime", "inlinecss"),
+     "route", "queues", "body", "smtputf8", "requiretls", "keepmime", "inlinecss"),
 )  # fmt: skip
 #: Properties set by the SMTP server. A checksum shows whether a script changed them.
 _CHECKSUMMED_PROPERTIES: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))

@@ -126,6 +126,7 @@ _DELIVERY_OPTIONS = (
     Property("message-id", TEXT, "Identifies the message in logs and results."),
     Property("ips", TEXTS, "Source IPs; the first one that works is used."),
     Property("pool", TEXT, "The name of a source IP pool; included in every result."),
+    Property("route", TEXT, "The name of a route (`mtaq route`), or `default`. Ignored if `smarthost` is set."),
     Property("tags", TEXTS, "Custom tags; included in every result."),
     Property(
         "nextattempt",

@@ -6,11 +6,13 @@ Every rule type has ``add``, ``list`` and ``remove``. Types with rule IDs also h
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from mtaq.cli.commands import COMMANDS
@@ -28,9 +30,10 @@ from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.state.rows import to_json
-from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets
+from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets, secret_fields
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules import RULE_TYPES
+from mtaq.state.values import MAX_SECRET_LENGTH, parse_secret
 
 #: Fields that are never printed.
 _SECRET_FIELDS = frozenset({"pem"})
@@ -53,6 +56,10 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
     arguments = declared_arguments(rule_type.rule_class)
     add_subparser = add_command(commands, rule_type.add_command, lambda args: _add(args, rule_type), rule_type.add_help)
     common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
+    for name in secret_fields(rule_type.rule_class):
+        flags, options = arguments[name]
+        help = f"a file that holds {options['help']}; - reads standard input"
+        arguments[name] = Argument(flags, {**options, "type": _read_secret, "help": help})
     add_arguments(add_subparser, arguments)
     add_arguments(add_subparser, rule_type.arguments)
     add_arguments(
@@ -77,6 +84,18 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
             add_command(commands, "test", lambda args: _test(args, rule_type), rule_type.test.help),
             rule_type.test.arguments,
         )
+
+
+def _read_secret(path: str) -> str:
+    """Read a secret from a file or standard input. Errors omit *path*, which may be the secret by mistake."""
+    try:
+        with contextlib.nullcontext(sys.stdin) if path == "-" else Path(path).open(encoding="utf-8-sig") as file:
+            text = file.read(MAX_SECRET_LENGTH + 3)
+    except OSError as error:
+        raise ValueError(f"cannot read the file: {error.strerror}") from None
+    except UnicodeError:
+        raise ValueError("the file is not UTF-8 text") from None
+    return parse_secret(text.rstrip("\r\n"))
 
 
 def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argument]) -> None:
@@ -216,16 +235,16 @@ def _test(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 def rule_to_json(rule: Rule) -> dict[str, Any]:
     """Return a rule as JSON output, without secrets. The ID comes first and the common fields last."""
-    data = {name: value for name, value in to_json(rule, complete=True).items() if name not in _SECRET_FIELDS}
+    data = {name: value for name, value in to_json(rule.masked(), complete=True).items() if name not in _SECRET_FIELDS}
     common = {each.name: data.pop(each.name) for each in fields(Rule)}
     # Property names are user-defined and must not be renamed.
     properties = {"properties": mask_properties(data.pop("properties"))} if "properties" in data else {}
-    return _hyphenate_keys({"id": common.pop("id")} | data | common) | properties
+    return hyphenate_keys({"id": common.pop("id")} | data | common) | properties
 
 
-def _hyphenate_keys(data: dict[str, Any]) -> dict[str, Any]:
+def hyphenate_keys(data: dict[str, Any]) -> dict[str, Any]:
     """Convert field names to their hyphenated JSON names, recursively."""
     return {
-        _JSON_NAMES.get(name, name.replace("_", "-")): _hyphenate_keys(value) if isinstance(value, dict) else value
+        _JSON_NAMES.get(name, name.replace("_", "-")): hyphenate_keys(value) if isinstance(value, dict) else value
         for name, value in data.items()
     }

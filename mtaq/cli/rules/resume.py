@@ -31,7 +31,13 @@ def _resume(args: argparse.Namespace) -> int:
     if has_conditions:
         (manual_pause,) = build_rules(args, rule_type)
         matching_ids = {manual_pause.id, replace(manual_pause, automatic=True).id}
-        ids = [pause.id for pause in list_rules(args, rule_type) if pause.id in matching_ids]
+        # The automatic pause of a route also names its site.
+        route = args.route if [name for name in CONDITIONS if name in args] == ["route"] else None
+        ids = [
+            pause.id
+            for pause in list_rules(args, rule_type)
+            if pause.id in matching_ids or (pause.automatic and route is not None and pause.route == route)
+        ]
     elif is_all:
         ids = [pause.id for pause in list_rules(args, rule_type)]
     if not ids:

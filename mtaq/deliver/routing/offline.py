@@ -25,7 +25,7 @@ MAX_TRACKED_ADDRESSES = 10_000
 
 OFFLINE = gauge("mtaq_delivery_offline_ips", "MX addresses temporarily skipped after repeated connection failures.")
 
-_Key = tuple[str | None, str]
+_Key = tuple[str | None, str, int]
 
 
 @dataclass(slots=True)
@@ -56,17 +56,17 @@ class OfflineAddresses:
         self._expire_offline(now)
         if not self._offline:
             return list(targets)
-        return [target for target in targets if (source, target.address) not in self._offline]
+        return [target for target in targets if (source, target.address, target.port) not in self._offline]
 
     def list_offline(self) -> list[tuple[str | None, str, float]]:
         """Return the source IP, address and remaining seconds for each offline address."""
         now = self._now()
         self._expire_offline(now)
-        return [(source, address, until - now) for (source, address), until in self._offline.items()]
+        return [(source, address, until - now) for (source, address, _), until in self._offline.items()]
 
     def record_failure(self, source: str | None, target: Target, reason: str) -> None:
         """Record a failed connection or a missing greeting."""
-        now, key = self._now(), (source, target.address)
+        now, key = self._now(), (source, target.address, target.port)
         record = self._get_record(key)
         record.failures += 1
         if record.failures == 1:
@@ -83,7 +83,7 @@ class OfflineAddresses:
 
     def record_success(self, source: str | None, target: Target) -> None:
         """Record a successful greeting."""
-        record = self._get_record((source, target.address))
+        record = self._get_record((source, target.address, target.port))
         record.failures = 0
         record.last_success_at = self._now()
 

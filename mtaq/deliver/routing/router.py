@@ -1,4 +1,4 @@
-"""MX routing: map a domain to its site, then resolve the site to IP addresses when connecting.
+"""Routing: select a message's route, map it to a site, then resolve the site to IP addresses when connecting.
 
 This module handles null MX, mail loops and forbidden addresses (RFC 5321 §5.1, RFC 7505); the resolver handles the
 A/AAAA fallback. Errors raise ``HostFailure``. DNS timeouts are transient and negative answers are permanent, unless the
@@ -10,43 +10,36 @@ from __future__ import annotations
 import ipaddress
 import random
 import ssl
-from base64 import b64encode
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
 from mtaq.config import DeliverOptions, Security
+from mtaq.config.providers import smarthost_providers
+from mtaq.config.smarthost import LoginSettings, OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.dns.resolver import Resolver
+from mtaq.model.address import Address
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
-from mtaq.model.message import Smarthost
+from mtaq.model.message import OutboxMessage, Smarthost
+from mtaq.model.times import utc_now
 from mtaq.smtp.grammar import a_label_domain
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.dns_override import DnsOverride, dns_override
+from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route, find_route, match_route
+from mtaq.state.values import normalize_address
 
 #: Maximum MX hosts considered per domain.
 MAX_HOSTS = 20
 #: Maximum addresses tried per attempt.
 MAX_TARGETS = 20
-#: This many consecutive characters of a secret count as a leak.
-MIN_LEAK_CHARS = 8
+
+#: Takes the place of the default route for a domain with a DNS override.
+_OVERRIDE_RULE = RouteRule(name="", direct=True, created_at=utc_now())
 
 _ResolvedHost = tuple[MxHost, Sequence[str]]
-
-
-@dataclass(frozen=True, slots=True)
-class SmarthostCredentials:
-    """The username and password for a smarthost (RFC 4954)."""
-
-    user: str
-    password: str = field(repr=False)
-
-    def is_leaked_in(self, text: str) -> bool:
-        """Return whether *text* contains part of the password, in plain or base64 form (RFC 4616 §2)."""
-        password = self.password.encode()
-        encoded = (b64encode(secret).decode() for secret in (password, b"\0%b\0%b" % (self.user.encode(), password)))
-        return any(_contains_fragment(text, secret) for secret in (self.password, *encoded))
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +55,12 @@ class Route:
         port: The default port for all hosts.
         is_configured: Whether the operator named the host, which allows private addresses.
         is_smarthost: Whether the host relays for us rather than serving the recipient's domain.
-        credentials: The SMTP AUTH username and password, if any.
+        credentials: The SMTP AUTH login, if any.
         security: A TLS level that overrides the message's, if any.
+        name: The name of a configured smarthost route; empty for other routes.
+        provider: The name of the smarthost's preset, if any.
+        max_recipients: The provider's limit per transaction, if any.
+        allow_plaintext_auth: Whether the password may be sent without TLS.
     """
 
     site: str
@@ -71,8 +68,12 @@ class Route:
     port: int
     is_configured: bool = False
     is_smarthost: bool = False
-    credentials: SmarthostCredentials | None = None
+    credentials: SmarthostCredentials | OAuth2Login | None = None
     security: Security | None = field(default=None, compare=False)
+    name: str = ""
+    provider: str | None = None
+    max_recipients: int | None = field(default=None, compare=False)
+    allow_plaintext_auth: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,37 +123,81 @@ class Router:
         self._resolver = resolver
         self._network = network
         self._rng = rng
+        self._default_options, self._default_rule = options, default_route(options)
+        self._smarthost_routes: dict[str, tuple[RouteRule, Route]] = {}
 
-    async def route(self, domain: str, smarthost: Smarthost | None = None) -> Route:
-        """Return the route to *domain* (normalized as in ``Address``) or to the message's *smarthost*.
+    @property
+    def default_rule(self) -> RouteRule:
+        """The route that the ``smarthost`` keys define."""
+        if self._default_options is not self.options:
+            self._default_options, self._default_rule = self.options, default_route(self.options)
+        return self._default_rule
+
+    def select(self, message: OutboxMessage, sender: Address | None, domain: str) -> Sequence[RouteRule | None]:
+        """Return the route for *message*, followed by its fallbacks. ``None`` stands for the message's own smarthost.
+
+        Raises:
+            HostFailure: The message names a route that does not exist.
+        """
+        if message.smarthost is not None:
+            return (None,)
+        rules, rule = self._rules, None
+        if message.route is not None:
+            if (rule := self._find_rule(message.route)) is None:
+                text = f"there is no route named {message.route}"
+                raise HostFailure(
+                    AttemptResult(state="rewrite", result="error", code=451, status="4.3.5", description=text)
+                )
+        elif "routes" in rules.tables:
+            rule = match_route(rules, domain, "" if sender is None else normalize_address(sender), message.tags)
+        if rule is None:
+            rule = self.default_rule if dns_override(rules, domain) is None else _OVERRIDE_RULE
+        chain = [rule]
+        while (name := chain[-1].fallback) is not None:
+            fallback = self._find_rule(name)
+            if fallback is None or fallback in chain:
+                break
+            chain.append(fallback)
+        return chain
+
+    def _find_rule(self, name: str) -> RouteRule | None:
+        return self.default_rule if name == DEFAULT_ROUTE else find_route(self._rules, name)
+
+    async def route(self, domain: str, smarthost: Smarthost | None = None, rule: RouteRule | None = None) -> Route:
+        """Return the route to *domain* (normalized as in ``Address``).
 
         With an SMTP sink, each domain is its own site and no DNS query is made, so tests do not depend on DNS.
+
+        Args:
+            smarthost: The message's own smarthost, which takes precedence.
+            rule: The result of ``select``; by default, the route of the ``smarthost`` keys.
 
         Raises:
             HostFailure: The domain has no mail server, or DNS timed out.
             OutOfFiles: No file descriptor is available for the query.
         """
-        options = self.options
-        if smarthost is None and options.smarthost is not None:
-            smarthost = Smarthost(
-                hostname=options.smarthost,
-                port=options.smarthost_port,
-                username=options.smarthost_username,
-                password=options.smarthost_password,
-                security=options.smarthost_security,
-            )
         if smarthost is not None:
-            return _smarthost_route(smarthost)
+            return _message_route(smarthost)
+        rule = rule or self.default_rule
+        if not rule.direct:
+            return self._get_smarthost_route(rule)
+        options, security = self.options, rule.security
         if options.smtp_sink_address is not None:
-            return Route(domain, (), options.delivery_port)
+            return Route(domain, (), options.delivery_port, security=security)
         if domain.startswith("["):
             address = domain[1:-1].removeprefix("IPv6:")
-            return Route(address, (MxHost(0, address),), options.delivery_port)
+            return Route(address, (MxHost(0, address),), options.delivery_port, security=security)
         override = dns_override(self._rules, domain)
         if override is not None:
-            return _override_route(override, options.delivery_port)
+            return _override_route(override, options.delivery_port, security)
         hosts = await self._lookup_mx(domain)
-        return Route(",".join(sorted(host.name for host in hosts)), hosts, options.delivery_port)
+        return Route(",".join(sorted(host.name for host in hosts)), hosts, options.delivery_port, security=security)
+
+    def _get_smarthost_route(self, rule: RouteRule) -> Route:
+        cached = self._smarthost_routes.get(rule.name)
+        if cached is None or cached[0] is not rule:
+            cached = self._smarthost_routes[rule.name] = rule, build_smarthost_route(rule)
+        return cached[1]
 
     async def _lookup_mx(self, domain: str) -> tuple[MxHost, ...]:
         try:
@@ -246,14 +291,36 @@ def _normalize_preferences(hosts: Sequence[MxHost]) -> tuple[MxHost, ...]:
     return tuple(host._replace(preference=ranks[host.preference]) for host in ordered)
 
 
-def _override_route(override: DnsOverride, port: int) -> Route:
+def _override_route(override: DnsOverride, port: int, security: Security | None) -> Route:
     numbered = enumerate(override.hosts)
     hosts = tuple(MxHost(preference, host.host, host.port) for preference, host in numbered)
     site = ",".join(sorted({f"{host.name}:{host.port}" if host.port else host.name for host in hosts}))
-    return Route(site, hosts, port, is_configured=True)
+    return Route(site, hosts, port, is_configured=True, security=security)
 
 
-def _smarthost_route(smarthost: Smarthost) -> Route:
+def build_smarthost_route(rule: RouteRule) -> Route:
+    """Return the route through the smarthosts of *rule*, which must not be direct."""
+    addresses = rule.addresses
+    port = addresses[0].port or 25
+    credentials: SmarthostCredentials | OAuth2Login | None = LoginSettings.read_from(rule).resolve()
+    if rule.username is not None and rule.password is not None:
+        credentials = SmarthostCredentials(rule.username, rule.password)
+    return Route(
+        ",".join(sorted({address.host for address in addresses})),
+        tuple(MxHost(rank, each.host, None if each.port == port else each.port) for rank, each in enumerate(addresses)),
+        port,
+        is_configured=True,
+        is_smarthost=True,
+        credentials=credentials,
+        security=rule.tls_level,
+        name=rule.name,
+        provider=rule.provider,
+        max_recipients=smarthost_providers()[rule.provider].max_recipients if rule.provider else None,
+        allow_plaintext_auth=rule.allow_plaintext_auth,
+    )
+
+
+def _message_route(smarthost: Smarthost) -> Route:
     credentials = None
     if smarthost.username is not None and smarthost.password is not None:
         credentials = SmarthostCredentials(smarthost.username, smarthost.password)
@@ -267,11 +334,6 @@ def _smarthost_route(smarthost: Smarthost) -> Route:
         credentials=credentials,
         security=security,
     )
-
-
-def _contains_fragment(text: str, secret: str) -> bool:
-    length = min(len(secret), MIN_LEAK_CHARS)
-    return any(secret[start : start + length] in text for start in range(len(secret) - length + 1))
 
 
 def is_ip(text: str) -> bool:

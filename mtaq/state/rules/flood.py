@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from typing import Any
 
+from mtaq.config.providers import MailboxProvider
 from mtaq.config.values import seconds
-from mtaq.state.replies import ReplyRule, ReplyRules, build_reply_test, find_reply_rules
+from mtaq.model.times import utc_now
+from mtaq.state.replies import ReplyPattern, ReplyRule, ReplyRules, build_reply_test, find_reply_rules
 from mtaq.state.rule import Row, RuleType, cli_field, expiry_field, hash_rule_id, nested_field
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Limits, Throttle
+from mtaq.state.rules.throttle import Limits, Throttle, find_mailbox_provider
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.state.values import expiry_after
 
@@ -53,12 +56,45 @@ class FloodPattern(ReplyRule):
 def flood_pattern_for(
     rules: LiveRules, path: DeliveryPath, *, code: int | None, status: str | None, text: str
 ) -> FloodPattern | None:
-    """Return the first flood pattern that matches a reply or connection failure, or ``None``."""
-    if "flood_patterns" not in rules.tables:
+    """Return the first flood pattern that matches a reply or connection failure, or ``None``.
+
+    A mailbox provider's preset patterns come last, and do not apply if the operator throttles that destination.
+    """
+    if "flood_patterns" in rules.tables:
+        matches = find_reply_rules(rules, "flood_patterns", code=code, status=status, text=text, path=path)
+        first: FloodPattern | None = next(matches, None)
+        if first is not None:
+            return first
+    provider = None if path.site is None or path.is_smarthost else find_mailbox_provider(path.site)
+    if provider is None or _has_own_throttle(rules, path):
         return None
-    matches = find_reply_rules(rules, "flood_patterns", code=code, status=status, text=text, path=path)
-    first: FloodPattern | None = next(matches, None)
-    return first
+    return next(iter(_preset_index(provider).find(code, status, text, path)), None)
+
+
+def _has_own_throttle(rules: LiveRules, path: DeliveryPath) -> bool:
+    throttles = rules.find_matching("throttles", path) if "throttles" in rules.tables else ()
+    return any(not each.automatic and (each.scope.site or each.scope.domain) for each in throttles)
+
+
+def preset_flood_patterns(provider: MailboxProvider) -> list[FloodPattern]:
+    """Return the flood patterns in a mailbox provider's preset."""
+    return [
+        FloodPattern(
+            position=position,
+            reply=ReplyPattern(status=flood.get("status"), text=flood.get("text")),
+            pause_s=flood.get("pause_s", 0),
+            limits=Limits(**flood.get("limits", {})),
+            limits_s=flood.get("limits_s", 0),
+            reason=f"backoff from the {provider.name} preset",
+            created_at=utc_now(),
+        )
+        for position, flood in enumerate(provider.floods)
+    ]
+
+
+@cache
+def _preset_index(provider: MailboxProvider) -> ReplyRules[FloodPattern]:
+    return ReplyRules(preset_flood_patterns(provider))
 
 
 def react_to_flood(rules: LiveRules, pattern: FloodPattern, path: DeliveryPath) -> bool:
@@ -78,15 +114,20 @@ def react_to_flood(rules: LiveRules, pattern: FloodPattern, path: DeliveryPath) 
     return is_new
 
 
-def _row(pattern: FloodPattern) -> Row:
+def describe_effect(pattern: FloodPattern) -> str:
+    """Describe the pause and limits that *pattern* imposes."""
     effects = [f"pause {pattern.pause_s} s"] if pattern.pause_s else []
     if pattern.limits is not None:
         effects.append(f"{pattern.limits} for {pattern.limits_s} s")
+    return "; ".join(effects) + (", all sources" if pattern.one_for_sources else "")
+
+
+def _row(pattern: FloodPattern) -> Row:
     return {
         "position": str(pattern.position),
         "reply": str(pattern.reply),
         **pattern.scope.row(),
-        "effect": "; ".join(effects) + (", all sources" if pattern.one_for_sources else ""),
+        "effect": describe_effect(pattern),
     }
 
 

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
+from mtaq.config.smarthost import route_name
 from mtaq.state.rule import (
     Row,
     Rule,
     RuleType,
     argument,
+    cli_field,
     declared_arguments,
     format_sender,
     hash_rule_id,
@@ -32,9 +34,13 @@ class Pause(Rule):
     scope: Scope = nested_field(Scope)
     tag: str | None = tag_filter_field()
     sender_domain: str | None = sender_filter_field()
+    route: str | None = cli_field(
+        "--route", "NAME", route_name, "only mail on this named route, or on the route called default", default=None
+    )
 
     def _compute_id(self) -> str:
-        return hash_rule_id("pause", self.scope, self.tag, self.sender_domain, self.automatic)
+        route = () if self.route is None else (self.route,)  # stored IDs without a route must not change
+        return hash_rule_id("pause", self.scope, self.tag, self.sender_domain, self.automatic, *route)
 
 
 CONDITIONS = {name: each for name, each in declared_arguments(Pause).items() if name not in declared_arguments(Rule)}
@@ -45,7 +51,8 @@ def pause_for(rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], send
     """Return the matching pause that expires last, or ``None``. *sender_domain* is empty for the null sender."""
     if "pauses" not in rules.tables:
         return None
-    pauses = rules.find_matching("pauses", path, tags, sender_domain)
+    matching = rules.find_matching("pauses", path, tags, sender_domain)
+    pauses = [pause for pause in matching if pause.route in (None, path.route)]
     return max(pauses, key=lambda pause: pause.expires_at or _NEVER, default=None)
 
 
@@ -60,6 +67,7 @@ def _row(pause: Pause) -> Row:
         **pause.scope.row(),
         "tag": pause.tag,
         "sender": format_sender(pause.sender_domain),
+        "route": pause.route,
         "automatic": pause.automatic,
     }
 

@@ -1,17 +1,19 @@
 """Limit delivery rates and connections.
 
-Each limit comes from the most specific throttle that sets it. Automatic throttles, which flood patterns create, can
-only lower a limit.
+Each limit comes from the most specific throttle that sets it, or else from the provider's preset. Automatic throttles,
+which flood patterns create, can only lower a limit.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from typing import Any
+from functools import cache, lru_cache
+from typing import Any, ClassVar
 
+from mtaq.config.providers import MailboxProvider, mailbox_providers
 from mtaq.state.rule import Row, Rule, RuleTestCommand, RuleType, argument, cli_field, hash_rule_id, nested_field
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable, path_arguments, path_from_arguments
@@ -67,10 +69,14 @@ class Limit:
     Attributes:
         amount: A per-minute rate or a concurrency limit; 0 means unlimited.
         counter: The key (at most 100 bytes) of the counter that all processes share for this limit.
+        per_transaction: Whether a message rate counts SMTP transactions instead of recipients.
+        spans_sites: Whether several sites can share the counter.
     """
 
     amount: float
     counter: bytes
+    per_transaction: bool = False
+    spans_sites: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,10 +119,66 @@ class Throttle(Rule):
         return hash_rule_id("throttle", self.scope, self.automatic)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class PresetThrottle:
+    """The limits of a provider preset. They apply where no throttle sets the same limit.
+
+    Attributes:
+        account: Identifies a smarthost account, whose limits cover all source IPs and count transactions. Empty for a
+            mailbox provider, whose limits apply per source IP.
+    """
+
+    id: str
+    limits: Limits
+    account: str = ""
+
+    automatic: ClassVar[bool] = False
+    one_for_sites: ClassVar[bool] = True
+    scope: ClassVar[Scope] = Scope()
+
+    def without(self, *names: str) -> PresetThrottle:
+        """Return a copy in which the limits called *names* are unset."""
+        return replace(self, limits=replace(self.limits, **dict.fromkeys(names)))
+
+
+def build_preset(provider: str, limits: Mapping[str, Any], *, account: str = "") -> PresetThrottle:
+    """Build the throttle for the *limits* of a provider preset."""
+    return PresetThrottle(id=f"preset-{provider}", limits=Limits(**limits), account=account)
+
+
+@lru_cache(maxsize=_CACHE_SIZE)
+def find_mailbox_provider(site: str) -> MailboxProvider | None:
+    """Return the preset of the provider that runs all MX hosts of *site*, if any."""
+    hosts = [host.partition(":")[0] for host in site.lower().split(",")]
+    for provider in mailbox_providers():
+        suffixes = tuple(pattern.removeprefix("*") for pattern in provider.sites)
+        if all(host.endswith(suffixes) for host in hosts):
+            return provider
+    return None
+
+
+def mailbox_preset(site: str | None) -> PresetThrottle | None:
+    """Return the default limits for direct delivery to *site*, if it belongs to a large mailbox provider."""
+    provider = None if site is None else find_mailbox_provider(site)
+    return None if provider is None else _provider_preset(provider)
+
+
+@cache
+def _provider_preset(provider: MailboxProvider) -> PresetThrottle:
+    return build_preset(provider.name, provider.limits)
+
+
 def limits_for(rules: LiveRules, path: DeliveryPath) -> EffectiveLimits:
-    """Return the effective limits for *path*, each with its counter key."""
+    """Return the effective limits for direct delivery on *path*, each with its counter key."""
+    return limits_with_preset(rules, path, mailbox_preset(path.site))
+
+
+def limits_with_preset(rules: LiveRules, path: DeliveryPath, preset: PresetThrottle | None) -> EffectiveLimits:
+    """Return the effective limits for *path*, using *preset* for those that no throttle sets."""
     throttles: Throttles | None = rules.tables.get("throttles")
-    return NO_LIMITS if throttles is None else throttles.limits(rules.with_pools(path), rules.now)
+    if throttles is None and preset is None:
+        return NO_LIMITS
+    return (throttles or _NO_THROTTLES).limits(rules.with_pools(path), rules.now, preset)
 
 
 class Throttles:
@@ -124,7 +186,7 @@ class Throttles:
 
     def __init__(self, throttles: Iterable[Throttle]) -> None:
         self._table = ScopeTable(throttles)
-        self._cache: dict[DeliveryPath, tuple[EffectiveLimits, datetime | None]] = {}
+        self._cache: dict[tuple[DeliveryPath, PresetThrottle | None], tuple[EffectiveLimits, datetime | None]] = {}
 
     def add(self, throttle: Throttle) -> None:
         """Add a throttle, replacing any with the same ID."""
@@ -136,41 +198,57 @@ class Throttles:
         matching = [throttle for throttle in self._table.find(path) if not throttle.is_expired(now)]
         return sorted(matching, key=lambda throttle: throttle.automatic)
 
-    def limits(self, path: DeliveryPath, clock: Callable[[], datetime]) -> EffectiveLimits:
+    def limits(
+        self, path: DeliveryPath, clock: Callable[[], datetime], preset: PresetThrottle | None = None
+    ) -> EffectiveLimits:
         """Return the current effective limits for *path*."""
-        cached = self._cache.get(path)
+        cached = self._cache.get((path, preset))
         if cached is not None and (cached[1] is None or clock() < cached[1]):
             return cached[0]
         if len(self._cache) >= _CACHE_SIZE:
             self._cache.clear()
         now = clock()
         matching = self.find_matching(path, now)
-        limits = _merge_limits(matching, path)
+        limits = _merge_limits(_insert_preset(matching, preset), path)
         expiries = [throttle.expires_at for throttle in matching if throttle.expires_at is not None]
-        self._cache[path] = (limits, min(expiries, default=None))
+        self._cache[path, preset] = (limits, min(expiries, default=None))
         return limits
 
 
-def _merge_limits(throttles: Sequence[Throttle], path: DeliveryPath) -> EffectiveLimits:
-    """Merge *throttles*, which must be ordered as by ``Throttles.find_matching``."""
+_NO_THROTTLES = Throttles(())
+
+
+def _insert_preset(throttles: Sequence[Throttle], preset: PresetThrottle | None) -> list[Throttle | PresetThrottle]:
+    """Place *preset* after the operator's *throttles* and before the automatic ones."""
+    combined: list[Throttle | PresetThrottle] = [*throttles] if preset is None else [*throttles, preset]
+    return sorted(combined, key=lambda throttle: throttle.automatic)
+
+
+def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: DeliveryPath) -> EffectiveLimits:
+    """Merge *throttles*, which must be ordered as by ``_insert_preset``."""
     limits: dict[str, Limit] = {}
     for throttle in throttles:
         suffix = _counter_suffix(throttle, path)
+        is_account = isinstance(throttle, PresetThrottle) and bool(throttle.account)
         for name in EffectiveLimits.__slots__:
             amount = getattr(throttle.limits, name)
             existing = limits.get(name)
             if amount is not None and (
                 existing is None or (throttle.automatic and (existing.amount == 0 or 0 < amount < existing.amount))
             ):
-                limits[name] = Limit(amount, f"throttle:{throttle.id}:{name}{suffix}".encode())
+                counter = f"throttle:{throttle.id}:{name}{suffix}".encode()
+                limits[name] = Limit(amount, counter, is_account, throttle.one_for_sites and not is_account)
     return EffectiveLimits(**limits) if limits else NO_LIMITS
 
 
-def _counter_suffix(throttle: Throttle, path: DeliveryPath) -> str:
+def _counter_suffix(throttle: Throttle | PresetThrottle, path: DeliveryPath) -> str:
     """Return the counter key suffix that separates sources and destinations under this throttle."""
-    source = "" if throttle.one_for_sources else path.source or ""
-    by_domain = throttle.scope.domain is not None or path.site is None
-    destination = "" if throttle.one_for_sites else f"@{path.domain}" if by_domain else path.site or ""
+    if isinstance(throttle, PresetThrottle):
+        source, destination = "" if throttle.account else path.source or "", throttle.account
+    else:
+        source = "" if throttle.one_for_sources else path.source or ""
+        by_domain = throttle.scope.domain is not None or path.site is None
+        destination = "" if throttle.one_for_sites else f"@{path.domain}" if by_domain else path.site or ""
     if not source and not destination:
         return ":"
     return ":" + hashlib.blake2b(f"{source} {destination}".encode(), digest_size=12).hexdigest()
@@ -198,10 +276,11 @@ def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
 
 def _explain_limit(rules: LiveRules, path: DeliveryPath, name: str, winner: Row) -> Iterator[Row]:
     """Yield a row for the effective limit and one for each throttle that it overrides, with the reasons."""
-    throttles: Throttles = rules.tables["throttles"]
+    throttles: Throttles = rules.tables.get("throttles", _NO_THROTTLES)
+    matching = throttles.find_matching(rules.with_pools(path), rules.now())
     candidates = [
         throttle
-        for throttle in throttles.find_matching(rules.with_pools(path), rules.now())
+        for throttle in _insert_preset(matching, mailbox_preset(path.site))
         if getattr(throttle.limits, name) is not None
     ]
     effective = next(throttle for throttle in candidates if throttle.id == winner["throttle"])

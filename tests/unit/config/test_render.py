@@ -28,7 +28,7 @@ def test_example_is_right_in_every_line(tmp_path):
     text = re.sub(r"^#(?=[a-z0-9-]+:)", "", render_example(), flags=re.MULTILINE)
     elsewhere = (
         "smtp-cert", "smtp-key", "smtp-secure", "user", "smtp-tls-client-ca", "smtp-auth:", "smtp-hook:", "spool-dir",
-        "spool-fail",
+        "spool-fail", "smarthost-oauth2",  # the latter excludes smarthost-password
     )  # fmt: skip
     kept = [line for line in text.splitlines() if not line.startswith(elsewhere)]
     path = tmp_path / "mtaq.conf"

@@ -9,7 +9,8 @@ import pytest
 
 from mtaq.config import DeliverOptions, Security
 from mtaq.deliver.attempt import required_tls_level
-from mtaq.deliver.routing.router import Route, SmarthostCredentials
+from mtaq.deliver.routing.credentials import SmarthostCredentials
+from mtaq.deliver.routing.router import Route
 from mtaq.model.dns import MxHost
 from mtaq.model.outbox import decode_outbox
 from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity

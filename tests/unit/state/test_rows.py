@@ -21,6 +21,7 @@ from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.pool import Pool, PoolMember
 from mtaq.state.rules.response import ResponsePattern
 from mtaq.state.rules.rewrite import RewriteRule
+from mtaq.state.rules.route import RouteRule
 from mtaq.state.rules.sender import SenderPermission
 from mtaq.state.rules.source import Source
 from mtaq.state.rules.throttle import Limits, Throttle
@@ -60,6 +61,7 @@ ONE_OF_EACH = [
     DnsOverride(
         domain="*.example.com", hosts=(OverrideHost("mx.example.net", 25), OverrideHost("192.0.2.1")), **about()
     ),
+    RouteRule(name="shop", hosts=("[a.example]:587",), senders=("<>",), username="ada", password="secret", **about()),
     TlsLevel(scope=Scope(domain="*.example.com"), level="dane-only", **about()),
     SenderPermission(user="ada", allowed_senders=("example.com",), per_day=5, **about()),
     ApiToken(name="ci", scopes=("inject",), sha256="0" * 64, **about()),

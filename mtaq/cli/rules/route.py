@@ -1,0 +1,51 @@
+"""``mtaq route providers``: list the provider presets."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from dataclasses import asdict
+
+from mtaq.cli.helpers import add_command, print_rows
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.rules.command import hyphenate_keys
+from mtaq.config.providers import PRESETS_FILE, mailbox_providers, smarthost_providers
+from mtaq.runtime import exits
+from mtaq.state.rule import Row, RuleType
+from mtaq.state.rules.flood import describe_effect, preset_flood_patterns
+from mtaq.state.rules.throttle import Limits
+
+
+def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: RuleType) -> None:
+    """Register the ``route providers`` subcommand."""
+    add_command(commands, "providers", _list_providers, "list the presets for smarthosts and mailbox providers")
+
+
+def _list_providers(args: argparse.Namespace) -> int:
+    if args.json:
+        presets = [*map(asdict, smarthost_providers().values()), *map(asdict, mailbox_providers())]
+        print(json.dumps([hyphenate_keys(preset) for preset in presets], indent=2))
+        return exits.OK
+    smarthosts: list[Row] = [
+        {
+            "smarthost": provider.name,
+            "host": f"{provider.host}:{provider.port}",
+            "security": "verified",
+            "limits": f"{Limits(**provider.limits)}, recipients per message {provider.max_recipients}",
+        }
+        for provider in smarthost_providers().values()
+    ]
+    mailboxes: list[Row] = [
+        {
+            "direct to": provider.name,
+            "mx hosts": ", ".join(provider.sites),
+            "limits": str(Limits(**provider.limits)),
+            "backoff": "; ".join(f"{each.reply}: {describe_effect(each)}" for each in preset_flood_patterns(provider)),
+        }
+        for provider in mailbox_providers()
+    ]
+    for rows in (smarthosts, mailboxes):
+        print_rows(rows, as_json=False, empty_text="")
+        print()
+    print(f"Details and sources: {PRESETS_FILE}")
+    return exits.OK

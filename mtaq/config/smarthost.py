@@ -1,0 +1,193 @@
+"""Smarthost addresses and logins, shared by the ``smarthost`` keys and by named routes."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from mtaq.config.addresses import host, port
+from mtaq.config.providers import smarthost_providers
+from mtaq.model.ip import parse_unmapped_ip
+
+#: The service names that Postfix users write instead of a port.
+_SERVICE_PORTS = {"smtp": 25, "submission": 587, "submissions": 465, "smtps": 465}
+_ADDRESS = re.compile(r"(?:\[(?:ipv6:)?([^\]]+)\]|([^:]+))(?::(\w+))?", re.IGNORECASE | re.ASCII)
+
+
+class SmarthostAddress(NamedTuple):
+    """A hostname or IP address, and its port if one was given."""
+
+    host: str
+    port: int | None = None
+
+    def __str__(self) -> str:
+        if self.port is None:
+            return self.host
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def parse_smarthosts(text: str) -> tuple[SmarthostAddress, ...]:
+    """Parse a list in the syntax of Postfix's ``relayhost``, such as ``[a.example]:587, b.example:submission``."""
+    if "@" in text or "/" in text:  # not echoed, since it may hold a password
+        raise ValueError("URLs and credentials are not allowed here; expected host or host:port")
+    addresses = tuple(dict.fromkeys(map(_parse_address, text.replace(",", " ").split())))
+    if not addresses:
+        raise ValueError("no host given; expected host or host:port")
+    return addresses
+
+
+def _parse_address(text: str) -> SmarthostAddress:
+    match = _ADDRESS.fullmatch(text)
+    if match is None:  # a bare IPv6 address, or invalid
+        return SmarthostAddress(host(text))
+    service = match[3]
+    number = None if service is None else _SERVICE_PORTS.get(service.lower()) or port(service)
+    return SmarthostAddress(host(match[1] or match[2]), number)
+
+
+def smarthost_list(text: str) -> str:
+    """Validate a list of smarthosts and return its canonical form."""
+    return ", ".join(map(str, parse_smarthosts(text)))
+
+
+def token_url(text: str) -> str:
+    """Validate an OAuth2 token endpoint: HTTPS (RFC 6749 §3.2), or HTTP on this host. The value is never echoed."""
+    try:
+        parts = urlsplit(text)
+        name = host(parts.hostname or "")
+        is_valid = parts.port != 0 and "@" not in parts.netloc and re.fullmatch("[!-~]+", text) is not None
+    except ValueError:
+        is_valid = False
+    if not is_valid or not (parts.scheme == "https" or (parts.scheme == "http" and _is_loopback(name))):
+        raise ValueError("not a secure URL; expected https://host/path, without credentials")
+    return text
+
+
+def _is_loopback(name: str) -> bool:
+    try:
+        return parse_unmapped_ip(name).is_loopback
+    except ValueError:
+        return name == "localhost"
+
+
+def tenant(text: str) -> str:
+    """Validate a Microsoft Entra tenant ID or domain."""
+    if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9.-]{0,252}", text):
+        raise ValueError(f"{text!r} is not a tenant; expected its ID, or a domain like example.onmicrosoft.com")
+    return text
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OAuth2Login:
+    """A user who authenticates with XOAUTH2, and the source of the access tokens.
+
+    Attributes:
+        token_file: A file that another program keeps up to date. If set, the other fields are unused.
+        refresh_token: ``None`` for the client credentials grant.
+    """
+
+    user: str
+    token_file: str | None = None
+    token_url: str = ""
+    client_id: str = ""
+    client_secret: str | None = field(default=None, repr=False)
+    refresh_token: str | None = field(default=None, repr=False)
+    scope: str | None = None
+
+
+class LoginError(ValueError):
+    """Login settings are incomplete or contradict each other.
+
+    Attributes:
+        setting: The setting to correct, without its prefix.
+    """
+
+    def __init__(self, setting: str, problem: str) -> None:
+        super().__init__(problem)
+        self.setting = setting
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoginSettings:
+    """The login settings of a smarthost or route, as the operator gave them."""
+
+    provider: str | None
+    username: str | None
+    password: str | None = field(repr=False)
+    oauth2_tenant: str | None
+    oauth2_client_id: str | None
+    oauth2_client_secret: str | None = field(repr=False)
+    oauth2_refresh_token: str | None = field(repr=False)
+    oauth2_token_url: str | None
+    oauth2_scope: str | None
+    oauth2_token_file: str | None
+    allow_plaintext_auth: bool
+
+    @classmethod
+    def read_from(cls, source: object, prefix: str = "") -> LoginSettings:
+        """Collect the attributes of *source* that have these names after *prefix*."""
+        return cls(**{name: getattr(source, prefix + name) for name in cls.__slots__})
+
+    def resolve(self, prefix: str = "") -> OAuth2Login | None:
+        """Validate the settings, and return the OAuth2 login unless a password or no login is used.
+
+        Args:
+            prefix: Precedes the names of settings in error messages.
+
+        Raises:
+            LoginError: The settings are invalid.
+        """
+        given = [name.replace("_", "-") for name in self.__slots__ if name.startswith("oauth2") and getattr(self, name)]
+        if not given:
+            if (self.username is None) != (self.password is None):
+                problem = f"incomplete credentials; expected {prefix}username with a password or OAuth2, or neither"
+                raise LoginError("username" if self.password is None else "password", problem)
+            return None
+        if self.username is None:
+            raise LoginError(given[0], f"OAuth2 needs the mailbox address; expected {prefix}username as well")
+        if self.password is not None:
+            raise LoginError("password", "both a password and OAuth2 are set; expected only one of them")
+        if self.allow_plaintext_auth:
+            raise LoginError("allow-plaintext-auth", "OAuth2 requires verified TLS; expected no plaintext AUTH")
+        if self.oauth2_token_file is None:
+            return self._resolve_grant(self.username, given[0], prefix)
+        if len(given) > 1:
+            raise LoginError(given[0], f"a token file is set; expected no {prefix}{given[0]}")
+        return OAuth2Login(user=self.username, token_file=self.oauth2_token_file)
+
+    def _resolve_grant(self, user: str, setting: str, prefix: str) -> OAuth2Login:
+        provider = smarthost_providers().get(self.provider or "")
+        if self.oauth2_client_id is None:
+            raise LoginError(setting, f"incomplete OAuth2 settings; expected {prefix}oauth2-client-id as well")
+        if self.oauth2_client_secret is None and self.oauth2_refresh_token is None:
+            raise LoginError(
+                "oauth2-client-id", "incomplete OAuth2 settings; expected a client secret or refresh token"
+            )
+        url, scope = self.oauth2_token_url, self.oauth2_scope
+        if url is None:
+            if provider is None or provider.token_url is None:
+                raise LoginError(setting, f"no token endpoint is known; expected {prefix}oauth2-token-url as well")
+            if "{tenant}" in provider.token_url and self.oauth2_tenant is None:
+                raise LoginError(setting, f"{provider.name} needs your tenant; expected {prefix}oauth2-tenant as well")
+            url = provider.token_url.format(tenant=self.oauth2_tenant)
+        if scope is None and provider is not None and self.oauth2_refresh_token is None:
+            scope = provider.client_credentials_scope
+        return OAuth2Login(
+            user=user,
+            token_url=url,
+            client_id=self.oauth2_client_id,
+            client_secret=self.oauth2_client_secret,
+            refresh_token=self.oauth2_refresh_token,
+            scope=scope,
+        )
+
+
+def route_name(text: str) -> str:
+    """Validate the name of a route."""
+    if not re.fullmatch(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", text):
+        raise ValueError(
+            f"{text!r} is not a route name; expected up to 64 letters, digits, dots, dashes or underscores"
+        )
+    return text

@@ -1,0 +1,240 @@
+"""Protect smarthost accounts: supply their credentials, and stop trying after a rejected login or an exhausted quota.
+
+Providers lock an account after repeated failed logins. A process therefore tries unproven credentials on one
+connection at a time, and remembers a rejection per host until the next probe is due. If no host accepts the login, an
+automatic ``Pause`` holds the route's mail in all processes. Its expiry is the next probe; changing the route or
+restarting lifts it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from functools import partial
+
+from mtaq.config.providers import smarthost_providers
+from mtaq.config.smarthost import OAuth2Login
+from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.routing.credentials import SmarthostCredentials
+from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
+from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
+from mtaq.net.counters import uptime_s
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.flood import flood_pattern_for
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
+from mtaq.state.scopes import DeliveryPath, Scope
+from mtaq.state.values import expiry_after, parse_reason
+from mtaq.telemetry.event_types import (
+    DELIVERY_PLAINTEXT_AUTH,
+    DELIVERY_ROUTE_PAUSED,
+    DELIVERY_TOKEN_FAILED,
+    DELIVERY_TOKEN_RESTORED,
+)
+from mtaq.telemetry.events import EventLog
+
+#: The time between probes. Both are shortened to the first retry interval, so that a retry really connects. The
+#: shorter one is for failures that do not lock accounts: rejected tokens and temporary (4xx) rejections.
+PROBE_INTERVAL_S, SHORT_PROBE_INTERVAL_S = 600.0, 60.0
+#: Maximum logins remembered. Messages can bring their own, and evicted ones are simply retried.
+MAX_LOGINS = 10_000
+#: The status of a result for credentials that the token endpoint rejected (RFC 4954 §6).
+_INVALID_CREDENTIALS = "4.7.8"
+
+_LoginKey = tuple[str, int, SmarthostCredentials | OAuth2Login | None]
+
+
+@dataclass(slots=True)
+class _LoginState:
+    """What this process knows about one login at one host."""
+
+    route: str
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    is_proven: bool = False
+    rejection: AttemptResult | None = None
+    rejected_at: datetime | None = None
+
+
+class SmarthostAccounts:
+    """The state of the smarthost accounts in one process."""
+
+    def __init__(self, router: Router, rules: LiveRules, events: EventLog) -> None:
+        self._router = router
+        self._rules = rules
+        self._events = events
+        self._logins: OrderedDict[_LoginKey, _LoginState] = OrderedDict()
+        self._tokens: dict[OAuth2Login, TokenSource] = {}
+        self._routes: dict[str, RouteRule] = {}
+        self._paused: set[str] = set()
+        rules.on_change(lambda rule_types: self.refresh())
+        self.refresh()
+
+    # Logins.
+
+    async def get_credentials(
+        self, route: Route, target: Target, *, rejected: SmarthostCredentials | None = None
+    ) -> SmarthostCredentials | None:
+        """Return the credentials to send to *target*, if the route has any.
+
+        Args:
+            rejected: An access token that must be refreshed.
+
+        Raises:
+            HostFailure: The host rejected this login recently, or no access token is available.
+        """
+        login = route.credentials
+        if login is None:
+            return None
+        self._raise_recent_rejection(route, self._get_state(route, target))
+        if isinstance(login, SmarthostCredentials):
+            return login
+        if login not in self._tokens:
+            self._tokens[login] = TokenSource(login, now=uptime_s, on_change=partial(self._log_token, route.name))
+        try:
+            token = await self._tokens[login].get(rejected=None if rejected is None else rejected.password)
+        except TokenError as error:
+            status = _INVALID_CREDENTIALS if error.is_rejection else "4.7.0"
+            raise HostFailure(
+                AttemptResult(state="auth", result="error", status=status, description=str(error))
+            ) from None
+        return SmarthostCredentials(login.user, token, is_token=True)
+
+    async def log_in(
+        self, route: Route, target: Target, authenticate: Callable[[], Awaitable[None]], *, will_refresh: bool
+    ) -> None:
+        """Run *authenticate*, unless another connection's login is rejected first.
+
+        Args:
+            will_refresh: Whether the caller answers a rejection with a new token, so that it does not count yet.
+
+        Raises:
+            HostFailure: The login failed.
+        """
+        state = self._get_state(route, target)
+        async with asyncio.Lock() if state.is_proven else state.lock:
+            self._raise_recent_rejection(route, state)
+            try:
+                await authenticate()
+            except HostFailure as failure:
+                if is_login_rejected(failure.result) and not will_refresh:
+                    peer = failure.result.peer
+                    state.rejection = replace(failure.result, peer=peer and peer._replace(sessions=(), transcript=()))
+                    state.is_proven, state.rejected_at = False, self._rules.now()
+                raise
+            state.is_proven, state.rejection = True, None
+
+    def _get_state(self, route: Route, target: Target) -> _LoginState:
+        key = (target.host, target.port, route.credentials)
+        if key not in self._logins:
+            self._logins[key] = _LoginState(route.name)
+            if len(self._logins) > MAX_LOGINS:
+                self._logins.popitem(last=False)
+        self._logins.move_to_end(key)
+        return self._logins[key]
+
+    def _raise_recent_rejection(self, route: Route, state: _LoginState) -> None:
+        if state.rejection is not None and state.rejected_at is not None:
+            interval = timedelta(seconds=self._probe_interval_s(route, state.rejection))
+            if state.rejected_at <= self._rules.now() < state.rejected_at + interval:
+                raise HostFailure(state.rejection)
+
+    def _probe_interval_s(self, route: Route, result: AttemptResult) -> float:
+        is_short = result.state == "auth" and (isinstance(route.credentials, OAuth2Login) or (result.code or 0) < 500)
+        return min(SHORT_PROBE_INTERVAL_S if is_short else PROBE_INTERVAL_S, self._router.options.retry_interval[0])
+
+    def _log_token(self, route: str, error: TokenError | None) -> None:
+        if error is None:
+            self._events.write(DELIVERY_TOKEN_RESTORED, route=route)
+        else:
+            self._events.write(DELIVERY_TOKEN_FAILED, route=route, reason=str(error))
+
+    # Pauses.
+
+    def handle_failure(self, route: Route, path: DeliveryPath, result: AttemptResult) -> AttemptResult:
+        """Pause *route* after a rejected login or its provider's quota reply; return *result*, made transient if so."""
+        if is_login_rejected(result):
+            cause = "the login was rejected"
+        elif _is_quota_reply(route, result):
+            cause, result = "the sending quota is exhausted", replace(result, final=False)
+            if flood_pattern_for(self._rules, path, code=result.code, status=result.status, text=result.description):
+                return result  # the operator chose another reaction
+        else:
+            return result
+        rule = self._routes.get(route.name)
+        if rule is not None and not rule.direct and build_smarthost_route(rule) == route:  # it may have changed
+            self._pause(route, cause, result)
+        return result
+
+    def _pause(self, route: Route, cause: str, result: AttemptResult) -> None:
+        now = self._rules.now()
+        reply = (result.code, result.status, result.description) if result.code else (result.description,)
+        pause = Pause(
+            scope=Scope(site=route.site),
+            route=route.name,
+            reason=parse_reason(f"route {route.name}: {cause}: {' '.join(str(part) for part in reply if part)}"),
+            expires_at=expiry_after(now, self._probe_interval_s(route, result)),
+            automatic=True,
+            created_at=now,
+        )
+        if not self.is_paused(route.name) and self._rules.add(pause):
+            self._paused.add(route.name)
+            self._events.write(
+                DELIVERY_ROUTE_PAUSED,
+                route=route.name,
+                site=route.site,
+                reason=pause.reason,
+                next_attempt_at=pause.expires_at,
+            )
+
+    def is_paused(self, name: str) -> bool:
+        """Return whether mtaq itself paused the route called *name*."""
+        return name in self._paused and any(
+            pause.route == name for pause in self._rules.filter_active(self._list_route_pauses())
+        )
+
+    def _list_route_pauses(self) -> list[Pause]:
+        pauses = self._rules.list_rules("pauses")
+        return [pause for pause in pauses if isinstance(pause, Pause) and pause.automatic and pause.route is not None]
+
+    def refresh(self) -> None:
+        """Lift the pauses of changed routes, and forget the rejected logins of routes that are no longer paused."""
+        routes = {rule.id: rule for rule in self._rules.list_rules("routes") if isinstance(rule, RouteRule)}
+        routes[DEFAULT_ROUTE] = self._router.default_rule
+        changed = {name for name in {*routes, *self._routes} if routes.get(name) != self._routes.get(name)}
+        self._routes = routes
+        for name in sorted(changed & routes.keys() - {DEFAULT_ROUTE}):  # the configuration has its own warning
+            if routes[name].allow_plaintext_auth:
+                self._events.write(DELIVERY_PLAINTEXT_AUTH, route=name)
+        for pause in self._list_route_pauses():
+            if pause.route in changed:
+                self._rules.remove(pause)
+        was_paused, self._paused = self._paused, {str(pause.route) for pause in self._list_route_pauses()}
+        if resumed := changed | (was_paused - self._paused):
+            for state in self._logins.values():
+                if state.route in resumed:
+                    state.rejection = None
+        if changed:
+            in_use = {build_smarthost_route(rule).credentials for rule in routes.values() if not rule.direct}
+            self._tokens = {login: source for login, source in self._tokens.items() if login in in_use}
+
+
+def is_login_rejected(result: AttemptResult) -> bool:
+    """Return whether the smarthost or the token endpoint rejected the credentials, rather than being busy or down."""
+    if result.state != "auth":
+        return False
+    if result.code is None:
+        return result.status == _INVALID_CREDENTIALS
+    return result.code >= 500 or result.code == 454 or result.status == "4.7.12"  # RFC 4954 §6
+
+
+def _is_quota_reply(route: Route, result: AttemptResult) -> bool:
+    if route.provider is None or not result.has_remote_reply:
+        return False
+    provider = smarthost_providers()[route.provider]
+    if result.status is not None and result.status == provider.quota_status:
+        return True
+    return re.search(provider.quota_reply, result.description, re.IGNORECASE) is not None

@@ -1,0 +1,52 @@
+"""Combine the operator's throttles with the provider presets for a route."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from mtaq.config import DeliverOptions
+from mtaq.config.providers import smarthost_providers
+from mtaq.deliver.routing.router import Route, build_smarthost_route
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.route import RouteRule, default_route
+from mtaq.state.rules.throttle import EffectiveLimits, PresetThrottle, build_preset, limits_with_preset, mailbox_preset
+from mtaq.state.scopes import DeliveryPath
+
+_DEFAULTS = DeliverOptions()
+
+
+def route_limits(rules: LiveRules, path: DeliveryPath, route: Route, options: DeliverOptions) -> EffectiveLimits:
+    """Return the effective limits for *path*. Throttles and changed configuration keys override the preset."""
+    preset = _smarthost_preset(route) if route.is_smarthost else mailbox_preset(route.site)
+    if preset is not None:
+        preset = _without_limits(
+            preset,
+            connections=options.delivery_connections_per_site != _DEFAULTS.delivery_connections_per_site,
+            messages=options.delivery_messages_per_connection != _DEFAULTS.delivery_messages_per_connection,
+        )
+    return limits_with_preset(rules, path, preset)
+
+
+def possible_limits(rules: LiveRules, path: DeliveryPath, options: DeliverOptions) -> list[EffectiveLimits]:
+    """Return the limits of each route that a message parked for the site of *path* may have taken."""
+    candidates = (default_route(options), *rules.list_rules("routes"))
+    routes = [build_smarthost_route(rule) for rule in candidates if isinstance(rule, RouteRule) and not rule.direct]
+    routes = [route for route in routes if route.site == path.site] or [Route(path.site or "", (), 0)]
+    return [route_limits(rules, path, route, options) for route in routes]
+
+
+def _smarthost_preset(route: Route) -> PresetThrottle | None:
+    if route.provider is None:
+        return None
+    return _account_preset(route.provider, route.site, "" if route.credentials is None else route.credentials.user)
+
+
+@lru_cache(maxsize=1024)
+def _account_preset(provider: str, site: str, user: str) -> PresetThrottle:
+    return build_preset(provider, smarthost_providers()[provider].limits, account=f"{site} {user.lower()}")
+
+
+@lru_cache(maxsize=1024)
+def _without_limits(preset: PresetThrottle, *, connections: bool, messages: bool) -> PresetThrottle:
+    unset = {"connections": connections, "messages_per_connection": messages}
+    return preset.without(*(name for name, is_configured in unset.items() if is_configured))

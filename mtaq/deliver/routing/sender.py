@@ -1,0 +1,57 @@
+"""Replace the sender for smarthosts that only accept mail from their own account's address."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from mtaq.mime.headers import header_end, unfold
+from mtaq.mime.recipients import parse_mailboxes
+from mtaq.smtp.client_commands import Transaction
+from mtaq.smtp.dsn import RecipientDsn
+from mtaq.smtp.grammar import a_label_domain, parse_mailbox
+
+_VALUE = rb"[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)"
+_FROM, _SENDER, _REPLY_TO = (
+    re.compile(b"^" + name + _VALUE, re.IGNORECASE | re.MULTILINE) for name in (b"From", b"Sender", b"Reply-To")
+)
+#: A display name: everything before the angle bracket, unless it is part of a list, group or comment.
+_DISPLAY_NAME = re.compile(rb'\s*+((?:"(?:[^"\\]|\\.)*+"|\([^()\\]*+\)|[^"(<,:;@])++)<', re.DOTALL)
+
+
+def replace_sender(transaction: Transaction, address: str) -> Transaction:
+    """Return *transaction* with *address* as its envelope sender and in ``From:``. Call this before DKIM signing.
+
+    The display name stays, and the original ``From:`` becomes ``Reply-To:`` unless the message has one.
+    """
+    sender = parse_mailbox(address, strict=False, smtputf8=True)
+    content = _replace_from(transaction.content, f"{sender.local_part}@{a_label_domain(sender.domain)}")
+    # Without its null sender, a bounce could itself bounce.
+    dsn = (RecipientDsn(("NEVER",), None),) if transaction.reverse_path is None else transaction.dsn
+    return replace(transaction, reverse_path=sender, content=content, dsn=dsn)
+
+
+def _replace_from(content: bytes, address: str) -> bytes:
+    end = header_end(content)
+    headers = _SENDER.sub(b"", content[:end])
+    original = _FROM.search(headers)
+    if original is None:
+        return b"From: %b\r\n%b%b" % (address.encode(), headers, content[end:])
+    value = original[1].rstrip()
+    authors = _parse_authors(value)
+    if authors == [address.lower()]:
+        fields = b"From:%b\r\n" % value
+    else:
+        name = _DISPLAY_NAME.match(value)
+        fields = b"From: %b<%b>\r\n" % (name[1].rstrip() + b" " if name else b"", address.encode())
+        if any("@" in author for author in authors) and not _REPLY_TO.search(headers):
+            fields += b"Reply-To:%b\r\n" % value
+    return headers[: original.start()] + fields + _FROM.sub(b"", headers[original.end() :]) + content[end:]
+
+
+def _parse_authors(value: bytes) -> list[str]:
+    text = unfold(value).decode("utf-8", "replace").lower()
+    try:
+        return parse_mailboxes(text)
+    except ValueError:
+        return [text]

@@ -1,0 +1,111 @@
+"""Check the default route and the named routes: pauses, fallbacks, OAuth2 tokens, and a login at each smarthost."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+
+from mtaq.config import Settings
+from mtaq.config.smarthost import OAuth2Login, SmarthostAddress
+from mtaq.deliver.routing.credentials import SmarthostCredentials
+from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
+from mtaq.deliver.routing.router import build_smarthost_route
+from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.diagnostics.smtp import ProbeFailed, probe_smtp
+from mtaq.model.times import format_time, utc_now
+from mtaq.state.rule import Rule
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route
+
+ROUTE_RULE_TYPES = ("routes", "pauses")
+
+_MICROSOFT_OAUTH2_FIX = (
+    "grant the application SMTP.SendAsApp, run New-ServicePrincipal and Add-MailboxPermission, and enable SMTP AUTH "
+    "for the mailbox"
+)
+
+
+async def check_routes(settings: Settings, rules: Mapping[str, Sequence[Rule]]) -> AsyncIterator[Finding]:
+    """Check all routes concurrently. *rules* holds the ``ROUTE_RULE_TYPES``, and may be empty."""
+    now = utc_now()
+    active = [rule for name in ROUTE_RULE_TYPES for rule in rules.get(name, ()) if not rule.is_expired(now)]
+    routes = [default_route(settings.deliver), *(rule for rule in active if isinstance(rule, RouteRule))]
+    for pause in active:
+        if isinstance(pause, Pause) and pause.automatic and pause.route is not None and pause.expires_at is not None:
+            text = f"{pause.reason}; the route is paused until the next probe at {format_time(pause.expires_at)} UTC"
+            yield Finding(ERROR, text, f"when the cause is fixed: mtaq resume --route {pause.route}")
+    names = {route.name for route in routes}
+    for route in routes:
+        if route.fallback is not None and route.fallback not in names:
+            yield Finding(
+                WARNING, f"route {route.name}: its fallback {route.fallback} does not exist", "mtaq route list"
+            )
+        if route.allow_plaintext_auth and route.password is not None:
+            yield Finding(WARNING, f"route {route.name}: the password may be sent without TLS")
+    checks = [asyncio.create_task(check_smarthosts(settings, route)) for route in routes if not route.direct]
+    try:
+        for check in checks:
+            for finding in await check:
+                yield finding
+    finally:
+        for check in checks:
+            check.cancel()
+
+
+async def check_smarthosts(settings: Settings, rule: RouteRule) -> list[Finding]:
+    """Connect and authenticate to each host of a route, with the TLS requirements that delivery uses."""
+    credentials = build_smarthost_route(rule).credentials
+    if isinstance(credentials, OAuth2Login):
+        try:
+            token = await TokenSource(credentials, now=time.monotonic, on_change=lambda error: None).get()
+        except TokenError as error:
+            return [Finding(ERROR, f"route {rule.name}: {error}", _suggest_settings(rule, "smarthost-oauth2-*"))]
+        credentials = SmarthostCredentials(credentials.user, token, is_token=True)
+    return await asyncio.gather(*(_check_host(settings, rule, address, credentials) for address in rule.addresses))
+
+
+async def _check_host(
+    settings: Settings, rule: RouteRule, address: SmarthostAddress, credentials: SmarthostCredentials | None
+) -> Finding:
+    security = rule.tls_level or settings.deliver.delivery_security
+    if credentials is not None and credentials.is_token:
+        security = "verified"
+    elif credentials is not None and security != "verified" and not rule.allow_plaintext_auth:
+        security = "required"
+    label = f"smarthost {address.host}, port {address.port}"
+    if rule.name != DEFAULT_ROUTE:
+        label = f"route {rule.name}: {label}"
+    try:
+        summary = await probe_smtp(
+            settings,
+            address.host,
+            address.port or 25,
+            implicit_tls=address.port in settings.deliver.delivery_secure_port,
+            security=security,
+            credentials=credentials,
+            allow_plaintext_auth=rule.allow_plaintext_auth,
+        )
+    except ProbeFailed as failure:
+        text = f"{label}: {failure}"
+        if failure.step == "AUTH":
+            return Finding(ERROR, text, _suggest_login_fix(rule))
+        if failure.step == "STARTTLS" and security == "opportunistic":
+            return Finding(WARNING, f"{text}; mail will be sent unencrypted")
+        return Finding(ERROR, text, _suggest_settings(rule, "smarthost, smarthost-port and smarthost-security"))
+    return Finding(OK, f"{label}: {summary}")
+
+
+def _suggest_login_fix(rule: RouteRule) -> str:
+    if rule.password is None:
+        if rule.provider == "microsoft365":
+            return _MICROSOFT_OAUTH2_FIX
+        return _suggest_settings(rule, "smarthost-username and smarthost-oauth2-*")
+    fix = _suggest_settings(rule, "smarthost-username and smarthost-password")
+    if rule.provider == "microsoft365":
+        return f"{fix}; if the tenant has disabled password authentication, use OAuth2"
+    return fix
+
+
+def _suggest_settings(rule: RouteRule, keys: str) -> str:
+    return f"check {keys}" if rule.name == DEFAULT_ROUTE else f"check the route: mtaq route show {rule.name}"

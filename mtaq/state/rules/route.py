@@ -1,0 +1,297 @@
+"""Send selected mail through named smarthosts, or directly."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, get_args
+
+from mtaq.config import DeliverOptions, Security
+from mtaq.config.mailboxes import mailbox
+from mtaq.config.providers import provider_name, smarthost_providers
+from mtaq.config.smarthost import (
+    LoginSettings,
+    SmarthostAddress,
+    parse_smarthosts,
+    route_name,
+    smarthost_list,
+    tenant,
+    token_url,
+)
+from mtaq.config.values import absolute_path, credential
+from mtaq.model.times import utc_now
+from mtaq.state.patterns import covering_domains
+from mtaq.state.rule import (
+    Row,
+    Rule,
+    RuleTestCommand,
+    RuleType,
+    argument,
+    cli_field,
+    secret_field,
+)
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.dns_override import dns_override
+from mtaq.state.values import (
+    MAX_ITEMS,
+    normalize_address,
+    parse_address,
+    parse_domain_only,
+    parse_recipients,
+    parse_scope_domain,
+    parse_tag,
+)
+
+#: The name of the route that the ``smarthost`` keys define.
+DEFAULT_ROUTE = "default"
+#: Maximum hosts per route.
+MAX_HOSTS = 20
+
+_NULL_SENDER = "<>"
+#: Ranks a condition that a route does not have below every match.
+_ANY = sys.maxsize
+#: The fields that decide who receives a route's secrets, and over what kind of connection.
+_SECRET_DESTINATION_FIELDS = (
+    "hosts", "provider", "security", "allow_plaintext_auth", "oauth2_token_url", "oauth2_tenant",
+)  # fmt: skip
+
+
+def _parse_sender_pattern(text: str) -> str:
+    if text in (_NULL_SENDER, ""):
+        return _NULL_SENDER
+    pattern = parse_recipients(text.removeprefix("@"))  # Postfix writes @example.com for a domain
+    if "@" in pattern and ("*" in pattern or "?" in pattern):
+        raise ValueError(f"{text!r} is not supported; expected an address, a domain, *.example.com or <>")
+    return pattern
+
+
+def _parse_sender(text: str) -> str:
+    return "" if text in (_NULL_SENDER, "") else normalize_address(parse_address(text))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RouteRule(Rule):
+    """A named route, and the mail that takes it. A route without conditions is only used by name."""
+
+    name: str = cli_field("", "NAME", route_name, "the name of the route")
+    hosts: tuple[str, ...] = cli_field(
+        "", "HOST[:PORT]", smarthost_list, "smarthosts in order of preference; default: the provider's",
+        nargs="*", default=(),
+    )  # fmt: skip
+    direct: bool = cli_field(
+        "--direct", "", None, "deliver to the recipients' MX hosts", action="store_true", default=False
+    )
+    domains: tuple[str, ...] = cli_field(
+        "--domain", "DOMAIN", parse_scope_domain, "only mail to this domain or *.example.com; may be repeated",
+        action="append", default=(),
+    )  # fmt: skip
+    senders: tuple[str, ...] = cli_field(
+        "--sender", "SENDER", _parse_sender_pattern,
+        "only mail with this envelope sender: an address, a domain, *.example.com or <>; may be repeated",
+        action="append", default=(),
+    )  # fmt: skip
+    tags: tuple[str, ...] = cli_field(
+        "--tag", "TAG", parse_tag, "only mail with this tag; may be repeated", action="append", default=()
+    )
+    provider: str | None = cli_field(
+        "--provider", "NAME", provider_name, "a preset from `mtaq route providers`", default=None
+    )
+    security: Security | None = cli_field(
+        "--security", "", None, "the TLS level; see delivery-security", choices=get_args(Security), default=None
+    )
+    username: str | None = cli_field("--username", "USER", credential, "the SMTP AUTH username", default=None)
+    password: str | None = secret_field("--password-file", "the SMTP AUTH password")
+    oauth2_tenant: str | None = cli_field("--oauth2-tenant", "ID", tenant, "the Microsoft 365 tenant", default=None)
+    oauth2_client_id: str | None = cli_field(
+        "--oauth2-client-id", "ID", credential, "the OAuth2 client ID", default=None
+    )
+    oauth2_client_secret: str | None = secret_field("--oauth2-client-secret-file", "the OAuth2 client secret")
+    oauth2_refresh_token: str | None = secret_field("--oauth2-refresh-token-file", "the OAuth2 refresh token")
+    oauth2_token_url: str | None = cli_field(
+        "--oauth2-token-url", "URL", token_url, "the OAuth2 token endpoint; default: the provider's", default=None
+    )
+    oauth2_scope: str | None = cli_field(
+        "--oauth2-scope", "SCOPE", credential, "the OAuth2 scope; default: the provider's", default=None
+    )
+    oauth2_token_file: str | None = cli_field(
+        "--oauth2-token-file", "PATH", absolute_path, "a file in which another program keeps an OAuth2 access token",
+        default=None,
+    )  # fmt: skip
+    allow_plaintext_auth: bool = cli_field(
+        "--allow-plaintext-auth", "", None, "send the password even without TLS; only for trusted networks",
+        action="store_true", default=False,
+    )  # fmt: skip
+    replace_sender: str | None = cli_field(
+        "--replace-sender", "ADDRESS", lambda text: str(mailbox(text)),
+        "use this envelope sender and From: address, keeping the original in Reply-To:", default=None,
+    )  # fmt: skip
+    fallback: str | None = cli_field(
+        "--fallback", "ROUTE", route_name, "the route to use when no host of this one is usable", default=None
+    )
+
+    def _validate(self) -> None:
+        if self.hosts:
+            self._set(hosts=tuple(map(str, parse_smarthosts(" ".join(self.hosts)))))
+        if self.provider is not None:
+            provider_name(self.provider)  # a newer version may have stored another one
+        if self.direct == bool(self.hosts or self.provider):
+            raise ValueError("expected either smarthosts (hosts or --provider) or --direct")
+        if len(self.hosts) > MAX_HOSTS or max(map(len, (self.domains, self.senders, self.tags))) > MAX_ITEMS:
+            raise ValueError(f"expected at most {MAX_HOSTS} hosts, and {MAX_ITEMS} values per condition")
+        if self.direct and self.username is not None:
+            raise ValueError("direct delivery has no login; expected no --username")
+        if self.fallback == self.name:
+            raise ValueError("a route cannot be its own fallback")
+        LoginSettings.read_from(self).resolve("--")
+
+    def _compute_id(self) -> str:
+        return self.name
+
+    def may_inherit_secrets(self, previous: Rule) -> bool:
+        """Return whether the secrets of *previous* would go to the same servers, as securely."""
+        return all(getattr(self, name) == getattr(previous, name) for name in _SECRET_DESTINATION_FIELDS)
+
+    @property
+    def addresses(self) -> tuple[SmarthostAddress, ...]:
+        """The smarthosts in order of preference, each with its port; empty for direct delivery."""
+        if self.direct:
+            return ()
+        provider = smarthost_providers()[self.provider] if self.provider else None
+        hosts = " ".join(self.hosts) or (provider.host if provider else "")
+        port = provider.port if provider else 25
+        return tuple(address._replace(port=address.port or port) for address in parse_smarthosts(hosts))
+
+    @property
+    def tls_level(self) -> Security | None:
+        """The route's TLS level, before credentials raise it; ``None`` leaves it to the message."""
+        return self.security or ("verified" if self.provider else None)
+
+    def rank(self, domain_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]) -> _Rank | None:
+        """Return a sort key that is lowest for the most specific route, or ``None`` if a condition fails."""
+        domain_rank, sender_rank = _first_match(domain_keys, self.domains), _first_match(sender_keys, self.senders)
+        if domain_rank is None or sender_rank is None or _first_match(tags, self.tags) is None:
+            return None
+        return domain_rank, sender_rank, not self.tags, self.name
+
+
+_Rank = tuple[int, int, bool, str]
+
+
+def _first_match(keys: Sequence[str], accepted: Sequence[str]) -> int | None:
+    if not accepted:
+        return _ANY
+    return next((index for index, key in enumerate(keys) if key in accepted), None)
+
+
+def default_route(options: DeliverOptions) -> RouteRule:
+    """Return the route that the ``smarthost`` keys define; without a smarthost, that is direct delivery."""
+    values: dict[str, Any] = {"direct": True}
+    if options.smarthost is not None:
+        addresses = parse_smarthosts(options.smarthost)[:MAX_HOSTS]
+        names = (*LoginSettings.__slots__, "security", "replace_sender", "fallback")
+        values = {name: getattr(options, f"smarthost_{name}") for name in names}
+        values["hosts"] = tuple(str(each._replace(port=each.port or options.smarthost_port)) for each in addresses)
+    return RouteRule(name=DEFAULT_ROUTE, created_at=utc_now(), **values)
+
+
+class Routes:
+    """An index of routes by name, and by the values of each route's first condition."""
+
+    def __init__(self, routes: Iterable[RouteRule]) -> None:
+        self.by_name = {route.name: route for route in routes}
+        self._by_domain: dict[str, list[RouteRule]] = {}
+        self._by_sender: dict[str, list[RouteRule]] = {}
+        self._by_tag: dict[str, list[RouteRule]] = {}
+        for route in self.by_name.values():
+            index = self._by_domain if route.domains else self._by_sender if route.senders else self._by_tag
+            for key in route.domains or route.senders or route.tags:
+                index.setdefault(key, []).append(route)
+
+    def find(self, domain: str, sender: str, tags: Sequence[str]) -> list[tuple[_Rank, RouteRule]]:
+        """Return the matching routes, including expired ones, most specific first."""
+        domain_keys = covering_domains(domain)
+        sender_keys = (sender, *covering_domains(sender.rpartition("@")[2])) if sender else (_NULL_SENDER,)
+        matches = [
+            (rank, route)
+            for index, keys in ((self._by_domain, domain_keys), (self._by_sender, sender_keys), (self._by_tag, tags))
+            for key in keys
+            for route in index.get(key, ())
+            if (rank := route.rank(domain_keys, sender_keys, tags)) is not None
+        ]
+        return sorted(matches, key=lambda match: match[0])
+
+
+def find_route(rules: LiveRules, name: str) -> RouteRule | None:
+    """Return the active route called *name*, or ``None``."""
+    routes: Routes | None = rules.tables.get("routes")
+    if routes is None or name not in routes.by_name:
+        return None
+    return next(rules.filter_active([routes.by_name[name]]), None)
+
+
+def match_route(rules: LiveRules, domain: str, sender: str, tags: Sequence[str]) -> RouteRule | None:
+    """Return the most specific route for a message, or ``None`` if a DNS override or the default route applies.
+
+    The recipient domain ranks first, then the sender, then tags. A DNS override competes as a match on its domain.
+
+    Args:
+        sender: The normalized envelope sender; empty for the null sender.
+    """
+    routes: Routes | None = rules.tables.get("routes")
+    for rank, route in routes.find(domain, sender, tags) if routes is not None else ():
+        if route.expires_at is None or not route.is_expired(rules.now()):
+            override = dns_override(rules, domain)
+            is_overridden = override is not None and covering_domains(domain).index(override.domain) < rank[0]
+            return None if is_overridden else route
+    return None
+
+
+def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[RouteRule]:
+    route = match_route(rules, values["domain"], values.get("sender", "unknown@sender.invalid"), values.get("tags", ()))
+    return [] if route is None else [route]
+
+
+def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
+    if values["name"] == DEFAULT_ROUTE:
+        raise ValueError("the smarthost keys in the configuration define the default route; expected another name")
+    return values
+
+
+def _row(route: RouteRule) -> Row:
+    conditions = (("to", route.domains), ("from", route.senders), ("tag", route.tags))
+    uses_oauth2 = route.oauth2_client_id or route.oauth2_token_file
+    return {
+        "mail": "; ".join(f"{label} {', '.join(values)}" for label, values in conditions if values) or "by name only",
+        "hosts": ", ".join(map(str, route.addresses)) or "direct",
+        "provider": route.provider,
+        "security": "verified" if uses_oauth2 else route.tls_level,
+        "login": f"{route.username} (OAuth2)" if uses_oauth2 else route.username,
+        "sender": route.replace_sender,
+        "fallback": route.fallback,
+    }
+
+
+RuleType(
+    name="routes",
+    rule_class=RouteRule,
+    table=Routes,
+    command="route",
+    add_help="add a named route through smarthosts or direct to MX hosts; replaces any route with the same name",
+    singular_name="route",
+    empty_text="no named routes",
+    id_metavar="NAME",
+    row=_row,
+    convert_arguments=_convert_arguments,
+    test=RuleTestCommand(
+        "show the named route that a message would take; exit status 1 if none matches",
+        "no named route matches; a DNS override or the default route applies",
+        {
+            "domain": argument("--domain", "DOMAIN", parse_domain_only, "the recipient domain", required=True),
+            "sender": argument("--sender", "ADDRESS", _parse_sender, "the envelope sender; <> for the null sender"),
+            "tags": argument("--tag", "TAG", parse_tag, "a tag of the message; may be repeated", action="append"),
+        },
+        _test,
+    ),
+    extra_commands_module="mtaq.cli.rules.route",
+)
