@@ -18,6 +18,8 @@ from mtaq.config.file_checks import (
     check_spool,
     check_user,
 )
+from mtaq.config.smarthost import LoginError, LoginSettings
+from mtaq.config.table import OPTIONS
 from mtaq.model.queue_message import is_outbox_subqueue, urgent_queue
 
 #: RFC 6409 §3.1, RFC 8314 §3.3.
@@ -228,15 +230,21 @@ def check_queue_type(draft: DraftSettings, findings: ConfigProblems) -> None:
 
 
 def check_smarthost(draft: DraftSettings, findings: ConfigProblems) -> None:
-    """Check that smarthost credentials are complete and that a smarthost is set."""
+    """Check that the smarthost login is complete and that a smarthost is set."""
     deliver = draft.settings.deliver
-    if (deliver.smarthost_username is None) != (deliver.smarthost_password is None):
-        problem = "incomplete credentials; expected smarthost-username and smarthost-password, or neither"
-        draft.report_error(findings, problem, "smarthost-password", "smarthost-username")
-    elif deliver.smarthost_username is not None and deliver.smarthost is None:
-        draft.report_error(
-            findings, "credentials are set but there is no smarthost; expected smarthost as well", "smarthost-username"
-        )
+    try:
+        LoginSettings.read_from(deliver, "smarthost_").resolve("smarthost-")
+    except LoginError as error:
+        draft.report_error(findings, str(error), f"smarthost-{error.setting}")
+        return
+    if deliver.smarthost is None:
+        for name in ("smarthost_username", "smarthost_replace_sender", "smarthost_fallback"):
+            if getattr(deliver, name) is not None:
+                problem = "there is no smarthost; expected smarthost or smarthost-provider as well"
+                draft.report_error(findings, problem, name.replace("_", "-"))
+    elif deliver.smarthost_allow_plaintext_auth:
+        problem = "the smarthost password may be sent without TLS; use this only on a trusted network"
+        draft.report_warning(findings, problem, "smarthost-allow-plaintext-auth")
 
 
 def check_dane(draft: DraftSettings, findings: ConfigProblems) -> None:
@@ -306,7 +314,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (_QUEUES, check_queues),
     (("smtp-connections", "smtp-connections-in", "smtp-connections-out"), check_connections),
     (("rabbitmq-type", "rabbitmq-durable"), check_queue_type),
-    (("smarthost", "smarthost-username", "smarthost-password"), check_smarthost),
+    (tuple(key for key in OPTIONS if key.startswith("smarthost")), check_smarthost),
     (("rabbitmq-dsn", "rabbitmq-failure", "rabbitmq-results", "rabbitmq-outbox"), check_failure_reporting),
     (("delivery-attempt-timeout",), check_attempt_timeout),
     (("delivery-tls-policies", "dns-trust-ad"), check_dane),

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from mtaq.config import DeliveryTimeouts
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, PeerInfo, result_from_reply, result_from_store_error
-from mtaq.deliver.routing.router import SmarthostCredentials
+from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.tls.certificate import parse_certificate_fields
 from mtaq.deliver.tls.policy import TlsCheck
 from mtaq.deliver.tls.session import TlsProblem, TlsSession
@@ -174,15 +174,16 @@ class OutboundConnection:
             )
 
     async def authenticate(self, credentials: SmarthostCredentials, deadline: float) -> None:
-        """Authenticate with SMTP AUTH (RFC 4954). The caller must ensure that TLS is active.
+        """Authenticate with SMTP AUTH (RFC 4954). The caller enforces TLS.
 
         Raises:
             HostFailure: Authentication failed. This is always transient, because bad credentials must not bounce mail.
                 The error never contains the password, even if the server's reply does.
         """
         self._add_transcript_note("authenticating (exchange not recorded)")
-        if not self._session.log_in(credentials.user, credentials.password):
-            text = "the remote server offers no supported authentication mechanism (PLAIN, LOGIN)"
+        if not self._session.log_in(credentials.user, credentials.password, credentials.is_token):
+            mechanisms = "XOAUTH2" if credentials.is_token else "PLAIN, LOGIN"
+            text = f"the remote server offers no supported authentication mechanism ({mechanisms})"
             result = AttemptResult(
                 state="auth", result="error", status="4.7.0", description=text, peer=self._peer_snapshot()
             )

@@ -49,6 +49,7 @@ from mtaq.deliver.intake import (
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.report import DeliveryLogger, DuplicateRisk
 from mtaq.deliver.results import ClaimedMessage, ResultPublisher
+from mtaq.deliver.routing.accounts import SmarthostAccounts
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
 from mtaq.deliver.routing.offline import OfflineAddresses
 from mtaq.deliver.routing.router import NetworkContext, Router, Target
@@ -161,11 +162,13 @@ class DeliveryService:
         self._router = Router(
             options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )
+        self._accounts = SmarthostAccounts(self._router, resources.rules, events)
         self._offline = OfflineAddresses(now=self._loop.time, on_offline=self._log_offline)
         self._connector = Connector(
             options,
             tls=resources.tls,
             router=self._router,
+            accounts=self._accounts,
             network=resources.network,
             ehlo_name=names.ehlo_name,
             now=self._loop.time,
@@ -189,6 +192,7 @@ class DeliveryService:
             options,
             tls=resources.tls,
             router=self._router,
+            accounts=self._accounts,
             dispatcher=self._dispatcher,
             lookups=SlowLookupLimiter(prefetch=names.prefetch, rng=resources.rng),
             delivery_rules=DeliveryRules(
@@ -461,6 +465,8 @@ class DeliveryService:
         """Apply *options* to subsequent messages and connections."""
         self._options = options
         self._router.options = options
+        self._accounts.refresh()
+        self._schedule_recheck()  # waiting mail may have another route now
         self._connector.options = options
         self._dispatcher.options = options
         self._attempt_runner.options = options

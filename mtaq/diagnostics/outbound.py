@@ -1,4 +1,4 @@
-"""Check that outbound mail can reach the smarthost or remote MX hosts."""
+"""Check that outbound mail can reach remote MX hosts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 
 from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
-from mtaq.diagnostics.smtp import check_smarthost
 from mtaq.model.times import utc_now
 from mtaq.telemetry.history_files import HistorySearch
 
@@ -22,9 +21,8 @@ _MIN_ATTEMPTS = 5
 
 
 async def check_outbound(settings: Settings, history_directory: Path) -> AsyncIterator[Finding]:
-    """Probe the smarthost. Without one, check whether recent delivery attempts were able to connect."""
+    """Without a smarthost, check whether recent delivery attempts were able to connect."""
     if settings.deliver.smarthost is not None:
-        yield await check_smarthost(settings, settings.deliver.smarthost)
         return
     states = await asyncio.to_thread(_read_attempt_states, history_directory)
     connected = sum(state not in ("bind", "connect") for state in states)

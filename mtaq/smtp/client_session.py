@@ -198,9 +198,9 @@ class ClientSession:
         self._greeted = False
         self._queue_ehlo()
 
-    def log_in(self, user: str, password: str) -> bool:
+    def log_in(self, user: str, password: str, is_token: bool = False) -> bool:
         """Queue AUTH, or return ``False`` if no mechanism is supported. The result is ``login_reply``."""
-        commands = build_auth_commands(user, password, self.extensions)
+        commands = build_auth_commands(user, password, self.extensions, is_token)
         if commands is None:
             return False
         self.mechanism = commands.mechanism

@@ -74,6 +74,7 @@ class Fields(TypedDict, total=False):
     result: Annotated[str | None, "`result` of the result message"]
     reverse_path: Annotated[str | None, "envelope sender; empty for the null sender"]
     role: Annotated[str | None, "receive, deliver, console or run"]
+    route: Annotated[str | None, "name of the route; `default` for the `smarthost` keys"]
     session_id: Annotated[str | None, "SMTP session ID"]
     session_messages: Annotated[int | None, "messages accepted in the session"]
     site: Annotated[str | None, "destination site (all domains with the same MX hosts)"]
@@ -255,6 +256,22 @@ DELIVERY_UNWELCOME = Event(
     WARNING,
     "A site rejected a source IP before any mail was sent; that IP backs off from the site for a few minutes.",
     "site egress_source mx_host reply_code enhanced_code reply_text",
+)
+DELIVERY_ROUTE_PAUSED = Event(
+    "delivery.route_paused",
+    WARNING,
+    "A route's login was rejected or its sending quota is exhausted; its mail waits until the next probe.",
+    "route site reason next_attempt_at",
+)
+DELIVERY_TOKEN_FAILED = Event(
+    "delivery.token_failed",
+    WARNING,
+    "A route cannot get an OAuth2 access token; its mail is deferred once the last token has expired.",
+    "route reason",
+)
+DELIVERY_TOKEN_RESTORED = Event("delivery.token_restored", INFO, "A route gets OAuth2 access tokens again.", "route")
+DELIVERY_PLAINTEXT_AUTH = Event(
+    "delivery.plaintext_auth", WARNING, "A named route may send its password without TLS.", "route"
 )
 DELIVERY_PARKED = Event(
     "delivery.parked",

@@ -14,7 +14,8 @@ from mtaq.config import Settings, load
 from mtaq.diagnostics.finding import ERROR, OK, Severity
 from mtaq.diagnostics.outbound import check_outbound
 from mtaq.diagnostics.rabbitmq_policies import find_unsafe_policies
-from mtaq.diagnostics.smtp import check_ports, check_smarthost
+from mtaq.diagnostics.routes import check_routes
+from mtaq.diagnostics.smtp import check_ports
 from mtaq.runtime.logs import history_directory
 from tests.support.instance import Relay, free_port
 from tests.support.patience import PATIENCE_S
@@ -66,7 +67,7 @@ async def test_smarthost(relay: Relay, password: str, security: str, severity: S
         relay, "--smarthost=127.0.0.1", f"--smarthost-port={relay.port}", "--smarthost-username=ann",
         f"--smarthost-password={password}", f"--smarthost-security={security}",
     )  # fmt: skip
-    finding = await check_smarthost(settings, "127.0.0.1")
+    finding = await anext(check_routes(settings, {}))
     assert finding.severity is severity, finding
     assert detail in finding.text
     assert password not in finding.text

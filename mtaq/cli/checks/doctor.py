@@ -1,7 +1,7 @@
 """``mtaq doctor``: diagnose this installation and suggest fixes.
 
-It changes nothing, and only contacts configured services: the broker, the DNS resolvers, our own ports and the
-smarthost. The exit status is 1 if a check reports an error; warnings do not affect it.
+It changes nothing, and only contacts configured services: the broker, the DNS resolvers, our own ports, the
+smarthosts and their token endpoints. The exit status is 1 if a check reports an error; warnings do not affect it.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from mtaq.diagnostics.finding import ERROR, Finding
 from mtaq.diagnostics.host import check_clock, check_disk_space, check_processes
 from mtaq.diagnostics.outbound import check_outbound
 from mtaq.diagnostics.resolver import check_resolver
+from mtaq.diagnostics.routes import ROUTE_RULE_TYPES, check_routes
 from mtaq.diagnostics.smtp import check_ports
 from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, check_source_ips
 from mtaq.runtime import exits
@@ -71,7 +72,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
         "dns": check_resolver(settings),
         "names": _check_reverse_dns(settings),
         "ports": check_ports(settings),
-        "way out": check_outbound(settings, history_directory(settings)),
+        "way out": _check_delivery(settings),
         "certificates": check_certificates(settings),
         "disk": check_disk_space(settings),
         "clock": check_clock(settings),
@@ -85,6 +86,15 @@ async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:
     )
     async for finding in check_source_ips(settings, rules or {}):
         yield finding
+
+
+async def _check_delivery(settings: Settings) -> AsyncIterator[Finding]:
+    rules = await asyncio.to_thread(
+        lambda: read_database_if_available(settings, lambda database: database.read(ROUTE_RULE_TYPES)[1])
+    )
+    for check in (check_outbound(settings, history_directory(settings)), check_routes(settings, rules or {})):
+        async for finding in check:
+            yield finding
 
 
 async def _collect_findings(check: AsyncIterator[Finding]) -> list[Finding]:

@@ -71,13 +71,12 @@ def _build_field(argument: Argument) -> Any:
     field_type: Any = str | int | float
     if options.get("action") == "store_true":
         field_type = bool
-    elif options.get("action") == "append" or options.get("nargs") == "+":
+    elif argument.is_list:
         field_type = list[str] | str
     description = options["help"] + (f" ({', '.join(map(str, options['choices']))})" if "choices" in options else "")
-    is_required = options.get("required", not argument.flags)
     return (
         (field_type, Field(description=description))
-        if is_required
+        if argument.is_required
         else (field_type | None, Field(None, description=description))
     )
 

@@ -9,7 +9,7 @@ from mtaq.console.problems import FieldError
 from mtaq.model.codec import STORED_PROPERTIES
 from mtaq.templating.render import attachment_keys
 
-_ROUTING = ("smarthost", "ips", "security", "queues")
+_ROUTING = ("smarthost", "route", "ips", "security", "queues")
 _IDENTITY = ("message-id", "idempotency-scope")
 _RECORDED = ("connection", "spool", "hostname", "received", "checks", "extracted", "report", "results", "seen")
 PRIVILEGED_PROPERTIES = (*_ROUTING, *STORED_PROPERTIES, *_IDENTITY, *_RECORDED)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.schemas import EntryRow
 from mtaq.model.masking import MASK, mask_properties
-from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_arguments
+from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_arguments, secret_fields
 from mtaq.state.values import parse_ip, parse_property
 
 _SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
@@ -102,7 +102,7 @@ def _build_field(label: FieldLabel, specs: Mapping[str, Argument]) -> FormField:
         choices=tuple(map(str, options.get("choices", ()))),
         is_flag=options.get("action") == "store_true",
         is_wide=label.is_wide,
-        is_required=not argument.flags or bool(options.get("required")),
+        is_required=argument.is_required,
         is_multiline=options.get("action") == "append",
     )
 
@@ -146,7 +146,7 @@ def parse_arguments(specs: Mapping[str, Argument], inputs: Mapping[str, str], si
                 parsed.errors[name] = f"{str(error)[0].upper()}{str(error)[1:]}."
         elif "choices" in argument.options and not argument.flags:
             parsed.errors[name] = f"Expected one of {', '.join(map(str, argument.options['choices']))}."
-        elif not argument.flags or argument.options.get("required"):
+        elif argument.is_required:
             parsed.errors[name] = f"Expected {argument.options['help']}."
         elif "default" in argument.options:
             parsed.values[name] = argument.options["default"]
@@ -161,7 +161,7 @@ def _parse_argument(parsed: ParsedForm, name: str, argument: Argument, text: str
         if text not in map(str, options["choices"]):
             raise ValueError(f"{text!r} is not one of {', '.join(map(str, options['choices']))}")
         parsed.values[name] = parsed.texts[name] = text
-    elif options.get("action") == "append" or (options.get("nargs") == "+" and not is_single):
+    elif argument.is_list and not is_single:
         parts = text.split("\n") if options.get("action") == "append" else text.replace(",", " ").split()
         parts = [part.strip() for part in parts if part.strip()]
         parsed.values[name], parsed.texts[name] = [options.get("type", str)(part) for part in parts], parts
@@ -184,7 +184,7 @@ def format_command(rule_type: RuleType, texts: Mapping[str, str | list[str]]) ->
     for name, argument in rule_arguments(rule_type).items():
         if name not in texts:
             continue
-        text = texts[name]
+        text = "FILE" if name in secret_fields(rule_type.rule_class) else texts[name]
         values = text if isinstance(text, list) else [text]
         parts = [shlex.quote(_mask_assignment(value) if name == "properties" else value) for value in values]
         if not argument.flags:

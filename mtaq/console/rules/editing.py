@@ -146,6 +146,8 @@ def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:
     Raises:
         ValueError: The combination of values is invalid.
     """
+    if "oauth2_token_file" in values:  # its content would be sent to a host of the user's choice
+        raise ValueError("a route with a token file can only be saved on the command line")
     if rule_type.name == "dkim_keys":
         options = dict(values)
         pem = str(options.pop("key", None) or generate("rsa-sha256"))
@@ -156,7 +158,7 @@ def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:
 def format_rule_row(rule_type: RuleType, rule: Any) -> EntryRow:
     """Format *rule* as a row of a listing."""
     columns: dict[str, str | bool | datetime | None] = dict(rule_type.row(rule))
-    values = {name: value for name, value in _flatten(to_json(rule)).items() if name not in SECRET_FIELDS}
+    values = {name: value for name, value in _flatten(to_json(rule.masked())).items() if name not in SECRET_FIELDS}
     if "properties" in values:
         values["properties"] = mask_properties(values["properties"])
     return EntryRow(
@@ -193,7 +195,7 @@ def _build_field(name: str, argument: Argument) -> EntryField:
         help=options["help"],
         metavar=options.get("metavar") or "",
         choices=list(options.get("choices", ())),
-        required=options.get("required", not argument.flags),
-        several=options.get("action") == "append" or options.get("nargs") == "+",
+        required=argument.is_required,
+        several=argument.is_list,
         is_switch=options.get("action") == "store_true",
     )

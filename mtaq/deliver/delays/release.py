@@ -15,6 +15,7 @@ from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.delays.parking import RESERVATION_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
+from mtaq.deliver.routing.limits import possible_limits
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter
@@ -24,7 +25,7 @@ from mtaq.model.queue_message import QueueMessage, ScannedMessage
 from mtaq.state.rule import Rule
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Throttle, limits_for
+from mtaq.state.rules.throttle import Throttle
 from mtaq.state.rules.warm_up import WarmUp, daily_cap
 from mtaq.state.scopes import DeliveryPath
 
@@ -52,6 +53,10 @@ class ReleasePolicy:
         self._counters = counters
         self._clock = clock
         self._snapshot = self._snapshot_rules()
+
+    def reload(self, options: DeliverOptions) -> None:
+        """Apply changed *options*."""
+        self._options = options
 
     def poll_changes(self) -> bool:
         """Return whether a rule change or expiry since the last call may have released mail."""
@@ -92,14 +97,14 @@ class ReleasePolicy:
 
     def _can_release(self, mail: QueuedMail) -> bool:
         if mail.cause == "throttle":
-            return self._reservation_key(mail) != str(mail.headers.get(RESERVATION_HEADER, ""))
+            return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._reservation_keys(mail)
         if mail.cause == "pause":
             return not self._is_paused(mail)
         return mail.cause == "warm-up" and not self._is_daily_cap_reached(mail)
 
-    def _reservation_key(self, mail: QueuedMail) -> str:
-        limits = limits_for(self._rules, self._delivery_path(mail))
-        return PathLimiter(limits, None, self._counters).reservation_key.hex()
+    def _reservation_keys(self, mail: QueuedMail) -> list[str]:
+        candidates = possible_limits(self._rules, self._delivery_path(mail), self._options)
+        return [PathLimiter(limits, None, self._counters).reservation_key.hex() for limits in candidates]
 
     def _is_paused(self, mail: QueuedMail) -> bool:
         message = self._delivery_rules.apply_rewrites(decode_outbox(mail.raw.body), self._options)
