@@ -56,7 +56,7 @@ PAGES = {
     "local-addresses": RulePage("Local addresses", {"local_addresses": "Local addresses"}),
     "sender-permissions": RulePage("Sender permissions", {"sender_permissions": "Sender permissions"}),
     "sources": RulePage("Source IPs and pools", {"sources": "EHLO names", "pools": "Pools"}),
-    "tls": RulePage("TLS", {"tls_levels": "TLS"}),
+    "tls": RulePage("TLS", {"tls_levels": "Outbound TLS levels"}),
 }
 """The rule pages by path, which is also their menu key."""
 
