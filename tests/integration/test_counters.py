@@ -69,7 +69,7 @@ def test_counting_and_looking(counts: CountTable) -> None:
 
 def test_processes_count_together(path: Path, counts: CountTable) -> None:
     """Four that take as much as they can get the limit, and no count is lost; one that stands still may cost one."""
-    code = f"print(sum(table.take(b'a', limit=500, now={NOW}) == 0 for _ in range(400)), flush=True)"
+    code = f"print(sum(table.acquire(b'a', limit=500, now={NOW}) == 0 for _ in range(400)), flush=True)"
     processes = [elsewhere(path, code) for _ in range(4)]
     assert 500 <= sum(json.loads(process.communicate()[0]) for process in processes) <= 510
     assert counts.count(b"a", now=NOW) == 500

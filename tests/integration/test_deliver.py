@@ -56,9 +56,9 @@ class StubbornMx:
 @asynccontextmanager
 async def relay(*scripts: Script, **changes) -> AsyncIterator[tuple[World, FakeMx]]:
     """A delivery service, and one MX for ``example.com`` with these scripts."""
-    around = changes.pop("surroundings", None)
+    around = changes.pop("network", None)
     async with FakeMx(*scripts) as mx:
-        extra = {"surroundings": around} if around is not None else {}
+        extra = {"network": around} if around is not None else {}
         async with World(options=options(delivery_port=mx.port, **changes), **extra) as world:
             world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
             yield world, mx

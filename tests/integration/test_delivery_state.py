@@ -127,7 +127,7 @@ def test_kinds_are_counted_apart(database):
     database.put(
         [Pause(scope=Scope(), **about()), Pool(name="bulk", members=(PoolMember("192.0.2.1"),), **about())], now=START
     )
-    assert set(database.read(known=before)[1]) == {"pauses", "pools"}
+    assert set(database.read(known_versions=before)[1]) == {"pauses", "pools"}
     assert set(database.read()[1]) == set(RULE_TYPES)
 
 
@@ -360,7 +360,7 @@ async def test_what_an_older_program_wrote(address, build):
 
     before = rows()
     _, contents = database.read()
-    assert {kind for kind, entries in contents.items() if not entries} == {"tokens"}  # a kind that it did not know
+    assert {kind for kind, entries in contents.items() if not entries} == {"tokens", "sender_permissions"}
     entries = [entry for found in contents.values() for entry in found]
     assert len(entries) == len(before) + 6
     assert database.put(entries, now=START) == []

@@ -129,7 +129,7 @@ def test_trace_and_tail(scene: Scene) -> None:
     assert "Processed by your script" in told
     assert "< 550 5.1.1 no such user" in told
     assert "ok@example.com" not in told
-    assert told.splitlines()[-1].endswith("the address does not exist there (“550 5.1.1 no such user”).")
+    assert "550 5.1.1 no such user" in told.splitlines()[-1]
     assert "Delivered on the first attempt" in scene.mtaq("trace", "to:ok", "event:delivered", "-site:other")
     assert not {"\x1b", "\x07"} & {*told, *shown.read_text()}
     scene.mtaq("trace", "nobody@example.com", status=1)

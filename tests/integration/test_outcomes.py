@@ -33,7 +33,7 @@ GREYLISTED = Script(replies={"RCPT": b"450 4.7.1 Greylisted, please come back in
 @asynccontextmanager
 async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
     """A delivery service, and one MX for ``example.com`` with these scripts."""
-    extra = {name: changes.pop(name) for name in ("keys", "names", "surroundings") if name in changes}
+    extra = {name: changes.pop(name) for name in ("keys", "names", "network") if name in changes}
     async with FakeMx(*scripts) as mx, World(options=options(delivery_port=mx.port, **changes), **extra) as world:
         world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
         yield world, mx
@@ -167,7 +167,7 @@ async def test_a_greylisted_message_of_a_pool_comes_back_from_the_same_member():
 async def keyed(folder: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
     """A relay that keeps idempotency keys in *folder*."""
     keys = IdempotencyKeys(folder)
-    async with relay(*scripts, idempotency_keys=keys, **changes) as (world, mx):
+    async with relay(*scripts, keys=keys, **changes) as (world, mx):
         yield world, mx
     await keys.close()
 

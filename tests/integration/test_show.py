@@ -275,7 +275,7 @@ def test_trace(whole: Whole) -> None:
     told = whole.run("trace", "id-one@traced.example", "--queues")
     assert "Attempt 1: deferred" in told
     assert "450 4.0.0 try later" in told
-    assert "now: id-one@traced.example for one@traced.example waits in" in told
+    assert "one@traced.example is delayed" in told
     whole.change("suppress", "add", "one@traced.example")
     found = whole.ask("trace", "id-one@traced.example", "--queues")
     assert found["suppressed"] == ["one@traced.example"]

@@ -540,7 +540,7 @@ def test_tables_may_not_be_made(postgresql):
 
 def test_an_address_that_is_not_understood():
     """What the driver does not understand is told without the address, which holds the password."""
-    with pytest.raises(ConfigError, match="not understood") as refused:
+    with pytest.raises(ConfigError, match="database-address") as refused:
         Database("postgresql://mtaq:secret@127.0.0.1/x?no_such_option=1").open()
     assert "secret" not in str(refused.value)
 

@@ -268,7 +268,7 @@ async def test_two_sweep_at_once(connect: Connect) -> None:
 @pytest.mark.rabbitmq
 async def test_more_than_can_be_held(rabbitmq: RabbitNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond what consumers can hold, messages that nobody chose go back with the rest of their delay, marked."""
-    for name, value in (("MOST_CHANNELS", 2), ("MOST_PREFETCH", 30), ("MOST_UNTOUCHED", 30)):
+    for name, value in (("MOST_CHANNELS", 2), ("MAX_PREFETCH", 30), ("MAX_READ_ONLY_PREFETCH", 30)):
         monkeypatch.setattr(scan, name, value)
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
@@ -297,7 +297,7 @@ async def _closing(broker: Broker) -> AsyncIterator[None]:
 
 async def test_order_of_a_long_queue(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     """Looked through by several consumers, again and again, a queue has the same order."""
-    for name, value in (("MOST_PREFETCH", 100), ("MOST_UNTOUCHED", 400)):
+    for name, value in (("MAX_PREFETCH", 100), ("MAX_READ_ONLY_PREFETCH", 400)):
         monkeypatch.setattr(scan, name, value)
     queue = await fresh_queue(broker)
     await delay_all(broker, queue, [b"%04d" % number for number in range(2500)], 0)
@@ -343,7 +343,7 @@ async def test_broker_lost_while_sweeping(rabbitmq: RabbitNode) -> None:
             nonlocal shown
             shown += 1
             if shown == 700:
-                for link in (broker._consuming, broker._publishing):  # type: ignore[attr-defined]  # cut its sockets
+                for link in (broker._consume_link, broker._publish_link):  # type: ignore[attr-defined]  # cut its sockets
                     link._nodes.wire._transport.abort()
             return forwards(lambda _: True)(waiting)
 

@@ -135,10 +135,10 @@ def test_half_a_reply():
 async def test_verdicts(code, verdict):
     """Only Access-Accept accepts; a challenge is a no to who cannot answer it. A forged reply changes nothing."""
 
-    async def exchange(host, port, datagram, *, is_answer, again_after_s, timeout_s):
-        assert not is_answer(reply_to(datagram, ACCEPT, signed=False))
+    async def exchange(host, port, datagram, *, is_response, retransmit_s, timeout_s):
+        assert not is_response(reply_to(datagram, ACCEPT, signed=False))
         reply = reply_to(datagram, code)
-        assert is_answer(reply)
+        assert is_response(reply)
         return reply
 
     server = RadiusBackend("host", 1812, "mtaq", SECRET.decode(), exchange=exchange)
@@ -149,11 +149,11 @@ async def test_verdicts(code, verdict):
 async def test_the_reason_for_silence():
     """When there were replies and none of them was signed, the operator is told so; else that nobody answered."""
 
-    async def forged(host, port, datagram, *, is_answer, again_after_s, timeout_s):
-        is_answer(reply_to(datagram, signed=False))
+    async def forged(host, port, datagram, *, is_response, retransmit_s, timeout_s):
+        is_response(reply_to(datagram, signed=False))
         raise TimeoutError
 
-    async def silent(host, port, datagram, *, is_answer, again_after_s, timeout_s):
+    async def silent(host, port, datagram, *, is_response, retransmit_s, timeout_s):
         raise TimeoutError
 
     with pytest.raises(OSError, match="Message-Authenticator"):
