@@ -10,16 +10,29 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, find, settings, strategies
 
 from tests.support import forkserver
 from tests.support import postgresql as postgres
+from tests.support.patience import PATIENCE_S
 from tests.support.programs import has_program
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
 
-# Every run tries the same examples, whatever the machine's speed. --long tries new ones.
+pytest_plugins = ["tests.support.workers"]
+
+LONG = bool(os.environ.get("LONG"))
+
+#: Leaves time for a wait to fail with its own message. Tests that start other programs get pyproject.toml's timeout.
+TIMEOUT_S = PATIENCE_S + 10
+LONG_TIMEOUT_S = 7200
+
+# Every run tries the same examples, whatever the machine's speed. --long tries more, and new ones.
 settings.register_profile(
-    "mtaq", deadline=None, derandomize=not os.environ.get("LONG"), suppress_health_check=[HealthCheck.too_slow]
+    "mtaq",
+    max_examples=500 if LONG else 30,
+    derandomize=not LONG,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("mtaq")
 
@@ -62,6 +75,14 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
+    """Have Hypothesis index Unicode and mtaq's constants once, instead of in every worker."""
+    if session.config.option.workers > 1 and any(item.get_closest_marker("hypothesis") for item in session.items):
+        find(strategies.text(), bool)
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Fork the test's mtaq processes from a preloaded interpreter, unless that could change the result."""
     measures_coverage = "COVERAGE_PROCESS_CONFIG" in os.environ
@@ -88,6 +109,10 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker("compiled")
     if source_matches(item.path, USES_AMQP):
         item.add_marker("both_brokers")
+    if LONG:
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
+    elif not any(map(item.get_closest_marker, ("timeout", "rabbitmq", "peers"))):
+        item.add_marker(pytest.mark.timeout(TIMEOUT_S))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -99,7 +124,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             pytest.skip(f"needs {' and '.join(marker.args)}")
         if marker.name == "system" and not (os.geteuid() == 0 and os.environ.get("ALLOW_SYSTEM_CHANGES")):
             pytest.skip("changes the system: run ./scripts/test --all --install as root")
-        if marker.name == "long" and not os.environ.get("LONG"):
+        if marker.name == "long" and not LONG:
             pytest.skip("run ./scripts/test --long")
 
 

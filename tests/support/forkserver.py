@@ -75,7 +75,7 @@ class Client:
         self.settle_queues = True
         self._connection = connection
         self._environment = dict(os.environ)
-        self._owner = (os.getpid(), os.geteuid())
+        self._uid = os.geteuid()
         self._lock = threading.Lock()
 
     def can_fork(self, call: Mapping[str, Any]) -> bool:
@@ -83,7 +83,7 @@ class Client:
         command, environment = call["args"], os.environ if call["env"] is None else call["env"]
         return (
             self.enabled
-            and self._owner == (os.getpid(), os.geteuid())
+            and self._uid == os.geteuid()
             and isinstance(command, list | tuple)
             and list(command[:2]) == [sys.executable, "-m"]
             and command[2].startswith(_MODULES)
@@ -133,6 +133,14 @@ class Client:
 
 
 _client = Client()
+
+
+def _reset_client() -> None:
+    global _client
+    _client = Client()
+
+
+os.register_at_fork(after_in_child=_reset_client)
 
 
 @contextlib.contextmanager

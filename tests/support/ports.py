@@ -7,6 +7,7 @@ The ports are below the ephemeral range, so an outgoing connection cannot take o
 from __future__ import annotations
 
 import contextlib
+import os
 import random
 import socket
 import threading
@@ -30,6 +31,14 @@ def _reserve_ports() -> Iterator[int]:
 
 _ports = _reserve_ports()
 _lock = threading.Lock()
+
+
+def _forget_reservations() -> None:
+    global _ports
+    _ports = _reserve_ports()
+
+
+os.register_at_fork(after_in_child=_forget_reservations)
 
 
 def free_port(ip: str = "127.0.0.1", kind: socket.SocketKind = socket.SOCK_STREAM) -> int:

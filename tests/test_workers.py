@@ -1,0 +1,42 @@
+"""The parallel test runner reports every result, so that it cannot hide a failure."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.instance import ROOT
+
+PASSING = """
+import pytest, warnings
+@pytest.fixture(scope="session")
+def server(request):
+    yield
+    (request.config.rootpath / "stopped").touch()
+def test_passes(server): warnings.warn("take care")
+def test_skips(): pytest.skip()
+"""
+
+
+def run_pytest(directory: Path, failing: str) -> subprocess.CompletedProcess[str]:
+    (directory / "test_a.py").write_text(PASSING)
+    (directory / "test_b.py").write_text(failing)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.support.workers", "--workers=2"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
+
+
+def test_results_output_and_warnings_are_reported(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, "def test_fails():\n print('clue' * 2)\n assert False")
+    assert result.returncode == 1
+    assert "1 failed, 1 passed, 1 skipped, 1 warning" in result.stdout
+    assert "clueclue" in result.stdout
+    assert (tmp_path / "stopped").exists()
+
+
+def test_a_crashed_worker_fails_the_run(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, "import os\ndef test_crashes(): os.kill(os.getpid(), 9)")
+    assert result.returncode == 1
+    assert "test_crashes" in result.stdout
