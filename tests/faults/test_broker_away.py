@@ -67,15 +67,27 @@ def accepted_again(relay: Relay) -> None:
     wait_until(accepted, "mail to be accepted again", 90)
 
 
-def test_a_broker_that_dies_is_never_covered_up(node: RabbitNode, relay: Relay) -> None:
-    """Killed with -9: 451 after DATA, 421 to newcomers, 250 again when it is back."""
+def test_a_broker_that_dies_is_never_covered_up(node: RabbitNode, relay: Relay, tmp_path: Path) -> None:
+    """Clients get 451 after DATA or a 421 greeting, and a relay that starts meanwhile waits. Both then recover."""
     with Wire(relay.port) as wire:
         wire.say("EHLO client.test")
         node.kill_9()
         refused_in_time(wire)
         wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "newcomers to be told 421")
         refused_in_time(wire)
-    node.start()
+    (tmp_path / "late").mkdir()
+    late = Relay(tmp_path / "late", node.address, verb="receive", smtp_threads=2)
+    try:
+        late.start()
+        wait_until(lambda: late.events("broker.lost"), "the workers to miss their broker")
+        with pytest.raises(ConnectionRefusedError):
+            Wire(late.port)
+        assert not late.health()
+        node.start()
+        late.wait_ready()
+        accepted_again(late)
+    finally:
+        late.cleanup()
     accepted_again(relay)
     assert relay.events("broker.lost")
     wait_until(lambda: relay.events("broker.restored"), "the log to say so")
@@ -106,10 +118,10 @@ LEADERS = """
 @pytest.mark.both_brokers
 def test_queues_without_a_leader_are_noticed(node: RabbitNode, relay: Relay) -> None:
     """The connection stands, and nothing would be confirmed: not ready, 421 to newcomers; ready again by itself."""
-    node.ctl("eval", LEADERS.format(act="stop_server"))
+    node.evaluate(LEADERS.format(act="stop_server"))
     wait_until(lambda: not relay.health(), "the relay to say that it is not ready")
     wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "every process to say so")
-    node.ctl("eval", LEADERS.format(act="restart_server"))
+    node.evaluate(LEADERS.format(act="restart_server"))
     relay.wait_ready()
     accepted_again(relay)
 
@@ -121,20 +133,3 @@ def test_a_broker_that_stands_still_is_noticed(node: RabbitNode, relay: Relay) -
     node.freeze(False)
     relay.wait_ready()
     accepted_again(relay)
-
-
-def test_a_relay_that_starts_before_its_broker_waits_for_it(node: RabbitNode, tmp_path: Path) -> None:
-    """Started without a broker it lets nobody connect, and takes mail once the broker is there."""
-    node.kill_9()
-    relay = Relay(tmp_path, node.address, verb="receive", smtp_threads=2)
-    try:
-        relay.start()
-        wait_until(lambda: relay.events("broker.lost"), "the workers to miss their broker")
-        with pytest.raises(ConnectionRefusedError):
-            Wire(relay.port)
-        assert not relay.health()
-        node.start()
-        relay.wait_ready()
-        accepted_again(relay)
-    finally:
-        relay.cleanup()

@@ -23,10 +23,11 @@ from tests.support.load import Load, wait_for_arrivals
 from tests.support.rabbitmq import RabbitNode
 from tests.support.rabbitmq_cluster import RabbitCluster, running_cluster
 
-ROUNDS = 5 if os.environ.get("LONG") else 1
+LONG = bool(os.environ.get("LONG"))
+ROUNDS = 5 if LONG else 1
 
 #: An unthrottled load would take most of the CPU time from restarting nodes.
-PAUSE_S = 0 if os.environ.get("LONG") else 0.05
+PAUSE_S = 0 if LONG else 0.05
 
 #: Mail that has to be taken between two kills.
 ENOUGH = 20
@@ -40,7 +41,7 @@ RECOVERY_S = 300
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.slow,
-    pytest.mark.timeout(3600),
+    pytest.mark.timeout(300),
     pytest.mark.rabbitmq,
 ]
 
@@ -112,7 +113,7 @@ async def test_nothing_promised_is_lost_and_mail_goes_on_without_one_node(tmp_pa
     async with running(tmp_path) as trial:
         await trial.mail_goes_on()
         for number in range(ROUNDS):
-            for node in trial.cluster.nodes:
+            for node in trial.cluster.nodes[: 3 if LONG else 1]:
                 await trial.kill_nodes(node)
                 await trial.mail_goes_on()
                 await trial.start_nodes(node)

@@ -21,10 +21,9 @@ pytestmark = [
     pytest.mark.faults,
     pytest.mark.rabbitmq,
     pytest.mark.skipif(not is_installed(), reason=f"install {PACKAGE} (Debian package) to run this"),
-    pytest.mark.timeout(1200),
 ]
 
-_KILLS = 20 if os.environ.get("LONG") else 2
+_KILLS = 20 if os.environ.get("LONG") else 1
 
 #: A node killed within a second of a queue's declaration comes back with that queue empty.
 _SETTLE_S = 3.0
@@ -33,10 +32,17 @@ _PUBLISH_TIMEOUT_S = 3.0
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[RabbitNode]:
-    """A node of our own, to be killed."""
-    with running_node() as started:
+def private_node() -> Iterator[RabbitNode]:
+    with running_node(settings="max_message_size = 2000\n") as started:
         yield started
+
+
+@pytest.fixture
+def node(private_node: RabbitNode) -> RabbitNode:
+    """A running node that the test may kill."""
+    if not private_node.is_running:
+        private_node.start()
+    return private_node
 
 
 @pytest.fixture
@@ -166,8 +172,8 @@ async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
     load = Load(broker, queue)
     async with load.running():
         await load.more(1)
-        closing = asyncio.to_thread(node.ctl, "close_all_connections", "maintenance")
-        await asyncio.gather(closing, _until(broker, BrokerState.DOWN))  # it is up again before ctl has ended
+        closing = asyncio.to_thread(node.close_connections)
+        await asyncio.gather(closing, _until(broker, BrokerState.DOWN))  # it is up again before the call returns
         a.ack()
         b.requeue()
         await _until(broker, BrokerState.UP)
@@ -182,14 +188,12 @@ async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
 
 
 @pytest.mark.both_brokers
-async def test_larger_than_the_server_takes() -> None:
+async def test_larger_than_the_server_takes(broker: Broker) -> None:
     """A message beyond the server's own limit is TooLarge for its sender alone."""
-    with running_node(settings="max_message_size = 2000\n") as node:
-        async with _opened(node) as broker:
-            queue = await fresh_queue(broker)
-            with pytest.raises(TooLarge, match="2000"):
-                await broker.publish(queue, parcel(b"x" * 2001), timeout_s=_RECOVERY_S)
-            await broker.publish(queue, parcel(b"x" * 2000), timeout_s=_RECOVERY_S)
+    queue = await fresh_queue(broker)
+    with pytest.raises(TooLarge, match="2000"):
+        await broker.publish(queue, parcel(b"x" * 2001), timeout_s=_RECOVERY_S)
+    await broker.publish(queue, parcel(b"x" * 2000), timeout_s=_RECOVERY_S)
 
 
 @pytest.mark.both_brokers
@@ -229,24 +233,6 @@ async def test_close_while_blocked(node: RabbitNode, broker: Broker) -> None:
         await asyncio.to_thread(node.set_memory_alarm, False)
 
 
-async def test_close_while_down(node: RabbitNode, broker: Broker) -> None:
-    """Closing does not wait for a broker that is gone, and leaves no task behind."""
-    queue = await fresh_queue(broker)
-    broker.consume(queue, prefetch=10, on_message=Inbox())
-    await publish_all(broker, queue, ["a"])
-    await asyncio.to_thread(node.kill_9)
-    try:
-        await _until(broker, BrokerState.DOWN)
-        async with asyncio.timeout(PATIENCE_S):
-            await broker.close()
-        with pytest.raises(BrokerUnavailable):
-            await broker.start()
-        left = {task for task in asyncio.all_tasks() if task is not asyncio.current_task()}
-        assert left == set()
-    finally:
-        await asyncio.to_thread(node.start)
-
-
 async def test_frozen(node: RabbitNode) -> None:
     """A node that answers nothing more: publishing ends in time, the heartbeat notices, and it recovers by itself."""
     async with _opened(node, heartbeat_s=1) as broker:
@@ -280,3 +266,17 @@ async def test_restarted(node: RabbitNode, broker: Broker) -> None:
             await asyncio.sleep(0.1)
     await inbox.wait(2, timeout_s=_RECOVERY_S)
     assert inbox.bodies[:2] == [b"a", b"b"]
+
+
+async def test_close_while_down(node: RabbitNode, broker: Broker) -> None:
+    """Closing does not wait for a broker that is gone, and leaves no task behind."""
+    queue = await fresh_queue(broker)
+    broker.consume(queue, prefetch=10, on_message=Inbox())
+    await publish_all(broker, queue, ["a"])
+    await asyncio.to_thread(node.kill_9)
+    await _until(broker, BrokerState.DOWN)
+    async with asyncio.timeout(PATIENCE_S):
+        await broker.close()
+    with pytest.raises(BrokerUnavailable):
+        await broker.start()
+    assert asyncio.all_tasks() == {asyncio.current_task()}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 from collections.abc import AsyncIterator, Iterator
@@ -32,6 +33,11 @@ pytestmark = [
 #: Long enough for a second attempt that nothing forbids to get to the mail host.
 _TEMPTATION_S = 2.0
 _HEARTBEAT_S = 1
+
+_HOLDERS = """
+[Port || [{_, Connection}, {_, Count}] <- rabbit_channel:info_all([connection, messages_unacknowledged]), Count > 0,
+         {_, Port} <- try rabbit_networking:connection_info(Connection, [peer_port]) catch _:_ -> [] end].
+"""
 
 
 @pytest.fixture(scope="module")
@@ -90,18 +96,16 @@ def duplicates(relays: list[Relay]) -> int:
     return sum(len(relay.events("delivery.duplicate")) for relay in relays)
 
 
-async def holders(node: RabbitNode) -> set[str]:
-    """Return the broker's names of the connections that have unsettled messages."""
-    listed = await asyncio.to_thread(node.ctl, "list_channels", "connection", "messages_unacknowledged")
-    rows = [line.split("\t") for line in listed.splitlines() if line.count("\t") == 1]
-    return {connection for connection, unsettled in rows if unsettled.isdigit() and int(unsettled)}
+async def holders(node: RabbitNode) -> set[int]:
+    """Return the client ports of the connections that have unacknowledged messages."""
+    return set(json.loads(await asyncio.to_thread(node.evaluate, _HOLDERS)))
 
 
-async def handed_out_again(node: RabbitNode, before: set[str]) -> None:
+async def handed_out_again(node: RabbitNode, before: set[int]) -> None:
     """Wait until the message is in other hands than *before*."""
     async with asyncio.timeout(PATIENCE_S):
         while not (now := await holders(node)) or now & before:
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(0.5)
 
 
 async def sent_once(node: RabbitNode, mx: FakeMx, relays: list[Relay]) -> None:
@@ -138,7 +142,7 @@ async def test_connections_cut_while_a_host_decides(tmp_path: Path, node: Rabbit
     """``rabbitmqctl close_all_connections``: the message is handed out again, and not sent again."""
     async with held_back(tmp_path, node, instances=instances) as (mx, relays):
         before = await holders(node)
-        await asyncio.to_thread(node.ctl, "close_all_connections", "maintenance")
+        await asyncio.to_thread(node.close_connections)
         await handed_out_again(node, before)
         await sent_once(node, mx, relays)
 
@@ -147,7 +151,7 @@ async def test_a_process_frozen_while_a_host_decides(tmp_path: Path, node: Rabbi
     """The broker gives its message to another process; that one waits, and the frozen one's 250 counts."""
     async with held_back(tmp_path, node, instances=2) as (mx, relays):
         before = await holders(node)
-        for pid in (await _owner(node, before, relays)).worker_pids("deliver"):
+        for pid in _owner(before, relays).worker_pids("deliver"):
             os.kill(pid, signal.SIGSTOP)
         await handed_out_again(node, before)
         await sent_once(node, mx, relays)
@@ -157,7 +161,7 @@ async def test_what_an_instance_with_another_journal_had_is_named(tmp_path: Path
     """Nobody can know that the frozen one will come to its end: there are two mails, and the log says so."""
     async with held_back(tmp_path, node, instances=2, journals=2) as (mx, relays):
         before = await holders(node)
-        owner = await _owner(node, before, relays)
+        owner = _owner(before, relays)
         [other] = [relay for relay in relays if relay is not owner]
         for pid in owner.worker_pids("deliver"):
             os.kill(pid, signal.SIGSTOP)
@@ -187,7 +191,7 @@ async def test_connections_cut_while_a_host_defers(tmp_path: Path, node: RabbitN
     script = Script(replies={"content": b"451 4.7.1 greylisted\r\n"}, close_after=frozenset({"content"}))
     async with held_back(tmp_path, node, instances=2, script=script) as (mx, relays):
         before = await holders(node)
-        await asyncio.to_thread(node.ctl, "close_all_connections", "maintenance")
+        await asyncio.to_thread(node.close_connections)
         await handed_out_again(node, before)
         mx.gate.set()
         await mx.wait_for(lambda: mx.mail)
@@ -198,11 +202,8 @@ async def test_connections_cut_while_a_host_defers(tmp_path: Path, node: RabbitN
         assert sum(len(relay.events("delivery.deferred")) for relay in relays) == 1
 
 
-async def _owner(node: RabbitNode, connections: set[str], relays: list[Relay]) -> Relay:
-    """Return the relay whose process has one of these connections."""
-    listed = await asyncio.to_thread(node.ctl, "list_connections", "pid", "peer_port")
-    rows = [line.split("\t") for line in listed.splitlines() if line.count("\t") == 1]
-    ports = {int(port) for connection, port in rows if connection in connections}
+def _owner(ports: set[int], relays: list[Relay]) -> Relay:
+    """Return the relay that has a connection from one of the *ports*."""
     [owner] = [relay for relay in relays if ports & _local_ports(relay.worker_pids("deliver")[0])]
     return owner
 

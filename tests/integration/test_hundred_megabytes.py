@@ -19,7 +19,7 @@ import pytest
 from tests.benchmarks.processes import memory_bytes
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.patience import PATIENCE_S
-from tests.support.rabbitmq import is_installed, running_node
+from tests.support.rabbitmq import RabbitNode, running_node
 from tests.support.s3_server import CannotInstall, S3Server
 
 MB = 1_000_000
@@ -79,12 +79,15 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     server.kill()
 
 
-def test_hundred_megabytes_through_everything(tmp_path: Path, storage: str) -> None:
+@pytest.fixture(scope="module")
+def node() -> Iterator[RabbitNode]:
+    with running_node(settings="max_message_size = 16777216") as node:
+        yield node
+
+
+def test_hundred_megabytes_through_everything(tmp_path: Path, storage: str, node: RabbitNode) -> None:
     """What arrives is what was sent, and no process of mtaq, nor the script, holds it."""
-    if not is_installed():
-        pytest.skip("install rabbitmq-server (Debian package) to run this")
     with ExitStack() as stack:
-        node = stack.enter_context(running_node(settings="max_message_size = 16777216"))
         sink = Sink(tmp_path)
         relay = Relay(
             tmp_path, node.address, smtp_threads=1, smtp_maxsize="200MB", storage_address=storage,

@@ -25,6 +25,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -35,6 +36,14 @@ from tests.support.rabbitmq_server import PACKAGE
 
 _NOTE = "node.json"
 _LOCK = "in-use"
+
+_EVALUATE = """
+{{ok, Tokens, _}} = erl_scan:string(os:getenv("EXPRESSIONS")),
+{{ok, Expressions}} = erl_parse:parse_exprs(Tokens),
+{{value, Value, _}} = rpc:call('{node}', erl_eval, exprs, [Expressions, []]),
+io:format("~0p", [Value]),
+halt().
+"""
 
 #: How the temporary folders of nodes begin, by which the next run finds those that were left.
 TEMPORARY = "mtaq-rabbitmq-"
@@ -91,6 +100,11 @@ class RabbitNode:
     def port(self) -> int:
         """The AMQP port on 127.0.0.1."""
         return self._ports["amqp"]
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this process has started the node and not stopped it since."""
+        return self._server is not None
 
     def start(self, *, timeout_s: float = 240) -> None:
         """Start the node and wait until it takes connections."""
@@ -159,7 +173,27 @@ class RabbitNode:
 
     def set_memory_alarm(self, on: bool) -> None:
         """Raise or clear the alarm that makes the node block whoever publishes."""
-        self.ctl("set_vm_memory_high_watermark", "0.0000001" if on else "0.6")
+        self.evaluate(f"vm_memory_monitor:set_vm_memory_high_watermark({'0.0000001' if on else '0.6'}).")
+
+    def close_connections(self) -> None:
+        """Close every client connection, as ``rabbitmqctl close_all_connections`` does."""
+        self.evaluate('[rabbit_networking:close_connection(C, "maintenance") || C <- rabbit_networking:connections()].')
+
+    def evaluate(self, expressions: str) -> str:
+        """Evaluate Erlang *expressions* on the node and return the printed value, for a fifth of the CPU of ``ctl``."""
+        script = _EVALUATE.format(node=self.name)
+        client = ["erl", "+S", "1", "-noshell", "-sname", f"eval{uuid.uuid4().hex}@localhost", "-dist_listen", "false"]
+        done = subprocess.run(
+            [*client, "-eval", script],
+            env=self._environment() | {"EXPRESSIONS": expressions},
+            cwd=self.directory,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
+        if done.returncode != 0:
+            raise RuntimeError(f"{expressions}: {done.stdout}{done.stderr}")
+        return done.stdout
 
     def ctl(self, *args: str, timeout_s: float = PATIENCE_S) -> str:
         """Run ``rabbitmqctl`` against this node and return what it prints."""
