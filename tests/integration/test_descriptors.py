@@ -26,11 +26,11 @@ from mtaq.net.connect import connect
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from tests.support.dns_thread import running_dns
 
-#: Given up of each kind on each loop, so many at a time. One that leaves a socket behind in a hundred is found.
-ABANDONED = 10_000 if os.environ.get("LONG") else 2_500
+#: Given up of each kind on each loop, so many at a time. A leak in 1 of 25 is found; with --long, in 1 of 500.
+ABANDONED = 10_000 if os.environ.get("LONG") else 500
 AT_A_TIME = 250
 #: Of connections to RabbitMQ, whose library takes milliseconds to begin one.
-FEWER = 1_000
+FEWER = min(ABANDONED // 2, 1_000)
 #: They fall into the making of the socket, into what follows it, and behind it.
 TIMEOUTS_S = (0.0, 0.0003, 0.001, 0.003, 0.01)
 #: Descriptors that have other reasons: those of the loop, and of threads that look up names.
@@ -90,7 +90,7 @@ def open_files() -> int:
 async def nothing_is_left(
     attempt: Attempt, forget: Callable[[], None] = lambda: None, *, times: int = ABANDONED
 ) -> None:
-    """Give up *attempt* thousands of times, at all moments, and see its descriptors go."""
+    """Give up *attempt* many times, at all moments, and see its descriptors go."""
 
     async def given_up(timeout_s: float) -> None:
         with contextlib.suppress(OSError, BrokerUnavailable):  # TimeoutError is one

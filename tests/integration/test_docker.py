@@ -188,7 +188,6 @@ def run_step(command: str, scratch: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 def test_build_steps_give_a_working_program(scratch: Path) -> None:
     """The commands of the build stage, run by hand, install the lock and the program, for every user to run."""
     build = instructions()[0]

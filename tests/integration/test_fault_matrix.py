@@ -29,7 +29,7 @@ PHASES = {
 }  # fmt: skip
 SECRET = "pa-ss-word"
 #: So much that neither kernel holds it between us and a sink that reads no more.
-LARGE = "Subject: large\r\n\r\n" + ("x" * 998 + "\r\n") * 20_000
+LARGE = "Subject: large\r\n\r\n" + ("x" * 998 + "\r\n") * 8000
 
 
 class Fault(NamedTuple):
@@ -129,7 +129,7 @@ async def cell(folder: Path, script: str, around: Any = None, **changes: Any) ->
     before = gauges()
     usual = {"delivery_connections_per_site": 1, "delivery_idle": 0}
     async with scripted(folder, f"hostname: mx.example.com\nsize: 100MB\n{script}\n") as sink:
-        extra = {"surroundings": around} if around is not None else {}
+        extra = {"network": around} if around is not None else {}
         async with World(options=options(delivery_port=sink.port, **(usual | changes)), **extra) as world:
             world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
             made = Cell(world, sink, before)

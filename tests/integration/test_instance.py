@@ -174,6 +174,7 @@ def test_health_tells_by_its_exit_status(relay: Relay) -> None:
     assert mtaq("health", "--config", str(relay.configuration)).returncode == 0
 
 
+@pytest.mark.real_startup
 def test_secrets_do_not_stand_in_the_process_list(tmp_path: Path) -> None:
     """The password of the broker reaches the workers, and no argument of theirs."""
     address = "amqp://mtaq:Zeph1r-secret@127.0.0.1:1/"
@@ -270,6 +271,7 @@ def test_a_worker_that_cannot_start_prints_no_traceback(relay: Relay) -> None:
     assert "Traceback" not in text
 
 
+@pytest.mark.real_startup
 def test_metrics_that_cannot_be_written_print_no_traceback(relay: Relay) -> None:
     """Files of metrics are opened while a worker is imported: it says which one cannot be, and is tried again."""
     relay.start()
@@ -308,6 +310,7 @@ def test_a_journal_that_cannot_be_opened_prints_no_traceback(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.real_startup
 def test_signals_while_it_starts(relay: Relay, signum: signal.Signals) -> None:
     """From the pid file on, SIGTERM and Ctrl-C end it in order, and SIGHUP does not end it."""
     relay.start()
@@ -322,6 +325,7 @@ def test_signals_while_it_starts(relay: Relay, signum: signal.Signals) -> None:
     assert "Traceback" not in relay.log.read_text()
 
 
+@pytest.mark.real_startup
 def test_ctrl_c_does_not_reach_a_worker_that_starts(relay: Relay) -> None:
     """Ctrl-C right after a worker was started: it ends by the supervisor's word, without a traceback."""
     relay.start()

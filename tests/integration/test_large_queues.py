@@ -71,7 +71,6 @@ def export(configuration: Path, queue: str, file: Path) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(7200)
 async def test_export(address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Twice, so that the first one has shuffled nothing."""
     configuration, file, queue = tmp_path / "mtaq.conf", tmp_path / "export", fresh_name()

@@ -209,7 +209,11 @@ def written_in(folder: Path, relay: Relay) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path != relay.configuration}
 
 
-@pytest.mark.parametrize(("log_format", "are_there"), [("json", True), ("console", False)])
+#: Only processes with a real startup have their own command line and environment in /proc.
+VARIANTS = [pytest.param("json", True, marks=pytest.mark.real_startup), ("console", False)]
+
+
+@pytest.mark.parametrize(("log_format", "are_there"), VARIANTS)
 def test_no_password_is_logged(tmp_path: Path, log_format: str, are_there: bool) -> None:
     """Logins by every mechanism, back ends and hooks that fail: no secret is written or shown anywhere."""
     with ExitStack() as stack:
@@ -257,7 +261,7 @@ def test_no_password_is_logged(tmp_path: Path, log_format: str, are_there: bool)
 
 
 @pytest.mark.parametrize("part", ["broker", "database"])
-@pytest.mark.parametrize(("log_format", "are_there"), [("json", True), ("console", False)])
+@pytest.mark.parametrize(("log_format", "are_there"), VARIANTS)
 def test_no_password_of_broker_and_database_is_logged(
     tmp_path: Path, part: str, log_format: str, are_there: bool
 ) -> None:

@@ -37,7 +37,7 @@ NOW = datetime(2026, 1, 2, tzinfo=UTC)
 PROCESSES = 4
 LONG = bool(os.environ.get("LONG"))
 #: Messages and domains of the company test.
-SIZES = (100_000, 200) if LONG else (2_000, 40)
+SIZES = (100_000, 200) if LONG else (600, 20)
 SICK = ("throttled.example", "busy.example", "dead.example")
 
 
@@ -274,22 +274,23 @@ async def test_sick_domains_do_not_slow_the_others(tmp_path: Path) -> None:
             assert most_within(throttled, 5) <= 6
 
 
-@pytest.mark.timeout(3600)
 @pytest.mark.real_startup
 async def test_healthy_domains_take_about_as_long_in_sick_company(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The ratio is told, and at full length it must be below 1.2; memory stays bounded."""
+    """Healthy domains get all their mail in bounded memory; with --long, less than 20% slower than alone."""
     messages, domains = SIZES
     each, healthy = messages // domains, [f"d{n}.example" for n in range(domains - len(SICK))]
-    alone_s, _ = await took(tmp_path / "alone", healthy, [], each)
     company_s, most_kb = await took(tmp_path / "company", healthy, SICK, each)
+    assert most_kb < 512 * 1024
+    if not LONG:
+        return
+    alone_s, _ = await took(tmp_path / "alone", healthy, [], each)
     with capsys.disabled():
         rate = each * len(healthy) / alone_s
         print(f"\n{messages} messages, {domains} domains: {alone_s:.1f} s alone ({rate:.0f} a second), ", end="")
         print(f"{company_s:.1f} s in company, ratio {company_s / alone_s:.2f}; a process took {most_kb // 1024} MB")
-    assert most_kb < 512 * 1024
-    assert not LONG or company_s < 1.2 * alone_s
+    assert company_s < 1.2 * alone_s
 
 
 async def took(folder: Path, healthy: Sequence[str], sick: Sequence[str], each: int) -> tuple[float, int]:

@@ -11,6 +11,8 @@ from mypy import build, nodes, types
 from mypy.main import process_options
 from mypy.server.subexpr import get_subexpressions
 
+from tests.support.sources import parse_file
+
 Place = tuple[int, int, int | None]
 _WAITS = ast.Await, ast.AsyncWith, ast.AsyncFor
 
@@ -20,7 +22,7 @@ def doubtful(files: Sequence[str]) -> list[str]:
     sources, options = process_options([*MYPY_OPTIONS, "--no-incremental", "--cache-dir=/dev/null", *files])
     options.export_types = options.preserve_asts = True
     checked = build.build(sources, options)
-    trees = {source: ast.parse(Path(str(source.path)).read_text()) for source in sources}
+    trees = {source: parse_file(Path(str(source.path))) for source in sources}
     changing = {
         node.attr
         for tree in trees.values()

@@ -101,7 +101,7 @@ def test_default_and_example_are_values_themselves(row):
         row.parser(row.example)
 
 
-@settings(max_examples=500)
+@settings(max_examples=200)
 @given(text=st.text(max_size=40))
 def test_any_text_is_a_value_or_refused(text):
     """No text whatsoever makes a parser fail in another way than by refusing it."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import dkim
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mailauth import dkim as own
@@ -343,7 +343,6 @@ FIELDS = st.lists(
 CANONICAL = st.sampled_from([b"simple", b"relaxed"])
 
 
-@settings(max_examples=40)
 @given(
     FIELDS, TEXT.map(b"".join), CANONICAL, CANONICAL, st.integers(0, 400), st.sampled_from([b"", b" ", b"a", b"\r\n"])
 )

@@ -7,7 +7,7 @@ from typing import Any
 
 import dkim
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mailauth.dkim import check_dkim, find_signatures
@@ -185,7 +185,6 @@ def test_bodies(body: bytes) -> None:
         assert content.endswith(b"\r\n") or words(content + b"\r\n") == ["pass"]
 
 
-@settings(max_examples=50)
 @given(
     st.lists(st.sampled_from([b"From: ", b"To:\t", b"Subject : a", b" fold", b"\r\n", b"x\t y", b"\xff", b":"])),
     st.binary(max_size=200),

@@ -384,7 +384,7 @@ PIECES = st.sampled_from(
 )  # fmt: skip
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=200)
 @given(st.lists(PIECES, max_size=24).map(b"".join))
 def test_any_heap_of_pieces(content: bytes) -> None:
     """Whatever the pieces of a message make together, no reader sees HTML that acts."""

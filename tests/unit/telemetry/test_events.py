@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 from collections import defaultdict
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -14,6 +13,7 @@ from mtaq.config.message_checks import Check
 from mtaq.telemetry import event_types
 from mtaq.telemetry.event_types import BROKER_LOST, EVENTS, LEVELS, MESSAGE_ACCEPTED, Event, Fields
 from mtaq.telemetry.events import EventLog
+from tests.support.sources import SOURCES, parse_file
 
 AT = datetime(2026, 11, 21, 9, 30, tzinfo=UTC)
 
@@ -62,8 +62,8 @@ def passed():
     """
     named, possible = defaultdict(set), defaultdict(set)
     checks = {name.replace("-", "_") for name in get_args(Check)}
-    for path in Path(event_types.__file__).parents[1].rglob("*.py"):
-        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    for path in SOURCES:
+        nodes = list(ast.walk(parse_file(path)))
         strings = {node.value for node in nodes if isinstance(node, ast.Constant)} & {*Fields.__annotations__}
         constants = {node.id for node in nodes if isinstance(node, ast.Name)} & CONSTANTS
         for node in nodes:
