@@ -64,7 +64,7 @@ class RadiusBackend:
         try:
             reply = await self._exchange(
                 self._host, self._port, request.packet,
-                is_answer=request.is_valid_reply, again_after_s=_RETRANSMIT_S, timeout_s=_REPLY_TIMEOUT_S,
+                is_response=request.is_valid_reply, retransmit_s=_RETRANSMIT_S, timeout_s=_REPLY_TIMEOUT_S,
             )  # fmt: skip
         except TimeoutError as error:
             raise request.explain_timeout(error) from error
