@@ -9,14 +9,38 @@ from mtaq.client.environment import address_from_environment
 from mtaq.client.message import Message
 from mtaq.client.queues import Queues, connect
 from mtaq.client.results import DeliveryResult
+from mtaq.model.errors import (
+    BadMessage,
+    BrokerError,
+    BrokerUnavailable,
+    ConfigError,
+    ContentLost,
+    MtaqError,
+    QueueFull,
+    StoreError,
+    StoreUnavailable,
+    TooLarge,
+    UnconfirmedPublish,
+)
 
 __all__ = [
+    "BadMessage",
     "BatchConsumption",
+    "BrokerError",
+    "BrokerUnavailable",
+    "ConfigError",
     "Consumption",
+    "ContentLost",
     "DeliveryResult",
     "Message",
     "MessageBatch",
+    "MtaqError",
+    "QueueFull",
     "Queues",
+    "StoreError",
+    "StoreUnavailable",
+    "TooLarge",
+    "UnconfirmedPublish",
     "address_from_environment",
     "connect",
 ]

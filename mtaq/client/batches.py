@@ -42,7 +42,13 @@ class MessageBatch(Sequence[Message]):
     def __iter__(self) -> Iterator[Message]:
         return iter(self._messages)
 
+    def enter_block(self) -> None:
+        """Allow ``forward`` on the messages; called at the start of the ``with`` block."""
+        for message in self._messages:
+            message.enter_block()
+
     async def __aenter__(self) -> Self:
+        self.enter_block()
         return self
 
     async def __aexit__(
@@ -56,6 +62,8 @@ class MessageBatch(Sequence[Message]):
                 message.ack()
             else:  # cancelled, interrupted: not the messages' fault
                 message.requeue()
+        if error is None:
+            await asyncio.sleep(0)  # start publishing the forwarded messages
         return False
 
 
@@ -93,6 +101,7 @@ class BatchConsumption:
             return MessageBatch(messages, self._handle_failure)
         _requeue_all(messages)
         await self.aclose()
+        self._messages.raise_forward_error()
         return None
 
     async def aclose(self) -> None:
@@ -120,12 +129,12 @@ class BatchConsumption:
     async def _handle_failure(self, messages: Sequence[Message], error: Exception) -> bool:
         """Handle *error* raised while processing *messages*; return whether the script should continue."""
         if len(messages) == 1:
-            return await self._messages.failed(messages[0], error)
+            return await self._messages.handle_failure(messages[0], error)
         if isinstance(error, BrokerUnavailable):
             _requeue_all(messages[1:])
-            return await self._messages.failed(messages[0], error)
+            return await self._messages.handle_failure(messages[0], error)
         _log.warning("a batch of %d failed; retrying each half separately", len(messages), exc_info=error)
-        retries = [self._messages.afresh(message) for message in messages]
+        retries = [self._messages.copy_for_retry(message) for message in messages]
         middle = len(retries) // 2
         self._retry_batches.extend((retries[:middle], retries[middle:]))
         return True

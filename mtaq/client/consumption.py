@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Self
@@ -21,7 +22,7 @@ from typing import Any, Self
 import orjson
 
 from mtaq.broker import Broker
-from mtaq.broker.port import Consumer
+from mtaq.client.forwarding import ForwardWindow, Publication
 from mtaq.client.message import (
     DUE_HEADER,
     ORIGIN_HEADER,
@@ -31,7 +32,16 @@ from mtaq.client.message import (
     FailureHandler,
     Message,
 )
-from mtaq.model.errors import AccessRefused, BrokerError, BrokerUnavailable, StoreUnavailable, TopologyMismatch
+from mtaq.client.prefetch import PrefetchBuffer
+from mtaq.client.renamed import renamed_arguments
+from mtaq.model.errors import (
+    AccessRefused,
+    BrokerError,
+    BrokerUnavailable,
+    StoreUnavailable,
+    TooLarge,
+    TopologyMismatch,
+)
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
 
@@ -39,6 +49,7 @@ from mtaq.store.content import MessageStore
 _RETRY_DELAY_S = 1.0
 #: Retry delays after the first, second, … failure; long enough for a service that the script needs to restart.
 DEFAULT_RETRY_DELAYS_S = (1.0, 5.0, 30.0, 120.0)
+PAUSES_S = DEFAULT_RETRY_DELAYS_S  # former name
 #: Maximum time a message that is not yet due may occupy a prefetch slot.
 _MAX_HOLD_S = 5.0
 
@@ -50,32 +61,39 @@ MessageFactory = Callable[[QueueDelivery, dict[str, Any], FailureHandler], Messa
 class Consumption:
     """An async iterator over a queue's messages."""
 
+    @renamed_arguments(pauses_s="retry_delays_s", make="message_factory")
     def __init__(
         self,
         put: Callable[[str, QueueMessage], Awaitable[None]],
         broker: Broker,
         queue: str,
         *,
-        prefetch: int,
+        prefetch: int | None,
         tries: int,
         dead: str,
         wait_s: float,
-        pauses_s: Sequence[float],
-        make: MessageFactory,
+        retry_delays_s: Sequence[float],
+        message_factory: MessageFactory,
         store: MessageStore | None = None,
+        forward: Callable[[Publication], Awaitable[None]] | None = None,
     ) -> None:
+        """*put* publishes retries and dead letters unchanged; *forward* publishes what the script forwards."""
         self._publish = put
         self._store = store
         self._broker = broker
         self._queue = queue
-        self._prefetch = prefetch
         self._max_tries = tries
         self._dead_letter_queue = dead
         self._wait_s = wait_s
-        self._retry_delays_s = pauses_s
-        self._message_factory = make
-        self._consumer: Consumer | None = None
-        self._prefetched: asyncio.Queue[QueueDelivery | None] = asyncio.Queue()
+        self._retry_delays_s = retry_delays_s
+        self._message_factory = message_factory
+        self._prefetched = PrefetchBuffer(broker, queue, prefetch)
+        self._window = ForwardWindow(
+            forward or (lambda item: put(item.queue, item.queue_message)), self._handle_forward_failure
+        )
+        self._has_forward_failed = False
+        self._unraised_error: Exception | None = None
+        self._last_outage_log_at = -math.inf
         self._held: dict[int, QueueDelivery] = {}  # messages not yet due, keyed by id()
         self._start_lock = asyncio.Lock()
         self._stopped = asyncio.Event()
@@ -94,29 +112,43 @@ class Consumption:
         """Whether the iteration has been stopped."""
         return self._stopped.is_set()
 
-    async def next(self, give_up: float | None = None) -> Message | None:
-        """Return the next message, or ``None`` when stopped or when the deadline *give_up* (event loop time) passes.
+    @renamed_arguments(give_up="deadline")
+    async def next(self, deadline: float | None = None) -> Message | None:
+        """Return the next message, or ``None`` when stopped or when *deadline* (event loop time) passes.
 
         Raises:
-            BrokerError: The queue does not exist.
+            BrokerError: The queue does not exist, or the broker rejected a forwarded message.
         """
-        async with self._start_lock:
-            if self._consumer is None and not self._stopped.is_set():
-                await self._start()
+        if not self._prefetched.is_started:
+            async with self._start_lock:
+                if not self._prefetched.is_started and await self._wait_for_queue():
+                    self._prefetched.start()
         while not self._stopped.is_set():
             try:
-                async with asyncio.timeout_at(give_up):
-                    delivery = await self._prefetched.get()
+                delivery = await self._take(deadline)
             except TimeoutError:
                 return None
             if self._stopped.is_set():
-                self._prefetched.put_nowait(delivery)  # wakes the next task, or is requeued below
+                self._prefetched.put(delivery)  # wakes the next task, or is requeued below
             elif delivery is not None and not await self._hold_if_not_due(delivery):
                 message = await self._parse_or_dead_letter(delivery)
                 if message is not None:
                     return message
-        await self._requeue_prefetched()
+        await self.aclose()
+        self.raise_forward_error()
         return None
+
+    @property
+    def has_ready_message(self) -> bool:
+        """Whether a prefetched message can be taken without waiting."""
+        return not (self._prefetched.is_empty or self._window.is_full or self.is_stopped)
+
+    async def _take(self, deadline: float | None) -> QueueDelivery | None:
+        if self.has_ready_message:
+            return await self._prefetched.get()
+        async with asyncio.timeout_at(deadline):
+            await self._window.wait_for_room()
+            return await self._prefetched.get()
 
     async def _hold_if_not_due(self, delivery: QueueDelivery) -> bool:
         """Withhold a message that is stale or not yet due; return whether it was withheld."""
@@ -128,7 +160,7 @@ class Consumption:
         if remaining_s <= 0:
             return False
         if was_held:
-            message = Message(delivery, {}, self.failed)
+            message = Message(delivery, {}, self.handle_failure)
             headers = {name: value for name, value in delivery.headers.items() if name in RETRY_HEADERS}
             await self._settle(
                 message, self._publish(self._queue, _copy_original(message, headers, delivery.publish_id))
@@ -140,18 +172,19 @@ class Consumption:
 
     def _release_held(self, delivery: QueueDelivery) -> None:
         if id(delivery) in self._held:  # otherwise it was requeued
-            self._prefetched.put_nowait(delivery)
+            self._prefetched.put(delivery)
 
     async def aclose(self) -> None:
-        """Stop consuming and requeue prefetched messages, for example after a ``break``."""
+        """Stop consuming, requeue prefetched messages and wait for forwarded ones, for example after a ``break``."""
         self.stop()
         await self._requeue_prefetched()
+        await self._window.drain()
 
-    async def _start(self) -> None:
-        if await self._wait_for_queue():
-            self._consumer = self._broker.consume(
-                self._queue, prefetch=self._prefetch, on_message=self._prefetched.put_nowait
-            )
+    def raise_forward_error(self) -> None:
+        """Raise the error of the forward that stopped this consumer, unless it has been raised already."""
+        error, self._unraised_error = self._unraised_error, None
+        if error is not None:
+            raise error
 
     async def _wait_for_queue(self) -> bool:
         """Wait for the queue to exist; return ``False`` if stopped first."""
@@ -177,18 +210,17 @@ class Consumption:
     def stop(self) -> None:
         """End the iteration. Safe to call from inside the loop."""
         self._stopped.set()
-        self._prefetched.put_nowait(None)
+        self._prefetched.put(None)
 
     async def _requeue_prefetched(self) -> None:
-        if self._consumer is not None:
-            await self._consumer.stop()
-        while not self._prefetched.empty():
-            if (delivery := self._prefetched.get_nowait()) is not None:
+        await self._prefetched.stop()
+        while not self._prefetched.is_empty:
+            if (delivery := await self._prefetched.get()) is not None:
                 self._held.pop(id(delivery), None)
                 delivery.requeue()
         while self._held:
             self._held.popitem()[1].requeue()
-        self._prefetched.put_nowait(None)
+        self._prefetched.put(None)
 
     async def _parse_or_dead_letter(self, delivery: QueueDelivery) -> Message | None:
         try:
@@ -198,25 +230,26 @@ class Consumption:
             reason = "a JSON object is expected"
         except orjson.JSONDecodeError as error:
             reason = f"not JSON: {error}"
-        await self.refuse(Message(delivery, {}, self.failed), reason)
+        await self.dead_letter(Message(delivery, {}, self.handle_failure), reason)
         return None
 
     def _build_message(self, delivery: QueueDelivery, properties: dict[str, Any]) -> Message:
-        message = self._message_factory(delivery, properties, self.failed)
+        message = self._message_factory(delivery, properties, self.handle_failure)
         message.store = self._store
+        message.on_forward = self._window.submit
         return message
 
-    def afresh(self, message: Message) -> Message:
+    def copy_for_retry(self, message: Message) -> Message:
         """Return an unmodified copy of *message* for another try."""
         copy = self._build_message(message.consumed, orjson.loads(message.consumed.body))
-        copy.was_handed_out = True
+        copy.was_processed = True
         return copy
 
-    async def refuse(self, message: Message, reason: str) -> None:
-        """Move an unparsable message to the dead-letter queue."""
-        await self._settle(message, self._dead_letter(message, reason))
+    async def dead_letter(self, message: Message, reason: str) -> None:
+        """Move *message* to the dead-letter queue without retrying it."""
+        await self._settle(message, self._publish_dead_letter(message, reason))
 
-    async def failed(self, message: Message, error: Exception) -> bool:
+    async def handle_failure(self, message: Message, error: Exception) -> bool:
         """Retry or dead-letter *message* after its block raised *error*.
 
         Returns:
@@ -230,11 +263,36 @@ class Consumption:
         if failures < self._max_tries:
             await self._settle(message, self._publish_retry(message, failures))
         else:
-            await self._settle(message, self._dead_letter(message, f"{type(error).__name__}: {error}"))
+            await self._settle(message, self._publish_dead_letter(message, f"{type(error).__name__}: {error}"))
         return not isinstance(error, BrokerError)
+
+    async def _handle_forward_failure(self, delivery: QueueDelivery, error: Exception) -> None:
+        """Settle a message whose forward failed, and stop the script if other forwards would fail too."""
+        if isinstance(error, BrokerUnavailable | StoreUnavailable):
+            if time.monotonic() >= self._last_outage_log_at + _RETRY_DELAY_S:  # the whole window fails at once
+                self._last_outage_log_at = time.monotonic()
+                _log.warning("cannot forward messages from %s; requeueing them: %s", self._queue, error)
+            await asyncio.sleep(_RETRY_DELAY_S)
+            delivery.requeue()
+            return
+        if self._has_forward_failed:  # a missing queue costs only one message a try
+            delivery.requeue()
+            return
+        if not isinstance(error, TooLarge):
+            self._stop_with_error(error)
+        try:
+            await self.handle_failure(Message(delivery, orjson.loads(delivery.body), self.handle_failure), error)
+        except Exception as retry_error:  # top-level handler of the forward's task; the message was requeued
+            self._stop_with_error(retry_error)
+
+    def _stop_with_error(self, error: Exception) -> None:
+        if not self._has_forward_failed:
+            self._has_forward_failed, self._unraised_error = True, error
+        self.stop()
 
     async def _settle(self, message: Message, publish: Awaitable[None]) -> None:
         """Acknowledge *message* once *publish* succeeds; otherwise leave it in its queue."""
+        message.cancel_forwards()
         try:
             await publish
         except BrokerUnavailable as error:
@@ -256,18 +314,26 @@ class Consumption:
             REDELIVERED_HEADER: True,
             ORIGIN_HEADER: message.origin,
         }
-        if self._retry_delays_s:
-            delay_s = self._retry_delays_s[min(failures, len(self._retry_delays_s)) - 1]
+        if delay_s := self._retry_delay_s(failures):
             headers[DUE_HEADER] = int((time.time() + delay_s) * 1000)
         copy = _copy_original(message, headers, message.derived_id(self._queue, f"try {failures}"))
         await self._publish(self._queue, copy)
 
-    async def _dead_letter(self, message: Message, reason: str) -> None:
+    def _retry_delay_s(self, failures: int) -> float:
+        delays_s = self._retry_delays_s
+        return delays_s[min(failures, len(delays_s)) - 1] if delays_s else 0.0
+
+    async def _publish_dead_letter(self, message: Message, reason: str) -> None:
         headers = {"reason": reason[:1000], "queue": self._queue}
         await self._publish(
             self._dead_letter_queue,
             _copy_original(message, headers, message.derived_id(self._dead_letter_queue, "dead")),
         )
+
+    # Former names.
+    afresh = copy_for_retry
+    refuse = dead_letter
+    failed = handle_failure
 
 
 def _copy_original(message: Message, headers: Mapping[str, str | int | bool], publish_id: str | None) -> QueueMessage:
@@ -279,5 +345,5 @@ def _copy_original(message: Message, headers: Mapping[str, str | int | bool], pu
         correlation_id=delivery.correlation_id,
         publish_id=publish_id,
         priority=delivery.priority,
-        headers={**message.trace, **headers},
+        headers={**message.trace_headers, **headers},
     )

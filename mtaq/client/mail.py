@@ -35,7 +35,7 @@ _ADDRESS_FIELDS = ("From", "Sender", "Reply-To", "To", "Cc", "Bcc")
 
 
 def build_outbox_messages(
-    mail: EmailMessage | bytes,
+    mail: EmailMessage | bytes | str,
     recipients: Iterable[str] | None,
     envelope: str | None,
     properties: Mapping[str, Any],
@@ -51,7 +51,9 @@ def build_outbox_messages(
         properties: Additional JSON properties.
         random: ``RANDOM_BYTES`` random bytes for the message ID.
     """
-    content = mail if isinstance(mail, bytes) else _serialize(mail)
+    if isinstance(mail, str):
+        mail = mail.encode()
+    content = bytes(mail) if isinstance(mail, bytes | bytearray) else _serialize(mail)
     if recipients is None:
         mailboxes = extract_recipients(content)
     else:
@@ -63,7 +65,7 @@ def build_outbox_messages(
     if not addresses:
         raise ValueError("no recipients: pass them as an argument, or set To, Cc or Bcc")
     if envelope is None:
-        envelope = _find_sender(content)
+        envelope = find_sender(content)
     elif envelope:
         envelope = str(parse_mailbox(envelope, strict=False, smtputf8=True))
     transaction = transaction_id(_SENDER_ID, now=now, random=random)
@@ -72,13 +74,16 @@ def build_outbox_messages(
     name, text = encode_content(b"".join((*missing.values(), remove_hidden_headers(content))))
     shared = {"envelope": envelope, name: text, **properties}
     # Python writes non-ASCII headers only for international addresses. Raw bytes are the script's responsibility.
-    is_international = content is not mail and not content[: header_end(content)].isascii()
+    is_international = not isinstance(mail, bytes | bytearray) and not content[: header_end(content)].isascii()
     if is_international or not "".join((envelope, *addresses)).isascii():
         shared.setdefault("smtputf8", True)
     return [
         {**shared, "recipient": recipient, "message-id": recipient_id(transaction, number)}
         for number, recipient in enumerate(addresses, 1)
     ]
+
+
+outbox_messages = build_outbox_messages  # former name
 
 
 def _serialize(mail: EmailMessage) -> bytes:
@@ -106,7 +111,8 @@ def _encode_display_names(mail: EmailMessage) -> EmailMessage:
     return mail
 
 
-def _find_sender(content: bytes) -> str:
+def find_sender(content: bytes) -> str:
+    """Return the address in Sender or From. Raises ``ValueError`` if there is none."""
     headers = {field.name.lower(): field.value for field in iter_fields(content, unlimited=True)}
     for name in _SENDER_FIELDS:
         for address in extract_addresses(decode_header_bytes(headers.get(name, b""))):

@@ -5,15 +5,20 @@ Failure handling is in ``mtaq.client.consumption``.
 
 from __future__ import annotations
 
+import asyncio
 import email
 import email.policy
+import hashlib
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, MutableMapping, Sequence
+from datetime import timedelta
 from email.message import EmailMessage
 from types import TracebackType
 from typing import Any, Self
 
+from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
+from mtaq.client.forwarding import Publication
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     STORED_PROPERTIES,
@@ -23,7 +28,14 @@ from mtaq.model.codec import (
     is_stored,
 )
 from mtaq.model.errors import BadMessage
-from mtaq.model.queue_message import SCRIPT_HEADER, TRACE_HEADER, QueueDelivery
+from mtaq.model.queue_message import (
+    OUTBOX_TYPE,
+    SCRIPT_HEADER,
+    STABLE_ID_PREFIX,
+    TRACE_HEADER,
+    QueueDelivery,
+    QueueMessage,
+)
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore
 
@@ -40,6 +52,13 @@ _NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
 
 
+class _Completed:
+    """The result of ``forward``, which has nothing to wait for but may be awaited like ``publish``."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
 class Message(MutableMapping[str, Any]):
     """A consumed message: a mutable mapping of its JSON properties.
 
@@ -53,8 +72,12 @@ class Message(MutableMapping[str, Any]):
         self._properties = properties
         self._on_failure = failed
         self._settled = False
-        self._publish_count = 0
-        self.was_handed_out = False  #: already processed by this script in a batch that failed
+        self._in_block = False
+        self._forwards: list[Publication] = []
+        self._publish_counts: dict[tuple[str, str, str], int] = {}
+        #: Publishes the forwards and then acknowledges the message; set by the consumer.
+        self.on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
+        self.was_processed = False  #: already processed by this script in a batch that failed
         self._received_ms = int(time.time() * 1000)
         self.store: MessageStore | None = None  #: holds content that is not inline in the JSON
 
@@ -166,10 +189,7 @@ class Message(MutableMapping[str, Any]):
         """Whether a consumer may already have processed this message or an earlier copy."""
         headers = self.consumed.headers
         return (
-            self.consumed.redelivered
-            or self.was_handed_out
-            or headers.get(REDELIVERED_HEADER) is True
-            or self.tries > 0
+            self.consumed.redelivered or self.was_processed or headers.get(REDELIVERED_HEADER) is True or self.tries > 0
         )
 
     @property
@@ -184,57 +204,133 @@ class Message(MutableMapping[str, Any]):
         return str(self.consumed.headers.get(ORIGIN_HEADER) or self.consumed.publish_id)
 
     @property
-    def trace(self) -> dict[str, str | int | bool]:
+    def trace_headers(self) -> dict[str, str | int | bool]:
         """The tracing headers to propagate on publish. Excludes broker headers such as ``x-death``."""
         headers = self.consumed.headers
         return {name: headers[name] for name in (TRACE_HEADER,) if name in headers}
 
     @property
-    def times(self) -> str:
+    def script_times(self) -> str:
         """The ``SCRIPT_HEADER`` value: the time the first script received the message, and the current time."""
         received_ms = str(self.consumed.headers.get(SCRIPT_HEADER) or self._received_ms).partition("-")[0]
         return f"{received_ms}-{int(time.time() * 1000)}"
 
     @property
     def is_settled(self) -> bool:
-        """Whether the message has been acknowledged or requeued."""
+        """Whether the message has been acknowledged or requeued, or will be once its forwards are confirmed."""
         return self._settled
 
+    def forward(
+        self, queue: str = "outbox", *, delay: float | timedelta = 0.0, priority: int | None = None
+    ) -> Awaitable[None]:
+        """Publish the message, as it is now, to *queue* when its ``with`` block ends without an exception.
+
+        The loop does not wait for the confirm: the original is acknowledged when it arrives, and redelivered if the
+        publish fails. Call it several times for several copies. In async code, ``await`` is optional. The arguments are
+        those of ``Queues.publish``.
+
+        Raises:
+            RuntimeError: The call is outside the message's block, or after ``ack`` or ``requeue``.
+            TypeError: A property cannot be serialized as JSON.
+        """
+        if self._settled or not self._in_block:
+            raise RuntimeError("call forward() inside `with message:` or `with batch:`, and before ack() or requeue()")
+        if not isinstance(queue, str):
+            raise TypeError(f"forward() takes the name of a queue, not {type(queue).__name__}")
+        self._forwards.append(Publication(queue, self.encode(queue, priority), to_seconds(delay)))
+        return _Completed()
+
     def ack(self) -> None:
-        """Acknowledge the message, removing it from the queue."""
-        if not self._settled:
-            self._settled = True
-            self.consumed.ack()
+        """Acknowledge the message, removing it from the queue. If it was forwarded, this happens after the confirm."""
+        if self._settled:
+            return
+        self._settled = True
+        forwards, self._forwards = self._forwards, []
+        if forwards and self.on_forward is not None:
+            self._call_in_loop(self.on_forward, self.consumed, forwards)
+        else:
+            self._call_in_loop(self.consumed.ack)
 
     def requeue(self) -> None:
-        """Return the message to its queue for redelivery."""
+        """Return the message to its queue for redelivery, without forwarding it."""
         if not self._settled:
             self._settled = True
-            self.consumed.requeue()
+            self._call_in_loop(self.consumed.requeue)
+
+    def cancel_forwards(self) -> None:
+        """Undo the ``forward`` calls of this block."""
+        self._forwards = []
+
+    def _call_in_loop(self, function: Callable[..., None], *args: Any) -> None:
+        function(*args)
+
+    def encode(self, queue: str, priority: int | None = None) -> QueueMessage:
+        """Encode the next copy for *queue*, which keeps the trace context, priority and identity of this message."""
+        headers = self.trace_headers | {SCRIPT_HEADER: self.script_times}
+        if self.redelivered:
+            headers[REDELIVERED_HEADER] = True
+        return QueueMessage(
+            body=encode_json(self._properties),
+            type=OUTBOX_TYPE,
+            correlation_id=correlation_id(self._properties) or self.consumed.correlation_id,
+            publish_id=self.next_message_id(queue),
+            priority=resolve_priority(self._properties, priority, self.consumed.priority),
+            headers=headers,
+        )
 
     def next_message_id(self, queue: str) -> str | None:
         """Return the AMQP message_id for the next publish of this message, or ``None`` to generate one.
 
-        The ID is derived from the origin, queue and sequence number, so a script that crashes between publish and ack
-        gives the duplicate the same ID.
+        The ID depends on the consumed message, the queue, the envelope and the number of such copies so far. A script
+        that processes the message again therefore repeats the ID, whatever else it changes, and delivery sends only one
+        of the copies.
         """
-        self._publish_count += 1
-        return self.derived_id(queue, str(self._publish_count))
+        origin = self.origin
+        if not origin:
+            return None
+        destination = (queue, self.envelope, self.recipient)
+        number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
+        digest = hashlib.sha256(repr((origin, destination, number)).encode())
+        if not origin.startswith(STABLE_ID_PREFIX):  # other publishers may give different messages the same ID
+            digest.update(self.consumed.body)
+        return STABLE_ID_PREFIX + digest.hexdigest()[:32]
 
     def derived_id(self, queue: str, purpose: str) -> str | None:
         """Return an AMQP message_id derived from ``origin``, or ``None`` if the origin is unknown."""
         return str(uuid.uuid5(_NAMESPACE, f"{self.origin}\n{queue}\n{purpose}")) if self.origin else None
 
+    def enter_block(self) -> None:
+        """Allow ``forward``; called at the start of the message's or its batch's ``with`` block."""
+        self._in_block = True
+
     async def __aenter__(self) -> Self:
+        self.enter_block()
         return self
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         if error is None:
+            was_forwarded = bool(self._forwards)
             self.ack()
+            if was_forwarded:
+                await asyncio.sleep(0)  # start the publish even if the script never waits for anything
         elif not isinstance(error, Exception):  # cancelled, interrupted: not the message's fault
             self.requeue()
         elif not self._settled:
+            self.cancel_forwards()
             return await self._on_failure(self, error)
         return False
+
+    # Former names.
+    trace = trace_headers
+    times = script_times
+
+    @property
+    def was_handed_out(self) -> bool:
+        """The former name of ``was_processed``."""
+        return self.was_processed
+
+    @was_handed_out.setter
+    def was_handed_out(self, value: bool) -> None:
+        self.was_processed = value

@@ -1,46 +1,44 @@
 """Queue access for consumer scripts: connect, consume and publish.
 
-Queues are declared by ``mtaq run``, never here. Broker failures raise ``BrokerError``.
+``mtaq run`` declares the relay's queues; a script can add its own with ``declare``.
+Broker failures raise ``BrokerError``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
-import operator
 import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from email.message import EmailMessage
 from typing import Any, TypedDict, Unpack, overload
 
 import orjson
 
 from mtaq.broker import Broker, BrokerOptions, open_broker
-from mtaq.broker.address import parse_addresses
+from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.client.batches import BatchConsumption
 from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption, MessageFactory
+from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.environment import storage_from_environment
+from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import REDELIVERED_HEADER, Message
+from mtaq.client.prefetch import DEFAULT_PREFETCH
+from mtaq.client.renamed import renamed_arguments
 from mtaq.client.results import DeliveryResult
 from mtaq.config.storage import storage_address
-from mtaq.mime.headers import body_start
-from mtaq.model.codec import CONTENT_PROPERTIES, decode_content, stored_properties
-from mtaq.model.coercion import coerce_properties
-from mtaq.model.errors import BadMessage, ConfigError
+from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
 from mtaq.model.identity import RANDOM_BYTES
-from mtaq.model.queue_message import OUTBOX_TYPE, SCRIPT_HEADER, QueueMessage
-from mtaq.model.stored_key import new_object_name
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
+from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content
 
 #: The RabbitMQ 3.x message size limit; a broker with a lower limit rejects the publish.
 _MAX_SIZE_BYTES = 128 << 20
-#: Larger messages go to the message store: RabbitMQ 4 accepts 16 MB by default.
-_STORE_THRESHOLD_BYTES = 8 << 20
 _STORE_THREADS = 4
 #: Number of a message's recipients published concurrently.
 _MAX_CONCURRENT_PUBLISHES = 100
@@ -50,7 +48,7 @@ _MAX_CONCURRENT_PUBLISHES = 100
 async def connect(
     address: str, *, timeout_s: float = 30.0, verify: bool = True, storage: str | None = None
 ) -> AsyncIterator[Queues]:
-    """Connect to the broker for the duration of the block.
+    """Connect to the broker for the duration of the block. Its end waits until forwarded messages are confirmed.
 
     Args:
         address: ``amqp(s)://user:password@host/vhost`` (comma-separated for a cluster), or
@@ -73,8 +71,13 @@ async def connect(
     store = _open_store(storage_from_environment() if storage is None else storage, timeout_s)
     broker = open_broker(options)
     await broker.start()
+    queues = Queues(broker, timeout_s=timeout_s, store=store, options=options)
     try:
-        yield Queues(broker, timeout_s=timeout_s, store=store)
+        try:
+            yield queues
+        finally:
+            await queues.drain()
+        queues.raise_forward_error()
     finally:
         await broker.close()
         if store is not None:
@@ -93,26 +96,75 @@ def _open_store(address: str, timeout_s: float) -> MessageStore | None:
 class ConsumeOptions(TypedDict, total=False):
     """Keyword arguments of ``Queues.consume`` that apply with or without batching."""
 
-    prefetch: int
+    prefetch: int | None
     tries: int
     dead: str
     wait_s: float
-    pauses_s: Sequence[float]
+    retry_delays_s: Sequence[float]
+    pauses_s: Sequence[float]  #: former name of ``retry_delays_s``
 
 
 class Queues:
     """A broker connection for consuming and publishing messages."""
 
-    def __init__(self, broker: Broker, *, timeout_s: float, store: MessageStore | None = None) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        *,
+        timeout_s: float,
+        store: MessageStore | None = None,
+        options: BrokerOptions | None = None,
+    ) -> None:
+        self._options = options
         self._broker = broker
         self._store = store
         self._timeout_s = timeout_s
         self._consumptions: list[Consumption] = []
         self._stopping = False
 
+    async def declare(self, *queues: str, dead: str = "dead") -> None:
+        """Create *queues* and their dead-letter queue *dead*. Existing queues are left as they are.
+
+        Raises:
+            BrokerError: A name is invalid, or the broker user may not declare queues.
+        """
+        if not all(isinstance(name, str) and name for name in queues):
+            raise ValueError("declare() takes non-empty queue names")
+        # The same arguments as a relay's defaults, so that it does not matter which of the two starts first.
+        specs = [
+            QueueSpec(name=name, ladder=name == "outbox", dead_letter_to=None if name == dead else dead)
+            for name in dict.fromkeys((dead, *queues))
+        ]
+        missing = [spec for spec in specs if not await self._exists(spec.name)]
+        if not missing:
+            return
+        assert self._options is not None
+        broker = open_broker(replace(self._options, declare=True))
+        await broker.start()
+        try:
+            created = await broker.declare(missing)
+        finally:
+            await broker.close()
+        if created and not isinstance(self._options.addresses, EmbeddedAddress):
+            from mtaq.broker.setup import POST_DECLARE_DELAY_S  # slow to import
+
+            await asyncio.sleep(POST_DECLARE_DELAY_S)
+
+    async def _exists(self, queue: str) -> bool:
+        try:
+            await self._broker.declare([QueueSpec(name=queue)])  # this connection only verifies
+        except TopologyMismatch:
+            return False
+        return True
+
     @overload
     def consume(
-        self, queue: str, *, batch: None = None, make: MessageFactory = Message, **options: Unpack[ConsumeOptions]
+        self,
+        queue: str,
+        *,
+        batch: None = None,
+        message_factory: MessageFactory = Message,
+        **options: Unpack[ConsumeOptions],
     ) -> Consumption: ...
     @overload
     def consume(
@@ -121,48 +173,52 @@ class Queues:
         *,
         batch: int,
         batch_wait_s: float = 1.0,
-        make: MessageFactory = Message,
+        message_factory: MessageFactory = Message,
         **options: Unpack[ConsumeOptions],
     ) -> BatchConsumption: ...
+    @renamed_arguments(pauses_s="retry_delays_s", make="message_factory")
     def consume(
         self,
         queue: str,
         *,
-        prefetch: int = 100,
+        prefetch: int | None = None,
         tries: int = 5,
         dead: str = "dead",
         wait_s: float = 60.0,
-        pauses_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
+        retry_delays_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
         batch: int | None = None,
         batch_wait_s: float = 1.0,
-        make: MessageFactory = Message,
+        message_factory: MessageFactory = Message,
     ) -> Consumption | BatchConsumption:
         """Consume *queue* with ``async for``. Several tasks may share the iterator.
 
         Args:
             queue: The queue name.
-            prefetch: Maximum number of unacknowledged messages.
+            prefetch: Maximum number of unacknowledged messages; by default 100, or fewer while they are large.
             tries: Number of failures after which a message is moved to *dead*, with the reason in a header.
             dead: The dead-letter queue. Messages that are not JSON objects go there immediately.
             wait_s: How long to wait for a missing queue, since ``mtaq run`` may still be starting.
-            pauses_s: Retry delays after the first, second, … failure. The last repeats; empty retries immediately.
+            retry_delays_s: Delays after the first, second, … failure. The last repeats; empty retries immediately.
             batch: Yield batches of up to this many messages; *prefetch* is raised to match.
             batch_wait_s: Maximum wait for a batch to fill, counted from its first message.
-            make: The message class or factory.
+            message_factory: The message class or factory.
 
         Raises:
-            BrokerError: During iteration, if the queue does not exist.
+            BrokerError: During iteration, if the queue does not exist or a forwarded message was rejected.
         """
+        if batch is not None:
+            prefetch = max(DEFAULT_PREFETCH if prefetch is None else prefetch, batch)
         consumption = Consumption(
-            self.put,
+            self.publish_encoded,
             self._broker,
             queue,
-            prefetch=max(prefetch, batch or 0),
+            prefetch=prefetch,
             tries=tries,
             dead=dead,
             wait_s=wait_s,
-            pauses_s=pauses_s,
-            make=make,
+            retry_delays_s=retry_delays_s,
+            message_factory=message_factory,
+            forward=self._publish,
             store=self._store,
         )
         self._consumptions.append(consumption)
@@ -170,19 +226,20 @@ class Queues:
             consumption.stop()
         return consumption if batch is None else BatchConsumption(consumption, size=batch, wait_s=batch_wait_s)
 
+    @renamed_arguments(make="message_factory")
     async def results(
-        self, queue: str = "results", *, make: MessageFactory = Message, **options: Unpack[ConsumeOptions]
+        self, queue: str = "results", *, message_factory: MessageFactory = Message, **options: Unpack[ConsumeOptions]
     ) -> AsyncGenerator[DeliveryResult, None]:
         """Consume delivery results from a result queue. Process each one in an ``async with`` block.
 
         Messages that are not results are dead-lettered. The other arguments are the same as for ``consume``.
         """
-        async with contextlib.aclosing(self.consume(queue, make=make, **options)) as messages:
+        async with contextlib.aclosing(self.consume(queue, message_factory=message_factory, **options)) as messages:
             async for message in messages:
                 try:
-                    result = DeliveryResult.of(message)
+                    result = DeliveryResult.from_message(message)
                 except BadMessage as error:
-                    await messages.refuse(message, str(error))
+                    await messages.dead_letter(message, str(error))
                 else:
                     yield result
 
@@ -191,7 +248,7 @@ class Queues:
         queue: str,
         message: Message | Mapping[str, Any],
         *,
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         priority: int | None = None,
     ) -> None:
         """Publish *message* to *queue* and wait for the broker's confirm.
@@ -211,21 +268,34 @@ class Queues:
             UnconfirmedPublish: The queue is missing or does not support delays, or the message is too large.
             StoreUnavailable: The content could not be written to the message store.
         """
-        queue_message = _build_queue_message(queue, message, priority)
-        if self._store is not None and len(queue_message.body) > _STORE_THRESHOLD_BYTES:
-            queue_message = replace(queue_message, body=await _offload_content(queue_message, self._store))
-        if delay > 0:  # a broker crash as the delay expires can duplicate the message
+        if isinstance(message, Message):
+            queue_message = message.encode(queue, priority)
+        else:
+            queue_message = QueueMessage(
+                body=encode_json(message),
+                type=OUTBOX_TYPE,
+                correlation_id=correlation_id(message),
+                priority=resolve_priority(message, priority),
+            )
+        await self._publish(Publication(queue, queue_message, to_seconds(delay)))
+
+    async def _publish(self, publication: Publication) -> None:
+        queue, queue_message, delay_s = publication
+        if self._store is not None and len(queue_message.body) > OFFLOAD_THRESHOLD_BYTES:
+            properties = await offload_content(orjson.loads(queue_message.body), self._store)
+            queue_message = replace(queue_message, body=orjson.dumps(properties))
+        if delay_s > 0:  # a broker crash as the delay expires can duplicate the message
             queue_message = replace(queue_message, headers={**queue_message.headers, REDELIVERED_HEADER: True})
-        await self.put(queue, queue_message, delay_s=delay)
+        await self.publish_encoded(queue, queue_message, delay_s=delay_s)
 
     async def send(
         self,
-        mail: EmailMessage | bytes,
+        mail: EmailMessage | bytes | str,
         recipients: Iterable[str] | None = None,
         *,
         envelope: str | None = None,
         outbox: str = "outbox",
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         **properties: Any,
     ) -> list[str]:
         """Queue *mail* for delivery, as one outbox message per recipient.
@@ -255,6 +325,9 @@ class Queues:
             now=datetime.now(UTC),
             random=os.urandom(RANDOM_BYTES),
         )
+        if self._store is not None and len(encode_json(messages[0])) > OFFLOAD_THRESHOLD_BYTES:
+            shared = await offload_content(messages[0], self._store)  # once for all recipients
+            messages = [shared | {name: each[name] for name in ("recipient", "message-id")} for each in messages]
         for start in range(0, len(messages), _MAX_CONCURRENT_PUBLISHES):
             chunk = messages[start : start + _MAX_CONCURRENT_PUBLISHES]
             publishes = (self.publish(outbox, message, delay=delay) for message in chunk)
@@ -263,9 +336,22 @@ class Queues:
                     raise error
         return [message["message-id"] for message in messages]
 
-    async def put(self, queue: str, parcel: QueueMessage, *, delay_s: float = 0.0) -> None:
+    @renamed_arguments(parcel="queue_message")
+    async def publish_encoded(self, queue: str, queue_message: QueueMessage, *, delay_s: float = 0.0) -> None:
         """Publish an already encoded queue message."""
-        await self._broker.publish(queue, parcel, timeout_s=self._timeout_s, delay_s=delay_s)
+        await self._broker.publish(queue, queue_message, timeout_s=self._timeout_s, delay_s=delay_s)
+
+    put = publish_encoded  # former name
+
+    async def drain(self) -> None:
+        """Stop consuming, and wait until every forwarded message is confirmed or requeued."""
+        for consumption in self._consumptions:
+            await consumption.aclose()
+
+    def raise_forward_error(self) -> None:
+        """Raise the error of a rejected forward that no loop has raised."""
+        for consumption in self._consumptions:
+            consumption.raise_forward_error()
 
     def stop(self) -> None:
         """End every ``async for`` loop after its current message, and requeue prefetched messages."""
@@ -284,53 +370,3 @@ class Queues:
 
         for signum in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(signum, stop)
-
-
-async def _offload_content(queue_message: QueueMessage, store: MessageStore) -> bytes:
-    """Move the content to *store* and return the new JSON. Templates and already stored messages are unchanged."""
-    properties = orjson.loads(queue_message.body)
-    if (
-        "data" in properties
-        or "key" in properties
-        or properties.get("inlinecss")
-        or not isinstance(properties.get("mime", ""), str)
-    ):
-        return queue_message.body
-    try:
-        content = decode_content(properties)
-    except BadMessage:
-        return queue_message.body
-    # Named after the content: a republished message stays identical, and recipients share one object.
-    name = new_object_name(await store.store_id(), hashlib.sha256(content).hexdigest())
-    key = await store.put(content, header_bytes=body_start(content), copies=1, name=name)
-    for property_name in CONTENT_PROPERTIES:
-        properties.pop(property_name, None)
-    return orjson.dumps(properties | stored_properties(content[: key.header_bytes], str(key)))
-
-
-def _build_queue_message(queue: str, message: Message | Mapping[str, Any], priority: int | None) -> QueueMessage:
-    priority = _effective_priority(message) if priority is None else operator.index(priority)  # accepts NumPy integers
-    message_id = message.get("message-id")
-    correlation_id = message_id if isinstance(message_id, str) else ""
-    if not isinstance(message, Message):
-        return QueueMessage(
-            body=orjson.dumps(dict(message)), type=OUTBOX_TYPE, correlation_id=correlation_id, priority=priority
-        )
-    headers = message.trace | {SCRIPT_HEADER: message.times}
-    if message.redelivered:
-        headers[REDELIVERED_HEADER] = True
-    return QueueMessage(
-        body=orjson.dumps(dict(message)),
-        type=OUTBOX_TYPE,
-        correlation_id=correlation_id or message.consumed.correlation_id,
-        publish_id=message.next_message_id(queue),
-        priority=priority,
-        headers=headers,
-    )
-
-
-def _effective_priority(message: Message | Mapping[str, Any]) -> int:
-    requested = coerce_properties({"priority": message.get("priority")}).get("priority")
-    if isinstance(requested, int):
-        return min(max(requested, 0), 255)
-    return message.consumed.priority if isinstance(message, Message) else 0

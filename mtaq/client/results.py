@@ -56,8 +56,8 @@ class DeliveryResult:
     message: Message = field(repr=False, compare=False)
 
     @classmethod
-    def of(cls, message: Message) -> Self:
-        """Parse a message from a result queue. For batches: ``[DeliveryResult.of(message) for message in batch]``.
+    def from_message(cls, message: Message) -> Self:
+        """Parse a message from a result queue. Use it on the messages of a batch.
 
         Raises:
             BadMessage: The message is not a delivery result.
@@ -80,7 +80,10 @@ class DeliveryResult:
         except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
             raise BadMessage(f"not a delivery result: {error!r}") from error
 
+    of = from_message  # former name
+
     async def __aenter__(self) -> Self:
+        self.message.enter_block()
         return self
 
     async def __aexit__(

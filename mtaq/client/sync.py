@@ -1,6 +1,7 @@
 """The synchronous version of ``mtaq.client``.
 
-The async client runs in a background thread, and each call blocks until it completes.
+The async client runs in a background thread, and each call blocks until it completes. Switching threads costs more than
+processing a message, so messages are fetched in chunks and settled without waiting.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ import contextlib
 import functools
 import signal
 import threading
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from email.message import EmailMessage
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack, cast, overload
@@ -21,11 +24,47 @@ from mtaq.client import queues as async_queues
 from mtaq.client import results as async_results
 from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption
 from mtaq.client.environment import address_from_environment
+from mtaq.client.renamed import renamed_arguments
+from mtaq.model.errors import (
+    BadMessage,
+    BrokerError,
+    BrokerUnavailable,
+    ConfigError,
+    ContentLost,
+    MtaqError,
+    QueueFull,
+    StoreError,
+    StoreUnavailable,
+    TooLarge,
+    UnconfirmedPublish,
+)
 from mtaq.model.queue_message import QueueDelivery
 
-__all__ = ["DeliveryResult", "Message", "MessageBatch", "Queues", "address_from_environment", "connect"]
+__all__ = [
+    "BadMessage",
+    "BrokerError",
+    "BrokerUnavailable",
+    "ConfigError",
+    "ContentLost",
+    "DeliveryResult",
+    "Message",
+    "MessageBatch",
+    "MtaqError",
+    "QueueFull",
+    "Queues",
+    "StoreError",
+    "StoreUnavailable",
+    "TooLarge",
+    "UnconfirmedPublish",
+    "address_from_environment",
+    "connect",
+]
 
 T = TypeVar("T")
+
+#: Limits of a chunk of messages that is passed to the script's thread.
+_MAX_CHUNK_MESSAGES = 32
+_MAX_CHUNK_BYTES = 1 << 20
 
 
 class _LoopThread:
@@ -33,6 +72,8 @@ class _LoopThread:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
+        self._calls: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        self._is_wakeup_pending = False
         self._thread = threading.Thread(target=self._loop.run_forever, name="mtaq.client", daemon=True)
         self._thread.start()
 
@@ -45,9 +86,18 @@ class _LoopThread:
             future.cancel()
             raise
 
-    def call(self, function: Callable[[], object]) -> None:
-        """Schedule *function* on the loop."""
-        self._loop.call_soon_threadsafe(function)
+    def call(self, function: Callable[..., object], *args: Any) -> None:
+        """Schedule *function* on the loop, ahead of any later ``run``. Calls in quick succession share one wakeup."""
+        self._calls.append((function, args))
+        if not self._is_wakeup_pending:
+            self._is_wakeup_pending = True
+            self._loop.call_soon_threadsafe(self._run_calls)
+
+    def _run_calls(self) -> None:
+        self._is_wakeup_pending = False
+        while self._calls:
+            function, args = self._calls.popleft()
+            function(*args)
 
     @property
     def is_open(self) -> bool:
@@ -82,20 +132,19 @@ class Message(async_message.Message):
         super().__init__(consumed, properties, failed)
         self._loop = loop
 
-    def ack(self) -> None:
-        """Acknowledge the message, removing it from the queue."""
-        self._loop.call(super().ack)
-
-    def requeue(self) -> None:
-        """Return the message to its queue for redelivery."""
-        self._loop.call(super().requeue)
+    def _call_in_loop(self, function: Callable[..., None], *args: Any) -> None:
+        self._loop.call(function, *args)
 
     def __enter__(self) -> Self:
+        self.enter_block()
         return self
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
+        if error is None:
+            self.ack()
+            return False
         return self._loop.run(super().__aexit__(exc_type, error, traceback))
 
 
@@ -117,6 +166,7 @@ class MessageBatch(Sequence[Message]):
         return len(self._batch)
 
     def __enter__(self) -> Self:
+        self._batch.enter_block()
         return self
 
     def __exit__(
@@ -131,6 +181,7 @@ class DeliveryResult(async_results.DeliveryResult):
     message: Message
 
     def __enter__(self) -> Self:
+        self.message.enter_block()
         return self
 
     def __exit__(
@@ -145,6 +196,11 @@ class Queues:
     def __init__(self, loop: _LoopThread, queues: async_queues.Queues) -> None:
         self._loop = loop
         self._queues = queues
+        self._stopping = False
+
+    def declare(self, *queues: str, dead: str = "dead") -> None:
+        """Create missing queues; see ``mtaq.client.Queues.declare``."""
+        self._loop.run(self._queues.declare(*queues, dead=dead))
 
     @overload
     def consume(
@@ -154,15 +210,16 @@ class Queues:
     def consume(
         self, queue: str, *, batch: int, batch_wait_s: float = 1.0, **options: Unpack[async_queues.ConsumeOptions]
     ) -> Iterator[MessageBatch]: ...
+    @renamed_arguments(pauses_s="retry_delays_s")
     def consume(
         self,
         queue: str,
         *,
-        prefetch: int = 100,
+        prefetch: int | None = None,
         tries: int = 5,
         dead: str = "dead",
         wait_s: float = 60.0,
-        pauses_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
+        retry_delays_s: Sequence[float] = DEFAULT_RETRY_DELAYS_S,
         batch: int | None = None,
         batch_wait_s: float = 1.0,
     ) -> Iterator[Any]:
@@ -172,35 +229,54 @@ class Queues:
             "tries": tries,
             "dead": dead,
             "wait_s": wait_s,
-            "pauses_s": pauses_s,
+            "retry_delays_s": retry_delays_s,
         }
         factory = functools.partial(Message, self._loop)
 
         async def start() -> Consumption | async_batches.BatchConsumption:
             if batch is None:
-                return self._queues.consume(queue, make=factory, **options)
-            return self._queues.consume(queue, batch=batch, batch_wait_s=batch_wait_s, make=factory, **options)
+                return self._queues.consume(queue, message_factory=factory, **options)
+            return self._queues.consume(
+                queue, batch=batch, batch_wait_s=batch_wait_s, message_factory=factory, **options
+            )
 
         consumption = self._loop.run(start())
         try:
-            while (item := self._loop.run(consumption.next())) is not None:
-                yield MessageBatch(self._loop, item) if isinstance(item, async_batches.MessageBatch) else item
+            if isinstance(consumption, Consumption):
+                yield from self._iterate(consumption)
+            else:
+                while (item := self._loop.run(consumption.next())) is not None:
+                    yield MessageBatch(self._loop, item)
         finally:
             if self._loop.is_open:  # otherwise closing the connection has requeued everything
                 self._loop.run(consumption.aclose())
+
+    def _iterate(self, consumption: Consumption) -> Iterator[async_message.Message]:
+        chunk: deque[async_message.Message] = deque()
+        try:
+            while self._loop.run(_fetch_chunk(consumption, chunk)):
+                while chunk:
+                    message = chunk.popleft()
+                    if self._stopping or consumption.is_stopped:
+                        message.requeue()
+                    elif not message.consumed.is_stale:  # otherwise the broker redelivers it
+                        yield message
+        finally:
+            while chunk and self._loop.is_open:
+                chunk.popleft().requeue()
 
     def results(
         self, queue: str = "results", **options: Unpack[async_queues.ConsumeOptions]
     ) -> Iterator[DeliveryResult]:
         """Iterate over delivery results; see ``mtaq.client.Queues.results``."""
-        results = self._queues.results(queue, make=functools.partial(Message, self._loop), **options)
+        results = self._queues.results(queue, message_factory=functools.partial(Message, self._loop), **options)
 
         async def next_result() -> async_results.DeliveryResult | None:
             return await anext(results, None)
 
         try:
             while (result := self._loop.run(next_result())) is not None:
-                yield DeliveryResult.of(result.message)
+                yield DeliveryResult.from_message(result.message)
         finally:
             if self._loop.is_open:
                 self._loop.run(results.aclose())
@@ -210,7 +286,7 @@ class Queues:
         queue: str,
         message: Message | Mapping[str, Any],
         *,
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         priority: int | None = None,
     ) -> None:
         """Publish a message; see ``mtaq.client.Queues.publish``."""
@@ -218,12 +294,12 @@ class Queues:
 
     def send(
         self,
-        mail: EmailMessage | bytes,
+        mail: EmailMessage | bytes | str,
         recipients: Iterable[str] | None = None,
         *,
         envelope: str | None = None,
         outbox: str = "outbox",
-        delay: float = 0.0,
+        delay: float | timedelta = 0.0,
         **properties: Any,
     ) -> list[str]:
         """Queue an email for delivery; see ``mtaq.client.Queues.send``."""
@@ -231,8 +307,10 @@ class Queues:
         return self._loop.run(coroutine)
 
     def stop(self) -> None:
-        """Stop consuming. Safe to call from signal handlers and other threads."""
-        self._loop.call(self._queues.stop)
+        """Stop consuming. Safe to call from signal handlers and other threads, and does nothing once closed."""
+        self._stopping = True
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call(self._queues.stop)
 
     def stop_on_signals(self) -> None:
         """Call ``stop`` on the first SIGINT or SIGTERM. Must be called from the main thread."""
@@ -245,6 +323,18 @@ class Queues:
 
         for signum in previous_handlers:
             signal.signal(signum, stop)
+
+
+async def _fetch_chunk(consumption: Consumption, chunk: deque[async_message.Message]) -> bool:
+    """Wait for a message and add it to *chunk*, with those that are ready behind it; return ``False`` when stopped."""
+    message, size_bytes = await consumption.next(), 0
+    while message is not None:
+        chunk.append(message)
+        size_bytes += len(message.consumed.body)
+        if len(chunk) >= _MAX_CHUNK_MESSAGES or size_bytes >= _MAX_CHUNK_BYTES or not consumption.has_ready_message:
+            break
+        message = await consumption.next(deadline=0)
+    return bool(chunk)
 
 
 @contextlib.contextmanager

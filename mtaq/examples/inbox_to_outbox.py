@@ -1,6 +1,6 @@
-"""Pass every received message on to delivery: the smallest useful consumer, to be copied and changed.
+"""Forward every received message for delivery: the smallest useful consumer, to copy and adapt.
 
-Runs until SIGINT or SIGTERM, then finishes the message at hand and exits 0.
+On SIGINT or SIGTERM, it waits until the forwarded messages are confirmed and exits with status 0.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ async def run(address: str, inbox: str, outbox: str, *, show: bool) -> None:
     """Move messages from *inbox* to *outbox*; *show* prints the whole JSON of each."""
     async with connect(address) as queues:
         queues.stop_on_signals()
-        async for message in queues.consume(inbox, prefetch=100):
+        async for message in queues.consume(inbox):
             async with message:
-                # Here is the place to look at the message, to change it, or to send it elsewhere:
+                # Inspect, change or reroute the message here, for example:
                 # message["headers"] = {"prepend": {"X-Passed-On": "yes"}}
-                await queues.publish(outbox, message)
+                message.forward(outbox)
                 line = (
                     json.dumps(dict(message)) if show else f"{message.get('message-id', '')}: to <{message.recipient}>"
                 )

@@ -21,6 +21,9 @@ TRACE_HEADER: Final = "traceparent"
 #: AMQP header set by consumer scripts: ``<consumed>-<published>``, both in Unix milliseconds.
 SCRIPT_HEADER: Final = "script"
 
+#: Starts an AMQP ``message_id`` that identifies a message by itself: copies are duplicates even if their JSON differs.
+STABLE_ID_PREFIX: Final = "mtaq-copy-"
+
 #: AMQP header of a result: ``delivered``, ``deferred`` or ``failed``.
 OUTCOME_HEADER: Final = "outcome"
 

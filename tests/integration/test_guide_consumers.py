@@ -10,6 +10,7 @@ import subprocess
 import sys
 import uuid
 from pathlib import Path
+from typing import Any
 
 import orjson
 import pytest
@@ -23,7 +24,8 @@ from tests.support.rabbitmq import RabbitNode
 
 PROJECT = Path(__file__).parents[2]
 GUIDE = (PROJECT / "docs/guide/consumers.md").read_text("utf-8")
-EXAMPLES = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+EXAMPLES = [block for block in BLOCKS if "def test_" not in block]
 INBOX = {"envelope": "a@example.org", "recipient": "b@example.net", "message-id": "srv.1", "mime": "Subject: x\r\n\r\n"}
 RESULT = {
     "recipient": "b@example.net",
@@ -66,7 +68,15 @@ async def test_example(example: str, tmp_path: Path) -> None:
 
 def test_there_are_examples() -> None:
     """The pattern that finds them fits the document."""
-    assert len(EXAMPLES) == 8
+    assert len(EXAMPLES) == 7
+
+
+def test_the_pytest_example_passes() -> None:
+    """It needs no relay."""
+    [example] = [block for block in BLOCKS if block not in EXAMPLES]
+    namespace: dict[str, Any] = {}
+    exec(example, namespace)
+    namespace["test_invoices_are_held"]()
 
 
 @pytest.mark.rabbitmq

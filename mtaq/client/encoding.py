@@ -1,0 +1,72 @@
+"""Serialize what a script publishes, including the Python types that JSON lacks."""
+
+from __future__ import annotations
+
+import base64
+import operator
+from collections.abc import Mapping
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any
+
+import orjson
+
+from mtaq.model.codec import encode_content
+from mtaq.model.coercion import coerce_properties
+
+_BYTES = (bytes, bytearray, memoryview)
+
+
+def encode_json(properties: Mapping[str, Any]) -> bytes:
+    """Return *properties* as JSON. ``mime`` and its parts may be bytes, and a ``Decimal`` becomes its exact text.
+
+    Raises:
+        TypeError: A value has no JSON representation.
+    """
+    document = dict(properties)
+    mime = document.get("mime")
+    if isinstance(mime, _BYTES):
+        del document["mime"]
+        document.pop("mime-base64", None)
+        document.update([encode_content(bytes(mime))])
+    elif isinstance(mime, Mapping) and isinstance(attachments := mime.get("attachments"), list | tuple):
+        document["mime"] = {**mime, "attachments": [_encode_attachment(item) for item in attachments]}
+    return orjson.dumps(document, default=_to_json_value)
+
+
+def _encode_attachment(attachment: Any) -> Any:
+    if isinstance(attachment, Mapping) and isinstance(data := attachment.get("data"), _BYTES):
+        return {**attachment, "data": base64.b64encode(data).decode("ascii")}
+    return attachment
+
+
+def _to_json_value(value: object) -> object:
+    if isinstance(value, Decimal):
+        return format(value, "f")
+    if isinstance(value, _BYTES):
+        return bytes(value).decode()
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise TypeError
+
+
+def resolve_priority(properties: Mapping[str, Any], priority: int | None, default: int = 0) -> int:
+    """Return the AMQP priority: *priority* if given, then the JSON ``priority``, then *default*."""
+    if priority is not None:
+        return operator.index(priority)  # accepts NumPy integers
+    if (value := properties.get("priority")) is not None:
+        requested = coerce_properties({"priority": value}).get("priority")
+        if isinstance(requested, int):
+            return min(max(requested, 0), 255)
+    return default
+
+
+def correlation_id(properties: Mapping[str, Any]) -> str:
+    """Return the ``message-id`` property, or an empty string."""
+    message_id = properties.get("message-id")
+    return message_id if isinstance(message_id, str) else ""
+
+
+def to_seconds(delay: float | timedelta) -> float:
+    """Return *delay* in seconds."""
+    return delay.total_seconds() if isinstance(delay, timedelta) else float(delay)

@@ -1,0 +1,113 @@
+"""The buffer of prefetched messages, which can be bounded in bytes.
+
+Brokers limit prefetch only by count, and a hundred large messages would take gigabytes. When the buffer grows too
+large, the consumer is therefore restarted with a lower count, until messages are small again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from mtaq.broker import Broker
+from mtaq.broker.port import Consumer
+from mtaq.model.queue_message import QueueDelivery
+
+DEFAULT_PREFETCH = 100
+MAX_BUFFERED_BYTES = 32 << 20
+#: The count is restored after this long without a large message.
+_RESTORE_AFTER_S = 5.0
+
+
+class PrefetchBuffer:
+    """Messages that the broker has delivered and the script has not yet taken.
+
+    Args:
+        prefetch: A fixed count, or ``None`` for ``DEFAULT_PREFETCH`` and the limit in bytes.
+    """
+
+    def __init__(self, broker: Broker, queue: str, prefetch: int | None) -> None:
+        self._broker = broker
+        self._queue = queue
+        self._is_adaptive = prefetch is None
+        self._count = DEFAULT_PREFETCH if prefetch is None else prefetch
+        self._deliveries: asyncio.Queue[QueueDelivery | None] = asyncio.Queue()
+        self._size_bytes = 0
+        self._consumer: Consumer | None = None
+        self._adapter: asyncio.Task[None] | None = None
+        self._saw_large_message = False
+        self._stopping = False
+        self._wakeup = asyncio.Event()
+
+    @property
+    def is_started(self) -> bool:
+        """Whether ``start`` has been called."""
+        return self._consumer is not None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether ``get`` would wait."""
+        return self._deliveries.empty()
+
+    def start(self) -> None:
+        """Start consuming."""
+        self._consumer = self._broker.consume(self._queue, prefetch=self._count, on_message=self._receive)
+
+    async def stop(self) -> None:
+        """Stop consuming. Buffered messages stay in the buffer."""
+        self._stopping = True
+        self._wakeup.set()
+        if self._adapter is not None:
+            await asyncio.wait([self._adapter])
+        if self._consumer is not None:
+            await self._consumer.stop()
+
+    def put(self, delivery: QueueDelivery | None) -> None:
+        """Add a message, or ``None`` to wake a waiting task."""
+        self._size_bytes += 0 if delivery is None else len(delivery.body)
+        self._deliveries.put_nowait(delivery)
+
+    async def get(self) -> QueueDelivery | None:
+        """Remove and return the oldest entry, waiting for one if necessary."""
+        delivery = await self._deliveries.get()
+        self._size_bytes -= 0 if delivery is None else len(delivery.body)
+        return delivery
+
+    def _receive(self, delivery: QueueDelivery) -> None:
+        self.put(delivery)
+        if not self._is_adaptive or len(delivery.body) * DEFAULT_PREFETCH <= MAX_BUFFERED_BYTES:
+            return
+        self._saw_large_message = True
+        if self._reduced_count() < self._count:
+            self._wakeup.set()
+            if self._adapter is None or self._adapter.done():
+                self._adapter = asyncio.create_task(self._adapt())
+
+    def _reduced_count(self) -> int:
+        """Return the count that fits the limit. A restart redelivers messages, so it must at least halve the count."""
+        if self._size_bytes <= MAX_BUFFERED_BYTES:
+            return self._count
+        count = max(2, self._deliveries.qsize() * MAX_BUFFERED_BYTES // self._size_bytes)
+        return count if count <= self._count // 2 else self._count
+
+    async def _adapt(self) -> None:
+        """Lower the count while messages are large, and return once it is restored."""
+        while not self._stopping:
+            self._wakeup.clear()
+            if (count := self._reduced_count()) < self._count:
+                await self._restart(count)
+            elif self._count == DEFAULT_PREFETCH:
+                return
+            elif not self._saw_large_message and self._size_bytes < MAX_BUFFERED_BYTES // 2:
+                await self._restart(DEFAULT_PREFETCH)
+            else:
+                self._saw_large_message = False
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._wakeup.wait(), _RESTORE_AFTER_S)
+
+    async def _restart(self, count: int) -> None:
+        assert self._consumer is not None
+        self._count = count
+        await self._consumer.stop()
+        if not self._stopping:
+            self.start()

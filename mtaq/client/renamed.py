@@ -1,0 +1,26 @@
+"""Keep the released names of renamed keyword arguments working."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def renamed_arguments(**new_names: str) -> Callable[[F], F]:
+    """Let a function accept former argument names, given as ``old="new"``."""
+
+    def decorate(function: F) -> F:
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            for old in kwargs.keys() & new_names.keys():
+                if new_names[old] in kwargs:
+                    raise TypeError(f"{old} is the former name of {new_names[old]}; pass only one of them")
+                kwargs[new_names[old]] = kwargs.pop(old)
+            return function(*args, **kwargs)
+
+        return cast(F, call)
+
+    return decorate

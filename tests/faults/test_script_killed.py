@@ -1,0 +1,109 @@
+"""A forwarding script, and the broker, killed under load: nothing is lost, and nobody gets a message twice.
+
+The script stamps each message with the time, so a repeated forward differs from the first. With ``LONG=1`` there are 20
+kills of each kind. The embedded queue has no broker process: it is killed together with the script.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from mtaq.model.queue_message import QueueDelivery
+from tests.benchmarks.processes import Group, cpu_s, memory_bytes
+from tests.faults.test_no_mail_is_lost import LONG, PAUSE_S, RECOVERY_S, ROUNDS, check, running
+from tests.support.instance import ROOT
+from tests.support.load import Load
+from tests.support.patience import PATIENCE_S
+from tests.support.script_queues import ScriptQueues, mail, script_queues
+
+pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+SCRIPT = """
+import sys, time
+from mtaq.client.sync import connect
+
+with connect(sys.argv[1]) as queues:
+    for message in queues.consume(sys.argv[2]):
+        with message:
+            message["seen-at"] = time.time()
+            message.forward(sys.argv[3])
+"""
+
+
+def start_script(address: str, inbox: str = "inbox", outbox: str = "outbox") -> subprocess.Popen[bytes]:
+    return subprocess.Popen([sys.executable, "-c", SCRIPT, address, inbox, outbox], cwd=ROOT)
+
+
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: str) -> None:
+    with running(tmp_path, kind) as trial:
+        trial.relay.stop()  # restart it with an inbox, but without the trial's own script
+        trial.relay.options["rabbitmq-inbox"] = "inbox"
+        trial.relay.start()
+        trial.relay.wait_ready()
+        address = str(trial.relay.options["rabbitmq-address"])
+        script, load = start_script(address), Load(trial.relay.port, pause_s=PAUSE_S)
+        try:
+            for victim in ["script", *(["broker"] if trial.node else [])] * ROUNDS:
+                await asyncio.wait_for(load.sent(len(load.ledger.accepted) + 50), RECOVERY_S)
+                await asyncio.to_thread(trial.wait_for_deliveries, 200 if LONG else 20)
+                if victim == "broker":
+                    await asyncio.to_thread(trial.kill_broker)
+                    continue
+                assert script.poll() is None
+                script.kill()
+                script.wait()
+                script = start_script(address)
+            check(trial, await load.stop())
+            print(f"{len(trial.relay.events('delivery.duplicate'))} repeated forwards were recognized")
+        finally:
+            script.kill()
+            script.wait()
+
+
+async def fill(queues: ScriptQueues, count: int, size_bytes: int) -> None:
+    content = "Subject: x\r\n\r\n" + "x" * size_bytes
+    step = 200 if size_bytes < 100_000 else 1
+    for start in range(0, count, step):
+        await asyncio.gather(*(queues.put("inbox", [mail(n, mime=content)]) for n in range(start, start + step)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+@pytest.mark.parametrize(("count", "size_bytes", "max_growth_mb"), [(100_000, 1000, 10), (100, 10**7, 350)])
+async def test_memory_is_bounded(
+    request: pytest.FixtureRequest, tmp_path: Path, kind: str, count: int, size_bytes: int, max_growth_mb: int
+) -> None:
+    """The peak is compared with that after the first 1,000 small messages."""
+    address = request.getfixturevalue("rabbitmq").address if kind == "rabbitmq" else f"embedded://{tmp_path}/queue"
+    async with script_queues(address) as queues:
+        arrived = 0
+
+        async def peak_after(total: int, pid: int) -> int:
+            async with asyncio.timeout(10 * PATIENCE_S):
+                while arrived < total:
+                    await asyncio.sleep(0.1)
+            return memory_bytes(pid, "VmHWM") >> 20
+
+        def discard(delivery: QueueDelivery) -> None:
+            nonlocal arrived
+            arrived += 1
+            delivery.ack()
+
+        queues.broker.consume(queues.names["outbox"], prefetch=500, on_message=discard)
+        await fill(queues, 2000, 1000)
+        await fill(queues, count, size_bytes)
+        script = start_script(address, queues.names["inbox"], queues.names["outbox"])
+        try:
+            early, late = await peak_after(1000, script.pid), await peak_after(2000 + count, script.pid)
+            cpu_us = cpu_s(Group((script.pid,))) / arrived * 1e6
+        finally:
+            script.kill()
+            script.wait()
+    print(f"\npeak {early} MB, then {late} MB; {cpu_us:.0f} µs of CPU time per message")
+    assert late - early < max_growth_mb
