@@ -37,12 +37,9 @@ class PrefetchBuffer:
         self._adapter: asyncio.Task[None] | None = None
         self._saw_large_message = False
         self._stopping = False
+        self._stop_lock = asyncio.Lock()
+        self.is_started = False
         self._wakeup = asyncio.Event()
-
-    @property
-    def is_started(self) -> bool:
-        """Whether ``start`` has been called."""
-        return self._consumer is not None
 
     @property
     def is_empty(self) -> bool:
@@ -51,6 +48,7 @@ class PrefetchBuffer:
 
     def start(self) -> None:
         """Start consuming."""
+        self.is_started = True
         self._consumer = self._broker.consume(self._queue, prefetch=self._count, on_message=self._receive)
 
     async def stop(self) -> None:
@@ -59,8 +57,7 @@ class PrefetchBuffer:
         self._wakeup.set()
         if self._adapter is not None:
             await asyncio.wait([self._adapter])
-        if self._consumer is not None:
-            await self._consumer.stop()
+        await self._stop_consumer()
 
     def put(self, delivery: QueueDelivery | None) -> None:
         """Add a message, or ``None`` to wake a waiting task."""
@@ -105,9 +102,14 @@ class PrefetchBuffer:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._wakeup.wait(), _RESTORE_AFTER_S)
 
+    async def _stop_consumer(self) -> None:
+        async with self._stop_lock:
+            if self._consumer is not None:
+                await self._consumer.stop()
+                self._consumer = None
+
     async def _restart(self, count: int) -> None:
-        assert self._consumer is not None
         self._count = count
-        await self._consumer.stop()
+        await self._stop_consumer()
         if not self._stopping:
             self.start()

@@ -101,7 +101,6 @@ class ConsumeOptions(TypedDict, total=False):
     dead: str
     wait_s: float
     retry_delays_s: Sequence[float]
-    pauses_s: Sequence[float]  #: former name of ``retry_delays_s``
 
 
 class Queues:
