@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import codecs
 import functools
+import itertools
 import re
+
+from mtaq.mime.vendor_charsets import decode_with_extensions
 
 #: Python codecs that are not mail charsets; some take quadratic time.
 _NON_MAIL_CODECS = {"idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined"}
@@ -24,6 +27,8 @@ _SUPERSETS = {
     "big5": "big5hkscs",
     "euc-kr": "cp949",
     "shift-jis": "cp932",
+    "iso2022-jp": "iso2022-jp-ext",
+    "iso2022-jp-1": "iso2022-jp-ext",
 }
 
 #: Labels unknown to Python that the patterns in ``_normalize_name`` do not cover.
@@ -61,9 +66,33 @@ _ALIASES = {
     "csshiftjis": "cp932",
     "windows-31j": "cp932",
     "cseucpkdfmtjapanese": "euc-jp",
+    "eucjp-win": "euc-jp",
+    "eucjp-ms": "euc-jp",
+    "sjis-win": "cp932",
+    "iso-2022-jp-ms": "iso2022-jp",
+    "jis": "iso2022-jp",
+    "unknown": "ascii",
+    "unknown-8bit": "ascii",  # RFC 1428
 }
 
+#: Windows code pages that Python knows only by another name.
+_CODE_PAGES = {
+    "50220": "iso2022-jp", "50221": "iso2022-jp", "50222": "iso2022-jp", "51932": "euc-jp", "20932": "euc-jp",
+    "51949": "cp949", "54936": "gb18030", "20866": "koi8-r", "28591": "iso8859-1", "28592": "iso8859-2",
+}  # fmt: skip
+
 _MAX_NAME_LENGTH = 64
+_BYTE_ORDER_MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
+_find_jis_escape = re.compile(rb"\x1b(?:\$[B@]|\(I)").search
+_find_html_charset = re.compile(
+    rb"""<(?:meta\s[^<>]{0,200}?charset|\?xml\s[^<>]{0,200}?encoding)\s*+=\s*+["']?([\w.:-]{1,40})""", re.IGNORECASE
+).search
+_find_labels = re.compile(
+    rb"""charset\s*+=\s*+["']?([\w.:-]{1,40})|=\?([\w.:-]{1,40})\?[bq]\?""", re.IGNORECASE
+).finditer
+#: How far into an HTML part, and into a message, a charset declaration is looked for.
+_MAX_HTML_SCAN_BYTES = 8192
+_MAX_MESSAGE_SCAN_BYTES = 262_144
 
 #: Labels that browsers reject.
 _REJECTED_LABELS = {"unicode-1-1-utf-7", "csunicode11utf7"}
@@ -88,7 +117,7 @@ def _find_codec(name: str) -> str | None:
 def _normalize_name(name: str) -> str:
     """Translate a charset label to its likely Python name."""
     if (match := _code_page(name)) is not None:
-        return f"cp{match[1]}"
+        return _CODE_PAGES.get(match[1], f"cp{match[1]}")
     if (match := _iso_8859(name)) is not None:
         return f"iso8859-{match[1]}"
     return _ALIASES.get(name, name)
@@ -102,16 +131,43 @@ def _python_name(name: str) -> str | None:
         return None
 
 
-def decode(data: bytes, charset: str | None = None) -> str:
-    """Decode *data* with *charset* if known, falling back to UTF-8 and then Windows-1252."""
+def find_html_charset(html: bytes) -> str | None:
+    """Return the charset that an HTML document declares for itself."""
+    match = _find_html_charset(html, 0, _MAX_HTML_SCAN_BYTES)
+    return match[1].decode() if match is not None and _is_legacy_charset(match[1].decode()) else None
+
+
+def find_message_charset(content: bytes) -> str | None:
+    """Return the first legacy charset that a message names anywhere: the best guess for its unlabelled text."""
+    labels = ((match[1] or match[2]).decode() for match in _find_labels(content, 0, _MAX_MESSAGE_SCAN_BYTES))
+    return next(filter(_is_legacy_charset, itertools.islice(labels, 100)), None)
+
+
+def _is_legacy_charset(label: str) -> bool:
+    codec = find_codec(label)
+    return codec is not None and codec != "ascii" and not codec.startswith("utf")
+
+
+def decode(data: bytes, charset: str | None = None, *, fallback: str | None = None) -> str:
+    """Decode *data* with *charset*.
+
+    If that is missing, unknown or ASCII, which is often a wrong label, the data is recognized by a byte order mark, as
+    ISO-2022-JP or as UTF-8. Otherwise it is decoded with *fallback*, or as Windows-1252.
+    """
     codec = find_codec(charset) if charset else None
-    if codec in (None, "ascii"):  # "ascii" content is often mislabeled
-        try:
-            return data.decode("utf-8")
-        except UnicodeDecodeError:
-            codec = "cp1252"
+    for mark, marked_codec in _BYTE_ORDER_MARKS:
+        if codec in (None, "ascii") and data.startswith(mark):
+            data, codec = data[len(mark) :], marked_codec
+    if codec in (None, "ascii"):
+        if b"\x1b" in data and data.isascii() and _find_jis_escape(data):
+            codec = "iso2022-jp"
+        else:
+            try:
+                return data.decode("utf-8")
+            except UnicodeDecodeError:
+                codec = find_codec(fallback) if fallback else None
     try:
-        text = data.decode(_SUPERSETS.get(codec or "", codec or "cp1252"), "replace")
+        text = decode_with_extensions(data, _SUPERSETS.get(codec or "", codec or "cp1252"))
     except (UnicodeError, LookupError):
         text = data.decode("latin-1")
     return text if text.isascii() else text.encode("utf-8", "replace").decode("utf-8")

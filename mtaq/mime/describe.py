@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from typing import Any
+from functools import cached_property
+from typing import Any, NamedTuple
 
-from mtaq.mime.charsets import decode
+from mtaq.mime.charsets import decode, find_html_charset, find_message_charset
 from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, child_spans, parse_entity, parse_parameters
 from mtaq.mime.tnef import is_tnef, unpack
 from mtaq.mime.transfer import decode_body
 
 #: Maximum total characters of the text bodies, and separately of the HTML bodies.
 MAX_TEXT_LENGTH = 262_144
+#: More than any charset needs for that many characters.
+_MAX_TEXT_BYTES = 8 * MAX_TEXT_LENGTH
 _MAX_NAME_LENGTH = 255
+_MAX_HEADER_BYTES = 16_384
 
 BODY_PROPERTIES = ("text", "html", "attachments", "truncated")
 """The properties that ``parse_full`` can return."""
@@ -31,10 +35,37 @@ def parse_full(content: bytes) -> dict[str, Any]:
     ``cid``. Files inside a TNEF container follow it, with its name in ``container``. ``truncated`` is true if anything
     was omitted.
     """
-    summary = _BodySummary()
+    summary = _BodySummary(content)
     for entity in _iter_leaves(content, summary):
-        summary.add(content, entity)
+        summary.add(entity)
     return summary.to_json()
+
+
+class Attachment(NamedTuple):
+    """A decoded attachment. The filename comes from the sender, and may be empty or contain a path."""
+
+    filename: str
+    media_type: str
+    data: bytes
+
+
+def iter_attachments(content: bytes) -> Iterator[Attachment]:
+    """Yield the attachments that ``parse_full`` lists, with their data."""
+    summary = _BodySummary(content)
+    for entity in _iter_leaves(content, summary):
+        disposition, name = summary.disposition(entity)
+        if _text_kind(entity, disposition, name) is None:
+            data = decode_body(content[entity.body_start : entity.end], entity.encoding)
+            yield Attachment(name[:_MAX_NAME_LENGTH], entity.media_type, data)
+            if is_tnef(entity.media_type, data):
+                yield from (Attachment(*inner) for inner in unpack(data)[0])
+
+
+def _text_kind(entity: Entity, disposition: str, name: str) -> str | None:
+    """Return ``text`` or ``html`` for a body part, and ``None`` for an attachment."""
+    if disposition == "attachment" or name:
+        return None
+    return {"text/plain": "text", "text/html": "html"}.get(entity.media_type)
 
 
 def _iter_leaves(content: bytes, summary: _BodySummary) -> Iterator[Entity]:
@@ -58,25 +89,50 @@ def _iter_leaves(content: bytes, summary: _BodySummary) -> Iterator[Entity]:
 class _BodySummary:
     """Accumulates the text bodies and attachments of a message."""
 
-    def __init__(self) -> None:
+    def __init__(self, content: bytes) -> None:
+        self._content = content
         self.truncated = False
         self._texts: dict[str, list[str]] = {"text": [], "html": []}
         self._attachments: list[dict[str, Any]] = []
 
-    def add(self, content: bytes, entity: Entity) -> None:
-        data = decode_body(content[entity.body_start : entity.end], entity.encoding)
-        kind = {"text/plain": "text", "text/html": "html"}.get(entity.media_type)
-        disposition, name = _disposition(entity)
-        if kind and disposition != "attachment" and not name:
-            charset = parse_parameters(entity.text(b"content-type")).get("charset")
-            self._add_text(kind, decode(data, charset))
+    @cached_property
+    def _message_charset(self) -> str | None:
+        return find_message_charset(self._content)
+
+    def add(self, entity: Entity) -> None:
+        data = decode_body(self._content[entity.body_start : entity.end], entity.encoding)
+        disposition, name = self.disposition(entity)
+        if kind := _text_kind(entity, disposition, name):
+            self._add_text(kind, data, parse_parameters(entity.text(b"content-type")).get("charset"))
         else:
             self._add_attachment(entity, data, disposition, name)
 
-    def _add_text(self, kind: str, text: str) -> None:
+    def disposition(self, entity: Entity) -> tuple[str, str]:
+        """Return the disposition (RFC 2183) and filename, each empty if absent."""
+        value = self._header(entity, b"content-disposition")
+        disposition = value.partition(";")[0].strip().lower()
+        name = parse_parameters(value).get("filename")
+        name = name or parse_parameters(self._header(entity, b"content-type")).get("name", "")
+        return (disposition if disposition in ("attachment", "inline") else "attachment" if disposition else ""), name
+
+    def _header(self, entity: Entity, name: bytes) -> str:
+        value = next(iter(entity.values(name)), b"")[:_MAX_HEADER_BYTES]
+        return decode(value, fallback=None if value.isascii() else self._message_charset)
+
+    def _add_text(self, kind: str, data: bytes, charset: str | None) -> None:
         remaining = MAX_TEXT_LENGTH - sum(map(len, self._texts[kind]))
+        if remaining <= 0:
+            self.truncated = self.truncated or bool(data)
+            return
+        if len(data) > _MAX_TEXT_BYTES:  # cut before an ASCII byte or a UTF-8 lead byte, so that UTF-8 stays valid
+            end = next((i for i in range(_MAX_TEXT_BYTES - 4, _MAX_TEXT_BYTES) if data[i] >> 6 != 2), _MAX_TEXT_BYTES)
+            data, self.truncated = data[:end], True
+        fallback = None
+        if not data.isascii():
+            fallback = (find_html_charset(data) if kind == "html" else None) or self._message_charset
+        text = decode(data, charset, fallback=fallback)
         self.truncated = self.truncated or len(text) > remaining
-        if text and remaining > 0:
+        if text:
             self._texts[kind].append(text[:remaining])
 
     def _add_attachment(self, entity: Entity, data: bytes, disposition: str, name: str) -> None:
@@ -98,14 +154,6 @@ class _BodySummary:
         if self.truncated:
             result["truncated"] = True
         return result
-
-
-def _disposition(entity: Entity) -> tuple[str, str]:
-    """Return the disposition (RFC 2183) and filename, each empty if absent."""
-    value = entity.text(b"content-disposition")
-    disposition = value.partition(";")[0].strip().lower()
-    name = parse_parameters(value).get("filename") or parse_parameters(entity.text(b"content-type")).get("name", "")
-    return (disposition if disposition in ("attachment", "inline") else "attachment" if disposition else ""), name
 
 
 def _describe_attachment(name: str, media_type: str, data: bytes) -> dict[str, Any]:

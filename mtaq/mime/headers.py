@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from mtaq.mime.words import decode_header_bytes
+from mtaq.mime.charsets import decode, find_message_charset
 
 #: Limits for informational parsing. Headers that affect sending or editing are parsed in full.
 MAX_HEADER_BYTES: Final = 262_144
@@ -91,19 +91,21 @@ def find_special_headers(content: bytes) -> list[bytes]:
 
 
 def headers_to_dict(content: bytes) -> dict[str, str | list[str]]:
-    """Map lowercase header names to values, decoded as UTF-8 (RFC 6532) or else Latin-1.
+    """Map lowercase header names to values, decoded as UTF-8 (RFC 6532) or else with the message's charset.
 
     Repeated headers map to a list.
     """
     section = content[: header_end(content, MAX_HEADER_BYTES)].decode("utf-8", "surrogateescape")
     texts: dict[str, str | list[str]] = {}
+    is_plain = section.isascii() and "\x1b" not in section
+    fallback = None if is_plain else find_message_charset(content)
     for match in islice(_TEXT_FIELD.finditer(section), MAX_FIELDS):
         name, text = match.groups()
         if "\n" in text:
             text = _TEXT_FOLD.sub("", text)
         text = text.strip(" \t\r\n")
-        if not text.isascii():
-            text = decode_header_bytes(text.encode("utf-8", "surrogateescape"))
+        if not is_plain:
+            text = decode(text.encode("utf-8", "surrogateescape"), fallback=fallback)
         name = name.lower()
         existing = texts.get(name)
         if existing is None:

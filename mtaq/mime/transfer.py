@@ -29,12 +29,12 @@ def decode_body(body: bytes, encoding: str) -> bytes:
 
 def _from_base64(body: bytes) -> bytes:
     """Decode base64, continuing after embedded padding as some clients do, so that no content is missed."""
-    data = b""
+    data = bytearray()
     for piece in body.split(b"=") if b"=" in body.rstrip(b"=\r\n\t ") else [body]:
         digits = _NON_BASE64.sub(b"", piece)
         digits = digits[: len(digits) - 1] if len(digits) % 4 == 1 else digits
         data += base64.b64decode(digits + b"=" * (-len(digits) % 4))
-    return data
+    return bytes(data)
 
 
 def to_base64(data: bytes, newline: bytes) -> bytes:

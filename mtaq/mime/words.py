@@ -17,6 +17,7 @@ _BYTES_PER_WORD = 45
 
 _WORD = re.compile(r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([ !->@-~]{0,2000})\?=")
 _GAP_BETWEEN_WORDS = re.compile(r"(\?=)[ \t]+(?==\?)")
+_WORD_START = re.compile(r"=\?[^?]{0,100}\?[BbQq]\?")
 _Q_OCTET = re.compile(rb"=([0-9A-Fa-f]{2})")
 
 
@@ -48,6 +49,11 @@ def decode_words(text: str) -> str:
             pending = (charset, payload)
         position = match.end()
     return "".join([*pieces, _decode_pending(pending), text[position:]])
+
+
+def has_encoded_word(text: str) -> bool:
+    """Return whether a lenient mail client could take part of *text* for an encoded-word."""
+    return _WORD_START.search(text) is not None
 
 
 def encode_words(text: str) -> str:

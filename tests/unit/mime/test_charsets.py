@@ -8,6 +8,8 @@ import pytest
 
 from mtaq.mime.charsets import decode, find_codec
 from mtaq.mime.describe import parse_full
+from mtaq.mime.extract import extracted
+from mtaq.mime.transfer import decode_body
 from mtaq.mime.words import decode_words
 
 MEANT = [
@@ -56,3 +58,42 @@ def test_other_names_are_none(name: str) -> None:
     """What is no charset of mail is not decoded by it."""
     assert find_codec(name) is None
     assert decode(b"+ADw-", name) == "+ADw-"
+
+
+@pytest.mark.parametrize(
+    ("label", "data", "text"),
+    [
+        ("iso-2022-jp", b"\x1b$B-!F|K\\-j\x1b(B", "①日本㈱"),
+        ("cp50221", b"\x1b$B|b\x1b(IC=D\x1b(B", "髙ﾃｽﾄ"),
+        ("iso-2022-jp", b"a\x0eC=\x0f\xc4b", "aﾃｽﾄb"),
+        ("euc-jp", b"\xad\xa1\xc6\xfc\xff", "①日\ufffd"),
+        ("gb2312", b"5\x80 x", "5€ x"),
+        ("big5", b"\xa3\xe1", "€"),
+        (None, "日本".encode("iso2022_jp"), "日本"),
+        ("us-ascii", "\ufeffGrüße".encode("utf-16-le"), "Grüße"),
+        ("unknown-8bit", "Grüße".encode(), "Grüße"),
+    ],
+)
+def test_vendor_extensions_and_missing_labels(label: str | None, data: bytes, text: str) -> None:
+    assert decode(data, label) == text
+
+
+def test_a_charset_declared_elsewhere_applies_to_unlabelled_text() -> None:
+    content = (
+        "Subject: привет\nContent-Type: multipart/mixed; boundary=b\n\n"
+        "--b\nContent-Type: text/plain; charset=koi8-r\n\nда\n--b\n\nнет\n"
+        '--b\nContent-Type: image/png; name="фото.png"\n\nx\n--b\nContent-Type: text/html\n\n'
+    ).encode("koi8-r") + '<meta charset="windows-1250">Łódź'.encode("cp1250")
+    mail = extracted(content, "", "a@example.org", full=True)
+    assert (mail["subject"], mail["text"], mail["html"][-4:]) == ("привет", "да\nнет", "Łódź")
+    assert mail["attachments"][0]["filename"] == "фото.png"
+
+
+@pytest.mark.parametrize(("text", "codec"), [("5 €", "cp1252"), ("日本", "iso2022_jp")])
+def test_raw_headers_without_any_charset(text: str, codec: str) -> None:
+    assert extracted(f"Subject: {text}\n\n".encode(codec), "", "a@example.org")["subject"] == text
+
+
+def test_base64_with_padding_on_every_line() -> None:
+    """Copying the result for each piece would take minutes."""
+    assert decode_body((b"QUFB" * 20 + b"QQ==\n") * 100_000, "base64") == b"A" * 6_100_000

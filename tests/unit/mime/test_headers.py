@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mtaq.mime.charsets import decode
 from mtaq.mime.headers import (
     MAX_FIELDS,
     MAX_HEADER_BYTES,
@@ -14,7 +15,6 @@ from mtaq.mime.headers import (
     iter_fields,
     unfold,
 )
-from mtaq.mime.words import decode_header_bytes
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_fields_as_text_are_the_same_fields(content: bytes) -> None:
     """Decoding the section at once or each field on its own says the same; a name that occurs again has a list."""
     one_by_one: dict[str, list[str]] = {}
     for field in iter_fields(content):
-        one_by_one.setdefault(field.name.decode().lower(), []).append(decode_header_bytes(field.value))
+        one_by_one.setdefault(field.name.decode().lower(), []).append(decode(field.value))
     assert headers_to_dict(content) == {name: text if text[1:] else text[0] for name, text in one_by_one.items()}
 
 
