@@ -20,7 +20,7 @@ MAX_TEXT_LENGTH = 400
 
 _KEYS = {"action", "code", "status", "text", "message", "changes"}
 _ACTIONS: tuple[Action, ...] = ("accept", "reject", "defer", "drop")
-_STATUS = re.compile(r"[45]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
+_STATUS = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
 
 
 def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, Any]) -> Decision:
@@ -38,7 +38,7 @@ def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, 
     if action in ("reject", "defer"):
         return _build_rejection(action, fields)
     if point == "vrfy" and "code" in fields:  # only VRFY has a meaningful positive reply
-        return Decision("accept", fields["code"], fields.get("status", "2.1.5"), sanitize_reply_text(fields["text"]))
+        return _build_vrfy_reply(fields)
     _expect_code(fields, range(250, 251))
     if action == "drop":
         _expect_unchanged(fields, action)
@@ -103,6 +103,15 @@ def _build_rejection(action: Action, fields: Mapping[str, Any]) -> Decision:
     if not isinstance(status, str) or not _STATUS.fullmatch(status) or status[0] != str(code)[0]:
         raise HookFailure(f"the enhanced status code does not match the reply code {code}")
     return Decision(action, code, status, sanitize_reply_text(fields.get("text", "")) or default.text)
+
+
+def _build_vrfy_reply(fields: Mapping[str, Any]) -> Decision:
+    _expect_code(fields, range(200, 260))
+    _expect_unchanged(fields, "accept")
+    status = fields.get("status", "2.1.5")
+    if not isinstance(status, str) or not _STATUS.fullmatch(status) or status[0] != "2":
+        raise HookFailure(f"the enhanced status code does not match the reply code {fields['code']}")
+    return Decision("accept", fields["code"], status, sanitize_reply_text(fields.get("text", "")) or "OK")
 
 
 def _expect_code(fields: Mapping[str, Any], codes: range) -> None:

@@ -204,3 +204,14 @@ def test_texts_are_made_harmless(text, line):
     assert wire.endswith(b"\r\n")
     assert wire.isascii()
     assert len(wire) <= 512
+
+
+def test_a_vrfy_reply_needs_no_text() -> None:
+    decision = parse_response(HookResponse("accept", {"code": 252}), "vrfy", {})
+    assert (decision.action, decision.code, bool(decision.text)) == ("accept", 252, True)
+
+
+@pytest.mark.parametrize("response", [{"code": "250"}, {"code": 354}, {"code": 250, "status": "2.0.0\r\n250 x"}])
+def test_an_invalid_vrfy_reply_is_a_failure(response: dict[str, object]) -> None:
+    with pytest.raises(HookFailure):
+        parse_response(HookResponse("accept", response), "vrfy", {})
