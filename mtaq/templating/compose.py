@@ -1,7 +1,7 @@
 """Build a MIME message from a structured ``mime`` object.
 
 Property names follow MailerQ and ignore case, ``-`` and ``_``, so ``replyTo`` equals ``reply-to``. Unknown properties
-are ignored, unless that would leave the message incomplete.
+are rejected, because a misspelled one would otherwise be missing from the message.
 """
 
 from __future__ import annotations
@@ -10,28 +10,38 @@ import base64
 import binascii
 import mimetypes
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime
+from difflib import get_close_matches
 from email.message import EmailMessage
 from email.policy import SMTP
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from mtaq.mime.edit import make_field
+from mtaq.mime.entity import MAX_PARTS, parse_parameters
 from mtaq.mime.received import format_header_date
+from mtaq.mime.words import decode_words
 from mtaq.model.errors import BadMessage
-from mtaq.templating.mailboxes import format_mailbox, parse_mailboxes, to_single_line
-from mtaq.templating.texts import TextRenderer, encode_body_text
+from mtaq.templating.mailboxes import decode_address_header, format_mailbox, parse_mailboxes, to_single_line
+from mtaq.templating.texts import TextRenderer, encode_body_text, quote_url
 
 Fetch = Callable[[str], bytes]
 
 _ADDRESS_HEADERS = {"from": "From", "sender": "Sender", "replyto": "Reply-To", "to": "To", "cc": "Cc"}
 #: Alternative names used by various MailerQ versions.
 _ALIASES = {"textversion": "text", "content": "html", "htmlversion": "html", "extra": "headers"}
+_PROPERTIES = (*_ADDRESS_HEADERS, "subject", "text", "html", "headers", "unsubscribe", "attachments", "data", "dkim")
+#: MailerQ properties that have no effect here.
+_IGNORED = (
+    "bcc", "attributes", "background", "css", "description", "font", "force", "name", "rewrite", "tracking", "version",
+)  # fmt: skip
+_ATTACHMENT_PROPERTIES = ("name", "type", "cid", "data", "text", "key", "url")
+_ATTACHMENT_ALIASES = {"filename": "name", "contenttype": "type", "contentid": "cid"}
 #: Headers that ``mime.headers`` cannot set.
 _RESERVED_HEADERS = ("bcc", "mime-version", "message-id")
 _is_field_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
-_charset = re.compile(r""";\s*charset\s*=\s*"?([\w.-]+)""", re.IGNORECASE)
+_is_parameter_name = re.compile(r"[a-z0-9_.-]+").fullmatch
 _data_url = re.compile(r"data:([\w.+-]+/[\w.+-]+)?[^,]{0,200};base64,", re.IGNORECASE)
 
 #: Attachments larger than this in total are re-encoded for each message.
@@ -46,7 +56,7 @@ class MimeAttachment(NamedTuple):
     media_type: str
     data: bytes
     content_id: str
-    charset: str
+    parameters: tuple[tuple[str, str], ...]
 
 
 def compose_mime(
@@ -74,6 +84,7 @@ def compose_mime(
         BadMessage: A property is missing or invalid; the error names it.
     """
     properties = _normalize_keys(mime)
+    _reject_unknown(properties, (*_PROPERTIES, *_IGNORED), "mime")
     html, text = properties.get("html"), properties.get("text")
     for name, value in (("html", html), ("text", text)):
         if value is not None and not isinstance(value, str):
@@ -97,9 +108,20 @@ def compose_mime(
     )
 
 
+def _normalize_key(name: str) -> str:
+    return name.lower().replace("-", "").replace("_", "")
+
+
 def _normalize_keys(mime: Mapping[str, Any]) -> dict[str, Any]:
-    normalized = ((name.lower().replace("-", "").replace("_", ""), value) for name, value in mime.items())
+    normalized = ((_normalize_key(name), value) for name, value in mime.items())
     return {_ALIASES.get(name, name): value for name, value in normalized if value is not None}
+
+
+def _reject_unknown(properties: Mapping[str, Any], known: Collection[str], location: str) -> None:
+    for name in properties:
+        if name not in known:
+            hint = "".join(f"; did you mean {match}?" for match in get_close_matches(name[:80], known, 1))
+            raise BadMessage(f"{location}: unknown property {name[:80]!r}{hint}")
 
 
 def _render_headers(
@@ -115,7 +137,7 @@ def _render_headers(
     subject = merged.get("subject", "")
     if not isinstance(subject, str):
         raise BadMessage("mime.subject: a string is expected")
-    yield "Subject", renderer.render_header(subject, "mime.subject")
+    yield "Subject", renderer.render_field("Subject", subject, "mime.subject")
     headers = merged.get("headers") or {}
     if not isinstance(headers, Mapping):
         raise BadMessage("mime.headers: an object of names and values is expected")
@@ -128,7 +150,7 @@ def _render_headers(
         for value in values if isinstance(values, list) else [values]:
             if not isinstance(value, str | int | float):
                 raise BadMessage(f"mime.headers.{name}: a string is expected")
-            yield name, renderer.render_header(str(value), f"mime.headers.{name}")
+            yield name, renderer.render_field(name, str(value), f"mime.headers.{name}")
     if unsubscribe := merged.get("unsubscribe"):
         yield "List-Unsubscribe", ", ".join(_unsubscribe_uris(unsubscribe, renderer))
 
@@ -138,7 +160,7 @@ def _unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str]:
     for target in value if isinstance(value, list) else [value]:
         if not isinstance(target, str):
             raise BadMessage("mime.unsubscribe: an address or a link is expected")
-        uri = renderer.render_header(target, "mime.unsubscribe").strip("<> ")
+        uri = quote_url(renderer.render_header(target, "mime.unsubscribe").strip("<> "))
         yield f"<{uri}>" if ":" in uri else f"<mailto:{uri}>"
 
 
@@ -150,14 +172,13 @@ def _render_mailboxes(value: Any, renderer: TextRenderer, location: str) -> list
         name, address = value.get("name") or "", value.get("address") or value.get("email")
         if not isinstance(name, str) or not isinstance(address, str):
             raise BadMessage(f"{location}: name and address are expected")
-        return [
-            format_mailbox(renderer.render_header(name, location), renderer.render_header(address, location), location)
-        ]
+        name = renderer.render_header(decode_words(name), location)
+        return [format_mailbox(name, renderer.render_header(address, location), location)]
     if value is None or value == "":
         return []
     if not isinstance(value, str):
         raise BadMessage(f"{location}: an address is expected")
-    return parse_mailboxes(renderer.render_addresses(value, location), location)
+    return parse_mailboxes(renderer.render_addresses(decode_address_header(value), location), location)
 
 
 def _parse_attachments(value: Any, renderer: TextRenderer, fetch: Fetch | None) -> Iterator[MimeAttachment]:
@@ -165,25 +186,34 @@ def _parse_attachments(value: Any, renderer: TextRenderer, fetch: Fetch | None) 
         if value:
             raise BadMessage("mime.attachments: an array is expected")
         return
+    if len(value) > MAX_PARTS:
+        raise BadMessage(f"mime.attachments: at most {MAX_PARTS} are allowed")
     for index, item in enumerate(value):
-        location = f"mime.attachments[{index}]"
-        if not isinstance(item, Mapping):
-            raise BadMessage(f"{location}: an object is expected")
-        name, content_id, declared_type = (
-            to_single_line(_get_string(item, key, location)) for key in ("name", "cid", "type")
-        )
-        name = renderer.render_header(name, location)
-        media_type = (
-            declared_type.partition(";")[0].strip() or mimetypes.guess_type(name)[0] or "application/octet-stream"
-        )
-        charset = "utf-8" if item.get("text") is not None else "".join(_charset.findall(declared_type)[:1])
-        if re.fullmatch(r"(?!multipart|message)[\w.+-]+/[\w.+-]+", media_type) is None:
-            media_type = "application/octet-stream"
-        if not media_type.startswith("text/"):
-            charset = ""
-        yield MimeAttachment(
-            name or "attachment", media_type, _attachment_data(item, location, fetch), content_id.strip("<> "), charset
-        )
+        yield _parse_attachment(item, renderer, fetch, f"mime.attachments[{index}]")
+
+
+def _parse_attachment(value: Any, renderer: TextRenderer, fetch: Fetch | None, location: str) -> MimeAttachment:
+    if not isinstance(value, Mapping):
+        raise BadMessage(f"{location}: an object is expected")
+    item = {
+        _ATTACHMENT_ALIASES.get(_normalize_key(key), str(key)): each for key, each in value.items() if each is not None
+    }
+    _reject_unknown(item, _ATTACHMENT_PROPERTIES, location)
+    name, content_id, declared_type = (
+        to_single_line(_get_string(item, key, location)) for key in ("name", "cid", "type")
+    )
+    # Mail clients decode encoded-words in file names, even after RFC 2231 decoding.
+    name = renderer.render_header(decode_words(name), location).replace("=?", "=_")
+    media_type = declared_type.partition(";")[0].strip() or mimetypes.guess_type(name)[0] or "application/octet-stream"
+    parameters = {
+        key: to_single_line(text) for key, text in parse_parameters(declared_type).items() if _is_parameter_name(key)
+    }
+    if re.fullmatch(r"(?!multipart|message)[\w.+-]+/[\w.+-]+", media_type) is None:
+        media_type, parameters = "application/octet-stream", {}
+    if "text" in item and media_type.startswith("text/"):
+        parameters["charset"] = "utf-8"
+    data = _attachment_data(item, location, fetch)
+    return MimeAttachment(name or "attachment", media_type, data, content_id.strip("<> "), tuple(parameters.items()))
 
 
 def _get_string(item: Mapping[str, Any], key: str, location: str) -> str:
@@ -240,7 +270,7 @@ def _build_skeleton(texts: tuple[tuple[bytes, str], ...], files: tuple[MimeAttac
         part.replace_header("Content-Transfer-Encoding", encoding)
     inline_files = [file for file in files if file.content_id and part.get_content_subtype() == "html"]
     for file in (*inline_files, *(file for file in files if file not in inline_files)):
-        options: dict[str, Any] = {"filename": file.name, "params": {"charset": file.charset} if file.charset else None}
+        options: dict[str, Any] = {"filename": file.name, "params": dict(file.parameters)}
         if file in inline_files:
             options |= {"cid": f"<{file.content_id}>", "disposition": "inline"}
         add = part.add_related if file in inline_files else message.add_attachment

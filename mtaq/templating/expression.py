@@ -14,7 +14,7 @@ from typing import Any
 
 from mtaq.model.errors import BadMessage
 from mtaq.templating.modifiers import apply_modifier, matches
-from mtaq.templating.values import RenderContext, Undefined, compare, is_true, to_number, to_text
+from mtaq.templating.values import Literal, RenderContext, Undefined, compare, is_true, to_number, to_text
 
 Evaluator = Callable[[RenderContext], Any]
 
@@ -42,6 +42,10 @@ _ARITHMETIC: Mapping[str, Callable[[Any, Any], Any]] = {
 }  # fmt: skip
 _PRECEDENCE = (("or",), ("and",), ("not",), ("==", "!=", "=~"), (">", "<", ">=", "<="), ("+", "-"), ("*", "/", "%"))
 _MAX_DEPTH = 30
+#: Evaluation recurses once per operator, so a longer expression could overflow the stack.
+_MAX_TOKENS = 1000
+#: The cost of evaluating one token, in character equivalents. A step includes the first few.
+_TOKEN_COST, _FREE_TOKENS = 10, 10
 
 
 class ExpressionParser:
@@ -59,6 +63,8 @@ class ExpressionParser:
             if kind in ("word", "sign") and _OPERATOR_ALIASES.get(token.lower(), token.lower()) in _OPERATORS:
                 kind, token = "sign", _OPERATOR_ALIASES.get(token.lower(), token.lower())
             self._tokens.append((kind, token))
+            if len(self._tokens) > _MAX_TOKENS:
+                raise BadMessage(f"the expression has more than {_MAX_TOKENS} values and operators")
             position = match.end()
         self._tokens.append(("end", ""))
         self._position = self._depth = 0
@@ -84,7 +90,15 @@ class ExpressionParser:
     def expect_end(self, value: Evaluator) -> Evaluator:
         """Check that no tokens remain, and return *value*."""
         self.expect("end")
-        return value
+        if len(self._tokens) <= _FREE_TOKENS:
+            return value
+        cost = len(self._tokens) * _TOKEN_COST
+
+        def evaluate(context: RenderContext) -> Any:
+            context.spend(cost)
+            return value(context)
+
+        return evaluate
 
     def parse_expression(self, level: int = 0) -> Evaluator:
         """Parse an expression of precedence *level* or higher."""
@@ -109,8 +123,7 @@ class ExpressionParser:
         if op == "=~":
             return lambda context: matches(context, to_text(left(context) or ""), to_text(right(context)))
         if op in _COMPARISONS:
-            comparison = _COMPARISONS[op]
-            return lambda context: comparison(compare(left(context), right(context)), 0)
+            return _comparison(op, left, right)
         return self._build_arithmetic(op, left, right)
 
     def _build_arithmetic(self, op: str, left: Evaluator, right: Evaluator) -> Evaluator:
@@ -123,7 +136,7 @@ class ExpressionParser:
                 if isinstance(value, Undefined) and not is_condition and value.name not in assigned:
                     return value
                 number = to_number(value)
-                if number is None and not is_condition:
+                if number is None and (isinstance(value, str) or not is_condition):
                     raise BadMessage(f"both operands of {op} must be numbers")
                 numbers.append(number or 0)
             try:
@@ -162,7 +175,7 @@ class ExpressionParser:
 
     def _parse_atom(self) -> Evaluator:
         if (text := self.accept("text")) is not None:
-            constant: Any = re.sub(r"\\([\"'])", r"\1", text[1:-1])
+            constant: Any = Literal(re.sub(r"\\([\"'])", r"\1", text[1:-1]))
         elif (number := self.accept("number")) is not None:
             constant = float(number) if "." in number or len(number) > 18 else int(number)
         elif (token := self.accept("word", *_CONSTANTS)) is not None:
@@ -199,6 +212,17 @@ class ExpressionParser:
 
 
 _OPERATORS = {sign for level in _PRECEDENCE for sign in level}
+
+
+def _comparison(op: str, left: Evaluator, right: Evaluator) -> Evaluator:
+    holds, is_ordering = _COMPARISONS[op], op not in ("==", "!=")
+
+    def evaluate(context: RenderContext) -> bool:
+        values = left(context), right(context)
+        context.spend(sum(len(value) for value in values if isinstance(value, str)))
+        return holds(compare(*values, is_ordering=is_ordering), 0)
+
+    return evaluate
 
 
 def _modifier_call(value: Evaluator, name: str, arguments: list[Evaluator]) -> Evaluator:

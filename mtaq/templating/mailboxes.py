@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from mtaq.mime.words import decode_words
+from mtaq.mime.words import decode_words, encode_words, has_encoded_word
 from mtaq.model.errors import BadMessage
 from mtaq.smtp.grammar import a_label_domain, parse_mailbox
 from mtaq.templating.values import to_text
@@ -89,7 +89,9 @@ def _parse_one_mailbox(piece: str, location: str) -> str:
 def format_mailbox(name: str, address: str, location: str) -> str:
     """Format a mailbox, quoting the optional display name as needed. Raises ``BadMessage`` if invalid."""
     address, name = _normalize_address(address, location), to_single_line(name)
-    if name and _is_plain_name(name) is None:
+    if has_encoded_word(name):  # the template's own are already decoded, so this one is data
+        name = encode_words(name)
+    elif name and _is_plain_name(name) is None:
         name = '"' + re.sub(r'(["\\])', r"\\\1", name) + '"'
     return f"{name} <{address}>" if name else address
 

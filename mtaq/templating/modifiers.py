@@ -12,7 +12,6 @@ import html
 import inspect
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote_plus
@@ -21,7 +20,8 @@ import orjson
 import re2
 
 from mtaq.model.errors import BadMessage
-from mtaq.templating.values import Html, RenderContext, Undefined, is_true, to_number, to_text
+from mtaq.templating.formats import format_date, format_number
+from mtaq.templating.values import Html, Literal, RenderContext, Undefined, is_true, to_int, to_text
 
 Modifier = Callable[..., Any]
 
@@ -39,12 +39,16 @@ def apply_modifier(context: RenderContext, name: str, value: Any, arguments: lis
     Raises:
         BadMessage: The arguments are invalid, or the output would be too large.
     """
-    context.spend(len(value) if isinstance(value, str | list | dict) else 0)
     name = _ALIASES.get(name, name)
     arguments = arguments[: _MAX_ARGUMENTS.get(name)]
+    context.spend(sum(len(item) for item in (value, *arguments) if isinstance(item, str | list | dict)))
     try:
+        if name in _SERIALIZERS and isinstance(value, list | dict):
+            context.spend(len(orjson.dumps(value)))
         if name in _GENERIC_MODIFIERS:
             return _GENERIC_MODIFIERS[name](value, *arguments)
+        if context.is_html and isinstance(value, Html):
+            arguments = _escape_arguments(name, arguments)
         if isinstance(value, Undefined):
             return value
         if name in _EXPANDING_MODIFIERS:
@@ -61,6 +65,14 @@ def apply_modifier(context: RenderContext, name: str, value: Any, arguments: lis
     except (TypeError, ValueError) as error:
         raise BadMessage(f"{name}: invalid arguments or input value") from error
     return result if name in _DECODERS else _preserve_html(value, result)
+
+
+def _escape_arguments(name: str, arguments: list[Any]) -> list[Any]:
+    """Escape arguments that come from the data, because the result of modifying HTML is not escaped again."""
+    first = 1 if name == "regex_replace" else 0  # a pattern never reaches the output
+    return arguments[:first] + [
+        to_html(item) if isinstance(item, str) and not isinstance(item, Literal) else item for item in arguments[first:]
+    ]
 
 
 def _preserve_html(value: Any, result: Any) -> Any:
@@ -113,7 +125,7 @@ def _range(value: Any, start: Any, end: Any = None) -> Any:
     if not isinstance(value, list | dict):
         return value
     first, last = (0, start) if end is None else (start, end)
-    bounds = slice(_to_int(first), _to_int(last))
+    bounds = slice(to_int(first), to_int(last))
     return value[bounds] if isinstance(value, list) else dict(list(value.items())[bounds])
 
 
@@ -131,9 +143,9 @@ def _hash(name: str) -> Modifier:
 
 
 def _indent(context: RenderContext, value: Any, width: Any = 1, char: Any = " ") -> str:
-    text, prefix = to_text(value), ""
-    context.spend((text.count("\n") + 1) * _to_int(width) * len(to_text(char)))
-    prefix = to_text(char) * _to_int(width)
+    text, count = to_text(value), max(to_int(width), 0)
+    context.spend((text.count("\n") + 1) * count * len(to_text(char)))
+    prefix = to_text(char) * count
     return prefix + text.replace("\n", "\n" + prefix)
 
 
@@ -177,22 +189,6 @@ def _cat(context: RenderContext, value: Any, *suffixes: Any) -> str:
     return to_text(value) + text
 
 
-def _date_format(context: RenderContext, value: Any, date_format: Any = "%b %e, %Y") -> str:
-    """Format a time in UTC. Unparsable values are returned unchanged."""
-    text, clock = to_text(value).strip(), context.variables.get("smarty")
-    if text.lower() == "now" and isinstance(clock, dict):
-        text = str(clock.get("now"))
-    text = _GERMAN_DATE.sub(lambda match: f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}", text)
-    try:
-        moment = datetime.fromtimestamp(int(text), UTC) if text.isdecimal() else datetime.fromisoformat(text)
-        return moment.strftime(to_text(date_format)[:200])
-    except (ValueError, OverflowError, OSError):
-        return to_text(value)
-
-
-_GERMAN_DATE = re.compile(r"\A([0-9]{1,2})\.([0-9]{1,2})\.([0-9]{4})\b")
-
-
 def _strstr(text: str, needle: Any, before: Any = False) -> str:
     index = text.find(to_text(needle))
     if index < 0:
@@ -201,12 +197,12 @@ def _strstr(text: str, needle: Any, before: Any = False) -> str:
 
 
 def _substr(text: str, start: Any, length: Any = None) -> str:
-    first = _to_int(start)
-    return text[first:] if length is None else text[first:][: _to_int(length)]
+    first = to_int(start)
+    return text[first:] if length is None else text[first:][: to_int(length)]
 
 
 def _truncate(text: str, length: Any = 80, suffix: Any = "...", break_words: Any = False) -> str:
-    max_chars, suffix = _to_int(length), to_text(suffix)
+    max_chars, suffix = to_int(length), to_text(suffix)
     if len(text) <= max_chars:
         return text
     keep_chars = max(0, max_chars - len(suffix))
@@ -235,23 +231,6 @@ def _escape(text: str, mode: Any = "html") -> str:
     return base64.b64encode(text.encode()).decode() if mode == "base64" else to_html(text)
 
 
-def _number_format(text: str, decimals: Any = None, point: Any = ".", thousands: Any = "") -> str:
-    number = to_number(text)
-    if number is None:
-        raise BadMessage("number_format: not a number")
-    if decimals is None:
-        return text
-    formatted = f"{number:,.{min(max(_to_int(decimals), 0), 20)}f}"
-    return formatted.translate({ord(","): to_text(thousands), ord("."): to_text(point)})
-
-
-def _to_int(value: Any) -> int:
-    number = to_number(value)
-    if number is None or abs(number) > 10**9:
-        raise BadMessage("the argument must be a whole number")
-    return int(number)
-
-
 _GENERIC_MODIFIERS: dict[str, Modifier] = {
     "default": _default,
     "empty": lambda value: _default(value, None) is None,
@@ -269,8 +248,9 @@ _GENERIC_MODIFIERS: dict[str, Modifier] = {
 }
 _EXPANDING_MODIFIERS: dict[str, Modifier] = {
     "cat": _cat,
-    "date_format": _date_format,
+    "date_format": format_date,
     "indent": _indent,
+    "number_format": format_number,
     "regex_replace": _regex_replace,
     "replace": _replace,
     "spacify": _spacify,
@@ -281,7 +261,6 @@ _TEXT_MODIFIERS: dict[str, Modifier] = {
     "capitalize": lambda text: re.sub(r"\S+", lambda word: word[0][:1].upper() + word[0][1:], text),
     "escape": _escape,
     "nl2br": _nl2br,
-    "number_format": _number_format,
     "raw": Html,
     "strpos": lambda text, wanted: text.find(to_text(wanted)),
     "strstr": _strstr,
@@ -294,6 +273,7 @@ _TEXT_MODIFIERS: dict[str, Modifier] = {
     "urlencode": lambda text: quote(text, safe=""),
     "urldecode": unquote_plus,
 }
+_SERIALIZERS = {"md5", "sha1", "sha256", "sha512", "jsonencode"}
 _DECODERS = {"base64_decode", "urldecode"}
 """Modifiers whose output is never treated as safe HTML."""
 _ALIASES = {"lower": "tolower", "upper": "toupper"}

@@ -6,6 +6,7 @@ encoding and charset if the result allows it.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterator
 from functools import lru_cache
@@ -17,6 +18,7 @@ from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, child_spans, parse_en
 from mtaq.mime.headers import header_end, unfold
 from mtaq.mime.transfer import decode_body, fits_unencoded, to_base64, to_quoted_printable
 from mtaq.mime.words import decode_header_bytes, decode_words
+from mtaq.model.errors import BadMessage
 from mtaq.templating.mailboxes import decode_address_header, parse_mailboxes
 from mtaq.templating.texts import TextRenderer
 
@@ -67,7 +69,7 @@ def _header_edits(content: bytes, renderer: TextRenderer, smtputf8: bool) -> Ite
             rendered = renderer.render_addresses(template, name)
             rendered = template if rendered == template else ", ".join(parse_mailboxes(rendered, name))
         else:
-            rendered = renderer.render_header(template, name)
+            rendered = renderer.render_field(name, template, name) if "{" in template or "%7" in template else template
         if rendered != template:
             yield match.start(), match.end(), make_field(name, rendered, location=name, smtputf8=smtputf8)
 
@@ -122,17 +124,19 @@ def _set_utf8_charset(content: bytes, part: Entity, newline: bytes) -> Iterator[
 
 
 def _find_text_parts(content: bytes) -> tuple[_TextPart, ...]:
-    return tuple(_walk_text_parts(content, 0, len(content), 0))
+    return tuple(_walk_text_parts(content, 0, len(content), 0, itertools.count()))
 
 
 _cached_text_parts = lru_cache(maxsize=16)(_find_text_parts)
 
 
-def _walk_text_parts(content: bytes, start: int, end: int, depth: int) -> Iterator[_TextPart]:
+def _walk_text_parts(content: bytes, start: int, end: int, depth: int, numbers: Iterator[int]) -> Iterator[_TextPart]:
+    if depth > MAX_DEPTH or next(numbers) > MAX_PARTS:  # the rest would be sent unrendered
+        raise BadMessage(f"mime: a template can have at most {MAX_PARTS} parts and {MAX_DEPTH} levels")
     part = parse_entity(content, start, end)
-    if part.media_type.startswith("multipart/") and depth < MAX_DEPTH:
-        for _, span in zip(range(MAX_PARTS), child_spans(content, part), strict=False):
-            yield from _walk_text_parts(content, *span, depth + 1)
+    if part.media_type.startswith("multipart/"):
+        for span in child_spans(content, part):
+            yield from _walk_text_parts(content, *span, depth + 1, numbers)
     elif part.media_type in ("text/plain", "text/html") and not _is_attachment(part):
         declared_charset = parse_parameters(part.text(b"content-type")).get("charset")
         charset, codec = declared_charset or "utf-8", find_codec(declared_charset) if declared_charset else None

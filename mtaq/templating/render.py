@@ -13,6 +13,7 @@ from typing import Any
 
 import orjson
 
+from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.templating.compose import Fetch, compose_mime
 from mtaq.templating.raw_mime import render_raw_mime
@@ -30,7 +31,7 @@ def attachment_keys(template: bytes | Mapping[str, Any]) -> list[str]:
     """Return the message store keys of *template*'s attachments."""
     if isinstance(template, bytes):
         return []
-    attachments = template.get("attachments")
+    attachments = next((value for name, value in template.items() if name.lower() == "attachments"), None)
     files = attachments if isinstance(attachments, list) else []
     return [file["key"] for file in files if isinstance(file, Mapping) and isinstance(file.get("key"), str)]
 
@@ -64,7 +65,7 @@ def render_message(
         now: The time for ``Date`` and ``{$smarty.now}``, on the first attempt.
         message_id: The ID for a message that has none; empty generates one.
         fetch: Reads a key from the message store; ``None`` if there is no store.
-        max_work: The work budget per text, in characters processed.
+        max_work: The work budget of the message, in characters processed.
 
     Raises:
         BadMessage: The template or data is invalid or incomplete.
@@ -98,9 +99,18 @@ def render_message(
     return replace(message, properties=properties, message_id=message_id, content=content, smtputf8=smtputf8)
 
 
+def check_template(message: OutboxMessage, *, now: datetime) -> None:
+    """Raise ``BadMessage`` if delivery could not render *message*. Content in the message store is not checked."""
+    if message.template is not None and message.key is None:
+        render_message(message, now=now, fetch=lambda key: b"")
+
+
 def _message_id_left(message_id: str, message: OutboxMessage) -> str:
     """Return a unique left side for ``Message-ID``; scripts may reuse one ``message-id`` for a whole mailing."""
-    seed = orjson.dumps([message_id, message.recipient, message.template, message.data])
+    try:
+        seed = orjson.dumps([message_id, message.recipient, message.template, message.data])
+    except TypeError as error:
+        raise BadMessage("mime or data is nested too deeply") from error
     return f"{_UNSAFE_ID_CHARS.sub('-', message_id)[:40].strip('-')}.{hashlib.sha256(seed).hexdigest()[:16]}".lstrip(
         "."
     )

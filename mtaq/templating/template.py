@@ -17,7 +17,7 @@ from urllib.parse import unquote
 from mtaq.model.errors import BadMessage
 from mtaq.templating.expression import Evaluator, ExpressionParser
 from mtaq.templating.modifiers import to_html
-from mtaq.templating.values import MAX_WORK, RenderContext, Undefined, is_true, to_text
+from mtaq.templating.values import STEP_COST, RenderContext, Undefined, WorkBudget, is_true, to_text
 
 Writer = Callable[[RenderContext, list[str]], None]
 ValueFormatter = Callable[[Any], str]
@@ -26,7 +26,7 @@ ValueFormatter = Callable[[Any], str]
 _MAX_CACHED_CHARS = 200_000
 _MAX_DEPTH = 30
 #: Each tag takes about 40 µs to compile.
-_MAX_TAGS = 5_000
+MAX_TAGS = 5_000
 
 #: The body of a tag; braces are allowed only inside quotes.
 _TAG_BODY = r"""(?>(?:[^{}"']++|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+')*)"""
@@ -73,7 +73,7 @@ class Template:
         self._depth = 0
         self._write, _, _ = self._compile_block(self._tokenize(source), "")
 
-    def render(self, variables: Mapping[str, Any], max_work: int = MAX_WORK) -> str:
+    def render(self, variables: Mapping[str, Any], budget: WorkBudget | None = None) -> str:
         """Render the template. Raises ``BadMessage`` if a variable is missing or the work budget is exceeded."""
         for name, tag in self._foreign_tags.items():
             if name in variables:
@@ -81,15 +81,15 @@ class Template:
                     f"{tag} would not be replaced: use {{${name}}} for a variable, or {{literal}} to keep the braces"
                 )
         output: list[str] = []
-        self._write(RenderContext(variables, max_work), output)
+        self._write(RenderContext(variables, budget or WorkBudget(), is_html=self._formatter is to_html), output)
         return "".join(output)
 
     def _tokenize(self, source: str) -> Iterator[tuple[str, str]]:
         """Yield ``(kind, body)`` for each tag and run of text."""
         source, position = _URL_ENCODED_TAG.sub(lambda link: f"{{{unquote(link[1])}}}", source), 0
         for number, match in enumerate(_TAG.finditer(source)):
-            if number == _MAX_TAGS:
-                raise BadMessage(f"the template has more than {_MAX_TAGS} tags")
+            if number == MAX_TAGS:
+                raise BadMessage(f"the template has more than {MAX_TAGS} tags")
             if match.start() > position:
                 yield "text", source[position : match.start()]
             position = match.end()
@@ -192,6 +192,7 @@ class Template:
         value = self._compile_expression(source)
 
         def write(context: RenderContext, _: list[str]) -> None:
+            context.spend(0)
             result = value(context)
             context.variables[name] = None if isinstance(result, Undefined) else result
 
@@ -210,7 +211,7 @@ class Template:
             otherwise, _, _ = self._compile_block(tokens, "/if")
 
         def write_branch(context: RenderContext, output: list[str]) -> None:
-            context.spend(0)
+            context.spend(STEP_COST * (len(branches) - 1))
             next((write for condition, write in branches if is_true(condition(context))), otherwise)(context, output)
 
         return write_branch
@@ -226,6 +227,7 @@ class Template:
         otherwise = self._compile_block(tokens, "/foreach")[0] if end_tag == "foreachelse" else None
 
         def write_each(context: RenderContext, output: list[str]) -> None:
+            context.spend(0)
             result = values(context)
             items = (
                 result.items() if isinstance(result, dict) else enumerate(result) if isinstance(result, list) else ()

@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from functools import cache
 from typing import Any
+from urllib.parse import quote
 
 from mtaq.mime.transfer import to_base64, to_quoted_printable
+from mtaq.mime.words import decode_words, encode_words, has_encoded_word
 from mtaq.model.errors import BadMessage
 from mtaq.templating.mailboxes import escape_specials, to_single_line
 from mtaq.templating.modifiers import to_html
-from mtaq.templating.template import ValueFormatter, compile_template
-from mtaq.templating.values import MAX_WORK, to_text
+from mtaq.templating.template import MAX_TAGS, ValueFormatter, compile_template
+from mtaq.templating.values import MAX_WORK, WorkBudget, to_text
 
-#: Size limits for CSS inlining. Parse time is quadratic in nesting depth, and reaches a few seconds at these limits.
+#: Limits for CSS inlining, per message. Parse time is quadratic in nesting depth, and reaches a few seconds at these.
 MAX_INLINE_CSS_CHARS = 2_000_000
 MAX_INLINE_CSS_TAGS = 20_000
+#: Limits the size of the style sheets times the number of elements, since every rule may apply to every element.
+_MAX_INLINE_CSS_PRODUCT = 200_000_000
+#: The cost of compiling one tag, in character equivalents.
+_TAG_COST = 400
+
+_STYLE_SHEET = re.compile(r"<style.*?(?:</style|\Z)", re.IGNORECASE | re.DOTALL)
+#: Headers that hold URLs in angle brackets (RFC 2369).
+_URL_HEADERS = {"list-unsubscribe", "list-subscribe", "list-help", "list-post", "list-owner", "list-archive"}
+_BRACKETED = re.compile(r"<\s*+([^<>]*+)>")
 
 _STYLED_TAG = re.compile(r"""(<[a-z][^<>]*?\sstyle=")([^"]*!\s*important[^"]*)\"""", re.IGNORECASE)
 _IMPORTANT = re.compile(r"\s*!\s*important", re.IGNORECASE)
@@ -28,19 +38,20 @@ _OUTLOOK_TAG = re.compile(r"<!--(\[(?:if\s[^\]<>]*|endif)\])-->", re.IGNORECASE)
 _DECLARATION = re.compile(r"(?>(?:&#?\w+;|'(?:[^'\\]|\\.)*+'|\([^()]*\)|[^;&'(]++|[^;])+)")
 
 
-@dataclass(frozen=True, slots=True)
 class TextRenderer:
     """Renders the texts of one message.
 
     Attributes:
         variables: The template variables; ``None`` disables templating.
         inline_css: Whether to inline CSS into ``style`` attributes.
-        max_work: The work budget per text, in characters processed.
     """
 
-    variables: Mapping[str, Any] | None
-    inline_css: bool = False
-    max_work: int = MAX_WORK
+    def __init__(self, variables: Mapping[str, Any] | None, inline_css: bool = False, max_work: int = MAX_WORK) -> None:
+        """*max_work* is the budget for all texts together, in characters processed."""
+        self.variables = variables
+        self.inline_css = inline_css
+        self._budget = WorkBudget(max_work)
+        self._css_tags = self._css_chars = self._css_product = 0
 
     def render_text(self, text: str, location: str) -> str:
         """Render a plain-text template."""
@@ -51,13 +62,29 @@ class TextRenderer:
         text = self._render(text, to_html, location)
         if not self.inline_css or "<style" not in text.lower():
             return text
-        if text.count("<") > MAX_INLINE_CSS_TAGS or len(text) > MAX_INLINE_CSS_CHARS:
+        self._css_tags += text.count("<")
+        self._css_chars += len(text)
+        self._css_product += (text.count("<") - text.count("</")) * sum(map(len, _STYLE_SHEET.findall(text)))
+        if (
+            self._css_tags > MAX_INLINE_CSS_TAGS
+            or self._css_chars > MAX_INLINE_CSS_CHARS
+            or self._css_product > _MAX_INLINE_CSS_PRODUCT
+        ):
             raise BadMessage(f"{location}: too large for CSS inlining")
         return _restore_markup(text, _STYLED_TAG.sub(_without_important, _inliner().inline(text)))
 
     def render_header(self, text: str, location: str) -> str:
         """Render a header value, removing line breaks from substituted values."""
         return self._render(text, _format_header_value, location)
+
+    def render_field(self, name: str, text: str, location: str) -> str:
+        """Render the complete value of a header other than an address header, so that the data stays text."""
+        if name.lower() in _URL_HEADERS:
+            return _BRACKETED.sub(lambda url: f"<{quote_url(url[1].rstrip())}>", self.render_header(text, location))
+        if self.variables is None or "{" not in text:
+            return self.render_header(text, location)
+        rendered = self.render_header(decode_words(text), location)
+        return encode_words(rendered) if has_encoded_word(rendered) else rendered
 
     def render_addresses(self, text: str, location: str) -> str:
         """Render an address header, escaped for ``parse_mailboxes``."""
@@ -67,9 +94,15 @@ class TextRenderer:
         if self.variables is None or ("{" not in text and "%7" not in text):
             return text
         try:
-            return compile_template(text, formatter).render(self.variables, self.max_work)
+            self._budget.spend(len(text) + min(text.count("{"), MAX_TAGS) * _TAG_COST)
+            return compile_template(text, formatter).render(self.variables, self._budget)
         except BadMessage as error:
             raise type(error)(f"{location}: {error}") from error
+
+
+def quote_url(url: str) -> str:
+    """Percent-encode the characters that a URL cannot contain (RFC 3986 §2)."""
+    return quote(url, safe="%:/?#[]@!$&'()*+,;=")
 
 
 def _format_header_value(value: Any) -> str:

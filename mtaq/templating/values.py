@@ -11,7 +11,7 @@ from typing import Any
 
 from mtaq.model.errors import BadMessage
 
-#: The default work budget, in characters processed; about two seconds at worst.
+#: The default work budget of a message, in characters processed; about two seconds at worst.
 MAX_WORK = 50_000_000
 #: The fixed cost of one step, in character equivalents.
 STEP_COST = 100
@@ -23,6 +23,9 @@ _is_number = re.compile(r"\s*[+-]?[0-9]{1,18}(?:\.[0-9]{1,18})?\s*", re.ASCII).f
 _is_price = re.compile(
     r"\s*[+-]?(?:(?:[0-9]{1,15}|[0-9]{1,3}(?:[.\s'’][0-9]{3}){1,4}),[0-9]{1,2}|[0-9]{1,3}(?:,[0-9]{3}){1,4}\.[0-9]{1,2})\s*"
 ).fullmatch
+
+#: Zero, and FALSE as spreadsheets export it in some languages.
+_is_false = re.compile(r"\s*(?:0|-?0[.,]0+|false|falsch|faux|falso|onwaar)\s*", re.IGNORECASE).fullmatch
 
 
 class Undefined:
@@ -43,24 +46,41 @@ class Html(str):
     __slots__ = ()
 
 
+class Literal(str):
+    """A string written in the template itself, as opposed to one from the data."""
+
+    __slots__ = ()
+
+
 class WorkLimitExceeded(BadMessage):
     """Rendering exceeded its work budget."""
 
 
-class RenderContext:
-    """The variables and remaining work budget while rendering one text."""
+class WorkBudget:
+    """The work that all texts of one message may still take."""
 
-    __slots__ = ("remaining_work", "variables")
+    __slots__ = ("remaining",)
 
-    def __init__(self, variables: Mapping[str, Any], max_work: int = MAX_WORK) -> None:
-        self.variables = dict(variables)
-        self.remaining_work = max_work
+    def __init__(self, max_work: int = MAX_WORK) -> None:
+        self.remaining = max_work
 
     def spend(self, characters: int) -> None:
-        """Charge the budget for processing *characters*. Raises ``WorkLimitExceeded`` if it runs out."""
-        self.remaining_work -= characters + STEP_COST
-        if self.remaining_work < 0:
+        """Charge for processing *characters*. Raises ``WorkLimitExceeded`` if the budget runs out."""
+        self.remaining -= max(characters, 0) + STEP_COST
+        if self.remaining < 0:
             raise WorkLimitExceeded("the template produces too much text or takes too many steps")
+
+
+class RenderContext:
+    """The variables of one text, and the budget of its message."""
+
+    __slots__ = ("is_html", "spend", "variables")
+
+    def __init__(self, variables: Mapping[str, Any], budget: WorkBudget, *, is_html: bool = False) -> None:
+        budget.spend(len(variables))
+        self.variables = dict(variables)
+        self.spend = budget.spend
+        self.is_html = is_html
 
 
 def to_text(value: Any) -> str:
@@ -84,28 +104,51 @@ def to_number(value: Any) -> int | float | None:
         return value
     if isinstance(value, Undefined) or value == "":
         return 0
-    if not isinstance(value, str):
+    digits = to_decimal_text(value) if isinstance(value, str) else None
+    if digits is None:
         return None
-    if _is_number(value) is None:
-        if _is_price(value) is None:
-            return None
-        whole, _, cents = value.replace(",", ".").rpartition(".")
-        value = "".join(re.findall("[-0-9]", whole)) + "." + cents
-    return float(value) if "." in value else int(value)
+    return float(digits) if "." in digits else int(digits)
+
+
+def to_decimal_text(text: str) -> str | None:
+    """Return the number in *text* with a decimal point and no grouping, or ``None`` if it is not a number."""
+    if _is_number(text) is not None:
+        return text.strip()
+    if _is_price(text) is None:
+        return None
+    whole, _, cents = text.replace(",", ".").rpartition(".")
+    return "".join(re.findall("[-0-9]", whole)) + "." + cents.strip()
+
+
+def to_int(value: Any) -> int:
+    """Convert a modifier's argument to an integer. Raises ``BadMessage`` if it is none."""
+    number = to_number(value)
+    if number is None or abs(number) > 10**9:
+        raise BadMessage("the argument must be a whole number")
+    return int(number)
 
 
 def is_true(value: Any) -> bool:
-    """Return the truth value for ``{if}``: missing, empty, 0 and ``"0"`` are false."""
-    return bool(value) and value != "0"
+    """Return the truth value for ``{if}``: missing, empty, zero and ``"false"`` in any case are false."""
+    return bool(value) and not (isinstance(value, str) and len(value) < 40 and _is_false(value))
 
 
-def compare(left: Any, right: Any) -> int:
-    """Return -1, 0 or 1, comparing numerically if possible and otherwise as text. Missing values are empty."""
+def compare(left: Any, right: Any, *, is_ordering: bool = False) -> int:
+    """Return -1, 0 or 1, comparing numerically if possible and otherwise as text. Missing values are empty.
+
+    Raises:
+        BadMessage: *is_ordering* is true, and text from the data is compared with a number.
+    """
     if isinstance(left, bool) or isinstance(right, bool):
         left, right = is_true(left), is_true(right)
+    elif None not in (numbers := (to_number(left), to_number(right))):
+        left, right = numbers
     else:
-        numbers = to_number(left), to_number(right)
-        left, right = (_to_comparable(left), _to_comparable(right)) if None in numbers else numbers
+        text, other = (left, right) if numbers[0] is None else (right, left)
+        is_number = numbers != (None, None) and _to_comparable(other) != ""
+        if is_ordering and is_number and isinstance(text, str) and not isinstance(text, Literal):
+            raise BadMessage(f"a text is used as a number: {text[:40]!r}")
+        left, right = _to_comparable(left), _to_comparable(right)
     return int(left > right) - int(left < right)
 
 

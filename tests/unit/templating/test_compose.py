@@ -12,6 +12,7 @@ from typing import Any
 import orjson
 import pytest
 
+from mtaq.mime.words import decode_words
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.templating.compose import compose_mime
@@ -238,3 +239,45 @@ def test_html_that_would_take_too_long_is_refused():
     """Tags in tags take time that grows with their square."""
     with pytest.raises(BadMessage, match="html"):
         composed(MIME | {"html": "<style>div div{color:red}</style>" + "<div>" * 50_000}, inline_css=True)
+
+
+def test_encoded_words_and_urls_in_data_stay_text():
+    word = "=?utf-8?q?somebody_else?="
+    mime = {
+        "from": "=?utf-8?q?J=C3=B6rg?= <a@example.com>",
+        "to": "{$x} <b@example.com>",
+        "subject": "=?utf-8?q?f=C3=BCr?= {$x}",
+        "unsubscribe": "https://example.com/?n={$name}",
+        "headers": {"List-Help": "<https://example.com/{$name}>"},
+    }
+    message = composed(MIME | mime, {"x": word, "name": "Zoë M"})
+    assert (message["subject"], message["from"].addresses[0].display_name) == (f"für {word}", "Jörg")
+    assert decode_words(dict(message.raw_items())["To"]) == f"{word} <b@example.com>"
+    assert message["list-unsubscribe"] == "<https://example.com/?n=Zo%C3%AB%20M>"
+    assert message["list-help"] == "<https://example.com/Zo%C3%AB%20M>"
+
+
+def test_attachments_keep_their_filename_and_parameters():
+    files = [{"filename": "a.pdf", "data": ""}, {"name": "a.ics", "type": "text/calendar; method=REQUEST", "text": "x"}]
+    pdf, invitation = composed(MIME | {"attachments": files, "tracking": {}}).iter_attachments()
+    assert (pdf.get_filename(), pdf.get_content_type()) == ("a.pdf", "application/pdf")
+    assert (invitation.get_param("method"), invitation.get_param("charset")) == ("REQUEST", "utf-8")
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"mime": MIME | {"subjet": "x"}},
+        {"mime": MIME | {"attachments": [{"nmae": "x", "text": "x"}]}},
+        {"mime": MIME | {"headers": {f"X-{n}": "{$x|strlen}" for n in range(200)}}, "data": {"x": "x" * 10**6}},
+        {"mime": MIME, "data": {"x": orjson.Fragment("[" * 300 + "]" * 300)}},
+        {"mime": MIME | {"html": f"<style>p{{{'a:b;' * 10_000}}}</style>" + "<p>" * 10_000}, "inlinecss": True},
+        {"mime": "Content-Type: multipart/mixed; boundary=b\n\n" + "--b\n\n{$recipient}\n" * 1100, "data": {}},
+        {"mime": "".join(f"Content-Type: multipart/mixed; boundary=b{n}x\n\n--b{n}x\n" for n in range(60)), "data": {}},
+    ],
+    ids=["property", "attachment", "budget", "deep data", "css", "parts", "levels"],
+)
+def test_a_message_that_cannot_be_rendered_completely_is_rejected(changes):
+    message = decode_outbox(orjson.dumps({"envelope": "a@example.com", "recipient": "b@example.org", **changes}))
+    with pytest.raises(BadMessage):
+        render_message(message, now=datetime(2026, 5, 1, tzinfo=UTC))

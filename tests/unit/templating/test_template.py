@@ -30,6 +30,9 @@ def filled(source: str, **data: object) -> str:
         ("{if $age > 18}old{elseif $age}young{else}?{endif}", {}, "?"),
         ("{if not $a and ($b == 'x' or $b =~ '^y')}yes{/if}", {"b": "yy"}, "yes"),
         ("{if $price > 100}dear{else}cheap{/if} {$price * 2}", {"price": "99,50"}, "cheap 199"),
+        ("{if $a or $b}yes{else}no{/if}", {"a": "FALSE", "b": "0,00"}, "no"),
+        ("{if $a < 'm' and $b != 1}yes{/if}", {"a": "42", "b": "n/a"}, "yes"),
+        ("{$a|raw|cat:$a}", {"a": "&"}, "&&"),
         ("{if $a != $b}yes{else}no{/if}", {"a": "1.0", "b": 1}, "no"),
         ("{if $text|strlen >= 3 && !$text|empty}long{/if}", {"text": "abc"}, "long"),
         ("{foreach $o in $l}{$o.name},{/foreach}", {"l": ORDERS}, "tea,pot,"),
@@ -102,7 +105,18 @@ def test_fills_in_what_the_language_has(source, data, text):
         ("number_format:2", "99,5", "99.50"),
         ("number_format:2:'.':','", " -1.234,50 ", "-1,234.50"),
         ("number_format:2", "1\u202f234,50", "1234.50"),
-        ("number_format:1", "1,234,567.25", "1234567.2"),
+        ("number_format:1", "1,234,567.25", "1234567.3"),
+        ("number_format:2", "2.675", "2.68"),
+        ("number_format:2", 1.005, "1.01"),
+        ("number_format:2", "-0.125", "-0.13"),
+        ("number_format:2", "-0.001", "0.00"),
+        ("number_format:0", "123456789012345678", "123456789012345678"),
+        ("number_format:2", "", ""),
+        ("date_format:'%d.%m.%Y'", "46450", "04.03.2027"),
+        ("date_format:'%d %H'", 46450.75, "04 18"),
+        ("date_format:'%d.%m.%Y'", "20270304", "04.03.2027"),
+        ("date_format:'%Y'", 1533081600000, "2018"),
+        ("indent:-5", "a", "a"),
         ('regex_replace:"a|e":"[$&]"', "cafe", "c[a]f[e]"),
         ('trim:"-"', "-a -", "a "),
         ("toupper:1:2", "a", "A"),
@@ -154,6 +168,11 @@ def test_other_braces_are_text(text):
         ("{<b>$name</b>}", {"name": "Ada"}, "name"),
         ("{ <span style='a:b'> <i>$name|upper</i></span> }", {"name": "Ada"}, "name"),
         ("{$x|regex_replace:'(':''}", {"x": "a"}, "'('"),
+        ("{if $e > 100}{/if}", {"e": "5 €"}, "5 €"),
+        ("{if $limit <= $e}{/if}", {"e": "n/a", "limit": "100"}, "n/a"),
+        ("{if $e * 2}{/if}", {"e": "n/a"}, "*"),
+        ("{$d|date_format}", {"d": "2027"}, "2027"),
+        ("{$d|date_format}", {"d": "20271399"}, "20271399"),
         ("{1/$n}", {"n": 0}, "1/$n"),
     ],
 )
@@ -170,6 +189,15 @@ def test_html_is_escaped_once():
     text = compile_template(source, to_html).render({"x": "<b>&\n"})
     once = "&lt;b&gt;&amp;"
     assert text == f"{once}\n|{once}\n|&lt;i&gt;&amp;\n|{once}<br />\n|<b>&\n|&amp;lt;b&amp;gt;&amp;amp;\n"
+
+
+@pytest.mark.parametrize(
+    "chain", ["cat:$b", "replace:'a':$b", "regex_replace:'a':$b", "spacify:$b", "indent:1:$b", "truncate:4:$b"]
+)
+def test_arguments_from_the_data_are_escaped(chain):
+    """Only the template itself can add markup to a value that is already HTML."""
+    text = compile_template(f"{{$a|escape|{chain}|cat:'<br>'}}", to_html).render({"a": "banana", "b": "<b>"})
+    assert ("<b>" in text, "&lt;b&gt;" in text, text.endswith("<br>")) == (False, True, True)
 
 
 def test_tags_that_an_editor_of_html_has_written_are_understood():
@@ -190,6 +218,9 @@ def test_tags_that_an_editor_of_html_has_written_are_understood():
         "{$long|replace:'x':'yyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyyy'|strlen}",
         "{$long|indent:1000000000}",
         "{$long|spacify:$long}",
+        "{foreach $a in $l}{'a'|indent:-1000000000}{$long|strlen}{/foreach}",
+        "{foreach $a in $l}{if $long == $long}{/if}{/foreach}",
+        "{$l[0]" + "+1" * 1500 + "}",
         "{if $l}" * 1000 + "{/if}" * 1000,
         "{$x + " + "(" * 10000 + "$x" + ")" * 10000 + "}",
         "{$x" + "[$x" * 10000 + "]" * 10000 + "}",
