@@ -152,8 +152,11 @@ def _scan_passwd(path: Path) -> Iterator[tuple[int, int]]:
 
 
 def _executable_path() -> Path:
-    """Return the path that mtaq was invoked by, without resolving symlinks to a specific version."""
+    """Return the path of mtaq in its environment, without resolving directory symlinks to a specific version."""
     invoked_path = Path(sys.argv[0]).absolute()
+    # Follow a link such as /usr/local/bin/mtaq: the units also need the environment's python.
+    while invoked_path.is_symlink() and invoked_path.exists():
+        invoked_path = Path(os.path.normpath(invoked_path.parent / invoked_path.readlink()))
     return (
         invoked_path
         if invoked_path.name == "mtaq" and os.access(invoked_path, os.X_OK)

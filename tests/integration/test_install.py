@@ -17,6 +17,7 @@ import pytest
 from mtaq.runtime import exits
 from tests.support.instance import wait_until
 from tests.support.ports import free_port
+from tests.support.verbs import run_verb
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guide" / "install.md"
@@ -197,3 +198,13 @@ def test_page_from_the_first_command_to_the_last(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     for said in ("the configuration is valid", "systemctl enable --now mtaq", "user: mtaq", "man1/mtaq.1", "delivered"):
         assert said in done.stdout
+
+
+def test_units_name_the_environment_behind_a_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the first ``init``, mtaq is started through /usr/local/bin, which has no python."""
+    program = tmp_path / "venv" / "bin" / "mtaq"
+    program.parent.mkdir(parents=True)
+    program.touch(0o755)
+    (tmp_path / "mtaq").symlink_to("venv/bin/mtaq")
+    monkeypatch.setattr(sys, "argv", [str(tmp_path / "mtaq")])
+    assert f"{program.with_name('python')} " in run_verb("init", "--script", str(tmp_path / "relay")).stdout
