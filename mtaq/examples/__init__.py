@@ -1,19 +1,24 @@
-"""Consumer scripts to be used as they are, ``python -m mtaq.examples.inbox_to_outbox``, or copied and changed.
+"""Consumer scripts to run as they are (``python -m mtaq.examples.inbox_to_outbox``), or to copy and adapt.
 
-What mtaq raises on purpose ends them with one line, such as a wrong address; anything else with a traceback.
+Expected errors, such as a wrong address or a missing file, end a script with one line instead of a traceback.
 """
 
+import sqlite3
 import sys
 from types import TracebackType
 
 from mtaq.model.errors import MtaqError
 
 
-def _tell(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    if isinstance(error, MtaqError):
+def _print_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+    if isinstance(error, OSError) and error.filename:
+        print(f"{error.filename}: {error.strerror}", file=sys.stderr)
+    elif isinstance(error, MtaqError | sqlite3.DatabaseError):
         print(error, file=sys.stderr)
     else:
-        sys.__excepthook__(kind, error, trace)
+        sys.__excepthook__(kind, error, traceback)
 
 
-sys.excepthook = _tell
+# An application that imports an example keeps its own hook. While ``python -m`` imports this package, argv[0] is "-m".
+if sys.argv and (sys.argv[0] == "-m" or sys.argv[0].startswith(__name__)):
+    sys.excepthook = _print_error

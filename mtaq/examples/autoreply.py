@@ -1,7 +1,7 @@
-"""Answer mail to one address with a text, and pass everything on to delivery.
+"""Send auto-replies for one address, and forward all mail for delivery.
 
-Answers people, not programs (RFC 3834): no lists, notices, automatic answers or forged senders, and each person once in
-the time of ``idempotency-ttl``, a day as installed. So two of these scripts do not answer each other for ever.
+Lists, bounces, other automated mail (RFC 3834) and forged senders get no reply, and each person gets at most one per
+``idempotency-ttl``, so two auto-responders cannot loop.
 """
 
 import argparse
@@ -11,9 +11,10 @@ from typing import Any
 
 from mtaq.client.sync import Message, address_from_environment, connect
 from mtaq.mime.extract import extracted
+from mtaq.model.table import decode
 
-#: What programs write: the beginning of a header field, or a reverse-path.
-PROGRAMS = re.compile(
+#: Signs of automated mail: the start of a header, or an envelope sender in angle brackets.
+AUTOMATED = re.compile(
     r"auto-submitted: (?!no\b)|x-auto(reply|respond|-generated)|content-type: multipart/report"
     r"|list-|precedence: .*(bulk|list|junk|auto)|x-auto-response-suppress: .*(all|oof|auto)"
     r"|<>|<(mailer-daemon|owner-|no-?reply)|<.*(-owner|-request|bounces?)(\+.*)?@"
@@ -21,12 +22,12 @@ PROGRAMS = re.compile(
 
 
 def answer(message: Message, text: str) -> dict[str, Any] | None:
-    """Return the answer to *message*; ``None`` if a program sent it, or not to this very address."""
+    """Return the auto-reply to *message*, or ``None`` if it is automated or does not name the recipient."""
     found = extracted(message.content, message.envelope, message.recipient)
     signs = [f"<{message.envelope}>", *(f"{name}: {value}" for name, value in found["headers"].items())]
     checks = {check.get(name) for check in message.get("checks", []) for name in ("spf", "dmarc", "spam")}
     is_named = message.recipient.lower() in [address.lower() for address in found["to"] + found["cc"]]
-    if not is_named or checks & {"fail", "spam"} or any(PROGRAMS.match(sign.lower()) for sign in signs):
+    if not is_named or checks & {"fail", "spam"} or any(AUTOMATED.match(sign.lower()) for sign in signs):
         return None
     fields = {"Auto-Submitted": "auto-replied"}
     if "message-id" in found:
@@ -37,22 +38,22 @@ def answer(message: Message, text: str) -> dict[str, Any] | None:
 
 
 def main() -> None:
-    """Answer and pass on what comes, until told to stop."""
-    parser = argparse.ArgumentParser(description="Answer mail to one address, and pass everything on to delivery.")
+    """Reply and forward until stopped."""
+    parser = argparse.ArgumentParser(description="Send auto-replies for one address, and forward all mail.")
     parser.add_argument("recipient", help="the address whose mail is answered")
-    parser.add_argument("text", type=Path, help="file with the answer")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--inbox", default="inbox", help="queue to take from (default: %(default)s)")
-    parser.add_argument("--outbox", default="outbox", help="queue to put into (default: %(default)s)")
-    chosen = parser.parse_args()
-    text = chosen.text.read_text("utf-8-sig")
-    with connect(chosen.address or address_from_environment()) as queues:
+    parser.add_argument("text", type=Path, help="file with the text of the reply")
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")
+    parser.add_argument("--outbox", default="outbox", help="queue to publish to (default: %(default)s)")
+    args = parser.parse_args()
+    text = decode(args.text.read_bytes())
+    with connect(args.address or address_from_environment()) as queues:
         queues.stop_on_signals()
-        for message in queues.consume(chosen.inbox):
+        for message in queues.consume(args.inbox):
             with message:
-                if message.recipient.lower() == chosen.recipient.lower() and (reply := answer(message, text)):
-                    queues.publish(chosen.outbox, reply)
-                queues.publish(chosen.outbox, message)
+                if message.recipient.lower() == args.recipient.lower() and (reply := answer(message, text)):
+                    queues.publish(args.outbox, reply)
+                message.forward(args.outbox)
 
 
 if __name__ == "__main__":

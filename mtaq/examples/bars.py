@@ -1,4 +1,4 @@
-"""Draws bars as an SVG file, without a library. Labels may come from strangers: they are text, whatever they hold."""
+"""Draws bars as an SVG file, without a library. Labels are untrusted, so they are always escaped."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -37,7 +37,7 @@ def draw(charts: Mapping[str, Sequence[tuple[Any, ...]]], names: Sequence[str]) 
 
 
 def replace(file: Path, text: str) -> None:
-    """Write *file* so that whoever reads it meanwhile sees the old one or the new one."""
+    """Write *file* atomically."""
     new = file.with_name(f".{file.name}.new")
     new.write_text(text, "utf-8")
     os.replace(new, file)

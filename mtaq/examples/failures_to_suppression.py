@@ -1,6 +1,6 @@
 """Put recipients that do not exist on the suppression list, for a while: hosts have refused good addresses by mistake.
 
-Reads results of your own mail, which nobody can forge, not notices from others.
+Reads results of your own mail, which nobody can forge, not inbound bounces.
 """
 
 import argparse
@@ -31,26 +31,26 @@ def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
         command, input=table.getvalue().encode(), check=False, start_new_session=True
     )  # without Ctrl-C
     if done.returncode == os.EX_DATAERR:
-        raise ValueError("mtaq suppress import refuses an address")
+        raise ValueError("mtaq suppress import rejected an address")
     if done.returncode:
         sys.exit(done.returncode)
 
 
 def main() -> None:
-    """Read failures, until told to stop."""
+    """Read failures until stopped."""
     parser = argparse.ArgumentParser(description="Put recipients that do not exist on the suppression list.")
     parser.add_argument("--expires", default="90d", help="send to them again after this time (default: %(default)s)")
     parser.add_argument("--config", help="configuration file of mtaq, if it is not /etc/mtaq/mtaq.conf")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--queue", default="failure", help="that of rabbitmq-failure (default: %(default)s)")
-    chosen = parser.parse_args()
-    config = [f"--config={chosen.config}"] if chosen.config else []
-    with connect(chosen.address or address_from_environment()) as queues:
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--queue", default="failure", help="the rabbitmq-failure queue (default: %(default)s)")
+    args = parser.parse_args()
+    config = [f"--config={args.config}"] if args.config else []
+    with connect(args.address or address_from_environment()) as queues:
         queues.stop_on_signals()
-        for batch in queues.consume(chosen.queue, batch=1000):
+        for batch in queues.consume(args.queue, batch=1000):
             with batch:
                 if gone := [message for message in batch if is_gone(message)]:
-                    suppress(gone, chosen.expires, config)
+                    suppress(gone, args.expires, config)
 
 
 if __name__ == "__main__":

@@ -15,38 +15,38 @@ from mtaq.client.sync import address_from_environment, connect
 
 
 def file_name(message: Message) -> str:
-    """A name that no other message has, and this one always."""
+    """Return a unique name that is the same on every redelivery."""
     identity = message.get("message-id") or message.origin or message.consumed.body.decode()
     return hashlib.sha256(f"{identity}\n{message.recipient}".encode()).hexdigest()[:40]
 
 
 def write(maildir: Path, name: str, content: bytes) -> None:
-    """Write to ``tmp``, sync, move to ``new``, sync that folder too."""
+    """Write to ``tmp``, sync, move to ``new``, and sync that directory."""
     with (maildir / "tmp" / name).open("wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
     (maildir / "tmp" / name).rename(maildir / "new" / name)
-    folder = os.open(maildir / "new", os.O_RDONLY | os.O_DIRECTORY)
-    os.fsync(folder)
-    os.close(folder)
+    directory = os.open(maildir / "new", os.O_RDONLY | os.O_DIRECTORY)
+    os.fsync(directory)
+    os.close(directory)
 
 
 def main() -> None:
-    """Write what comes, until told to stop."""
+    """Write messages until stopped."""
     parser = argparse.ArgumentParser(description="Write every message of the inbox queue into a Maildir.")
-    parser.add_argument("--maildir", type=Path, required=True, help="the folder; made if missing")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--inbox", default="inbox", help="queue to take from (default: %(default)s)")
-    chosen = parser.parse_args()
+    parser.add_argument("--maildir", type=Path, required=True, help="the directory; created if missing")
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")
+    args = parser.parse_args()
     os.umask(0o077)
     for part in ("tmp", "new", "cur"):
-        (chosen.maildir / part).mkdir(mode=0o700, parents=True, exist_ok=True)
-    with connect(chosen.address or address_from_environment()) as queues:
+        (args.maildir / part).mkdir(mode=0o700, parents=True, exist_ok=True)
+    with connect(args.address or address_from_environment()) as queues:
         queues.stop_on_signals()
-        for message in queues.consume(chosen.inbox):
+        for message in queues.consume(args.inbox):
             with message:
-                write(chosen.maildir, file_name(message), message.content)
+                write(args.maildir, file_name(message), message.content)
 
 
 if __name__ == "__main__":

@@ -28,14 +28,14 @@ async def run(address: str, inbox: str, outbox: str, *, show: bool) -> None:
 
 
 def main() -> None:
-    """Pass on what comes, until told to stop."""
-    parser = argparse.ArgumentParser(description="Pass every message of the inbox queue on to the outbox queue.")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--inbox", default="inbox", help="queue to take from (default: %(default)s)")
-    parser.add_argument("--outbox", default="outbox", help="queue to put into (default: %(default)s)")
+    """Forward messages until stopped."""
+    parser = argparse.ArgumentParser(description="Forward every message from the inbox to the outbox.")
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")
+    parser.add_argument("--outbox", default="outbox", help="queue to publish to (default: %(default)s)")
     parser.add_argument("--show", action="store_true", help="print the JSON of each message")
-    chosen = parser.parse_args()
-    asyncio.run(run(chosen.address or address_from_environment(), chosen.inbox, chosen.outbox, show=chosen.show))
+    args = parser.parse_args()
+    asyncio.run(run(args.address or address_from_environment(), args.inbox, args.outbox, show=args.show))
 
 
 if __name__ == "__main__":

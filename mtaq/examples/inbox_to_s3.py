@@ -21,7 +21,7 @@ except ImportError:
 
 
 async def keep(message: Message, store: S3Store) -> None:
-    """Write both objects, in a folder for the day."""
+    """Write both objects, under a prefix for the day."""
     name = f"{str(message.get('received') or 'undated')[:10].replace('/', '-')}/{file_name(message)}"
     about = {key: value for key, value in message.items() if key not in ("mime", "mime-base64", "key")}
     await store.put_async(f"{name}.eml", message.content)
@@ -29,7 +29,7 @@ async def keep(message: Message, store: S3Store) -> None:
 
 
 async def run(address: str, inbox: str, url: str) -> None:
-    """Keep what comes, twenty messages at a time."""
+    """Archive messages, twenty messages at a time."""
     store = S3Store.from_url(url, client_options={"timeout": "1m", "allow_http": True}, retry_config={"max_retries": 2})
     async with connect(address) as queues:
         queues.stop_on_signals()
@@ -45,15 +45,15 @@ async def run(address: str, inbox: str, url: str) -> None:
 
 
 def main() -> None:
-    """Keep what comes, until told to stop."""
+    """Keep messages until stopped."""
     parser = argparse.ArgumentParser(description="Keep every message of the inbox queue in a bucket.")
-    parser.add_argument("bucket", help="s3://bucket/folder")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--inbox", default="inbox", help="queue to take from (default: %(default)s)")
-    chosen = parser.parse_args()
+    parser.add_argument("bucket", help="s3://bucket/directory")
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")
+    args = parser.parse_args()
     if not (os.environ.get("AWS_ACCESS_KEY_ID") and os.environ.get("AWS_SECRET_ACCESS_KEY")):
         parser.error("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY are not set")  # nobody else is asked for keys
-    asyncio.run(run(chosen.address or address_from_environment(), chosen.inbox, chosen.bucket))
+    asyncio.run(run(args.address or address_from_environment(), args.inbox, args.bucket))
 
 
 if __name__ == "__main__":

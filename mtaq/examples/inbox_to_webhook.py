@@ -1,58 +1,74 @@
-"""Post received messages to a web service, as JSON arrays.
+"""Post received messages to a webhook, as JSON arrays.
 
-They leave the queue when the service answers 2xx, and wait until then. One that it refuses alone (400, 413, 422) five
-times goes to the queue ``dead``.
+Messages are acknowledged when the endpoint returns 2xx, and stay queued until then. A message that it rejects (400, 413
+or 422), or whose content is missing from the message store, is dead-lettered after five tries.
 """
 
 import argparse
 import asyncio
-import contextlib
+from pathlib import Path
+from typing import Any
 
 import orjson
 
-from mtaq.client import address_from_environment, connect
+from mtaq.client import BadMessage, Consumption, Message, StoreError, address_from_environment, connect
 from mtaq.examples.webhook import as_posted, post, read_key
 
+BATCH_WAIT_S = 0.2
+RETRY_DELAY_S = 5
+REJECTIONS = (400, 413, 422)
 
-async def run(address: str, queue: str, url: str, key: bytes, most: int) -> None:
-    """Post what comes. After a failure the messages go one by one, so that a bad one holds up no others."""
+
+async def collect(messages: Consumption, first: Message, size: int) -> list[tuple[Message, dict[str, Any]]]:
+    """Return up to *size* messages with their JSON. A message whose content cannot be read fails on its own."""
+    deadline = asyncio.get_running_loop().time() + BATCH_WAIT_S
+    batch, message = [], first
+    while True:
+        try:
+            batch.append((message, await asyncio.to_thread(as_posted, message) if "key" in message else dict(message)))
+        except (StoreError, BadMessage) as error:
+            await messages.handle_failure(message, error)
+        if len(batch) >= size or "key" in message:  # a stored message is large, so it ends the batch
+            return batch
+        if (following := await messages.next(deadline)) is None:
+            return batch
+        message = following
+
+
+async def run(address: str, queue: str, url: str, key: bytes, max_size: int) -> None:
+    """Post messages until stopped. After a failure they are posted singly, so that a bad one blocks no others."""
     async with connect(address) as queues:
         queues.stop_on_signals()
-        messages, size = queues.consume(queue, prefetch=most), 1
+        messages, size = queues.consume(queue, prefetch=max_size), 1
         async for first in messages:
-            batch = [first]
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(0.2):
-                    while len(batch) < size and (message := await messages.next()) is not None:
-                        batch.append(message)
-                        size = 1 if "key" in message else size  # a large one
-            status = await asyncio.to_thread(post, url, key, orjson.dumps([as_posted(each) for each in batch]))
+            if not (batch := await collect(messages, first, size)):
+                continue
+            status = await asyncio.to_thread(post, url, key, orjson.dumps([posted for _, posted in batch]))
             if 200 <= status < 300:
-                for message in batch:
+                for message, _ in batch:
                     message.ack()
-                size = min(2 * size, most)
-            elif len(batch) == 1 and status in (400, 413, 422):
-                async with first:  # counts the try
-                    raise ValueError(f"the web service answers {status}")
+                size = min(2 * size, max_size)
+            elif len(batch) == 1 and status in REJECTIONS:
+                await messages.handle_failure(batch[0][0], ValueError(f"the webhook returned {status}"))
             else:
-                for message in batch:
+                for message, _ in batch:
                     message.requeue()
-                print(f"{len(batch)} messages wait: the web service answers {status or 'nothing'}", flush=True)
-                await asyncio.sleep(5 if len(batch) == 1 else 0)
+                print(f"{len(batch)} messages stay queued: the webhook returned {status or 'nothing'}", flush=True)
+                await asyncio.sleep(RETRY_DELAY_S if len(batch) == 1 else 0)
                 size = 1
 
 
 def main(queue: str = "inbox") -> None:
-    """Post what comes, until told to stop."""
-    parser = argparse.ArgumentParser(description=f"Post every message of the {queue} queue to a web service.")
-    parser.add_argument("url", help="where to; answers 2xx when it has stored the messages")
-    parser.add_argument("--key", type=read_key, required=True, help="file with the secret: whsec_ and base64")
-    parser.add_argument("--batch", type=int, default=100, help="most messages in a request (default: %(default)s)")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--queue", default=queue, help="queue to take from (default: %(default)s)")
-    chosen = parser.parse_args()
-    address = chosen.address or address_from_environment()
-    asyncio.run(run(address, chosen.queue, chosen.url, chosen.key, chosen.batch))
+    """Post messages until stopped."""
+    parser = argparse.ArgumentParser(description=f"Post every message of the {queue} queue to a webhook.")
+    parser.add_argument("url", help="the endpoint, which returns 2xx once it has stored the messages")
+    parser.add_argument("--key", type=Path, required=True, help="file with the secret: whsec_ and base64")
+    parser.add_argument("--batch", type=int, default=100, help="maximum messages per request (default: %(default)s)")
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--queue", default=queue, help="queue to consume (default: %(default)s)")
+    args = parser.parse_args()
+    address = args.address or address_from_environment()
+    asyncio.run(run(address, args.queue, args.url, read_key(args.key), max(args.batch, 1)))
 
 
 if __name__ == "__main__":

@@ -1,44 +1,43 @@
-"""Reads people from a CSV file as spreadsheets of any country save it."""
+"""Read a mailing list from a CSV file, with the reader that ``mtaq suppress import`` uses."""
 
-import codecs
-import csv
 import re
-import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from mtaq.model.table import encoding_of
+from mtaq.model.table import Column, Table, TableError
 
-EMAIL = re.compile(r"e?mails?(addresse?s?)?|emailadresse|mailadresse|courriel|correo", re.IGNORECASE)
-
-
-def find_encoding(file: Path) -> str:
-    """Return that which the file shows; Excel writes Windows-1252 when it is not asked for UTF-8."""
-    with file.open("rb") as lines:
-        if (shown := encoding_of(lines.read(64))) is not None:
-            return shown
-        lines.seek(0)
-        try:
-            for _ in codecs.iterdecode(lines, "utf-8"):
-                pass
-        except UnicodeDecodeError:
-            return "cp1252"
-    return "utf-8"
+EMAIL = Column(
+    "email", ("emails", "mail", "email address", "mail address", "email adresse", "mail adresse", "courriel", "correo")
+)
+_is_address = re.compile(r"\s*[^\s@,;|]+@[^\s@,;|]+\s*").fullmatch
 
 
-def read_people(file: Path) -> Iterator[dict[str, Any]]:
-    """Yield the columns of everybody who has an address; that is in ``email``, whatever its column is called."""
-    with file.open(encoding=find_encoding(file), errors="replace", newline="") as lines:
-        start, first = 0, lines.readline()
-        if first.startswith("sep="):  # a line for Excel
-            start, first = lines.tell(), lines.readline()
-        lines.seek(start)
-        rows = csv.DictReader(lines, restkey="more", delimiter=max(",;\t", key=first.count))
-        names = rows.fieldnames or ()
-        column = next((name for name in names if EMAIL.fullmatch(re.sub(r"[\W_]", "", name))), None)
-        if column is None:
-            sys.exit(f"no column is called email: {', '.join(names)}")
-        for row in rows:
-            if email := (row[column] or "").strip():
-                yield {**row, "email": email}
+class Person(NamedTuple):
+    """A row of the list. ``data`` has its cells by column name, and ``email``, which may be empty."""
+
+    line: int
+    data: dict[str, Any]
+
+
+def read_rows(file: Path, encoding: str | None = None, warnings: list[str] | None = None) -> Iterator[Person]:
+    """Yield every row, adding anything that the operator should know to *warnings*.
+
+    Raises:
+        TableError: A line is malformed, so that its cells could reach the wrong column or the wrong person.
+    """
+    with file.open("rb") as stream:
+        table = Table(stream, [EMAIL], lambda cell: bool(_is_address(cell)), encoding=encoding, all_columns=True)
+        for row in table.rows():
+            if row.error:
+                raise TableError(row.line, row.error)
+            email, *cells = (cell.strip() for cell in row.cells)
+            data = {name: cell for name, cell in zip(table.header, cells, strict=False) if name}
+            yield Person(row.line, data | {"email": email})
+        if warnings is not None:
+            warnings += table.warnings
+
+
+def read_people(file: Path, encoding: str | None = None) -> Iterator[dict[str, Any]]:
+    """Yield the cells of each row that has an address."""
+    return (person.data for person in read_rows(file, encoding) if person.data["email"])

@@ -1,6 +1,6 @@
 """Count bounces and DMARC reports by domain, and draw the worst: an SVG file, and beside it a database for questions.
 
-Each report counts once, even if the queue hands it out again. Anybody can write one, so the numbers are hints.
+Each report counts once, even if it is redelivered. Anybody can write one, so the numbers are hints.
 """
 
 import argparse
@@ -19,26 +19,26 @@ WORST = """SELECT domain, sum(passed), sum(failed), sum(late) FROM counts WHERE 
 
 
 def main() -> None:
-    """Count what comes, until told to stop."""
+    """Count messages until stopped."""
     parser = argparse.ArgumentParser(description="Draw bounces and DMARC reports by domain.")
     parser.add_argument("picture", type=Path, help="SVG file; the numbers are in the SQLite database PICTURE.db")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--queue", default="reports", help="that of rabbitmq-reports (default: %(default)s)")
-    chosen = parser.parse_args()
-    database = sqlite3.connect(f"{chosen.picture}.db", timeout=60)
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--queue", default="reports", help="the rabbitmq-reports queue (default: %(default)s)")
+    args = parser.parse_args()
+    database = sqlite3.connect(f"{args.picture}.db", timeout=60)
     database.execute(TABLE)
-    with connect(chosen.address or address_from_environment()) as queues:
+    with connect(args.address or address_from_environment()) as queues:
         queues.stop_on_signals()
-        for batch in queues.consume(chosen.queue, batch=100):
+        for batch in queues.consume(args.queue, batch=100):
             with batch:
                 try:
                     with database:
                         for message in batch:
                             database.executemany(ADD, rows(message))
                     charts = {name: database.execute(WORST, (name,)).fetchall() for name in CHARTS}
-                    replace(chosen.picture, draw(charts, ("passed", "failed", "late")))
+                    replace(args.picture, draw(charts, ("passed", "failed", "late")))
                 except (sqlite3.OperationalError, OSError) as error:  # locked, full
-                    sys.exit(f"{error}; the reports wait")
+                    sys.exit(f"{error}; the reports stay queued")
 
 
 if __name__ == "__main__":

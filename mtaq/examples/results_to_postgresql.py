@@ -1,6 +1,6 @@
-"""Store what became of your mail in PostgreSQL: a row of the table ``mtaq_results`` for each result.
+"""Store delivery results in PostgreSQL: a row of the table ``mtaq_results`` for each result.
 
-A result that comes twice makes no second row. If the database fails, the script ends and the results wait.
+Duplicates are ignored. If the database fails, the script exits and the results stay queued.
 """
 
 import argparse
@@ -26,8 +26,8 @@ INSERT = f"INSERT INTO mtaq_results VALUES ({', '.join(['%s'] * 12)}) ON CONFLIC
 
 
 def row(message: Message) -> list[object]:
-    """Return the columns. Results that come twice are alike to the last octet."""
-    result, identity = DeliveryResult.of(message), hashlib.sha256(message.consumed.body).digest()
+    """Return the columns. A repeated result is identical byte for byte."""
+    result, identity = DeliveryResult.from_message(message), hashlib.sha256(message.consumed.body).digest()
     domain, properties = result.recipient.rpartition("@")[2].lower(), orjson.dumps(dict(result.properties)).decode()
     about = (result.recipient, domain, result.state, result.code, result.category, result.text, result.attempt)
     values = (result.time, *about, result.message_id, list(result.tags), properties.replace("\\u0000", "\\ufffd"))
@@ -35,25 +35,25 @@ def row(message: Message) -> list[object]:
 
 
 def main() -> None:
-    """Store what comes, until told to stop."""
+    """Store messages until stopped."""
     parser = argparse.ArgumentParser(description="Store every result in the table mtaq_results of PostgreSQL.")
     parser.add_argument("database", help="postgresql://user@host/name; its password is in PGPASSWORD or ~/.pgpass")
-    parser.add_argument("--address", help="amqp://… or embedded:///…; else MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
-    parser.add_argument("--queue", default="results", help="queue to take from (default: %(default)s)")
-    chosen = parser.parse_args()
-    database = psycopg.connect(chosen.database, autocommit=True)
+    parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
+    parser.add_argument("--queue", default="results", help="queue to consume (default: %(default)s)")
+    args = parser.parse_args()
+    database = psycopg.connect(args.database, autocommit=True)
     if database.execute("SELECT to_regclass('mtaq_results')").fetchone() == (None,):
         database.execute(TABLE)
-    with connect(chosen.address or address_from_environment()) as queues:
+    with connect(args.address or address_from_environment()) as queues:
         queues.stop_on_signals()
-        for batch in queues.consume(chosen.queue, batch=500):
+        for batch in queues.consume(args.queue, batch=500):
             with batch:
                 rows = [row(message) for message in batch]
                 try:
                     with database.transaction(), database.cursor() as cursor:
                         cursor.executemany(INSERT, rows)
                 except (psycopg.OperationalError, psycopg.InternalError, psycopg.ProgrammingError) as error:
-                    sys.exit(f"{error}; the results wait")
+                    sys.exit(f"{error}; the results stay queued")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Post what became of your mail to a web service: as ``inbox_to_webhook``, for the queue of ``rabbitmq-results``."""
+"""Post delivery results to a webhook: as ``inbox_to_webhook``, for the queue of ``rabbitmq-results``."""
 
 from mtaq.examples.inbox_to_webhook import main
 

@@ -1,4 +1,4 @@
-"""What the webhook scripts share: a POST, signed as standardwebhooks.com describes."""
+"""Shared by the webhook scripts: a POST request signed according to standardwebhooks.com."""
 
 import base64
 import hashlib
@@ -10,21 +10,24 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
-from mtaq.client import Message
+from mtaq.client import ConfigError, Message
 
 
-class _Stay(HTTPRedirectHandler):
-    """Follows no redirect: the POST would become a GET without the messages, and that may be answered with 200."""
+class _NoRedirects(HTTPRedirectHandler):
+    """Follows no redirect: the POST would become a GET without the messages, and that may be responseed with 200."""
 
     def redirect_request(self, *_: object) -> None:
-        """Leave it an error."""
+        """Treat the redirect as an error."""
 
 
-def read_key(file: str) -> bytes:
-    """Return the key in *file*; ``ValueError`` if it is not ``whsec_`` and 24 bytes or more in base64."""
-    key = base64.b64decode(Path(file).read_text("ascii").strip().removeprefix("whsec_"), validate=True)
+def read_key(file: str | Path) -> bytes:
+    """Return the key in *file*. Raises ``ConfigError`` unless it is ``whsec_`` and at least 24 bytes in base64."""
+    try:
+        key = base64.b64decode(Path(file).read_text("utf-8-sig").strip().removeprefix("whsec_"), validate=True)
+    except ValueError:
+        key = b""
     if len(key) < 24:
-        raise ValueError("too short")
+        raise ConfigError("expected whsec_ followed by at least 24 bytes in base64", source=str(file))
     return key
 
 
@@ -43,14 +46,14 @@ def as_posted(message: Message) -> dict[str, Any]:
 
 
 def post(url: str, key: bytes, body: bytes) -> int:
-    """Return the status code of the answer; 0 if there is none within 30 seconds."""
+    """Return the HTTP status, or 0 if there is no response within 30 seconds."""
     identity, now = hashlib.sha256(body).hexdigest(), int(time.time())
     signature = base64.b64encode(hmac.digest(key, f"{identity}.{now}.".encode() + body, "sha256")).decode()
     headers = {"webhook-id": identity, "webhook-timestamp": str(now), "webhook-signature": f"v1,{signature}"}
     request = Request(url, body, {"Content-Type": "application/json", **headers})  # noqa: S310 - the operator's own
     try:
-        with build_opener(_Stay).open(request, timeout=30) as answer:
-            return int(answer.status)
+        with build_opener(_NoRedirects).open(request, timeout=30) as response:
+            return int(response.status)
     except HTTPError as error:
         return error.code
     except (OSError, http.client.HTTPException):

@@ -98,7 +98,7 @@ class Row(NamedTuple):
 
     Attributes:
         line: The 1-based line number.
-        cells: One per requested column; empty if the file lacks it.
+        cells: One per requested column, empty if the file lacks it; with ``all_columns``, then the row as written.
         error: The parse error, or empty.
     """
 
@@ -124,13 +124,21 @@ class Table:
     """
 
     def __init__(
-        self, file: IO[bytes], columns: Sequence[Column], is_key: Callable[[str], bool], *, encoding: str | None = None
+        self,
+        file: IO[bytes],
+        columns: Sequence[Column],
+        is_key: Callable[[str], bool],
+        *,
+        encoding: str | None = None,
+        all_columns: bool = False,
     ) -> None:
         """Read up to the first data row.
 
         Args:
             is_key: Returns whether a cell is definitely a key value rather than a heading.
             encoding: Used if none is detected; defaults to UTF-8.
+            all_columns: Whether every cell is data. This requires a header, keeps line breaks in cells and ``#`` at the
+                start of a row, and rejects a row that could be misread anywhere.
 
         Raises:
             TableError: The columns cannot be identified.
@@ -139,6 +147,7 @@ class Table:
         self._columns = columns
         self._is_key = is_key
         self._encoding = encoding
+        self._all_columns = all_columns
         self._separator: str | None = None
         self._header: list[str] = []
         self._column_indexes: list[int | None] = []
@@ -146,6 +155,13 @@ class Table:
         self._pending_lines: deque[_Line] = deque()
         self._lines = self._read_lines(file)
         self._find_header()
+        if all_columns:
+            self._check_header()
+
+    @property
+    def header(self) -> Sequence[str]:
+        """The column names as written; empty if there is no header."""
+        return self._header
 
     def rows(self) -> Iterator[Row]:
         """Yield the data rows. Can be called only once.
@@ -163,7 +179,9 @@ class Table:
         while (line := self._next_line()) is not None:
             try:
                 cells = self._split(line.text)
-                if any(cells) and not self._repeats_header(line, cells):
+                if any(cell.strip() if self._all_columns else cell for cell in cells) and not self._repeats_header(
+                    line, cells
+                ):
                     yield Row(line.number, self._reorder_cells(line, cells))
             except TableError:
                 raise
@@ -176,22 +194,26 @@ class Table:
         if line is None or not self._header or not _has_unclosed_quote(line.text):
             return line
         continuation: list[_Line] = []
-        key_count = int(self._find_key(line.text + '"') is not None)
+        key_count = int(self._has_key(line.text + '"'))
         while len(continuation) < _MAX_LINES_PER_CELL and (
             next_line := self._pending_lines.popleft() if self._pending_lines else next(self._lines, None)
         ):
             continuation.append(next_line)
-            key_count += self._find_key(next_line.text) is not None
+            key_count += self._has_key(next_line.text)
             if key_count > 1:  # a missing closing quote: these are separate rows
                 break
             if _has_unclosed_quote(next_line.text):
                 return _Line(
                     line.number,
-                    " ".join(part.text for part in (line, *continuation)),
+                    ("\n" if self._all_columns else " ").join(part.text for part in (line, *continuation)),
                     any(segment.is_encoding_guessed for segment in (line, *continuation)),
                 )
         self._pending_lines.extendleft(reversed(continuation))
         return line
+
+    def _has_key(self, text: str) -> bool:
+        # Joining two rows would show one person's data to another, so quotes must not hide a key.
+        return self._find_key(text.replace('"', "") if self._all_columns else text) is not None
 
     @property
     def _key_name(self) -> str:
@@ -201,7 +223,7 @@ class Table:
         """Return the cells in the requested column order."""
         names = self._header or [column.name for column in self._columns]
         cell_count = len(cells)
-        if cell_count > len(names) and any(cells[len(names) :]):
+        if cell_count > len(names) and (self._all_columns or any(cells[len(names) :])):
             raise ValueError(
                 f"{cell_count} columns; expected at most {len(names)}: "
                 f"{','.join(names)} (a cell with commas needs quotes)"
@@ -218,6 +240,9 @@ class Table:
                     f"found {ordered[1]!r} in the {names[1]} column; "
                     f"put one {self._key_name} on each line, or add a header"
                 )
+        if self._all_columns:
+            _check_encoding(line)
+            ordered = (*ordered, *cells)
         if (line.is_encoding_guessed and not ordered[0].isascii()) or "\ufffd" in ordered[0]:
             raise ValueError(
                 f"{ordered[0]!r} is not valid UTF-8 and may be misread; save the file as UTF-8, or use --encoding"
@@ -247,14 +272,17 @@ class Table:
                 self._separator = match[1]  # Excel's delimiter hint
                 continue
             stripped = text.strip()
-            if not stripped or stripped.startswith("#"):
+            is_verbatim = self._all_columns and bool(self._header)
+            if not is_verbatim and (not stripped or (stripped.startswith("#") and not self._all_columns)):
                 continue
             if is_encoding_guessed and not self._warned_about_encoding:
                 self._warned_about_encoding = True
                 self.warnings.append(
                     f"line {number} is not valid UTF-8 and was read as Windows-1252; use --encoding to override"
                 )
-            yield _Line(number, text.rstrip() if text.startswith("\t") else stripped, is_encoding_guessed)
+            if not is_verbatim:
+                text = text.rstrip() if text.startswith("\t") else stripped
+            yield _Line(number, text, is_encoding_guessed)
 
     _warned_about_encoding = False
 
@@ -308,6 +336,8 @@ class Table:
     def _find_header(self) -> None:
         preamble: list[_Line] = []
         for line in self._lines:
+            if self._all_columns:
+                line = self._join_header_lines(line)
             position = self._find_key(line.text)
             if position is None and self._try_parse_header(line):
                 return
@@ -318,6 +348,22 @@ class Table:
             if len(preamble) == _MAX_PREAMBLE_LINES:
                 break
         self._pending_lines.extend(preamble)
+
+    def _join_header_lines(self, line: _Line) -> _Line:
+        """Join the lines of a header whose names contain line breaks."""
+        text = line.text
+        while _has_unclosed_quote(text) and (following := next(self._lines, None)) is not None:
+            if self._has_key(following.text) or text.count("\n") == _MAX_LINES_PER_CELL:
+                raise TableError(line.number, "a quote is not closed")
+            text += f"\n{following.text}"
+        return line._replace(text=text)
+
+    def _check_header(self) -> None:
+        if not self._header:
+            raise TableError(1, f"expected a header with a column named {self._key_name}")
+        names = [name.casefold() for name in self._header if name]
+        if repeated := [name for name in names if names.count(name) > 1]:
+            raise TableError(1, f"there are several columns named {repeated[0]!r}")
 
     def _start_without_header(self, preamble: list[_Line], position: _KeyPosition) -> None:
         *preamble, first = preamble
@@ -347,6 +393,8 @@ class Table:
         self._header = [cell.strip() for cell in header]
         self._separator = separator if len(header) > 1 else self._separator
         self._column_indexes = [self._find_column_index(column, line) for column in self._columns]
+        if self._all_columns:
+            return True
         ignored = [cell for position, cell in enumerate(self._header) if cell and position not in self._column_indexes]
         for name in ignored:
             self._check_ignored_column(name, line)
@@ -397,6 +445,14 @@ class Table:
 class _KeyPosition(NamedTuple):
     separator: str | None
     column: int
+
+
+def _check_encoding(line: _Line) -> None:
+    """Reject undecodable text, and guessed text that Western and Central European code pages read differently."""
+    if "\ufffd" in line.text or (
+        line.is_encoding_guessed and line.text.encode(_FALLBACK_ENCODING).decode("cp1250", "replace") != line.text
+    ):
+        raise ValueError("the encoding is uncertain; save the file as UTF-8, or use --encoding, such as cp1252")
 
 
 def _normalize_name(name: str) -> str:

@@ -74,7 +74,7 @@ async def test_inbox_to_sqlite_with_a_table_of_the_application(relay: ScriptQueu
         await process.wait()
     [message] = await relay.take("inbox", 1)
     assert message.headers == {}
-    await relay.put("inbox", [mail(1, mime=odd)])
+    await relay.put("inbox", [mail(1, mime=odd, subject="set by X-MQ-Subject")])
     rows(database, "CREATE TABLE tickets (title, body)")
     async with relay.script("inbox_to_sqlite", *arguments):
         await until(lambda: rows(database, "SELECT 1 FROM tickets"))
@@ -298,3 +298,19 @@ async def test_autoreply(relay: ScriptQueues, tmp_path: Path) -> None:
         },
         "idempotency-key": "autoreply bob@example.net",
     }
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_lost_content_does_not_stop_the_webhook(
+    relay: ScriptQueues, service: WebService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store" / ".mtaq-store").touch()
+    monkeypatch.setenv("MTAQ_STORAGE_ADDRESS", f"dir://{tmp_path / 'store'}")
+    await relay.put("inbox", [{"recipient": "bob@example.net", "key": "lost.eml"}], tries=4)
+    await relay.put("inbox", map(mail, range(3)))
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        await relay.take("dead", 1)
+        await until(lambda: len(service.taken) == 3)
