@@ -1,6 +1,6 @@
-"""mtaq against its peers in one table: the ratio is the measure, because it holds on a busy machine as well.
+"""mtaq against its peers in one table. The ratio is the result, because it also holds on a busy machine.
 
-Every row has its servers loaded in turn; a ratio is the median of those of the rounds.
+The servers of a row are loaded in turn, and its ratio is the median over the rounds.
 """
 
 from __future__ import annotations
@@ -8,8 +8,9 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from statistics import median
 
 from tests.benchmarks import plan
@@ -19,7 +20,7 @@ from tests.benchmarks.peers import PeerFailed
 from tests.benchmarks.report import of_case
 
 HEADING = """\
-| work | peer | peer | mtaq | ratio (rounds) | processor time: peer | mtaq |
+| work | peer | peer | mtaq | ratio (rounds) | CPU time: peer | mtaq |
 |---|---|---|---|---|---|---|"""
 
 #: Messages that go alone, one after the other.
@@ -29,42 +30,67 @@ _IDLE_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """A benchmark, and the cases of it that are compared."""
+class Row:
+    """A row of the table. Consecutive rows with the same ``what`` and ``variant`` share their servers."""
 
     what: str
-    servers: Sequence[str]
-    cases: Sequence[tuple[int, bool]]
+    title: str
+    size_kb: int = 10
+    reuse: bool = True
+    variant: plan.Variant = plan.PLAIN
 
 
-WORKS = (
-    Work("intake", ("postfix", "haraka", "mtaq"), ((10, True), (10, False), (100, False))),
-    Work("relay", ("postfix", "mtaq"), ((10, True), (10, False), (100, True))),
-    Work("signing", ("postfix-opendkim", "mtaq-dkim"), ((10, True),)),
-)
+_SERVERS = {
+    "intake": ("postfix", "haraka", "mtaq"),
+    "relay": ("postfix", "mtaq"),
+    "signing": ("postfix-opendkim", "mtaq-dkim"),
+}
+
+#: The rows, by the names that ``--rows`` selects.
+ROWS = {
+    "intake": Row("intake", "intake"),
+    "intake-new": Row("intake", "intake", reuse=False),
+    "intake-large": Row("intake", "intake", 100, reuse=False),
+    "relay": Row("relay", "relay"),
+    "relay-new": Row("relay", "relay", reuse=False),
+    "relay-large": Row("relay", "relay", 100),
+    "latency": Row("relay", "one message alone"),
+    "script": Row("relay", "README script", variant=plan.Variant(script=True)),
+    "embedded": Row("relay", "relay, embedded queue", variant=plan.Variant(embedded=True)),
+    "script-embedded": Row("relay", "README script, embedded queue", variant=plan.Variant(script=True, embedded=True)),
+    "starttls": Row("relay", "relay, STARTTLS on both sides", variant=plan.Variant(starttls=True)),
+    "script-starttls": Row(
+        "relay", "README script, STARTTLS on both sides", variant=plan.Variant(script=True, starttls=True)
+    ),
+    "recipients": Row(
+        "relay", "relay, 20 recipients, message store", 100, True, plan.Variant(store=True, recipients=20)
+    ),
+    "signing": Row("signing", "signing"),
+}
 
 
 def compared(
-    *, sessions: int, rounds: int, messages: int | None, say: Callable[[str], None]
+    names: Collection[str], *, sessions: int, rounds: int, messages: int | None, say: Callable[[str], None]
 ) -> Iterator[tuple[str, Measurement]]:
-    """
-    Measure everything, *say* the rows of the table as they are known, and yield each measurement with its benchmark.
+    """Measure the rows called *names*, *say* each line of the table, and yield each measurement with its row's name.
 
     Raises:
-        LoadFailed: A message was not answered 250.
+        LoadFailed: A message was not accepted.
         PeerFailed: A server did not start, or lost messages.
     """
-    for work in WORKS:
-        with plan.running(work.what, work.servers, sessions=sessions) as running:
-            for kilobytes, reuse in work.cases:
-                case = Case(kilobytes * 1024, reuse, sessions)
+    rows = [(name, row) for name, row in ROWS.items() if name in names]
+    for (what, variant), group in groupby(rows, lambda item: (item[1].what, item[1].variant)):
+        with plan.running(what, _SERVERS[what], sessions=sessions, variant=variant) as running:
+            for name, row in group:
+                if name == "latency":
+                    for line in _alone(running.servers, messages=min(messages or _ALONE, _ALONE)):
+                        say(line)
+                    continue
+                case = Case(row.size_kb * 1024, row.reuse, sessions, None, variant.recipients, variant.starttls)
                 done = list(plan.in_turn(running.servers, case, rounds=rounds, messages=messages))
-                for line in _rows(work.what, done, case):
+                for line in _rows(row.title, done, case):
                     say(line)
-                yield from ((work.what, measurement) for measurement in done)
-            if work.what == "relay":
-                for line in _alone(running.servers, messages=min(messages or _ALONE, _ALONE)):
-                    say(line)
+                yield from ((name, measurement) for measurement in done)
 
 
 def _rows(what: str, done: Sequence[Measurement], case: Case) -> Iterator[str]:

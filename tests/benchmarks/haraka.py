@@ -16,7 +16,8 @@ __all__ = ["HarakaIntake", "can_run_haraka"]
 
 _PLUGIN = """\
 const amqp = require('amqplib/callback_api')
-let channel
+let onOpen
+const ready = new Promise((resolve) => { onOpen = resolve })
 
 exports.register = function () {
   amqp.connect(process.env.BROKER, (error, connection) => {
@@ -26,7 +27,7 @@ exports.register = function () {
       const queue = { durable: true, arguments: { 'x-queue-type': 'quorum' } }
       opened.assertQueue(process.env.QUEUE, queue, (error) => {
         if (error) throw error
-        channel = opened
+        onOpen(opened)
       })
     })
   })
@@ -35,8 +36,8 @@ exports.register = function () {
 exports.hook_rcpt = (next) => next(OK)
 
 exports.hook_queue = (next, connection) => {
-  if (!channel) return next(DENYSOFT, 'no broker')
-  connection.transaction.message_stream.get_data((content) => {
+  connection.transaction.message_stream.get_data(async (content) => {
+    const channel = await ready
     channel.sendToQueue(process.env.QUEUE, content, { deliveryMode: 2 }, (error) => next(error ? DENYSOFT : OK))
   })
 }
@@ -44,7 +45,7 @@ exports.hook_queue = (next, connection) => {
 
 
 class HarakaIntake(FrontDoor):
-    """One process, as Haraka is installed; it writes its log at the default level, to a file."""
+    """One process per core, like mtaq. It logs to a file at the default level."""
 
     name = "haraka"
 
@@ -55,7 +56,7 @@ class HarakaIntake(FrontDoor):
         for name, text in {
             "me": "haraka.test\n",
             "plugins": "rabbitmq\n",
-            "smtp.ini": f"listen=127.0.0.1:{self.port}\nnodes=0\n",
+            "smtp.ini": f"listen=127.0.0.1:{self.port}\nnodes=cpus\n",
             "connection.ini": CONNECTION,
         }.items():
             (self._folder / "config" / name).write_text(text)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import tempfile
 import time
 from dataclasses import dataclass
@@ -27,12 +28,16 @@ class Case:
         reuse: All messages of a session over one connection; else a connection for each.
         sessions: At the same time.
         file: The message to send; ``None`` for one that smtp-source makes.
+        recipients: Per message.
+        starttls: Whether to use STARTTLS, and therefore ``tls_source`` in place of smtp-source.
     """
 
     size_bytes: int
     reuse: bool
     sessions: int
     file: Path | None = None
+    recipients: int = 1
+    starttls: bool = False
 
     def __str__(self) -> str:
         connections = "reused connections" if self.reuse else "new connections"
@@ -67,6 +72,10 @@ def send(port: int, case: Case, messages: int) -> Sent:
     command += ["-F", str(case.file)] if case.file else ["-l", str(case.size_bytes)]
     command += ["-f", "sender@load.test", "-t", "recipient@destination.test", "-M", "load.test"]
     command += ["-d"] if case.reuse else []
+    command += ["-r", str(case.recipients)] if case.recipients > 1 else []
+    if case.starttls:
+        source = str(Path(__file__).with_name("tls_source.py"))
+        command = [sys.executable, "-IS", source, *map(str, (case.sessions, messages, case.size_bytes))]
     with tempfile.TemporaryFile() as output:
         began = time.monotonic()
         process = subprocess.Popen([*command, f"127.0.0.1:{port}"], stdout=output, stderr=output)

@@ -12,6 +12,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -154,3 +155,19 @@ class SmtpSink:
             file.seek(max(0, file.seek(0, os.SEEK_END) - 200))
             counts: list[bytes] = re.findall(rb"mesg=(\d+)\r", file.read())
         return int(counts[-1]) if counts else 0
+
+
+class RecipientSink(SmtpSink):
+    """``recipient_sink``, for what smtp-sink cannot do. A message has arrived once all its *recipients* have.
+
+    With *certificate*, a PEM file that includes the key, it accepts mail only after STARTTLS.
+    """
+
+    def __init__(self, folder: Path, *, recipients: int, certificate: Path | None) -> None:
+        self._arguments = [str(recipients), *([str(certificate)] if certificate else [])]
+        super().__init__(folder, sessions=0)
+
+    def _started(self, *options: str) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-IS", str(Path(__file__).with_name("recipient_sink.py")), str(self.port)]
+        with self._counter.open("wb") as output:
+            return subprocess.Popen([*command, *self._arguments], stdout=output, stderr=output, start_new_session=True)

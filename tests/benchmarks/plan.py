@@ -1,8 +1,9 @@
-"""Which servers run, and who is loaded when: in turn, so that whatever else happens on the machine meets them all."""
+"""Start the servers of a benchmark and load them in turn, so that other load on the machine affects them equally."""
 
 from __future__ import annotations
 
 import contextlib
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -15,9 +16,9 @@ from tests.benchmarks.checks import MtaqChecks, write_signed, zones
 from tests.benchmarks.haraka import HarakaIntake
 from tests.benchmarks.load import Case, send
 from tests.benchmarks.measure import Measurement, Server, measure
-from tests.benchmarks.peers import SmtpSink
+from tests.benchmarks.peers import RecipientSink, SmtpSink
 from tests.benchmarks.postfix import PostfixDiscard, PostfixHold, PostfixRelay, can_run_postfix
-from tests.benchmarks.relay import MtaqIntake, MtaqRelay
+from tests.benchmarks.relay import MtaqIntake, MtaqRelay, MtaqScript
 from tests.benchmarks.signing import MtaqSigning, PostfixSigning
 from tests.support.dns_thread import running_dns
 from tests.support.rabbitmq import RabbitNode, running_node
@@ -52,8 +53,30 @@ class Running:
     message: Callable[[int], Path] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """How a relay benchmark differs from the plain one.
+
+    Attributes:
+        script: mtaq passes all mail through the README's script.
+        embedded: mtaq uses the embedded queue.
+        starttls: Both relays use STARTTLS on both sides.
+        store: mtaq keeps the content in a message store.
+        recipients: Per message.
+    """
+
+    script: bool = False
+    embedded: bool = False
+    starttls: bool = False
+    store: bool = False
+    recipients: int = 1
+
+
+PLAIN = Variant()
+
+
 @contextlib.contextmanager
-def running(what: str, names: Sequence[str], *, sessions: int) -> Iterator[Running]:
+def running(what: str, names: Sequence[str], *, sessions: int, variant: Variant = PLAIN) -> Iterator[Running]:
     """Start those of the servers of a benchmark that *names* says; afterwards nothing of them is left."""
     names = [name for name in SERVERS[what] if name in names]
     with contextlib.ExitStack() as stack:
@@ -61,7 +84,12 @@ def running(what: str, names: Sequence[str], *, sessions: int) -> Iterator[Runni
             stack.enter_context(tempfile.TemporaryDirectory(prefix="mtaq-bench-", ignore_cleanup_errors=True))
         )
         folder.chmod(0o711)  # Postfix's user goes through it
-        sink = SmtpSink(folder, sessions=sessions)
+        certificate = _create_certificate(folder) if variant.starttls else None
+        sink: SmtpSink
+        if variant.starttls or variant.recipients > 1:
+            sink = RecipientSink(folder, recipients=variant.recipients, certificate=certificate)
+        else:
+            sink = SmtpSink(folder, sessions=sessions)
         stack.callback(sink.stop)
         sink.start()
         servers: list[Server] = [sink] if "smtp-sink" in names else []
@@ -69,9 +97,12 @@ def running(what: str, names: Sequence[str], *, sessions: int) -> Iterator[Runni
         if peers and not can_run_postfix():
             print("postfix is left out: to start one of our own takes root", file=sys.stderr)
         elif peers:
-            servers += [_postfix(stack, what, name, folder, sessions, sink) for name in peers]
+            servers += [_postfix(stack, what, name, folder, sessions, sink, certificate) for name in peers]
         node = None
-        if with_node := [name for name in names if name.startswith(("haraka", "bare", "mtaq"))]:
+        if what == "relay" and "mtaq" in names:
+            node = None if variant.embedded else stack.enter_context(running_node(folder / "rabbitmq"))
+            servers.append(_mtaq_relay(stack, folder, node, sink, variant, certificate))
+        elif with_node := [name for name in names if name.startswith(("haraka", "bare", "mtaq"))]:
             node = stack.enter_context(running_node(folder / "rabbitmq"))
             servers += [_beside(node, stack, what, name, folder, sink) for name in with_node]
         if what == "signing":
@@ -80,12 +111,20 @@ def running(what: str, names: Sequence[str], *, sessions: int) -> Iterator[Runni
         yield Running(servers, node, partial(write_signed, folder) if what == "checks" else None)
 
 
-def _postfix(stack: contextlib.ExitStack, what: str, name: str, folder: Path, sessions: int, sink: SmtpSink) -> Server:
+def _postfix(
+    stack: contextlib.ExitStack,
+    what: str,
+    name: str,
+    folder: Path,
+    sessions: int,
+    sink: SmtpSink,
+    certificate: Path | None,
+) -> Server:
     peer: PostfixHold | PostfixDiscard | PostfixRelay
     if what == "signing":
         peer = PostfixSigning(folder, sessions=sessions, sink=sink)
     elif what == "relay":
-        peer = PostfixRelay(folder, sessions=sessions, sink=sink)
+        peer = PostfixRelay(folder, sessions=sessions, sink=sink, certificate=certificate)
     elif name == PostfixHold.name:
         peer = PostfixHold(folder, sessions=sessions)
     else:
@@ -93,6 +132,33 @@ def _postfix(stack: contextlib.ExitStack, what: str, name: str, folder: Path, se
     stack.callback(peer.stop)
     peer.start()
     return peer
+
+
+def _create_certificate(folder: Path) -> Path:
+    """Return a PEM file with a new key and its self-signed certificate."""
+    path = folder / "certificate.pem"
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=relay.test", "-keyout", "-"]
+    path.write_bytes(subprocess.run(command, check=True, capture_output=True).stdout)
+    return path
+
+
+def _mtaq_relay(
+    stack: contextlib.ExitStack,
+    folder: Path,
+    node: RabbitNode | None,
+    sink: SmtpSink,
+    variant: Variant,
+    certificate: Path | None,
+) -> Server:
+    options: dict[str, object] = {}
+    if certificate is not None:
+        options |= {"smtp_certificate": certificate, "smtp_key": certificate}
+    if variant.store:
+        options |= {"storage_address": f"dir://{folder / 'store'}", "storage_threshold": "10KB"}
+    server = (MtaqScript if variant.script else MtaqRelay)(folder, node, sink=sink, **options)
+    stack.callback(server.stop)
+    server.start()
+    return server
 
 
 def _beside(
@@ -111,8 +177,6 @@ def _beside(
         server = HarakaIntake(folder, node)
     elif name == "bare":
         server = BareIntake(folder, node)
-    elif what == "relay":
-        server = MtaqRelay(folder, node, sink=sink)
     elif what == "checks":
         server = MtaqIntake(folder, node, smtp_threads=1)
     else:
@@ -136,7 +200,7 @@ def in_turn(servers: Sequence[Server], case: Case, *, rounds: int, messages: int
         LoadFailed: A message was not answered 250.
     """
     counts = [messages or _messages_for(server, case) for server in servers]
-    if messages and rounds > 1:  # no trial has warmed them up, and Haraka compiles itself while it works
+    if messages and rounds > 1:  # no trial has warmed them up, and Haraka's JIT compiler needs it
         for server in servers:
             measure(server, case, min(messages, _WARM_UP_MESSAGES))
     for _ in range(rounds):

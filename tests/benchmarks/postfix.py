@@ -34,7 +34,6 @@ inet_protocols = ipv4
 mynetworks = 127.0.0.0/8
 smtpd_relay_restrictions = permit_mynetworks, reject
 smtpd_peername_lookup = no
-smtpd_tls_security_level = none
 disable_dns_lookups = yes
 default_process_limit = {processes}
 max_use = 10000
@@ -57,6 +56,8 @@ relay unix - - n - - smtp
 error unix - - n - - error
 discard unix - - n - - discard
 retry unix - - n - - error
+tlsmgr unix - - n 1000? 1 tlsmgr
+tlsproxy unix - - n - 0 tlsproxy
 anvil unix - - n - 1 anvil
 scache unix - - n - 1 scache
 postlog unix-dgram n - n - 1 postlogd
@@ -168,15 +169,23 @@ class PostfixRelay(Postfix):
     """Postfix that passes everything on to a sink, with as many connections as there are sessions.
 
     It does not keep connections: handing one over through its cache takes it longer than a new one to this machine.
+    With a *certificate*, it uses STARTTLS on both sides and does keep them, which saves the handshake.
     """
 
-    def __init__(self, folder: Path, *, sessions: int, sink: SmtpSink, settings: str = "") -> None:
+    def __init__(
+        self, folder: Path, *, sessions: int, sink: SmtpSink, settings: str = "", certificate: Path | None = None
+    ) -> None:
         settings += (
             f"relayhost = [127.0.0.1]:{sink.port}\n"
-            "smtp_connection_cache_on_demand = no\n"
+            f"smtp_connection_cache_on_demand = {'yes' if certificate else 'no'}\n"
             f"initial_destination_concurrency = {sessions}\n"
             f"default_destination_concurrency_limit = {sessions}\n"
         )
+        if certificate is not None:
+            settings += (
+                f"smtpd_tls_security_level = may\nsmtpd_tls_chain_files = {certificate}\n"
+                "smtp_tls_security_level = may\nsmtp_tls_connection_reuse = yes\n"
+            )
         super().__init__(folder, sessions=sessions, settings=settings)
         self._sink = sink
 

@@ -1,18 +1,21 @@
-"""mtaq as it is measured: ``mtaq receive`` or ``mtaq run`` on a RabbitMQ node of our own, with default settings.
+"""mtaq as it is measured: ``mtaq receive`` or ``mtaq run`` with default settings, on a private RabbitMQ node.
 
-A message is answered 250 when the quorum queue has confirmed it; the log is written at its default level, to a file.
+It replies 250 once the quorum queue has confirmed the message, and logs to a file at the default level.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import aiormq
 
-from tests.benchmarks.peers import SmtpSink
+from tests.benchmarks.peers import SmtpSink, end
 from tests.benchmarks.processes import Group, Groups
 from tests.support.instance import ROOT, Relay
 from tests.support.rabbitmq import RabbitNode
@@ -21,13 +24,14 @@ _QUEUE = "mail"
 
 
 class Mtaq:
-    """One instance and its node."""
+    """One instance and its node; without a node, it uses the embedded queue."""
 
     name = "mtaq"
 
-    def __init__(self, folder: Path, node: RabbitNode, *, verb: str, **options: object) -> None:
+    def __init__(self, folder: Path, node: RabbitNode | None, *, verb: str, **options: object) -> None:
         self._node = node
-        self._relay = Relay(folder, node.address, verb=verb, name="mtaq", rabbitmq_inbox=_QUEUE, **options)
+        self._address = f"embedded://{folder / 'queue'}" if node is None else node.address
+        self._relay = Relay(folder, self._address, verb=verb, name="mtaq", **{"rabbitmq_inbox": _QUEUE, **options})
         if "smtp_threads" not in options:
             del self._relay.options["smtp-threads"]  # it has as many processes as it chooses itself
         self.port = self._relay.port
@@ -52,12 +56,11 @@ class Mtaq:
         process = self._relay.process
         assert process is not None
         workers = {f"mtaq {role}": tuple(self._relay.worker_pids(role)) for role in ("receive", "deliver")}
-        beam = int((self._node.directory / "pid").read_text())
-        return {
-            **{name: Group(pids) for name, pids in workers.items() if pids},
-            "mtaq supervisor": Group((process.pid,)),
-            "rabbitmq": Group((beam,), tree=True),
-        }
+        groups = {name: Group(pids) for name, pids in workers.items() if pids}
+        groups["mtaq supervisor"] = Group((process.pid,))
+        if self._node is not None:
+            groups["rabbitmq"] = Group((int((self._node.directory / "pid").read_text()),), tree=True)
+        return groups
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return what it has logged under *name*."""
@@ -92,16 +95,16 @@ class MtaqIntake(Mtaq):
 
     def collect(self) -> int:
         """Empty the inbox; the node tells how many messages that were."""
+        assert self._node is not None
         return messages_purged(self._node, _QUEUE)
 
 
 class MtaqRelay(Mtaq):
     """Reception and delivery, inbox and outbox the same queue; everything goes to a sink."""
 
-    def __init__(self, folder: Path, node: RabbitNode, *, sink: SmtpSink) -> None:
-        super().__init__(
-            folder, node, verb="run", rabbitmq_outbox=_QUEUE, smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port
-        )
+    def __init__(self, folder: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
+        options = {"rabbitmq_outbox": _QUEUE, "smtp_sink_address": "127.0.0.1", "smtp_sink_port": sink.port} | options
+        super().__init__(folder, node, verb="run", **options)
         self._sink = sink
 
     def groups(self) -> Groups:
@@ -119,3 +122,32 @@ class MtaqRelay(Mtaq):
     def collect(self) -> int:
         """Return how many came to the sink."""
         return self._sink.collect()
+
+
+class MtaqScript(MtaqRelay):
+    """A relay with the README's consumer script between its inbox and its outbox."""
+
+    def __init__(self, folder: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
+        super().__init__(folder, node, sink=sink, rabbitmq_inbox="inbox", rabbitmq_outbox="outbox", **options)
+        self._script: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Start the relay, then the script."""
+        super().start()
+        [source] = re.findall(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text("utf-8"), re.M | re.S)
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
+        environment["MTAQ_RABBITMQ_ADDRESS"] = self._address
+        self._script = subprocess.Popen(
+            [sys.executable, "-c", source], cwd=ROOT, env=environment, start_new_session=True
+        )
+
+    def stop(self) -> None:
+        """Stop both."""
+        if self._script is not None:
+            end(self._script)
+        super().stop()
+
+    def groups(self) -> Groups:
+        """The relay's processes and the script."""
+        assert self._script is not None
+        return {**super().groups(), "script": Group((self._script.pid,))}

@@ -113,10 +113,12 @@ def test_every_server_is_measured_and_every_message_counted(folder: Path, what: 
 
 
 @pytest.mark.skipif(not can_run_postfix(), reason="needs a Postfix of our own, which takes root")
+@pytest.mark.long
+@pytest.mark.timeout(900)
 def test_comparison(folder: Path) -> None:
     """One table has a row for each peer and kind of work, with a ratio; signatures are there where both sign."""
     process = bench(folder, "compare", "--quick")
-    assert process.wait(580) == 0, (folder / "output").read_text()
+    assert process.wait(880) == 0, (folder / "output").read_text()
     (path,) = (folder / "results").iterdir()
     runs = json.loads(path.read_text())["runs"]
     assert all(run["arrived"] == run["messages"] for run in runs)
@@ -125,6 +127,19 @@ def test_comparison(folder: Path) -> None:
     assert all(float(row[4].split()[0]) > 0 for row in rows)
     assert left_behind(folder) == []
     assert processes_of(folder) == []
+
+
+@pytest.mark.skipif(not can_run_postfix(), reason="a private Postfix requires root")
+def test_a_single_row(folder: Path) -> None:
+    """Only the selected row is measured, with the README's script as a process of its own."""
+    process = bench(folder, "compare", "--quick", "--plain", "--rows", "script-embedded")
+    assert process.wait(280) == 0, (folder / "output").read_text()
+    (path,) = (folder / "results").iterdir()
+    runs = json.loads(path.read_text())["runs"]
+    assert [(run["server"], run["arrived"], "script" in run["peak_bytes"]) for run in runs] == [
+        ("postfix", 200, False),
+        ("mtaq", 200, True),
+    ]
 
 
 def test_the_bare_server_and_plain_python(folder: Path) -> None:
