@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import orjson
+
 from mtaq.model.table import encoding_of
 from mtaq.runtime import exits
 
@@ -32,3 +34,16 @@ def read_message(file: str, command: str) -> bytes:
     except UnicodeError as error:
         print(f"mtaq {command}: {file}: {error}; save the file as UTF-8", file=sys.stderr)
         sys.exit(exits.DATA)
+
+
+def read_messages(file: str, command: str) -> list[tuple[str, bytes]]:
+    """Return the name and JSON of each message in *file*. In JSON Lines, the names are ``FILE:LINE``."""
+    body = read_message(file, command)
+    first, _, rest = body.strip().partition(b"\n")
+    try:
+        is_json_lines = bool(rest) and isinstance(orjson.loads(first), dict)
+    except orjson.JSONDecodeError:
+        is_json_lines = False
+    if not is_json_lines:
+        return [(file, body)]
+    return [(f"{file}:{number}", line) for number, line in enumerate(body.split(b"\n"), 1) if line.strip()]
