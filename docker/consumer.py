@@ -13,11 +13,11 @@ async def main() -> None:
     """Move messages from the inbox to the outbox until stopped."""
     async with connect(address_from_environment()) as queues:
         queues.stop_on_signals()
-        async for message in queues.consume("inbox", prefetch=100):
+        async for message in queues.consume("inbox"):
             async with message:
                 # Inspect, change or reroute the message here, for example:
                 # message["headers"] = {"prepend": {"X-Passed-On": "yes"}}
-                await queues.publish("outbox", message)
+                message.forward("outbox")
                 print(f"{message.get('message-id', '')}: to <{message.recipient}>", flush=True)
 
 

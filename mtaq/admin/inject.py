@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from typing import NamedTuple
+
+import orjson
 
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.intake import parse_envelope, validate_result_queues
-from mtaq.model.errors import BadMessage
+from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreError
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.outbox import decode_outbox, encode_outbox
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
+from mtaq.store.content import open_message_store
+from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content
+from mtaq.templating.render import check_template
 
 PUBLISH_TIMEOUT_S = 30.0
 #: AMQP limits on ``correlation_id`` and ``priority``.
@@ -51,6 +57,7 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
         parse_envelope(message, settings.deliver)
     except HostFailure as error:
         raise InvalidEnvelope(error.result.description) from error
+    check_template(message, now=utc_now())
     message_id = message.message_id or new_message_id(settings)
     queue_message = QueueMessage(
         body=encode_outbox(message, {} if message.message_id else {"message-id": message_id}),
@@ -67,4 +74,18 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
     Raises:
         BrokerError: The broker did not confirm the message.
     """
-    await broker.publish(settings.queues.rabbitmq_outbox, injection.queue_message, timeout_s=PUBLISH_TIMEOUT_S)
+    queue_message = await _store_large_content(injection.queue_message, settings)
+    await broker.publish(settings.queues.rabbitmq_outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
+
+
+async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:
+    """Move content that the broker might reject to the message store, if there is one."""
+    is_large = len(queue_message.body) > min(OFFLOAD_THRESHOLD_BYTES, settings.queues.rabbitmq_maxsize)
+    if not is_large or (store := open_message_store(settings.storage)) is None:
+        return queue_message
+    try:
+        return replace(queue_message, body=orjson.dumps(await offload_content(orjson.loads(queue_message.body), store)))
+    except StoreError as error:
+        raise BrokerUnavailable(f"cannot write to the message store: {error}") from error
+    finally:
+        await store.close()

@@ -16,6 +16,7 @@ from mtaq.config.file_checks import (
     check_client_cas,
     check_hooks,
     check_spool,
+    check_store_library,
     check_user,
 )
 from mtaq.config.smarthost import LoginError, LoginSettings
@@ -282,6 +283,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("smtp-port", "smtp-secure-port", "metrics-port"), check_ports),
     (("smtp-port", "smtp-secure-port", "metrics-port", "www-port", "www-ip", "www-url", "www-proxies"), check_console),
     (("smtp-enabled", "smtp-certificate", "smtp-key", "user"), check_certificates),
+    (("storage-address",), check_store_library),
     (
         ("smtp-enabled", "smtp-auth", "smtp-auth-plaintext-range", "smtp-certificate", "smtp-key", "user"),
         check_auth_backends,

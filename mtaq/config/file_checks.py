@@ -5,6 +5,7 @@ When mtaq starts as root with ``user`` set, access is checked for that user.
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import pwd
 import ssl
@@ -14,6 +15,7 @@ from mtaq.config.draft import DraftSettings
 from mtaq.config.errors import ConfigProblems
 from mtaq.config.hooks import ExecTarget
 from mtaq.config.logins import AuthBackendConfig, ExecAuthConfig, FileAuthConfig, SystemAuthConfig
+from mtaq.model.extras import describe_missing_extra
 
 SHADOW_FILE = "/etc/shadow"
 """The password file that PAM reads for system accounts."""
@@ -32,6 +34,13 @@ def check_certificates(draft: DraftSettings, findings: ConfigProblems) -> None:
             draft.report_error(findings, problem, "smtp-secure-port")
         elif certificate and key:
             _check_key_pair(draft, findings, certificate, key, port)
+
+
+def check_store_library(draft: DraftSettings, findings: ConfigProblems) -> None:
+    """Check that the library for a message store in a bucket is installed."""
+    address = draft.settings.storage.storage_address
+    if address is not None and address.kind != "dir" and importlib.util.find_spec("obstore") is None:
+        draft.report_error(findings, describe_missing_extra("store"), "storage-address")
 
 
 def _check_key_pair(draft: DraftSettings, findings: ConfigProblems, certificate: str, key: str, port: int) -> None:

@@ -20,7 +20,7 @@ from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
-from mtaq.model.queue_message import QueueDelivery, is_outbox_subqueue
+from mtaq.model.queue_message import STABLE_ID_PREFIX, QueueDelivery, is_outbox_subqueue
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.dsn import RecipientDsn
@@ -35,11 +35,13 @@ REDELIVERED_HEADER: Final = "redelivered"
 def journal_key(delivery: QueueDelivery) -> bytes:
     """Return the journal and claim key of a queue message, which is stable across redeliveries.
 
-    Two publishes of identical JSON are distinguished by their AMQP ``message_id``.
+    Two publishes of identical JSON are distinguished by their AMQP ``message_id``. A script's copy is identified by
+    that ID alone, because the script may change the JSON differently when it processes the original again.
     """
     digest = hashlib.sha256(delivery.publish_id.encode())
     digest.update(b"\0")
-    digest.update(delivery.body)
+    if not delivery.publish_id.startswith(STABLE_ID_PREFIX):
+        digest.update(delivery.body)
     return digest.digest()
 
 

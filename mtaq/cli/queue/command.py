@@ -12,7 +12,7 @@ from mtaq.admin.peek import preview_message, redact_properties
 from mtaq.broker.port import Broker
 from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, argument_type, print_rows
-from mtaq.cli.message_file import read_message
+from mtaq.cli.message_file import read_messages
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue import export, move
 from mtaq.cli.queue.helpers import run_with_broker
@@ -47,7 +47,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     export.add_parsers(commands)
     inject_parser = add_command(subparsers, "inject", _inject, "submit JSON messages to the outbox")
     inject_parser.add_argument(
-        "files", nargs="+", metavar="FILE", help="one JSON message per file; - reads standard input"
+        "files", nargs="+", metavar="FILE", help="a JSON message, or one per line; - reads standard input"
     )
 
 
@@ -136,12 +136,12 @@ def _message_to_json(message: ScannedMessage, *, full: bool) -> dict[str, Any]:
 
 
 def _inject(args: argparse.Namespace) -> int:
-    bodies = [read_message(file, "inject") for file in args.files]
+    files, bodies = zip(*(item for file in args.files for item in read_messages(file, "inject")), strict=True)
 
     async def operation(settings: Settings, broker: Broker) -> list[str]:
         from mtaq.broker.setup import required_queues
 
-        injections = [_prepare_file(file, body, settings) for file, body in zip(args.files, bodies, strict=True)]
+        injections = [_prepare_file(file, body, settings) for file, body in zip(files, bodies, strict=True)]
         await broker.declare(required_queues(settings))
         for injection in injections:
             await inject_message(broker, settings, injection)
@@ -153,11 +153,9 @@ def _inject(args: argparse.Namespace) -> int:
         print(f"mtaq inject: {error}", file=sys.stderr)
         return exits.DATA
     if args.json:
-        print(
-            json.dumps([{"file": file, "message-id": id} for file, id in zip(args.files, ids, strict=True)], indent=2)
-        )
+        print(json.dumps([{"file": file, "message-id": id} for file, id in zip(files, ids, strict=True)], indent=2))
     else:
-        for file, id in zip(args.files, ids, strict=True):
+        for file, id in zip(files, ids, strict=True):
             print(f"{file} is in the outbox as {id}")
     return exits.OK
 
