@@ -80,7 +80,7 @@ def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
         VerificationError: The chain does not pass.
     """
     if any(arc_set.seal.verdict == "fail" for arc_set in chain.sets):
-        raise VerificationError("fail", "a host before found it broken (cv=fail)")
+        raise VerificationError("fail", "an earlier hop marked the chain as failed (cv=fail)")
     *older, newest = chain.sets
     _require_signature(newest.message_signature, chain.instances)
     answers: _Answers = {}

@@ -158,7 +158,7 @@ def _complete_sets(message: SignedMessage) -> list[dict[int, _ArcHeader]]:
     by_name = [_headers_by_instance(message, name) for name in _ARC_HEADERS]
     instances = max(max(headers) for headers in by_name)
     if any(set(headers) != set(range(1, instances + 1)) for headers in by_name):
-        raise BrokenChain("a set is missing or not complete")
+        raise BrokenChain("missing or incomplete ARC set")
     return by_name
 
 
@@ -166,17 +166,17 @@ def _headers_by_instance(message: SignedMessage, name: bytes) -> dict[int, _ArcH
     """Return the *name* headers, keyed by instance."""
     indexes = message.index.get(name, ())
     if not indexes:
-        raise BrokenChain("a set is missing or not complete")
+        raise BrokenChain("missing or incomplete ARC set")
     if len(indexes) > MAX_INSTANCES:
-        raise BrokenChain(f"more than {MAX_INSTANCES} sets")
+        raise BrokenChain(f"more than {MAX_INSTANCES} ARC sets")
     headers: dict[int, _ArcHeader] = {}
     for index in indexes:
         field = message.fields[index]
         instance, tags = _parse_instance(field)
         if not 1 <= instance <= MAX_INSTANCES:
-            raise BrokenChain("i= is not an instance")
+            raise BrokenChain("invalid instance number (i=)")
         if instance in headers:
-            raise BrokenChain("an instance stands twice")
+            raise BrokenChain("duplicate header in an ARC set")
         headers[instance] = _ArcHeader(field, index, tags)
     return headers
 
@@ -212,9 +212,9 @@ def _parse_seal(tags: dict[str, str], digest: bytes, *, is_first: bool) -> ArcSe
     verdict = required_tag(tags, "cv")
     # cv=fail is well-formed, but terminates the chain (RFC 8617 §5.2 step 2).
     if verdict not in (("none", "fail") if is_first else ("pass", "fail")):
-        raise BrokenChain("cv= is not what belongs there")
+        raise BrokenChain("invalid cv= value for this instance")
     if "h" in tags:  # RFC 8617 §4.1.3
-        raise BrokenChain("a seal with h=")
+        raise BrokenChain("h= is not allowed in ARC-Seal")
     return ArcSeal(identify_signature(tags), base64_tag(tags, "b"), digest, verdict)
 
 
@@ -237,7 +237,7 @@ def _parse_signature(header: _ArcHeader) -> Signature | str:
     except (TagError, VerificationError) as error:
         return str(error)
     if _SEAL in signature.signed_headers:  # RFC 8617 §4.1.2
-        return "it covers a seal"
+        return "h= must not include ARC-Seal"
     return signature
 
 
@@ -248,11 +248,11 @@ def _hash_message_signature(
         return ArcMessageSignature(problem=signature)
     relaxed_header, relaxed_body = signature.canonicalization
     if message.body_hash(relaxed=relaxed_body, length=signature.length) != signature.body_hash:
-        return ArcMessageSignature(problem="the body is not the one that was signed")
+        return ArcMessageSignature(problem="body hash mismatch")
     if signature.length is not None and signature.length < message.body_size(relaxed=relaxed_body):
-        return ArcMessageSignature(problem="a part of the body is not signed (l=)")
+        return ArcMessageSignature(problem="part of the body is unsigned (l=)")
     if message.count(b"from") > signature.signed_headers.count(b"from"):
-        return ArcMessageSignature(problem="there is a From that is not signed")
+        return ArcMessageSignature(problem="the message has an additional, unsigned From header")
     return ArcMessageSignature(
         signature, message.signed_hash(header.index, signature.signed_headers, relaxed=relaxed_header)
     )

@@ -71,9 +71,9 @@ def build_arc_set(
     check_signable(message)
     instance = highest_instance(message) + 1
     if is_chain_terminated(message):
-        raise NotSealed("a host before sealed that the chain is broken (cv=fail)")
+        raise NotSealed("an earlier hop sealed the chain as failed (cv=fail)")
     if instance > MAX_INSTANCES:
-        raise NotSealed(f"there are {MAX_INSTANCES} sets already")
+        raise NotSealed(f"the chain already has the maximum of {MAX_INSTANCES} ARC sets")
     verdict = _effective_verdict(verdict, message)
     results_header = b"ARC-Authentication-Results: i=%d; %b" % (instance, results.removesuffix(CRLF)) + CRLF
     covered = _message_signature_names(message, signer) if names is None else tuple(names)
@@ -97,7 +97,7 @@ def _previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) -> list
     try:
         return headers_covered_by_seal(message)
     except BrokenChain as error:
-        raise NotSealed(f"the chain was changed on the way through: {error}") from error
+        raise NotSealed(f"the chain was modified after it was verified: {error}") from error
 
 
 def _message_signature_names(message: SignedMessage, signer: Signer) -> tuple[bytes, ...]:
@@ -109,7 +109,7 @@ def _build_message_signature(
 ) -> bytes:
     message.hash_bodies([(True, None)])
     body_hash = message.body_hash(relaxed=True, length=None)
-    assert body_hash is not None, "without l= no body is too short"
+    assert body_hash is not None, "the body can only be too short with l="
     tags = [
         ("a", signer.key.algorithm),
         ("b", ""),

@@ -122,7 +122,7 @@ def _parse_signature(message: SignedMessage, index: int) -> tuple[SignatureId, S
             return signature_id, VerificationError("neutral", message.problem)
         return signature_id, parse_dkim_signature(tags, signature_id)
     except TagError as error:
-        return signature_id, VerificationError("neutral", f"the signature is malformed: {error}")
+        return signature_id, VerificationError("neutral", f"malformed signature: {error}")
     except VerificationError as error:
         return signature_id, error
 
@@ -135,11 +135,11 @@ def _build_candidate(
     relaxed_header, relaxed_body = signature.canonicalization
     body_hash = message.body_hash(relaxed=relaxed_body, length=signature.length)
     if body_hash is None:
-        return SignatureCandidate(signature_id, error=VerificationError("fail", "the body is shorter than l= says"))
-    if body_hash != signature.body_hash:
         return SignatureCandidate(
-            signature_id, error=VerificationError("fail", "the body is not the one that was signed")
+            signature_id, error=VerificationError("fail", "the body is shorter than the signed length (l=)")
         )
+    if body_hash != signature.body_hash:
+        return SignatureCandidate(signature_id, error=VerificationError("fail", "body hash mismatch"))
     digest = message.signed_hash(index, signature.signed_headers, relaxed=relaxed_header)
     return SignatureCandidate(signature_id, signature, digest, _find_unsigned_content(message, signature))
 
@@ -147,10 +147,10 @@ def _build_candidate(
 def _find_unsigned_content(message: SignedMessage, signature: Signature) -> str | None:
     """Describe any unsigned content that a third party could have added, or return ``None``."""
     if message.count(b"from") > signature.signed_headers.count(b"from"):  # RFC 6376 §8.15
-        return "there is a From that is not signed"
+        return "the message has an additional, unsigned From header"
     size_bytes = message.body_size(relaxed=signature.canonicalization.relaxed_body)
     if signature.length is not None and signature.length < size_bytes:  # RFC 6376 §8.2
-        return f"{size_bytes - signature.length} octets of the body are not signed (l=)"
+        return f"{size_bytes - signature.length} bytes of the body are unsigned (l=)"
     return None
 
 
@@ -168,7 +168,7 @@ def check_dkim(signatures: DkimSignatures, *, now: datetime) -> DnsSteps[DkimRes
     ]
     if signatures.ignored:
         signature_results.append(
-            SignatureResult("policy", SignatureId(), reason=f"{signatures.ignored} more signatures were not looked at")
+            SignatureResult("policy", SignatureId(), reason=f"{signatures.ignored} more signatures were not checked")
         )
     return DkimResult(tuple(signature_results))
 

@@ -60,7 +60,7 @@ def parse_canonicalization(text: str) -> Canonicalization:
     header, slash, body = text.partition("/")
     algorithms = (header, body if slash else "simple")
     if not {"relaxed", "simple"}.issuperset(algorithms):
-        raise TagError("c= is not known")
+        raise TagError("unknown canonicalization (c=)")
     return Canonicalization(*(algorithm == "relaxed" for algorithm in algorithms))
 
 

@@ -69,10 +69,10 @@ def parse_keys(answer: DnsAnswer, algorithm: str) -> list[PublicKey]:
         VerificationError: There is no usable key; the result is ``temperror`` if the lookup failed.
     """
     if answer.status is DnsStatus.FAILED:
-        raise VerificationError("temperror", "the key cannot be looked up now")
+        raise VerificationError("temperror", "temporary DNS failure looking up the public key")
     if answer.status is not DnsStatus.RECORDS:
-        raise VerificationError("permerror", "there is no key")
-    keys, last_error = [], VerificationError("permerror", "there is no key")
+        raise VerificationError("permerror", "no public key found in DNS")
+    keys, last_error = [], VerificationError("permerror", "no public key found in DNS")
     for strings in answer.records[:_MAX_RECORDS]:
         try:
             record = b"".join(strings)
@@ -95,7 +95,7 @@ def parse_key_record(record: bytes, algorithm: str) -> PublicKey:
         tags = parse_tags(record)
         key_data = base64_tag(tags, "p") if tags.get("p") else b""
     except TagError as error:
-        raise VerificationError("permerror", f"the key record is malformed: {error}") from error
+        raise VerificationError("permerror", f"malformed key record: {error}") from error
     if problem := _find_record_problem(tags, algorithm):
         raise VerificationError("permerror", problem)
     flags = list_tag(tags, "t")
@@ -107,15 +107,15 @@ _parse_key_record_cached = lru_cache(maxsize=512)(parse_key_record)
 
 def _find_record_problem(tags: Mapping[str, str], algorithm: str) -> str | None:
     if tags.get("v", "DKIM1") != "DKIM1" or "p" not in tags:
-        return "the record is not a key"
+        return "the DNS record is not a DKIM key record"
     if not tags["p"]:
-        return "the key is revoked"
+        return "the key has been revoked"
     if tags.get("k", "rsa") != ALGORITHMS[algorithm]:
-        return "the key is for another algorithm"
+        return "the key type does not match the signature algorithm"
     if "h" in tags and "sha256" not in list_tag(tags, "h"):
-        return "the key is for other hashes"
+        return "the key does not allow SHA-256 (h=)"
     if not {"*", "email"}.intersection(list_tag(tags, "s") or ("*",)):
-        return "the key is not for mail"
+        return "the key is not valid for email (s=)"
     return None
 
 
@@ -123,19 +123,21 @@ def _load_public_key(key_data: bytes, key_type: str) -> RSAPublicKey | Ed25519Pu
     try:
         key = Ed25519PublicKey.from_public_bytes(key_data) if key_type == "ed25519" else load_der_public_key(key_data)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise VerificationError("permerror", "the key is malformed") from error
+        raise VerificationError("permerror", "malformed public key") from error
     if isinstance(key, RSAPublicKey):
         return _check_key_size(key)
     if not isinstance(key, Ed25519PublicKey) or key_type != "ed25519":
-        raise VerificationError("permerror", "the key is for another algorithm")
+        raise VerificationError("permerror", "the key type does not match the signature algorithm")
     return key
 
 
 def _check_key_size(key: RSAPublicKey) -> RSAPublicKey:
     if key.key_size < MIN_RSA_BITS:
-        raise VerificationError("policy", f"the key has {key.key_size} bits, fewer than {MIN_RSA_BITS} (RFC 8301)")
+        raise VerificationError(
+            "policy", f"the key is too short: {key.key_size} bits (RFC 8301 requires {MIN_RSA_BITS})"
+        )
     if key.key_size > MAX_RSA_BITS or key.public_numbers().e.bit_length() > _MAX_EXPONENT_BITS:
-        raise VerificationError("permerror", f"the key has more than {MAX_RSA_BITS} bits, or a large exponent")
+        raise VerificationError("permerror", f"the key exceeds {MAX_RSA_BITS} bits, or its exponent is too large")
     return key
 
 
@@ -152,7 +154,7 @@ def verify_signature(
     """
     keys = [key for key in parse_keys(answer, signature_id.algorithm) if exact_domain or not key.exact_domain]
     if not keys:
-        raise VerificationError("permerror", "the key is not for domains below d=")
+        raise VerificationError("permerror", "the key does not allow a subdomain in i= (t=s)")
     if not any(key.verifies(signature, digest) for key in keys):
-        testing = ", and its domain is testing (t=y)" if any(key.testing for key in keys) else ""
-        raise VerificationError("fail", "the signature does not match" + testing)
+        testing = "; the key is in test mode (t=y)" if any(key.testing for key in keys) else ""
+        raise VerificationError("fail", "signature verification failed" + testing)

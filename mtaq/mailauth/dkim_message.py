@@ -118,9 +118,9 @@ def _header_end(content: bytes) -> tuple[int, int]:
 
 def _find_header_problem(section: bytes, end: int) -> str | None:
     if end > MAX_HEADER_BYTES:
-        return f"the header section has more than {MAX_HEADER_BYTES} octets"
+        return f"the header section exceeds {MAX_HEADER_BYTES} bytes"
     # Mail clients treat a bare CR or LF as a line ending, and would see different headers than were signed.
     crlf_count = section.count(b"\r\n")
     if section.count(b"\r") != crlf_count or section.count(b"\n") != crlf_count:
-        return "the header section has a bare CR or LF"
+        return "the header section contains a bare CR or LF"
     return None

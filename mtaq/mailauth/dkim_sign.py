@@ -102,14 +102,14 @@ def check_signable(message: SignedMessage) -> None:
     if message.problem is not None:
         raise CannotSign(message.problem)
     if not 1 <= message.count(b"from") <= MAX_FIELDS:  # RFC 6376 §5.4: every From header must be signed
-        raise CannotSign("there is no From field" if not message.count(b"from") else "there are too many From fields")
+        raise CannotSign("no From header" if not message.count(b"from") else "too many From headers")
 
 
 def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> bytes:
     names = select_signed_names(message, (*SIGNED_HEADERS, *signer.extra_headers), signer.oversigned)
     relaxed_header, relaxed_body = signer.canonicalization
     body_hash = message.body_hash(relaxed=relaxed_body, length=None)
-    assert body_hash is not None, "without l= no body is too short"
+    assert body_hash is not None, "the body can only be too short with l="
     tags = [
         ("v", "1"),
         ("a", signer.key.algorithm),
@@ -154,7 +154,7 @@ def timestamp_tags(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
     if expires_at is None:
         return
     if int(expires_at.timestamp()) <= int(now.timestamp()):
-        raise CannotSign("the signature would have expired already")
+        raise CannotSign("the signature's expiry time is in the past")
     yield "x", str(int(expires_at.timestamp()))
 
 

@@ -61,17 +61,17 @@ def load_key(pem: str) -> SigningKey:
         UnusableKey: The key is malformed, encrypted, or of an unsupported type or size.
     """
     if len(pem) > MAX_PEM_LENGTH:
-        raise UnusableKey(f"the key has more than {MAX_PEM_LENGTH} characters")
+        raise UnusableKey(f"the key is longer than {MAX_PEM_LENGTH} characters")
     try:
         key = load_pem_private_key(pem.encode(), password=None)
     except TypeError:
-        raise UnusableKey("the key is encrypted") from None
+        raise UnusableKey("the key is encrypted; remove its passphrase") from None
     except (ValueError, UnsupportedAlgorithm):
-        raise UnusableKey("not a private key in PEM") from None
+        raise UnusableKey("not a PEM private key") from None
     if isinstance(key, Ed25519PrivateKey):
         return SigningKey("ed25519-sha256", is_quick=True, _key=key)
     if not isinstance(key, RSAPrivateKey):
-        raise UnusableKey("neither an RSA nor an Ed25519 key")
+        raise UnusableKey("unsupported key type; expected RSA or Ed25519")
     if not MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS:  # RFC 8301 §3.2
-        raise UnusableKey(f"the RSA key has {key.key_size} bits, not {MIN_RSA_BITS} to {MAX_RSA_BITS}")
+        raise UnusableKey(f"the RSA key has {key.key_size} bits; expected {MIN_RSA_BITS} to {MAX_RSA_BITS}")
     return SigningKey("rsa-sha256", is_quick=key.key_size <= _MAX_FAST_RSA_BITS, _key=key)

@@ -104,9 +104,9 @@ class Signature:
     def time_error(self, now: datetime) -> str | None:
         """Return why the signature is not valid at *now*, or ``None`` if it is (RFC 6376 §3.5)."""
         if self.expires_at_s is not None and self.expires_at_s < (now - CLOCK_TOLERANCE).timestamp():
-            return "it has expired"
+            return "the signature has expired (x=)"
         if self.signed_at_s is not None and self.signed_at_s > (now + CLOCK_TOLERANCE).timestamp():
-            return "it was made in the future"
+            return "the signature timestamp is in the future (t=)"
         return None
 
 
@@ -148,7 +148,7 @@ def parse_algorithm(tags: Mapping[str, str]) -> str:
     if algorithm == "rsa-sha1":
         raise VerificationError("policy", "rsa-sha1 is not accepted (RFC 8301)")
     if algorithm not in ALGORITHMS:
-        raise TagError("a= is not known")
+        raise TagError("unknown signature algorithm (a=)")
     return algorithm
 
 
@@ -159,16 +159,16 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
 
     Raises:
         TagError: A tag is missing or malformed.
-        VerificationError: The algorithm is obsolete, or From is not signed.
+        VerificationError: The algorithm is obsolete, or the From header is not signed.
     """
     parse_algorithm(tags)
     name_tag(tags, "d", 2)
     name_tag(tags, "s", 1)
     if "q" in tags and "dns/txt" not in list_tag(tags, "q"):
-        raise TagError("q= is not known")
+        raise TagError("unknown query method (q=)")
     body_hash = base64_tag(tags, "bh")
     if len(body_hash) != _SHA256_BYTES:
-        raise TagError("bh= is not a SHA-256")
+        raise TagError("bh= is not a SHA-256 hash")
     signed_at_s, expires_at_s = number_tag(tags, "t", _TIME_DIGITS), number_tag(tags, "x", _TIME_DIGITS)
     if signed_at_s is not None and expires_at_s is not None and expires_at_s <= signed_at_s:
         raise TagError("x= is not later than t=")
@@ -188,7 +188,7 @@ def _parse_signed_headers(tags: Mapping[str, str]) -> tuple[bytes, ...]:
     required_tag(tags, "h")
     names = tuple(name.lower().encode("utf-8") for name in list_tag(tags, "h"))
     if b"from" not in names:  # RFC 6376 §5.4: the one field that every signature covers
-        raise VerificationError("permerror", "From is not signed")
+        raise VerificationError("permerror", "the From header is not signed (h=)")
     return names
 
 
@@ -197,7 +197,7 @@ def parse_dkim_signature(tags: Mapping[str, str], signature_id: SignatureId) -> 
 
     Raises:
         TagError: A tag is missing or malformed.
-        VerificationError: The algorithm is obsolete, or From is not signed.
+        VerificationError: The algorithm is obsolete, or the From header is not signed.
     """
     if required_tag(tags, "v") != "1":
         raise TagError("v= is not 1")
@@ -207,10 +207,10 @@ def parse_dkim_signature(tags: Mapping[str, str], signature_id: SignatureId) -> 
     identity = decode_dkim_quoted_printable(tags["i"])
     _, at, host = identity.rpartition("@")
     if not at or len(identity) > _MAX_IDENTITY:
-        raise TagError("i= is not an identity")
-    host = normalize_domain(host, "the domain of i=", 2)
+        raise TagError("i= is not a valid identity")
+    host = normalize_domain(host, "the domain in i=", 2)
     if host == signature_id.domain:
         return signature
     if not host.endswith("." + signature_id.domain):
-        raise TagError("i= is not of the domain d=")
+        raise TagError("the domain in i= does not match d=")
     return dataclasses.replace(signature, exact_domain=False)

@@ -39,11 +39,11 @@ def parse_tags(data: bytes) -> dict[str, str]:
         TagError: The list is too long, not UTF-8, malformed, or has a duplicate tag.
     """
     if len(data) > MAX_TAG_LIST_BYTES:
-        raise TagError(f"more than {MAX_TAG_LIST_BYTES} octets")
+        raise TagError(f"the tag list exceeds {MAX_TAG_LIST_BYTES} bytes")
     try:
         parts = data.decode("utf-8").split(";")
     except UnicodeDecodeError as error:
-        raise TagError("not UTF-8") from error
+        raise TagError("invalid UTF-8") from error
     if len(parts) > 1 and not parts[-1].strip(_FWS):
         parts.pop()  # the list may end with a semicolon
     tags: dict[str, str] = {}
@@ -51,9 +51,9 @@ def parse_tags(data: bytes) -> dict[str, str]:
         name, equals, value = part.partition("=")
         name, value = name.strip(_FWS), value.strip(_FWS)
         if not equals or not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
-            raise TagError("not a list of tags")
+            raise TagError("invalid tag list")
         if name in tags:
-            raise TagError("a tag stands twice")
+            raise TagError("duplicate tag")
         tags[name] = value
     return tags
 
@@ -89,7 +89,7 @@ def base64_tag(tags: Mapping[str, str], name: str) -> bytes:
     try:
         return base64.b64decode(_WHITESPACE.sub("", required_tag(tags, name)), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise TagError(f"{name}= is not base64") from error
+        raise TagError(f"{name}= is not valid base64") from error
 
 
 def number_tag(tags: Mapping[str, str], name: str, max_digits: int) -> int | None:
@@ -150,11 +150,11 @@ def decode_dkim_quoted_printable(value: str) -> str:
     """
     data = _WHITESPACE.sub("", value).encode("utf-8")
     if data.count(b"=") != len(_QUOTED.findall(data)):
-        raise TagError("not in dkim-quoted-printable")
+        raise TagError("invalid quoted-printable encoding")
     try:
         text = _QUOTED.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), data).decode("utf-8")
     except UnicodeDecodeError as error:
-        raise TagError("not UTF-8") from error
+        raise TagError("invalid UTF-8") from error
     if not text.isprintable():
-        raise TagError("control characters")
+        raise TagError("a tag value contains control characters")
     return text

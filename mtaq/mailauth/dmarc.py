@@ -115,7 +115,7 @@ def find_policy(author: str, tree: DmarcTree) -> DnsSteps[AuthorPolicy]:
         return AuthorPolicy(DmarcResult("none", author), None, tree)
     policy_domain, record = match
     if record.policy is None:
-        reason = f"the record of {policy_domain} has no valid policy"
+        reason = f"the DMARC record of {policy_domain} has no valid policy"
         return AuthorPolicy(DmarcResult("none", author, reason=reason), None, tree)
     try:
         policy = yield from _select_policy(author, policy_domain, record, tree)
@@ -202,16 +202,16 @@ def _check_alignment(
     if spf is True or dkim is True:
         return replace(result, result="pass")
     if spf is None or dkim is None:
-        return replace(result, result="temperror", reason="the domains to align with were not found out")
+        return replace(result, result="temperror", reason="temporary DNS failure while checking alignment")
     # An SPF or DKIM temperror matters only if that domain could have made the message pass.
     if (yield from tree.check_alignment(author, identifiers.spf_unknown, strict=record.strict_spf)) is not False:
-        return replace(result, result="temperror", reason="SPF of an aligned domain was not found out")
+        return replace(result, result="temperror", reason="temporary SPF error for an aligned domain")
     if (yield from tree.check_alignment(author, identifiers.dkim_unknown, strict=record.strict_dkim)) is not False:
-        return replace(result, result="temperror", reason="a signature of an aligned domain could not be checked")
+        return replace(result, result="temperror", reason="temporary DKIM error for an aligned domain")
     return replace(result, result="fail", reason=_failure_reason(result, identifiers))
 
 
 def _failure_reason(result: DmarcResult, identifiers: _Identifiers) -> str:
     passed = ", ".join([*(f"spf {name}" for name in identifiers.spf), *(f"dkim {name}" for name in identifiers.dkim)])
     reason = f"not aligned: {passed}" if passed else "neither SPF nor DKIM passed"
-    return f"{reason}; policy of {result.policy_domain}" + (", in test mode" if result.test else "")
+    return f"{reason}; policy from {result.policy_domain}" + (", in test mode" if result.test else "")

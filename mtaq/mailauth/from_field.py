@@ -76,7 +76,7 @@ def find_author_domains(content: bytes) -> AuthorDomains:
         value = _find_from_header(content)
     except _Malformed as error:
         return AuthorDomains((), str(error))
-    return AuthorDomains((), "no From field") if value is None else parse_from_header(value)
+    return AuthorDomains((), "no From header") if value is None else parse_from_header(value)
 
 
 def find_author_addresses(content: bytes) -> list[Address]:
@@ -92,12 +92,12 @@ def find_author_addresses(content: bytes) -> list[Address]:
             raise _Malformed("malformed header section")
         return []
     if len(value) > MAX_FIELD_BYTES:
-        raise _Malformed("the From field is too long")
+        raise _Malformed("the From header is too long")
     tokens = list(_tokenize(value))
     _reject_disguised_address(tokens)
     addresses = list(_iter_addresses(tokens))
     if not addresses:
-        raise _Malformed("no domain in the From field")
+        raise _Malformed("no domain in the From header")
     return addresses
 
 
@@ -110,7 +110,7 @@ def _find_from_header(content: bytes) -> bytes | None:
     if not values:
         return None
     if len(values) > 1 or _count_lenient_from(content[:end]) > 1:
-        raise _Malformed("several From fields")
+        raise _Malformed("multiple From headers")
     return unfold(values[0])
 
 
@@ -130,7 +130,7 @@ def _count_lenient_from(section: bytes) -> int:
 def parse_from_header(value: bytes) -> AuthorDomains:
     """Return the Author Domains in the *value* of one From header."""
     if len(value) > MAX_FIELD_BYTES:
-        return AuthorDomains((), "the From field is too long")
+        return AuthorDomains((), "the From header is too long")
     try:
         tokens = list(_tokenize(value))
         _reject_disguised_address(tokens)
@@ -138,9 +138,9 @@ def parse_from_header(value: bytes) -> AuthorDomains:
     except _Malformed as error:
         return AuthorDomains((), str(error))
     if not domains:
-        return AuthorDomains((), "no domain in the From field")
+        return AuthorDomains((), "no domain in the From header")
     if len(domains) > MAX_DOMAINS:
-        return AuthorDomains((), "too many domains in the From field")
+        return AuthorDomains((), "too many domains in the From header")
     return AuthorDomains(domains)
 
 
@@ -163,13 +163,13 @@ def _tokenize(value: bytes) -> Iterator[_Token]:
             return
         match = _TOKEN.match(value, position)
         if match is None:
-            raise _Malformed("the From field holds control characters, or a quote that does not end")
+            raise _Malformed("control character or unterminated quote in the From header")
         position, kind = match.end(), match.lastgroup or ""
         if kind == "comment":
             position = _skip_comment(value, position)
         elif kind != "blank":
             yield _Token(kind, match[0])
-    raise _Malformed("the From field is too long")
+    raise _Malformed("the From header is too long")
 
 
 def _skip_comment(value: bytes, position: int) -> int:
@@ -181,7 +181,7 @@ def _skip_comment(value: bytes, position: int) -> int:
             return match.end()
         if match[0] == b"\x00":
             break
-    raise _Malformed("a comment in the From field does not end")
+    raise _Malformed("unterminated comment in the From header")
 
 
 def _reject_disguised_address(tokens: list[_Token]) -> None:
@@ -201,7 +201,7 @@ def _reject_disguised_address(tokens: list[_Token]) -> None:
             break
         previous = text
     if disguised:
-        raise _Malformed("a name in the From field stands for an address")
+        raise _Malformed("a display name in the From header poses as an address")
 
 
 def _iter_domains(tokens: list[_Token]) -> Iterator[str]:
@@ -234,7 +234,7 @@ def _iter_addresses(tokens: list[_Token]) -> Iterator[Address]:
             break
         words = []
     if words:
-        raise _Malformed("an address in the From field has no domain name")
+        raise _Malformed("an address in the From header has no valid domain")
 
 
 def _join_local_part(words: list[_Token]) -> str:
@@ -270,5 +270,5 @@ def _parse_domain(tokens: list[_Token], position: int) -> tuple[str, int]:
     is_terminated = position == len(tokens) or tokens[position].text in _ENDS_DOMAIN
     domain = a_label_domain(text.decode("utf-8", "replace")) if is_terminated else None
     if domain is None:
-        raise _Malformed("an address in the From field has no domain name")
+        raise _Malformed("an address in the From header has no valid domain")
     return domain, position

@@ -79,7 +79,7 @@ class SpfResult:
         """The SMTP reply text for a ``fail``, attributing any explanation to the domain (RFC 7208 §6.2, §11.5)."""
         explanation = self.identity.explanation
         if explanation is None:
-            return f"SPF: {self.client_ip} may not send for {_sanitize(self.domain, MAX_HELO_LENGTH)}"
+            return f"SPF: {self.client_ip} is not allowed to send mail for {_sanitize(self.domain, MAX_HELO_LENGTH)}"
         return f"SPF: {_sanitize(self.domain, MAX_HELO_LENGTH)} explains: {explanation}"[:440]
 
     def to_json(self) -> Sequence[dict[str, Any]]:

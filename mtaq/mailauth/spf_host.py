@@ -133,9 +133,9 @@ class SpfEvaluator:
 
     def _reason(self, match: _Match) -> str:
         if match.result == "none":
-            return f"{self._domain} has no record" if self._domain else "no domain name"
-        term = "nothing" if match.text is None else match.text
-        return f"{term} in the record of {match.domain} matches {self._client.ip}"
+            return f"{self._domain} has no SPF record" if self._domain else "no valid domain to check"
+        term = "no mechanism" if match.text is None else match.text
+        return f"{self._client.ip} matches {term} in the SPF record of {match.domain}"
 
     def _check_host(self, domain: str) -> DnsSteps[_Match]:
         record = yield from self._fetch_record(domain)
@@ -156,7 +156,7 @@ class SpfEvaluator:
         target = yield from self._expand_domain(redirect, domain)
         match = yield from self._check_host(target)
         if match.result == "none":
-            raise _Permerror(f"redirect= in the record of {domain} leads to no record")
+            raise _Permerror(f"the redirect= target of {domain} has no SPF record")
         return match
 
     def _fetch_record(self, domain: str) -> DnsSteps[SpfRecord | None]:
@@ -166,7 +166,7 @@ class SpfEvaluator:
         answer = yield from self._query(domain, "TXT")
         texts = [text for strings in answer.records if is_record(text := b"".join(strings).decode("latin-1"))]
         if len(texts) > 1:
-            raise _Permerror(f"{domain} has {len(texts)} records")
+            raise _Permerror(f"{domain} has {len(texts)} SPF records; only one is allowed")
         return parse_record(texts[0]) if texts else None
 
     def _matches_without_dns(self, directive: Directive) -> bool | None:
@@ -204,7 +204,7 @@ class SpfEvaluator:
     def _matches_include(self, target: str) -> DnsSteps[bool]:
         match = yield from self._check_host(target)
         if match.result == "none":
-            raise _Permerror(f"{_display_name(target)} is included and has no record")
+            raise _Permerror(f"included domain {_display_name(target)} has no SPF record")
         return match.result == "pass"
 
     def _matches_a(self, answer: DnsAnswer, directive: Directive) -> bool:
@@ -219,7 +219,7 @@ class SpfEvaluator:
         self._count_void(answer)
         hosts = [host for _, host in sorted(answer.records)]
         if len(hosts) > MAX_MX:
-            raise _Permerror(f"{_display_name(target)} has more than {MAX_MX} mail hosts")
+            raise _Permerror(f"{_display_name(target)} has more than {MAX_MX} MX records")
         answers = yield from self._query_all([DnsQuery(host, self._address_type) for host in hosts])
         is_void = False
         for host, addresses in zip(hosts, answers, strict=True):
@@ -310,13 +310,13 @@ class SpfEvaluator:
     def _count_term(self) -> None:
         self._dns_terms += 1
         if self._dns_terms > MAX_DNS_TERMS:
-            raise _Permerror(f"more than {MAX_DNS_TERMS} terms that ask DNS")
+            raise _Permerror(f"too many DNS lookups (the limit is {MAX_DNS_TERMS})")
 
     def _count_void(self, answer: DnsAnswer) -> None:
         if answer.status is not DnsStatus.RECORDS and answer is not _NO_NAME:
             self._void_lookups += 1
             if self._void_lookups > MAX_VOID_LOOKUPS:
-                raise _Permerror(f"more than {MAX_VOID_LOOKUPS} names without records")
+                raise _Permerror(f"too many void DNS lookups (the limit is {MAX_VOID_LOOKUPS})")
 
     def _query(self, name: str, record_type: RecordType) -> DnsSteps[DnsAnswer]:
         """Return the answer to one query, raising ``_Temperror`` if the lookup fails."""
@@ -329,7 +329,7 @@ class SpfEvaluator:
         missing = [query for query in queries if query not in dns_cache and is_valid_dns_name(query.name)]
         if missing:
             if len(dns_cache) + len(missing) > MAX_QUERIES:
-                raise _Permerror("too many DNS questions")
+                raise _Permerror("too many DNS queries")
             missing = list(dict.fromkeys(missing))
             dns_cache.update(zip(missing, (yield missing), strict=True))
         return [dns_cache.get(query, _NO_NAME) for query in queries]
@@ -344,9 +344,9 @@ def is_valid_dns_name(name: str) -> bool:
 
 def _require_answer(answer: DnsAnswer, name: str) -> DnsAnswer:
     if answer.status is DnsStatus.FAILED:
-        raise _Temperror(f"no answer from DNS for {_display_name(name)}")
+        raise _Temperror(f"DNS lookup failed for {_display_name(name)}")
     return answer
 
 
 def _display_name(name: str) -> str:
-    return name if len(name) <= 80 and _is_printable(name) else "a name that is none"
+    return name if len(name) <= 80 and _is_printable(name) else "(invalid name)"

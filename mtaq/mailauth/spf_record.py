@@ -110,7 +110,7 @@ def parse_record(text: str) -> SpfRecord:
 
 def _parse(text: str) -> SpfRecord:
     if not _is_printable(text):
-        raise SpfSyntaxError("the record is not printable ASCII")
+        raise SpfSyntaxError("the SPF record is not printable ASCII")
     directives: list[Directive] = []
     modifiers: dict[str, MacroString] = {}
     non_ip_terms = 0
@@ -122,7 +122,7 @@ def _parse(text: str) -> SpfRecord:
             _add_modifier(modifiers, modifier[1].lower(), modifier[2])
         non_ip_terms += modifier is not None or directives[-1].mechanism not in ("ip4", "ip6")
         if non_ip_terms > MAX_NON_IP_TERMS:
-            raise SpfSyntaxError(f"more than {MAX_NON_IP_TERMS} terms that are no addresses")
+            raise SpfSyntaxError(f"more than {MAX_NON_IP_TERMS} terms other than ip4 and ip6")
     return SpfRecord(tuple(directives), modifiers.get("redirect"), modifiers.get("exp"))
 
 
@@ -136,7 +136,7 @@ def _add_modifier(modifiers: dict[str, MacroString], name: str, value: str) -> N
         )  # unknown modifiers are ignored but must be valid (RFC 7208 §6)
         return
     if name in modifiers:
-        raise SpfSyntaxError(f"{name}= stands there twice")
+        raise SpfSyntaxError(f"duplicate {name}= modifier")
     modifiers[name] = _parse_domain(value)
 
 
@@ -151,13 +151,13 @@ def _parse_directive(term: str) -> Directive:
 
 def _parse_all(directive: Directive, argument: str) -> Directive:
     if argument:
-        raise SpfSyntaxError(f"{_truncate(directive.text)} may have no argument")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} does not take an argument")
     return directive
 
 
 def _parse_required_domain(directive: Directive, argument: str) -> Directive:
     if not argument.startswith(":"):
-        raise SpfSyntaxError(f"{_truncate(directive.text)} needs a domain")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} requires a domain")
     return directive._replace(target=_parse_domain(argument[1:]))
 
 
@@ -177,7 +177,7 @@ def _parse_domain_and_cidr(directive: Directive, argument: str) -> Directive:
 def _parse_ip4(directive: Directive, argument: str) -> Directive:
     match = _match_ip4(argument)
     if match is None:
-        raise SpfSyntaxError(f"{_truncate(directive.text)} is no IPv4 network")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} is not a valid IPv4 network")
     a, b, c, d, digits = match.groups()
     network = (int(a) << 24) | (int(b) << 16) | (int(c) << 8) | int(d)
     text, result, mechanism, *_ = directive
@@ -191,7 +191,7 @@ def _parse_ip6(directive: Directive, argument: str) -> Directive:
     except ValueError:
         network = None
     if match is None or network is None:
-        raise SpfSyntaxError(f"{_truncate(directive.text)} is no IPv6 network")
+        raise SpfSyntaxError(f"{_truncate(directive.text)} is not a valid IPv6 network")
     return directive._replace(bits6=_parse_prefix_length(directive, match[2], 128), network=network)
 
 
@@ -210,7 +210,7 @@ _MECHANISMS: dict[str, tuple[Mechanism, Callable[[Directive, str], Directive]]] 
 def _parse_prefix_length(directive: Directive, digits: str | None, max_bits: int) -> int:
     bits = max_bits if digits is None else int(digits)
     if bits > max_bits:
-        raise SpfSyntaxError(f"the prefix of {_truncate(directive.text)} is too long")
+        raise SpfSyntaxError(f"invalid prefix length in {_truncate(directive.text)}")
     return bits
 
 
@@ -221,7 +221,7 @@ def _parse_domain(text: str) -> MacroString:
         return pieces
     _, dot, top = text.removesuffix(".").rpartition(".")
     if not dot or top.isdigit() or not _is_hyphenated(top):
-        raise SpfSyntaxError(f"{_truncate(text)} is no domain")
+        raise SpfSyntaxError(f"{_truncate(text)} is not a valid domain")
     return pieces
 
 
@@ -251,7 +251,7 @@ def _parse_macro_string(text: str, *, is_explanation: bool) -> tuple[MacroString
 
 def _check_literal(text: str) -> str:
     if "%" in text:
-        raise SpfSyntaxError(f"{_truncate(text)} is no macro")
+        raise SpfSyntaxError(f"{_truncate(text)} is not a valid macro")
     return text
 
 
@@ -260,10 +260,10 @@ def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
     if sign:
         return {"%": "%", "_": " ", "-": "%20"}[sign]
     if letter in "crtCRT" and not is_explanation:
-        raise SpfSyntaxError(f"{match[0]} is for explanations only")
+        raise SpfSyntaxError(f"macro {match[0]} is only allowed in exp= text")
     significant_digits = digits.lstrip("0")
     if digits and not significant_digits:
-        raise SpfSyntaxError(f"{_truncate(match[0])} keeps no part")
+        raise SpfSyntaxError(f"the part count in macro {_truncate(match[0])} must not be zero")
     parts = (int(significant_digits) if len(significant_digits) < 5 else _ALL_PARTS) if significant_digits else None
     return Macro(letter.lower(), parts, bool(reverse), delimiters or ".", letter.isupper())
 

@@ -210,6 +210,6 @@ async def test_a_key_that_is_none(tmp_path: Path) -> None:
         await world.deliver(signed(dkim=RSA | {"key": "-----BEGIN PRIVATE KEY-----\nSECRET\n"}))
         result = world.result("results")
         assert (result["state"], result["result"]) == ("process", "invalid")
-        assert result["description"] == "dkim.key: not a private key in PEM"
+        assert result["description"] == "dkim.key: not a PEM private key"
         assert sink.lines() == []
         assert "SECRET" not in repr([stored.json for stored in world.queues.stored["results"]])

@@ -205,11 +205,11 @@ async def failure(world: World, message: OutboxMessage) -> Any:
 @pytest.mark.parametrize(
     ("asked", "description"),
     [
-        (ED | {"key": "SECRET"}, "dkim.key: not a private key in PEM"),
-        ([ED, ED | {"key": "SECRET"}], "dkim[1].key: not a private key in PEM"),
+        (ED | {"key": "SECRET"}, "dkim.key: not a PEM private key"),
+        ([ED, ED | {"key": "SECRET"}], "dkim[1].key: not a PEM private key"),
         (ED | {"domain": "no domain"}, "dkim.domain is not a domain name"),
         (ED | {"selector": "-"}, "dkim.selector is not a domain name"),
-        (ED | {"expire": "2026-01-01 00:00:00"}, "dkim: the signature would have expired already"),
+        (ED | {"expire": "2026-01-01 00:00:00"}, "dkim: the signature's expiry time is in the past"),
     ],
 )
 async def test_a_message_that_cannot_be_signed_fails(asked: Any, description: str) -> None:
@@ -223,7 +223,7 @@ async def test_a_message_without_from_fails() -> None:
     """It asked for a signature, and none can be valid."""
     ending = await failure(World(), outbox(dkim=ED, mime="Subject: x\r\n\r\n"))
     assert (ending.state, ending.result, ending.final) == ("process", "invalid", True)
-    assert ending.description == "dkim: there is no From field"
+    assert ending.description == "dkim: no From header"
 
 
 async def test_an_operators_key_that_cannot_be_used_defers() -> None:
@@ -231,7 +231,7 @@ async def test_an_operators_key_that_cannot_be_used_defers() -> None:
     world = World(replace(state_key(), pem="SECRET"))
     ending = await failure(world, outbox())
     assert (ending.state, ending.result, ending.final, ending.code) == ("process", "error", False, 451)
-    assert ending.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a private key in PEM")
+    assert ending.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a PEM private key")
 
 
 async def test_nobody_can_tell_whose_it_is() -> None:
@@ -239,7 +239,7 @@ async def test_nobody_can_tell_whose_it_is() -> None:
     world = World(state_key())
     transaction = await world.plan(outbox(mime="Subject: x\r\n\r\n"))
     assert transaction.prepare_for_peer is None
-    assert world.unsigned == ["cannot select a DKIM key: no From field"]
+    assert world.unsigned == ["cannot select a DKIM key: no From header"]
 
 
 # Seals.
@@ -330,7 +330,7 @@ async def test_a_chain_that_is_broken() -> None:
     assert said(content, b"arc-seal")["cv"] == "fail"
     again = World()
     assert (await again.sent(outbox(dkim=ARC, mime=content.decode()))).content == content
-    assert again.unsigned == ["not sealed: a host before sealed that the chain is broken (cv=fail)"]
+    assert again.unsigned == ["not sealed: an earlier hop sealed the chain as failed (cv=fail)"]
 
 
 @pytest.mark.parametrize(

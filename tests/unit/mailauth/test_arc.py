@@ -115,12 +115,19 @@ def test_a_set_is_whole_or_nothing(name: bytes, instance: int) -> None:
     content = chain(3)
     assert judged(without(content, b"%s: i=%d" % (name, instance)))[0] == "fail"
     field = next(f for f in content.split(b"\r\n") if f.startswith(b"%s: i=%d" % (name, instance)))
-    assert judged(field + b"\r\n" + content) == ("fail", "an instance stands twice")
+    assert judged(field + b"\r\n" + content) == ("fail", "duplicate header in an ARC set")
 
 
-@pytest.mark.parametrize(("i", "reason"), [("0", "i= is not an instance"), ("51", "i= is not an instance"),
-                                           ("x", "i= is not a number"), ("-1", "i= is not a number"),
-                                           ("3", "a set is missing or not complete")])  # fmt: skip
+@pytest.mark.parametrize(
+    ("i", "reason"),
+    [
+        ("0", "invalid instance number (i=)"),
+        ("51", "invalid instance number (i=)"),
+        ("x", "i= is not a number"),
+        ("-1", "i= is not a number"),
+        ("3", "missing or incomplete ARC set"),
+    ],
+)
 def test_instances_are_numbered(i: str, reason: str) -> None:
     """From 1 without gaps, to 50 at most (RFC 8617 §4.2.1)."""
     assert judged(chain(1).replace(b"ARC-Seal: i=1", b"ARC-Seal: i=" + i.encode())) == ("fail", reason)
@@ -132,7 +139,7 @@ def test_more_than_fifty_sets() -> None:
     content = chain(1)
     fields = content[: content.index(b"From:")]
     result = checked(fields * (MAX_INSTANCES + 1) + MESSAGE, asked)
-    assert (result.result, result.reason, asked) == ("fail", "more than 50 sets", [])
+    assert (result.result, result.reason, asked) == ("fail", "more than 50 ARC sets", [])
 
 
 def test_a_field_is_made_canonical_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,7 +161,7 @@ def test_a_field_is_made_canonical_once(monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(("instance", "cv"), [(1, "pass"), (2, "none"), (1, "yes"), (2, "PASS")])
 def test_what_a_seal_says_must_belong_there(instance: int, cv: str) -> None:
     """The first finds no chain, later ones one that passes; nothing else makes a chain."""
-    assert judged(sealed(chain(instance - 1), instance, KEY, cv=cv)) == ("fail", "cv= is not what belongs there")
+    assert judged(sealed(chain(instance - 1), instance, KEY, cv=cv)) == ("fail", "invalid cv= value for this instance")
 
 
 @pytest.mark.parametrize("instance", [1, 2])
@@ -164,18 +171,21 @@ def test_a_host_found_it_broken(instance: int) -> None:
     for last in (content, sealed(content, instance + 1, KEY)):
         asked: list[DnsQuery] = []
         result = checked(last, asked)
-        assert (result.result, result.reason) == ("fail", "a host before found it broken (cv=fail)")
+        assert (result.result, result.reason) == ("fail", "an earlier hop marked the chain as failed (cv=fail)")
         assert asked == []
 
 
 def test_keys_that_cannot_be_looked_up() -> None:
     """Silence is a temperror where it matters, and no more than a lower bound where it does not."""
     newest = checked(sealed(chain(1), 2, KEY, domain="silent.example"))
-    assert (newest.result, newest.reason) == ("temperror", "signature 2: the key cannot be looked up now")
+    assert (newest.result, newest.reason) == (
+        "temperror",
+        "signature 2: temporary DNS failure looking up the public key",
+    )
     seal = checked(sealed(sealed(MESSAGE, 1, KEY, domain="silent.example"), 2, KEY))
-    assert (seal.result, seal.reason) == ("temperror", "seal 1: the key cannot be looked up now")
+    assert (seal.result, seal.reason) == ("temperror", "seal 1: temporary DNS failure looking up the public key")
     unknown = checked(sealed(MESSAGE, 1, KEY, domain="nowhere.example"))
-    assert (unknown.result, unknown.reason) == ("fail", "signature 1: there is no key")
+    assert (unknown.result, unknown.reason) == ("fail", "signature 1: no public key found in DNS")
     broken = checked(sealed(chain(1), 2, KEY, domain="silent.example").replace(b"lost", b"won"))
     assert broken.result == "fail"
 
@@ -183,8 +193,8 @@ def test_keys_that_cannot_be_looked_up() -> None:
 @pytest.mark.parametrize(
     ("names", "reason"),
     [
-        ("to", "signature 1: From is not signed"),
-        ("from:arc-seal", "signature 1: it covers a seal"),
+        ("to", "signature 1: the From header is not signed (h=)"),
+        ("from:arc-seal", "signature 1: h= must not include ARC-Seal"),
     ],
 )
 def test_what_a_signature_covers(names: str, reason: str) -> None:
@@ -194,17 +204,20 @@ def test_what_a_signature_covers(names: str, reason: str) -> None:
 
 def test_a_second_from() -> None:
     """A From that nobody signed breaks the newest signature."""
-    assert judged(b"From: x@example.com\r\n" + chain(2)) == ("fail", "signature 2: there is a From that is not signed")
+    assert judged(b"From: x@example.com\r\n" + chain(2)) == (
+        "fail",
+        "signature 2: the message has an additional, unsigned From header",
+    )
 
 
 def test_a_seal_of_fields() -> None:
     """A seal has no h= (RFC 8617 §4.1.3)."""
-    assert judged(chain(1).replace(b"cv=none", b"h=from; cv=none")) == ("fail", "a seal with h=")
+    assert judged(chain(1).replace(b"cv=none", b"h=from; cv=none")) == ("fail", "h= is not allowed in ARC-Seal")
 
 
 def test_a_header_section_that_readers_see_differently() -> None:
     """With a bare LF in it nothing is believed."""
-    assert judged(b"X: a\nb\r\n" + chain(1)) == ("fail", "the header section has a bare CR or LF")
+    assert judged(b"X: a\nb\r\n" + chain(1)) == ("fail", "the header section contains a bare CR or LF")
 
 
 @pytest.mark.parametrize("length", [1, 2, 3])

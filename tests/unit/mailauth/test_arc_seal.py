@@ -125,14 +125,14 @@ def test_a_chain_that_was_changed_here() -> None:
     """What passed and is no chain any more gets no seal that says it passed."""
     content = chain(2)
     (newest, _) = SignedMessage(content).get_all(b"arc-seal")
-    with pytest.raises(NotSealed, match="changed on the way through"):
+    with pytest.raises(NotSealed, match="modified"):
         sealed(content.replace(newest.raw + b"\r\n", b""), "pass")
 
 
 def test_a_chain_has_an_end() -> None:
     """After fifty sets nothing is added (RFC 8617 §4.2.1)."""
     content = b"ARC-Seal: i=%d; cv=pass\r\n" % MAX_INSTANCES + MESSAGE
-    with pytest.raises(NotSealed, match="50 sets"):
+    with pytest.raises(NotSealed, match="50"):
         sealed(content, "pass")
 
 

@@ -71,20 +71,20 @@ def test_an_ed25519_key_is_read() -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("v=DKIM1; p=", "the key is revoked"),
-        ("v=DKIM1; k=rsa", "the record is not a key"),
-        (f"v=DKIM2; p={P}", "the record is not a key"),
-        (f"v=DKIM1; k=ed25519; p={P}", "the key is for another algorithm"),
-        (f"v=DKIM1; k=RSA; p={P}", "the key is for another algorithm"),
-        (record(ed25519_key()).replace("k=ed25519", "k=rsa"), "the key is malformed"),
-        (f"v=DKIM1; h=sha1; p={P}", "the key is for other hashes"),
-        (f"v=DKIM1; s=other; p={P}", "the key is not for mail"),
-        (f"v=DKIM1; s=emailx; p={P}", "the key is not for mail"),
-        (f"v=DKIM1; p={P[:-8]}", "the key is malformed"),
-        ("v=DKIM1; p=!", "the key record is malformed: p= is not base64"),
-        (f"v=DKIM1; p={P}; p={P}", "the key record is malformed: a tag stands twice"),
-        ("v=spf1 -all", "the record is not a key"),
-        ("", "the key record is malformed: not a list of tags"),
+        ("v=DKIM1; p=", "the key has been revoked"),
+        ("v=DKIM1; k=rsa", "the DNS record is not a DKIM key record"),
+        (f"v=DKIM2; p={P}", "the DNS record is not a DKIM key record"),
+        (f"v=DKIM1; k=ed25519; p={P}", "the key type does not match the signature algorithm"),
+        (f"v=DKIM1; k=RSA; p={P}", "the key type does not match the signature algorithm"),
+        (record(ed25519_key()).replace("k=ed25519", "k=rsa"), "malformed public key"),
+        (f"v=DKIM1; h=sha1; p={P}", "the key does not allow SHA-256 (h=)"),
+        (f"v=DKIM1; s=other; p={P}", "the key is not valid for email (s=)"),
+        (f"v=DKIM1; s=emailx; p={P}", "the key is not valid for email (s=)"),
+        (f"v=DKIM1; p={P[:-8]}", "malformed public key"),
+        ("v=DKIM1; p=!", "malformed key record: p= is not valid base64"),
+        (f"v=DKIM1; p={P}; p={P}", "malformed key record: duplicate tag"),
+        ("v=spf1 -all", "the DNS record is not a DKIM key record"),
+        ("", "malformed key record: invalid tag list"),
     ],
     ids=count(),
 )
@@ -97,17 +97,17 @@ def test_an_unfit_key_is_a_permerror(text: str, reason: str) -> None:
 def test_a_key_of_another_kind_is_refused() -> None:
     """The record may say rsa and hold an Ed25519 or private key, or the other way round."""
     spki = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE="  # Ed25519, RFC 8410 §10.1
-    assert problem(f"p={spki}") == ("permerror", "the key is for another algorithm")
-    assert problem(f"p={der(1024, private=True)}") == ("permerror", "the key is malformed")
-    assert problem(f"k=ed25519; p={P}", "ed25519-sha256") == ("permerror", "the key is malformed")
-    assert problem(RSA, "ed25519-sha256") == ("permerror", "the key is for another algorithm")
+    assert problem(f"p={spki}") == ("permerror", "the key type does not match the signature algorithm")
+    assert problem(f"p={der(1024, private=True)}") == ("permerror", "malformed public key")
+    assert problem(f"k=ed25519; p={P}", "ed25519-sha256") == ("permerror", "malformed public key")
+    assert problem(RSA, "ed25519-sha256") == ("permerror", "the key type does not match the signature algorithm")
 
 
 @pytest.mark.peers("openssl")
 @pytest.mark.parametrize("bits", [512, 768])
 def test_short_keys_are_refused(bits: int) -> None:
     """RFC 8301 §3.2: a key with less than 1024 bits vouches for nothing."""
-    assert problem(f"p={der(bits)}") == ("policy", f"the key has {bits} bits, fewer than 1024 (RFC 8301)")
+    assert problem(f"p={der(bits)}") == ("policy", f"the key is too short: {bits} bits (RFC 8301 requires 1024)")
 
 
 @pytest.mark.peers("openssl")
@@ -153,7 +153,7 @@ def test_flags() -> None:
     with pytest.raises(VerificationError) as caught:
         verify_signature(named, strict, value, DIGEST, exact_domain=False)
     assert caught.value.result == "permerror"
-    with pytest.raises(VerificationError, match="testing") as caught:
+    with pytest.raises(VerificationError, match="t=y") as caught:
         verify_signature(named, testing, value, b"x" * 32)
     assert caught.value.result == "fail"
 

@@ -52,12 +52,12 @@ def elliptic() -> str:
 @pytest.mark.parametrize(
     ("pem", "reason"),
     [
-        ("", "not a private key in PEM"),
-        ("secret \ud800", "not a private key in PEM"),
-        (rsa_pem(1024)[:200], "not a private key in PEM"),
-        (rsa_pem(1024) * 30, f"the key has more than {MAX_PEM_LENGTH} characters"),
-        (encrypted(), "the key is encrypted"),
-        (elliptic(), "neither an RSA nor an Ed25519 key"),
+        ("", "not a PEM private key"),
+        ("secret \ud800", "not a PEM private key"),
+        (rsa_pem(1024)[:200], "not a PEM private key"),
+        (rsa_pem(1024) * 30, f"the key is longer than {MAX_PEM_LENGTH} characters"),
+        (encrypted(), "the key is encrypted; remove its passphrase"),
+        (elliptic(), "unsupported key type; expected RSA or Ed25519"),
     ],
     ids=["empty", "no key", "cut off", "long", "encrypted", "elliptic"],
 )
@@ -71,7 +71,7 @@ def test_unusable_keys(pem: str, reason: str) -> None:
 
 def test_short_keys() -> None:
     """Keys that are broken are not used (RFC 8301 §3.2)."""
-    with pytest.raises(UnusableKey, match="512 bits, not 1024 to 4096"):
+    with pytest.raises(UnusableKey, match="512 bits; expected 1024 to 4096"):
         load_key(SHORT)
 
 

@@ -59,7 +59,7 @@ def test_pass_by_identity_takes_one_walk() -> None:
 def test_what_is_published() -> None:
     """checks[] and Authentication-Results say the same."""
     result = check(REJECT, "a@news.example.test", spf="evil.test")
-    reason = "not aligned: spf evil.test; policy of example.test"
+    reason = "not aligned: spf evil.test; policy from example.test"
     assert result.to_json() == [
         {
             "dmarc": "fail",

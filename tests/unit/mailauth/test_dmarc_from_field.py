@@ -167,9 +167,9 @@ def test_there_is_one_from_field(content: bytes) -> None:
 )
 def test_a_second_from_that_only_some_readers_see(other: bytes) -> None:
     """A From in what is no field, or in what some take for the end of a line, is another author."""
-    assert find_author_domains(other + b"\r\nFrom: x@evil.test\r\n\r\n").problem == "several From fields"
+    assert find_author_domains(other + b"\r\nFrom: x@evil.test\r\n\r\n").problem == "multiple From headers"
     if not other.startswith((b" ", b"\t")):
-        assert find_author_domains(b"From: x@evil.test\r\n" + other + b"\r\n\r\n").problem == "several From fields"
+        assert find_author_domains(b"From: x@evil.test\r\n" + other + b"\r\n\r\n").problem == "multiple From headers"
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_a_second_field_is_found_behind_the_limits_of_other_readers() -> None:
     filler = b"X-A: b\r\n" * 40_000
     assert (
         find_author_domains(b"From: a@bank.test\r\n" + filler + b"From: x@evil.test\r\n\r\n").problem
-        == "several From fields"
+        == "multiple From headers"
     )
 
 
@@ -212,7 +212,7 @@ def test_reading_is_bounded(content: bytes) -> None:
     """What is too long or too much is a problem, not work."""
     found = find_author_domains(content)
     assert not found.domains
-    assert "too" in (found.problem or "") or "end" in (found.problem or "")
+    assert "too" in (found.problem or "") or "unterminated" in (found.problem or "")
 
 
 @pytest.mark.parametrize(

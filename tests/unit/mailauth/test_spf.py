@@ -53,7 +53,7 @@ def test_a_careless_helo_changes_nothing() -> None:
             "spf": "pass",
             "smtp.mailfrom": "alice@x.test",
             "smtp.helo": "mail.x.test",
-            "explanation": "+all in the record of x.test matches 192.0.2.1",
+            "explanation": "192.0.2.1 matches +all in the SPF record of x.test",
             "helo-spf": "fail",
         }
     ]
@@ -282,8 +282,8 @@ def test_explanations_that_are_none(text: Any) -> None:
     """Several texts, mistakes, more than one line, nothing: ours is used instead (RFC 7208 §6.2)."""
     result = explained(text)
     assert result.identity.explanation is None
-    assert result.explanation == "-all in the record of x.test matches 192.0.2.1"
-    assert result.reply_text == "SPF: 192.0.2.1 may not send for x.test"
+    assert result.explanation == "192.0.2.1 matches -all in the SPF record of x.test"
+    assert result.reply_text == "SPF: 192.0.2.1 is not allowed to send mail for x.test"
 
 
 def test_long_explanations_are_cut() -> None:

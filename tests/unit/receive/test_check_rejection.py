@@ -33,7 +33,7 @@ async def test_spf() -> None:
     assert refusal is not None
     reply, reason = refusal
     assert (reply.code, reply.status) == (550, "5.7.23")
-    assert "198.51.100.7 may not send for example.org" in reply.text
+    assert "198.51.100.7 is not allowed to send mail for example.org" in reply.text
     assert reason.startswith("SPF: ")
 
 

@@ -46,7 +46,7 @@ class SlowDns(Dns):
         await asyncio.sleep(0)  # as every real answer, it does not come at once, so none comes when the time is over
         if question.name.endswith("slow.test"):
             self.silent |= {question.name}
-        return await super().ask(question)
+        return await super().lookup(question)
 
 
 def signature(domain: str) -> bytes:
