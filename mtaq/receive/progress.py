@@ -37,10 +37,10 @@ class ConnectionTimers:
     def timeout_reason(self, now: float, options: ReceiveOptions) -> str:
         """Return which timeout has expired, or an empty string."""
         if now - self.last_activity_at > options.smtp_timeout:
-            return "idle too long"
+            return "idle timeout"
         if now - self.replied_at > options.smtp_timeout + self.content_bytes / MIN_BYTES_PER_S:
-            return "too slow"
-        return "session too long" if now - self.opened_at > options.smtp_session_timeout else ""
+            return "client is sending too slowly"
+        return "session timeout" if now - self.opened_at > options.smtp_session_timeout else ""
 
     def is_close_overdue(self, now: float) -> bool:
         """Return whether a closing connection has run out of time."""

@@ -109,7 +109,7 @@ def _v1_length(data: bytearray) -> int | None:
     if end:
         return end
     if len(data) >= V1_MAX_BYTES:
-        raise MalformedHeader(f"no end of line within {V1_MAX_BYTES} bytes")
+        raise MalformedHeader(f"no line ending within {V1_MAX_BYTES} bytes")
     return None
 
 
@@ -142,7 +142,7 @@ def _parse_v1_header(line: bytes) -> ProxyHeader:
         raise MalformedHeader("invalid address for the address family") from None
     source_port, destination_port = int(match[5]), int(match[6])
     if max(source_port, destination_port) > 65535:
-        raise MalformedHeader("a port is above 65535")
+        raise MalformedHeader("port number out of range")
     return ProxyHeader(source=(source, source_port), destination=(destination, destination_port))
 
 

@@ -24,7 +24,9 @@ async def read_header(client: socket.socket, *, timeout_s: float) -> ProxyHeader
         while parser.header is None:
             data = await _peek(loop, client)
             if not data:
-                raise MalformedHeader("closed within the header" if parser.has_input else "closed without a header")
+                raise MalformedHeader(
+                    f"connection closed {'during' if parser.has_input else 'before'} the PROXY header"
+                )
             # Consume partial headers too, or the socket would stay readable.
             client.recv(parser.feed(data))
     return parser.header

@@ -52,7 +52,7 @@ async def publish_all(broker: Broker, copies: Iterator[tuple[str, QueueMessage]]
                     pending_bytes = 0
             await _wait_for_confirms(pending)
     except TimeoutError as error:
-        raise BrokerUnavailable(f"no confirm within {TIMEOUT_S:g} s") from error
+        raise BrokerUnavailable(f"the broker did not confirm the message within {TIMEOUT_S:g} s") from error
     finally:
         for task in pending:
             task.cancel()

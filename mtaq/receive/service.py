@@ -264,7 +264,7 @@ class SmtpServer:
         for connection in heapq.nsmallest(
             IDLE_CLOSE_BATCH, idle, key=lambda candidate: candidate.progress.last_activity_at
         ):
-            connection.close_reason = "out of descriptors"
+            connection.close_reason = "out of file descriptors"
             connection.finish(codes.TIMEOUT)
 
     def _handshake_options(self, port: int) -> HandshakeOptions:

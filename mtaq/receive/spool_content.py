@@ -83,7 +83,7 @@ def parse_spool_file(content: bytes, *, extract: bool, strict: bool = True) -> S
         raise InvalidSpoolFile(f"the header section is longer than {MAX_HEADER_BYTES} bytes")
     headers = list(iter_fields(content))
     if len(headers) >= MAX_FIELDS:
-        raise InvalidSpoolFile(f"the header section has {MAX_FIELDS} fields or more")
+        raise InvalidSpoolFile(f"has {MAX_FIELDS} or more headers")
     recipients = _parse_recipients(headers, strict=strict)
     envelope = _find_sender(headers, extract=extract, strict=strict)
     return SpooledContent(envelope, recipients, edit_headers(content, {"remove": "Bcc"}))
@@ -93,7 +93,7 @@ def _parse_recipients(headers: Iterable[Field], *, strict: bool) -> tuple[Addres
     try:
         mailboxes = recipients_from_headers(headers)
         if len(mailboxes) >= MAX_ADDRESSES:
-            raise InvalidSpoolFile(f"has {MAX_ADDRESSES} recipients or more")
+            raise InvalidSpoolFile(f"has {MAX_ADDRESSES} or more recipients")
         recipients = [parse_mailbox(text, strict=strict, smtputf8=True) for text in mailboxes]
     except ValueError as error:
         raise InvalidSpoolFile(f"invalid recipient address: {error}") from error

@@ -210,7 +210,7 @@ class SpoolDirectory:
         if not content.strip(b"\r\n"):
             raise InvalidSpoolFile("is empty")
         if len(content) > self._max_bytes:
-            raise InvalidSpoolFile(f"is larger than {self._max_bytes} bytes with CRLF line ends")
+            raise InvalidSpoolFile(f"is larger than {self._max_bytes} bytes with CRLF line endings")
         return content
 
     def finish(self, claimed: SpoolFile) -> None:

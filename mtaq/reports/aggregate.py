@@ -82,7 +82,7 @@ class _FeedbackHandler:
         name = qualified.rpartition(" ")[2]
         self._elements += 1
         if len(self._stack) == MAX_DEPTH or len(name) > _MAX_NAME_CHARS:
-            raise NotAReport("elements are nested too deep")
+            raise NotAReport("elements are nested too deeply")
         if not self._stack and name not in ("feedback", "schema"):  # some reporters wrap it in a schema element
             raise NotAReport("unexpected root element")
         if self._elements > MAX_ELEMENTS or self._records == MAX_RECORDS:

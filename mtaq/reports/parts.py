@@ -67,7 +67,7 @@ def walk_parts(content: bytes) -> Iterator[ReportPart]:
         if not children:
             yield ReportPart(content, entity, media_type)
         elif depth == MAX_DEPTH:
-            raise NotAReport("parts are nested too deep")
+            raise NotAReport("parts are nested too deeply")
         stack += [(*span, depth + 1) for span in reversed(children)]
     if stack:
         raise NotAReport("too many parts")

@@ -55,7 +55,7 @@ def _parse_json(data: bytes) -> dict[str, Any]:
     except ValueError as error:  # includes JSONDecodeError and UnicodeDecodeError
         raise NotAReport(f"not JSON: {error}") from error
     if not isinstance(document, dict) or _is_too_deep(document):
-        raise NotAReport("not a JSON object, or nested too deep")
+        raise NotAReport("not a JSON object, or nested too deeply")
     return document
 
 

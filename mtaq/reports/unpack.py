@@ -47,7 +47,7 @@ class UnpackBudget:
         """
         self._remaining_bytes -= len(chunk)
         if self._remaining_bytes < 0:
-            raise NotAReport("too large once unpacked")
+            raise NotAReport("too large after decompression")
         return chunk
 
 

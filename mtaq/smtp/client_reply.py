@@ -20,7 +20,7 @@ MAX_LINE_BYTES: Final = 4096
 #: Bounds memory use if a server never finishes its reply.
 MAX_LINES: Final = 100
 
-_TOO_LONG: Final = f"a reply line is longer than {MAX_LINE_BYTES} octets"
+_TOO_LONG: Final = f"a reply line is longer than {MAX_LINE_BYTES} bytes"
 
 _match_line: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ -])(.*))?", re.DOTALL).fullmatch
 _match_status: Final = re.compile(r"([245])\.[0-9]{1,3}\.[0-9]{1,3}(?= |$)").match

@@ -154,7 +154,7 @@ def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
     if _find_forbidden(text):
         raise ValueError("the address contains a control character or an angle bracket")
     if not smtputf8 and not text.isascii():
-        raise NeedsSmtputf8("the address is not ASCII, and SMTPUTF8 was not given")
+        raise NeedsSmtputf8("the address is not ASCII, which requires SMTPUTF8")
     local_part, at, domain = text.rpartition("@")
     if not at or not local_part:
         raise ValueError("the address must have the form local-part@domain")
@@ -163,7 +163,7 @@ def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
             raise ValueError("the domain ends in a dot")
         _check_strict_local_part(local_part)
         if len(text.encode()) > MAX_MAILBOX_BYTES:
-            raise ValueError(f"the address is longer than {MAX_MAILBOX_BYTES} octets")
+            raise ValueError(f"the address is longer than {MAX_MAILBOX_BYTES} bytes")
     else:
         _check_loose_local_part(local_part)
     return Address(local_part, parse_address_literal(domain) if domain.startswith("[") else parse_domain(domain))
@@ -171,14 +171,14 @@ def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
 
 def _check_strict_local_part(local_part: str) -> None:
     if len(local_part.encode()) > MAX_LOCAL_PART_BYTES:
-        raise ValueError(f"the local-part is longer than {MAX_LOCAL_PART_BYTES} octets")
+        raise ValueError(f"the local part is longer than {MAX_LOCAL_PART_BYTES} bytes")
     if not _is_utf8_dot_string(local_part) and not _is_quoted_string(local_part):
-        raise ValueError("the local-part is neither a Dot-string nor a Quoted-string")
+        raise ValueError("the local part has invalid syntax")
 
 
 def _check_loose_local_part(local_part: str) -> None:
     if len(local_part.encode()) > MAX_LOOSE_LOCAL_PART_BYTES:
-        raise ValueError(f"the local-part is longer than {MAX_LOOSE_LOCAL_PART_BYTES} octets")
+        raise ValueError(f"the local part is longer than {MAX_LOOSE_LOCAL_PART_BYTES} bytes")
     if "@" in local_part and not _is_quoted_string(local_part):
         raise ValueError("the address has more than one @")
 

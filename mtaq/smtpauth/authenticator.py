@@ -56,7 +56,7 @@ class LimitedBackend:
                 return BackendResult(await self.backend.check(user, password, client_ip))
         except OSError as error:
             timed_out = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
-            return BackendResult(AuthVerdict.UNAVAILABLE, "no answer in time" if timed_out else str(error))
+            return BackendResult(AuthVerdict.UNAVAILABLE, "timed out" if timed_out else str(error))
         except Exception as error:  # the exception text may contain credentials
             return BackendResult(AuthVerdict.UNAVAILABLE, f"internal error: {type(error).__name__}")
 

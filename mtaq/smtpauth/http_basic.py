@@ -47,7 +47,7 @@ class HttpBasicBackend:
             return AuthVerdict.ACCEPTED
         if response.status in (401, 403):
             return AuthVerdict.REFUSED
-        raise OSError(f"the server answered {response.status}")
+        raise OSError(f"the server returned HTTP {response.status}")
 
     async def close(self) -> None:
         """Do nothing; there are no resources to release."""

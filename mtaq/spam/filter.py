@@ -80,11 +80,11 @@ class SpamFilter:
                 return await self._engine.scan(content, origin, timeout_s=self._timeout_s)
         except OSError as error:
             timed_out = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
-            reason = "no answer in time" if timed_out else str(error)
+            reason = "timed out" if timed_out else str(error)
         except Exception as error:  # a bug must not lose mail; the exception text may contain content
             reason = f"internal error: {type(error).__name__}"
         self._on_unavailable(name, reason)
-        return SpamResult("temperror", name, reason="the filter did not answer")
+        return SpamResult("temperror", name, reason="the spam filter is unavailable")
 
 
 def build_spam_filter(options: ReceiveOptions, on_unavailable: Callable[[str, str], None]) -> SpamFilter:

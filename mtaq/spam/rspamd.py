@@ -47,7 +47,7 @@ class Rspamd:
             max_response_bytes=_MAX_RESPONSE_BYTES,
         )
         if response.status != 200:
-            raise OSError(f"Rspamd answered {response.status}")
+            raise OSError(f"Rspamd returned HTTP {response.status}")
         return parse_response(response.body)
 
 

@@ -85,7 +85,7 @@ def parse_response(response: bytes) -> SpamResult:
     if status is None:
         raise OSError("invalid response from spamd")
     if int(status[1]) != 0:
-        raise OSError(f"spamd answered {status[1]}")  # EX_… of sysexits.h
+        raise OSError(f"spamd returned error {status[1]}")  # EX_… of sysexits.h
     score_match = next((match for field in fields if (match := _SPAM.fullmatch(field.strip()))), None)
     if score_match is None:
         raise OSError("the response from spamd has no score")

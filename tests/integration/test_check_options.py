@@ -211,7 +211,7 @@ def test_spam(tmp_path: Path) -> None:
                 time.sleep(0.1)
             assert answer.startswith("250")
             assert taken(relay, "inbox")["checks"] == [
-                {"spam": "temperror", "engine": "spamassassin", "reason": "the filter did not answer"}
+                {"spam": "temperror", "engine": "spamassassin", "reason": "the spam filter is unavailable"}
             ]
             assert relay.events("spam.filter_lost")
 

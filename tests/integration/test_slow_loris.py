@@ -208,4 +208,4 @@ async def test_who_trickles_is_cut_and_who_is_merely_slow_is_not(tmp_path: Path)
         assert {client.heard.splitlines()[-1][:9] for client in slow} == {b"421 4.4.2"}
         writer.transport.abort()
         reasons = [event.get("reason") for event in relay.events("session.closed")]
-        assert reasons.count("too slow") == len(slow)
+        assert reasons.count("client is sending too slowly") == len(slow)

@@ -170,4 +170,4 @@ async def test_nobody_there(kind: str) -> None:
     engine: SpamEngine = spamassassin(port) if kind == "spamd" else Rspamd(f"http://127.0.0.1:{port}")
     result, told = await judged(engine, HAM)
     assert result.result == "temperror"
-    assert "no answer in time" not in told
+    assert "timed out" not in told

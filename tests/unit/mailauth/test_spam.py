@@ -14,8 +14,8 @@ def test_authentication_results() -> None:
     assert format_authres("mx.test", result.verdicts()) == (
         b"Authentication-Results: mx.test;\r\n x-spam=spam policy.score=7.1 policy.threshold=5\r\n"
     )
-    silent = SpamResult("temperror", "rspamd", reason="the filter did not answer")
-    assert b'x-spam=temperror reason="the filter did not answer"' in format_authres("mx.test", silent.verdicts())
+    silent = SpamResult("temperror", "rspamd", reason="the spam filter is unavailable")
+    assert b'x-spam=temperror reason="the spam filter is unavailable"' in format_authres("mx.test", silent.verdicts())
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf")])

@@ -63,7 +63,7 @@ async def test_the_reason_is_told():
     assert told == [
         ("scripted://", "down"),
         ("scripted://", "internal error: RuntimeError"),
-        ("scripted://", "no answer in time"),
+        ("scripted://", "timed out"),
     ]
 
 
@@ -71,7 +71,7 @@ async def test_a_silent_back_end():
     """A back end that never answers is left after its time, and the next is asked."""
     authenticator, told = built(Scripted(None), Scripted(ACCEPTED), timeout_s=0.01)
     assert await authenticator.check("ada", "secret", client_ip=IP) is ACCEPTED
-    assert told == [("scripted://", "no answer in time")]
+    assert told == [("scripted://", "timed out")]
 
 
 async def test_so_many_at_once():

@@ -31,7 +31,7 @@ async def test_an_answer_is_passed_on() -> None:
     ("error", "reason"),
     [
         (ConnectionRefusedError(111, "refused"), "scripted: [Errno 111] refused"),
-        (TimeoutError(), "scripted: no answer in time"),
+        (TimeoutError(), "scripted: timed out"),
         (RuntimeError("the content"), "scripted: internal error: RuntimeError"),
     ],
 )
@@ -40,7 +40,7 @@ async def test_a_failing_filter_is_temperror(error: Exception, reason: str) -> N
     result, told = await judged(Scripted(error))
     assert result.result == "temperror"
     assert result.to_json() == [
-        {"spam": "temperror", "engine": "scripted", "reason": "the filter did not answer"},
+        {"spam": "temperror", "engine": "scripted", "reason": "the spam filter is unavailable"},
     ]
     assert told == [reason]
 
@@ -48,7 +48,7 @@ async def test_a_failing_filter_is_temperror(error: Exception, reason: str) -> N
 async def test_a_silent_filter_is_temperror() -> None:
     """Waiting ends."""
     result, told = await judged(Scripted(None), timeout_s=0.01)
-    assert (result.result, told) == ("temperror", ["scripted: no answer in time"])
+    assert (result.result, told) == ("temperror", ["scripted: timed out"])
 
 
 async def test_large_content_is_not_shown() -> None:
