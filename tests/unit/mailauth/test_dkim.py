@@ -137,19 +137,19 @@ def test_text_appended_behind_l_is_no_pass() -> None:
     """l= is reported and not trusted: what is not signed may be anybody's (RFC 6376 §8.2)."""
     size = len("Hi.\r\n\r\nWe lost the game.\r\n")
     covering = signed(MESSAGE, rsa_key(), {"l": str(size)})
-    assert judged({"l": "4"}) == ("policy", "22 octets of the body are not signed (l=)")
+    assert judged({"l": "4"}) == ("policy", "22 bytes of the body are unsigned (l=)")
     assert judged({"l": "0"})[0] == "policy"
     assert words(covering) == ["pass"]
     assert words(covering + b"<h1>Buy!</h1>\r\n") == ["policy"]
     assert words(covering.replace(b"game.", b"race.") + b"more\r\n") == ["fail"]
-    assert judged({"l": "10000"}) == ("fail", "the body is shorter than l= says")
+    assert judged({"l": "10000"}) == ("fail", "the body is shorter than the signed length (l=)")
 
 
 def test_a_second_from_is_no_pass() -> None:
     """A From that no signature covers may be the one that is shown (RFC 6376 §8.15)."""
     content = signed(MESSAGE, rsa_key())
     for added in (b"From: ceo@example.com\r\n", b"FROM : ceo@example.com\r\n"):
-        assert checked(added + content).signatures[0].reason == "there is a From that is not signed"
+        assert checked(added + content).signatures[0].reason == "the message has an additional, unsigned From header"
         assert words(added + content) == ["policy"]
     # Signed once too often, it cannot be added unseen.
     oversigned = signed(MESSAGE, rsa_key(), {"h": "from:from:to"})
@@ -161,7 +161,7 @@ def test_a_second_from_is_no_pass() -> None:
 
 def test_from_must_be_signed() -> None:
     """A signature that does not say who wrote is none (RFC 6376 §5.4)."""
-    assert judged({"h": "to:subject"}) == ("permerror", "From is not signed")
+    assert judged({"h": "to:subject"}) == ("permerror", "the From header is not signed (h=)")
 
 
 def test_fields_are_counted_from_the_bottom() -> None:
@@ -225,9 +225,9 @@ def test_times() -> None:
         return str(int((NOW + timedelta(**shift)).timestamp()))
 
     assert judged({"t": at(days=-9), "x": at(days=9)}) == ("pass", "")
-    assert judged({"x": at(hours=-2)}) == ("policy", "it has expired")
+    assert judged({"x": at(hours=-2)}) == ("policy", "the signature has expired (x=)")
     assert judged({"x": at(minutes=-59)}) == ("pass", "")
-    assert judged({"t": at(hours=2)}) == ("policy", "it was made in the future")
+    assert judged({"t": at(hours=2)}) == ("policy", "the signature timestamp is in the future (t=)")
     assert judged({"t": at(minutes=59)}) == ("pass", "")
     assert judged({"t": at(days=1), "x": at(days=1)})[0] == "neutral"
     assert judged({"x": "9" * 12}) == ("pass", "")
@@ -301,7 +301,7 @@ def test_many_signatures_are_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> N
     asked: list[DnsQuery] = []
     result = checked(content, asked)
     assert [item["dkim"] for item in result.to_json()] == [*["neutral"] * 4, "pass", *["neutral"] * 3, "policy"]
-    assert result.to_json()[-1]["reason"] == f"{10_000 - MAX_SIGNATURES} more signatures were not looked at"
+    assert result.to_json()[-1]["reason"] == f"{10_000 - MAX_SIGNATURES} more signatures were not checked"
     assert (len(read), len(hashed), len(asked)) == (MAX_SIGNATURES, 1, 1)
 
 
@@ -313,7 +313,7 @@ def test_many_signatures_are_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> N
 def test_huge_tags_are_not_read(junk: bytes) -> None:
     """A field beyond the limit is malformed, whatever it is made of."""
     (item,) = checked(b"DKIM-Signature: " + junk + b"\r\n" + MESSAGE).to_json()
-    assert (item["dkim"], item["reason"]) == ("neutral", "the signature is malformed: more than 16384 octets")
+    assert (item["dkim"], item["reason"]) == ("neutral", "malformed signature: the tag list exceeds 16384 bytes")
 
 
 LINES = st.lists(

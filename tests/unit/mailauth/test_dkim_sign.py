@@ -139,13 +139,13 @@ def test_names_in_many_fields_stay_bounded() -> None:
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (b"Subject: x\r\n\r\n", "there is no From field"),
-        (b"", "there is no From field"),
-        (b"From: a@b.test\r\n" * (MAX_FIELDS + 1), "there are too many From fields"),
-        (b"From: a@b.test\nSubject: x\r\n\r\n", "the header section has a bare CR or LF"),
+        (b"Subject: x\r\n\r\n", "no From header"),
+        (b"", "no From header"),
+        (b"From: a@b.test\r\n" * (MAX_FIELDS + 1), "too many From headers"),
+        (b"From: a@b.test\nSubject: x\r\n\r\n", "the header section contains a bare CR or LF"),
         (
             b"From: a@b.test\r\nX: " + b"y" * MAX_HEADER_BYTES + b"\r\n\r\n",
-            f"the header section has more than {MAX_HEADER_BYTES} octets",
+            f"the header section exceeds {MAX_HEADER_BYTES} bytes",
         ),
     ],
     ids=["no From", "nothing", "many From", "bare LF", "long"],
@@ -161,7 +161,7 @@ def test_expiry() -> None:
     content = signed(MESSAGE, rsa_signer(expires_at=NOW + timedelta(hours=1)))
     assert words(content) == ["pass"]
     assert words(content, NOW + timedelta(days=1)) == ["policy"]
-    with pytest.raises(CannotSign, match="expired already"):
+    with pytest.raises(CannotSign, match="expiry"):
         signed(MESSAGE, rsa_signer(expires_at=NOW))
 
 
