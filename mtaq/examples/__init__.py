@@ -20,5 +20,5 @@ def _print_error(kind: type[BaseException], error: BaseException, traceback: Tra
 
 
 # An application that imports an example keeps its own hook. While ``python -m`` imports this package, argv[0] is "-m".
-if sys.argv and (sys.argv[0] == "-m" or sys.argv[0].startswith(__name__)):
+if sys.argv[:1] == ["-m"]:
     sys.excepthook = _print_error
