@@ -1,8 +1,7 @@
 """Receive replies to application mail at signed addresses, and store them by ticket in an SQLite database.
 
-The application sets ``Reply-To`` to ``reply_address(ticket)``. The hook ``python://mtaq.examples.replies:Hook`` rejects
-forged addresses at RCPT, and this script stores the replies. All three read the environment variables ``REPLY_DOMAIN``
-and ``REPLY_KEY_FILE``.
+The application sets ``Reply-To`` to ``reply_address(ticket)``, ``ReplyHook`` rejects forged addresses at RCPT, and this
+script stores the replies. All three read the environment variables ``REPLY_DOMAIN`` and ``REPLY_KEY_FILE``.
 
 A valid address proves that the sender has seen the original mail, not who the sender is.
 """
@@ -79,7 +78,7 @@ def reply_address(ticket: str | int) -> str:
     return ReplyAddresses.from_environment().address(ticket)
 
 
-class Hook:
+class ReplyHook:
     """Rejects forged reply addresses during the SMTP session, so that no bounce is needed."""
 
     def __init__(self) -> None:
@@ -92,7 +91,7 @@ class Hook:
         return accept()
 
 
-class Reply(NamedTuple):
+class TicketReply(NamedTuple):
     """A reply as the application sees it. ``automatic`` marks bounces and out-of-office replies."""
 
     id: str
@@ -105,11 +104,11 @@ class Reply(NamedTuple):
     attachments: list[Attachment]
 
 
-def parse_reply(message: Message, ticket: str) -> Reply:
+def parse_reply(message: Message, ticket: str) -> TicketReply:
     """Decode *message*. The text includes any quoted original, and is taken from the HTML if there is no other."""
     content = message.content
     mail = extracted(content, message.envelope, message.recipient, full=True)
-    return Reply(
+    return TicketReply(
         id=message.get("message-id") or hashlib.sha256(message.consumed.body).hexdigest(),
         ticket=ticket,
         received=message.get("received"),
@@ -121,7 +120,7 @@ def parse_reply(message: Message, ticket: str) -> Reply:
     )
 
 
-def store(database: sqlite3.Connection, reply: Reply) -> None:
+def store(database: sqlite3.Connection, reply: TicketReply) -> None:
     """Store *reply* once, even if it is redelivered. Replace this function to call your application instead."""
     with database:
         if database.execute("INSERT OR IGNORE INTO replies VALUES (?, ?, ?, ?, ?, ?, ?)", reply[:-1]).rowcount:
