@@ -270,7 +270,8 @@ def _apply(request: Request) -> None:
     os.environ.clear()
     os.environ.update(request.environment)
     tempfile.tempdir = None
-    sys.argv, sys.path[0] = list(request.argv), request.cwd
+    sys.argv, sys.path[0] = ["-m", *request.argv[1:]], request.cwd  # runpy replaces argv[0], as Python does
+    sys.modules.pop("mtaq.examples", None)  # it installs an exception hook when it is imported by -m
     for name in {request.argv[0], "mtaq.__main__"} - {"mtaq"}:
         sys.modules.pop(name, None)  # runpy warns about a module that is already imported
     if not request.settle_queues:
