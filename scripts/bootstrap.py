@@ -72,7 +72,8 @@ def ensure_venv(*locks: str) -> None:
     if stamp.exists() and stamp.read_text() == digest:
         return
     print(f"· installing {', '.join(file.name for file in files)} into .venv", flush=True)
-    _pip("--require-hashes", *(part for file in files for part in ("-r", str(file))))
+    # Most modules are never imported, so compiling them all would be wasted time.
+    _pip("--require-hashes", "--no-compile", *(part for file in files for part in ("-r", str(file))))
     _pip("--no-deps", "--no-build-isolation", "--editable", str(ROOT))
     stamp.write_text(digest)
 

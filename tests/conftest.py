@@ -22,7 +22,7 @@ pytest_plugins = ["tests.support.workers"]
 
 LONG = bool(os.environ.get("LONG"))
 
-#: Leaves time for a wait to fail with its own message. Tests that start other programs get pyproject.toml's timeout.
+#: Leaves time for a wait to fail with its own message. Tests outside the default run get pyproject.toml's timeout.
 TIMEOUT_S = PATIENCE_S + 10
 LONG_TIMEOUT_S = 7200
 
@@ -43,6 +43,25 @@ COMPILED = (
     "integration/test_fault_matrix", "integration/test_message_properties", "integration/test_net",
     "integration/test_outcomes", "integration/test_tls_policies", "integration/test_tricks",
 )  # fmt: skip
+
+#: Prefixes of tests that need only Python, but are too expensive for the default run.
+EXTENDED = (
+    "integration/test_aiosmtpd_handlers",
+    "integration/test_compose_topology.py::test_upgrade",
+    "integration/test_console_api",
+    "integration/test_console_watching.py::test_charts",
+    "integration/test_end_to_end.py::test_a_thousand",
+    "integration/test_example_stores",
+    "integration/test_guide_",
+    "integration/test_hostile_dns.py::test_others_do_not_wait",
+    "integration/test_large_queues",
+    "integration/test_no_password_is_logged.py::test_no_password_of_broker",
+    "integration/test_recipes",
+    "integration/test_slow_loris",
+    "integration/test_throttles.py::test_four_processes",
+    "integration/test_throttles.py::test_healthy",
+    "test_compiled.py::test_no_module_has",
+)
 
 #: The marker that a test gets for using a fixture, directly or through a parameter of the same name.
 FIXTURE_MARKERS = {
@@ -107,11 +126,13 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker(FIXTURE_MARKERS[name])
     if path.startswith(COMPILED):
         item.add_marker("compiled")
+    if path.startswith(EXTENDED):
+        item.add_marker("extended")
     if source_matches(item.path, USES_AMQP):
         item.add_marker("both_brokers")
     if LONG:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
-    elif not any(map(item.get_closest_marker, ("timeout", "rabbitmq", "peers"))):
+    elif not any(map(item.get_closest_marker, ("timeout", "rabbitmq", "peers", "extended"))):
         item.add_marker(pytest.mark.timeout(TIMEOUT_S))
 
 

@@ -61,7 +61,6 @@ class Record:
 """
 
 
-@pytest.mark.peers("gcc")  # matters only where mtaq is compiled
 def test_no_module_has_what_the_compiler_gets_wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each kind is found in an example, and nowhere else."""
     monkeypatch.chdir(ROOT)
