@@ -189,7 +189,7 @@ async def test_of_two_messages_with_one_key_the_first_is_sent(tmp_path: Path):
         assert len(mx.mail) == 1
         result = world.result("failure")
         assert (result["state"], result["result"], result["category"]) == ("process", "invalid", "other")
-        assert "message one " in result["description"]
+        assert "message one" in result["description"]
         assert world.queues.stored["dsn"] == []
 
 
@@ -230,9 +230,9 @@ async def test_equal_json_without_ids_is_sent_once(tmp_path: Path):
 async def test_a_message_without_ids_that_is_handed_out_again_is_sent(tmp_path: Path):
     """Whoever had it died with the key claimed: that was itself."""
     keys = IdempotencyKeys(tmp_path)
-    async with relay(Script(drop=frozenset({"banner"})), idempotency_keys=keys) as (world, _):
+    async with relay(Script(drop=frozenset({"banner"})), keys=keys) as (world, _):
         await world.deliver(order(None), publish_id="")
-    async with relay(idempotency_keys=keys) as (world, mx):
+    async with relay(keys=keys) as (world, mx):
         await world.deliver(order(None), publish_id="", redelivered=True)
         assert len(mx.mail) == 1
     await keys.close()
@@ -263,7 +263,7 @@ async def test_a_key_is_free_again_after_its_time(tmp_path: Path):
     """``idempotency-ttl`` counts from the claim."""
     now = [1e9]
     keys = IdempotencyKeys(tmp_path, clock=lambda: now[0])
-    async with relay(idempotency_keys=keys, idempotency_ttl=100) as (world, mx):
+    async with relay(keys=keys, idempotency_ttl=100) as (world, mx):
         await world.deliver(order("one"))
         now[0] += 99
         await world.deliver(order("two"))
@@ -286,7 +286,7 @@ async def test_nothing_is_sent_while_keys_cannot_be_asked(tmp_path: Path):
                 raise BrokerUnavailable("disk full")
             return owner
 
-    async with relay(idempotency_keys=Failing()) as (world, mx):
+    async with relay(keys=Failing()) as (world, mx):
         await world.deliver(order())
         assert (len(mx.mail), world.slept) == (1, [0.5] * 3)
 
