@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.sources import SOURCES, parse_file
+
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGE = ROOT / "mtaq"
 
 LAYERS = [
     {"version"},
@@ -74,8 +75,6 @@ MAY_OPEN_SOCKETS = {"net", "dns"}
 SINK = "sink"
 """The mail host for tests stands outside of the program that it tests, and has its own sockets."""
 
-SOURCES = sorted(PACKAGE.rglob("*.py"))
-
 
 def module_of(path: Path) -> str:
     """The dotted name of a source file."""
@@ -99,9 +98,9 @@ def imports_of(tree: ast.AST) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def misplaced(module: str, source: str) -> list[str]:
+def misplaced(module: str, tree: ast.AST) -> list[str]:
     """What one module's source does that its place does not allow."""
-    room, tree = room_of(module), ast.parse(source)
+    room = room_of(module)
     found = []
     for imported in imports_of(tree):
         first = imported.split(".")[0]
@@ -131,7 +130,7 @@ def called(tree: ast.AST) -> set[str]:
 @pytest.mark.parametrize("path", SOURCES, ids=module_of)
 def test_module_keeps_to_its_place(path):
     """Imports point downwards; queues, DNS and sockets each have one room."""
-    assert misplaced(module_of(path), path.read_text(encoding="utf-8")) == []
+    assert misplaced(module_of(path), parse_file(path)) == []
 
 
 def test_every_package_has_its_layer():
@@ -158,7 +157,7 @@ def test_every_package_has_its_layer():
 )
 def test_the_rules_can_fail(module, source):
     """Each rule refuses what it is there to refuse."""
-    assert misplaced(module, source)
+    assert misplaced(module, ast.parse(source))
 
 
 @pytest.mark.parametrize(
@@ -172,7 +171,7 @@ def test_the_rules_can_fail(module, source):
 )
 def test_the_rules_allow_what_is_right(module, source):
     """Downwards, within a package and at the top nothing is in the way."""
-    assert misplaced(module, source) == []
+    assert misplaced(module, ast.parse(source)) == []
 
 
 def test_a_public_class_name_means_one_thing() -> None:
@@ -181,7 +180,7 @@ def test_a_public_class_name_means_one_thing() -> None:
     for path in SOURCES:
         if module_of(path) == "mtaq.client.sync":  # has the names of mtaq.client for scripts without async
             continue
-        for node in ast.parse(path.read_text(encoding="utf-8")).body:
+        for node in parse_file(path).body:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 modules.setdefault(node.name, []).append(module_of(path))
     assert {name: found for name, found in modules.items() if len(found) > 1} == {}

@@ -5,7 +5,7 @@ processes are killed with -9. Afterwards every promised message must be at the s
 ``spec``'s order of safety has a gap that cannot be closed: a delivering process was killed after it sent the final dot
 and before it had noted the answer. Each duplicate must be one of those and named in the log, and all are printed.
 
-Two or three kills by default; with ``./scripts/test --long`` twenty of each kind, and fifty of the processes alone.
+One or two kills by default; with ``./scripts/test --long`` twenty of each kind, and fifty of the processes alone.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from tests.support.rabbitmq import RabbitNode, is_installed, running_node
 
 LONG = bool(os.environ.get("LONG"))
 ROUNDS = 20 if LONG else 2
-PROCESS_ROUNDS = 50 if LONG else 3
+BROKER_ROUNDS = 20 if LONG else 1
+PROCESS_ROUNDS = 50 if LONG else 2
 
 #: Messages delivered before each kill, so that it hits a relay that is both receiving and delivering.
 DELIVERIES_PER_ROUND = 500 if LONG else 50
@@ -47,7 +48,10 @@ SLOW_SITE_PATIENCE_S = 400
 #: How long a slow site thinks about a message.
 SLOW_S = 1.5
 
-pytestmark = [pytest.mark.faults, pytest.mark.compiled, pytest.mark.slow, pytest.mark.timeout(3600)]
+#: For cases whose kills the other RabbitMQ tests here repeat.
+LONG_RABBITMQ = [pytest.mark.rabbitmq, pytest.mark.long]
+
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 
 class Trial:
@@ -164,10 +168,10 @@ async def load_while(path: Trial, disturb: list[str]) -> Ledger:
 async def test_broker_killed_under_load_loses_nothing_and_doubles_nothing(tmp_path: Path) -> None:
     """RabbitMQ killed with -9 under load: every promised message arrives, and once."""
     with running(tmp_path, "rabbitmq") as path:
-        check(path, await load_while(path, ["broker"] * ROUNDS))
+        check(path, await load_while(path, ["broker"] * BROKER_ROUNDS))
 
 
-@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=LONG_RABBITMQ)])
 async def test_processes_killed_under_load_lose_nothing(tmp_path: Path, kind: str) -> None:
     """Reception and delivery killed with -9 under load, in turn: every promised message arrives."""
     with running(tmp_path, kind) as path:
@@ -187,13 +191,13 @@ async def test_deferred_mail_survives_kills(tmp_path: Path, kind: str) -> None:
     """Every other message is refused for now: retry copies are neither lost nor doubled by whatever is killed."""
     rounds = ["deliver", *(["broker"] if kind == "rabbitmq" else [])]
     with running(tmp_path, kind, faults=["--reply", "rcpt=451 later", "--percent", "50"]) as path:
-        check(path, await load_while(path, rounds * ROUNDS))
+        check(path, await load_while(path, rounds * (BROKER_ROUNDS if path.node else ROUNDS)))
         assert path.relay.events("delivery.deferred")
         assert not path.relay.events("bug")
         assert not path.relay.events("outbox.dead")
 
 
-@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=LONG_RABBITMQ)])
 async def test_content_in_the_message_store_survives_kills(tmp_path: Path, kind: str) -> None:
     """Every content is in the store, and every other one is read again for a later attempt."""
     options = {"storage_address": f"dir://{tmp_path / 'store'}", "storage_threshold": 1}

@@ -86,7 +86,7 @@ def left_behind(folder: Path) -> list[str]:
     return [path.name for path in folder.iterdir() if path.name not in ("output", "results")]
 
 
-@pytest.mark.parametrize("what", ["intake", "relay", "checks"])
+@pytest.mark.parametrize("what", ["intake", "relay", pytest.param("checks", marks=pytest.mark.long)])
 def test_every_server_is_measured_and_every_message_counted(folder: Path, what: str) -> None:
     """One load on each server for each kind of connection, all of it in the JSON, and nothing is left running."""
     process = bench(folder, what, "--quick", "--size", "10")
@@ -114,7 +114,6 @@ def test_every_server_is_measured_and_every_message_counted(folder: Path, what: 
 
 @pytest.mark.skipif(not can_run_postfix(), reason="needs a Postfix of our own, which takes root")
 @pytest.mark.long
-@pytest.mark.timeout(900)
 def test_comparison(folder: Path) -> None:
     """One table has a row for each peer and kind of work, with a ratio; signatures are there where both sign."""
     process = bench(folder, "compare", "--quick")
@@ -142,6 +141,7 @@ def test_a_single_row(folder: Path) -> None:
     ]
 
 
+@pytest.mark.long
 def test_the_bare_server_and_plain_python(folder: Path) -> None:
     """What the bare server has answered is in its queue, and the report says which build was measured."""
     process = bench(folder, "intake", "--quick", "--size", "10", "--connections", "new", "--only", "bare", "--plain")
@@ -152,6 +152,7 @@ def test_the_bare_server_and_plain_python(folder: Path) -> None:
     assert "compiled" not in report["machine"]["build"]
 
 
+@pytest.mark.long
 def test_a_newsletter_arrives_whole_and_is_watched(folder: Path) -> None:
     """Every message to a host that takes mail arrives once, the urgent one as well, and the samples count files."""
     process = bench(folder, "newsletter", "--messages", "60")
@@ -166,6 +167,7 @@ def test_a_newsletter_arrives_whole_and_is_watched(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
+@pytest.mark.long
 def test_growth(folder: Path) -> None:
     """Little and much are delivered, and cost something; idle clients are counted."""
     process = bench(folder, "growth", "--quick")
@@ -178,6 +180,7 @@ def test_growth(folder: Path) -> None:
     assert processes_of(folder) == []
 
 
+@pytest.mark.long
 def test_letters_reach_everybody(folder: Path) -> None:
     """Every reader gets the newsletter, on both kinds of queue, and time and memory are noted."""
     process = bench(folder, "letters", "--messages", "60")

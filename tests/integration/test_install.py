@@ -124,10 +124,11 @@ def submitted(port: int) -> str:
 def test_folders_that_cannot_be_used_are_found_before_the_start() -> None:
     """``config check`` names the keys of folders that belong to somebody else; ``run`` does as well."""
     program = """if True:
-        import os, sys
-        import mtaq.cli.config  # while its files can be read for sure
+        import contextlib, io, os, sys
         from mtaq.cli.main import main
         if os.geteuid() == 0:
+            with contextlib.redirect_stderr(io.StringIO()):
+                main(sys.argv[1:])  # import everything now: other users may be unable to read this Python
             os.setgroups([])
             os.setresgid(65534, 65534, 65534)
             os.setresuid(65534, 65534, 65534)

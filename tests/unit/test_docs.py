@@ -18,6 +18,7 @@ from mtaq.console.health.monitoring import CONSOLE_METRICS
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
 from mtaq.telemetry.event_types import EVENTS, Fields
+from tests.support.sources import SOURCES, parse_file
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted({*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")})
@@ -228,8 +229,8 @@ def test_metrics_named_are_all_there_are() -> None:
 
 
 def metrics() -> Iterator[str]:
-    for path in (ROOT / "mtaq").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for path in SOURCES:
+        for node in ast.walk(parse_file(path)):
             if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("counter", "gauge", "histogram"):
                 name = ast.literal_eval(node.args[0])
                 yield f"{name}_total" if node.func.id == "counter" else name  # type: ignore[attr-defined]  # a Name
@@ -274,7 +275,7 @@ def test_error_texts_are_ours() -> None:
 
 
 def strings() -> Iterator[str]:
-    for path in (ROOT / "mtaq").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for path in SOURCES:
+        for node in ast.walk(parse_file(path)):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 yield node.value

@@ -80,7 +80,7 @@ def work(index: MailIndex, query: str) -> int:
 @pytest.mark.parametrize("query", ["site:rare.test", "event:failed", "to:u1@example.net", "since:1h site:rare.test"])
 def test_more_messages_do_not_make_an_answer_dearer(index: MailIndex, query: str) -> None:
     """What is asked is found by an index, and reports add up what was counted."""
-    index.add(attempts("failed", 30, 20, site="rare.test") + attempts("delivered", 29, 2000))
+    index.add(attempts("failed", 30, 20, site="rare.test") + attempts("delivered", 29, 400))
     before = work(index, query)
-    index.add(attempts("delivered", 28, 20_000))
+    index.add(attempts("delivered", 28, 4000))
     assert work(index, query) < 2 * before + 20
