@@ -1,4 +1,4 @@
-"""Who is connected: seen, turned away, and let in again."""
+"""The Clients page: open sessions, blocking and unblocking."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from playwright.sync_api import Page, expect
 from tests.support.console import Town
 from tests.support.instance import wait_until
 
-#: Nobody else in these tests comes from here.
+#: No other test connects from this address.
 CLIENT = "127.0.0.9"
 
 
-def test_a_client_is_blocked_and_let_in(relay: Town, page: Page) -> None:
-    """Its session is on the page; blocked it is refused, and the page says so."""
+def test_block_and_unblock_a_client(relay: Town, page: Page) -> None:
+    """A blocked client is rejected and listed as such."""
 
     def connect() -> smtplib.SMTP:
         return smtplib.SMTP("127.0.0.1", relay.relay.port, "shop.example", timeout=60, source_address=(CLIENT, 0))

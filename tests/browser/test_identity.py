@@ -1,4 +1,4 @@
-"""How others see us: a key whose record is missing is said to be, and is found once it is published."""
+"""The DKIM keys and source IP pages."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.support.console import Town
 from tests.support.instance import wait_until
 
 
-def test_a_new_key_is_looked_for_in_dns(relay: Town, page: Page) -> None:
-    """The page comes at once, and says what the name server answers when it does."""
+def test_new_dkim_key_is_checked_in_dns(relay: Town, page: Page) -> None:
+    """The page updates when the DNS lookup finishes."""
     page.goto("/signing/keys?new=1")
     page.locator("[name=domain]").fill("keys.example")
     page.locator("[name=selector]").fill("s1")
@@ -18,8 +18,8 @@ def test_a_new_key_is_looked_for_in_dns(relay: Town, page: Page) -> None:
     expect(key).to_contain_text("Missing")
 
 
-def test_addresses_are_those_that_mail_leaves_from(relay: Town, page: Page) -> None:
-    """With how they are taken."""
+def test_source_ips_are_listed(relay: Town, page: Page) -> None:
+    """The list includes addresses that have no rule."""
     relay.send("ann@example.com")
     wait_until(lambda: relay.ask("addresses")["rows"][0]["first_try"], "a first attempt to be counted")
     page.goto("/sources")

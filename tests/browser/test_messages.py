@@ -1,4 +1,4 @@
-"""What became of one mail: found from the first page by people who know no SMTP, and harmless whatever it says."""
+"""Message search and traces in the browser, including untrusted text."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.browser import reader
 from tests.support.console import SCRIPT, Town
 from tests.support.instance import wait_until
 
-#: Characters that turn a text around, so that it reads as another one.
-AROUND = "\u202egpj.exe"
+#: Reverses the displayed text, disguising a file name.
+BIDI_OVERRIDE = "\u202egpj.exe"
 
 
-def test_support_answers_in_two_steps(relay: Town, page: Page) -> None:
-    """Did grace@example.com get the invoice? The address, Enter, and there is a sentence to copy."""
+def test_search_gives_a_customer_reply(relay: Town, page: Page) -> None:
+    """Searching for an address is enough to copy its delivery status."""
     relay.send("grace@example.com", subject="Your invoice 2026-1187", sender="billing@shop.example")
     wait_until(lambda: relay.ask("messages?query=to:grace@example.com%20event:delivered")["rows"], "the delivery")
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
@@ -34,8 +34,8 @@ def test_support_answers_in_two_steps(relay: Town, page: Page) -> None:
     assert page.evaluate("navigator.clipboard.readText()") == answer.inner_text()
 
 
-def test_the_story_has_the_words_of_both_hosts(relay: Town, page: Page) -> None:
-    """From the list to the story by keys alone, with the dialogue of the attempt."""
+def test_trace_shows_the_transcript(relay: Town, page: Page) -> None:
+    """The trace can be reached with the keyboard alone."""
     relay.send("story@example.com", subject="The minutes")
     wait_until(lambda: relay.ask("messages?query=to:story@example.com%20event:delivered")["rows"], "the delivery")
     page.goto("/messages?query=to:story@example.com")
@@ -47,11 +47,11 @@ def test_the_story_has_the_words_of_both_hosts(relay: Town, page: Page) -> None:
     )
 
 
-def test_what_strangers_write_is_inert(browser: Browser, relay: Town) -> None:
-    """Subject, sender and the reply of a mail host are text on every page that shows them, and in the tail."""
+def test_untrusted_text_is_escaped(browser: Browser, relay: Town) -> None:
+    """Subjects, senders and remote replies stay text on every page."""
     with reader(browser, relay.url) as page:
         page.goto("/tail?query=evil")
-        relay.send("evil@clinic.example", subject=SCRIPT + AROUND, sender="ada'onclick='alert`1`'@shop.example")
+        relay.send("evil@clinic.example", subject=SCRIPT + BIDI_OVERRIDE, sender="ada'onclick='alert`1`'@shop.example")
         wait_until(lambda: relay.ask("messages?query=to:evil@clinic.example%20event:failed")["rows"], "the failure")
         page.locator(".tail summary").first.click()
         assert page.title() == "Live tail · relay1"
@@ -62,12 +62,12 @@ def test_what_strangers_write_is_inert(browser: Browser, relay: Town) -> None:
             page.goto(address)
             assert page.locator("main :is(img, script)").count() == 0, address
             assert not page.title().startswith("taken"), address
-            assert AROUND not in page.content(), address
+            assert BIDI_OVERRIDE not in page.content(), address
 
 
 @pytest.mark.parametrize("cell", ["=1+1", "+1", "@SUM(1)", "-1"])
-def test_no_cell_of_a_file_is_a_formula(browser: Browser, relay: Town, cell: str) -> None:
-    """Whatever reason somebody gave, a spreadsheet takes it for text."""
+def test_csv_formulas_are_escaped(browser: Browser, relay: Town, cell: str) -> None:
+    """A spreadsheet must treat the reason as text."""
     relay.save("suppressed", pattern="formula@example.com", reason=cell)
     with reader(browser, relay.url) as page:
         text = page.request.get("/suppressed.csv").text()
@@ -75,8 +75,8 @@ def test_no_cell_of_a_file_is_a_formula(browser: Browser, relay: Town, cell: str
     assert row[1] == f"'{cell}"
 
 
-def test_a_mistyped_word_says_what_to_write_and_stays_in_the_field(page: Page) -> None:
-    """Nobody types a whole query again because of one word, and no other messages are shown in its place."""
+def test_invalid_query_is_kept_and_explained(page: Page) -> None:
+    """No results are shown for it."""
     for path in ("/messages", "/tail"):
         page.goto(path)
         page.get_by_role("searchbox").fill("grace@example.com since:yesterday")
@@ -87,8 +87,8 @@ def test_a_mistyped_word_says_what_to_write_and_stays_in_the_field(page: Page) -
         expect(page.locator("[data-row]")).to_have_count(0)
 
 
-def test_on_a_phone_the_answer_comes_with_a_tap(browser: Browser, relay: Town) -> None:
-    """It stands above the other messages of the page, not below them."""
+def test_selected_message_is_in_view_on_a_phone(browser: Browser, relay: Town) -> None:
+    """Its status appears above the list."""
     for number in range(6):
         relay.send("many@example.com", subject=f"Letter {number}")
     wait_until(lambda: relay.ask("messages?query=to:many@example.com%20event:delivered")["counts"]["all"] == 6, "them")
@@ -98,8 +98,8 @@ def test_on_a_phone_the_answer_comes_with_a_tap(browser: Browser, relay: Town) -
         expect(page.get_by_text("“Letter 2” to many@example.com was accepted")).to_be_in_viewport()
 
 
-def test_a_subject_without_an_end_fills_no_page(relay: Town, page: Page) -> None:
-    """Two lines of it are enough, in the list and above the story."""
+def test_long_subjects_are_truncated(relay: Town, page: Page) -> None:
+    """To two lines, in the list and in the trace."""
     relay.send("endless@example.com", subject="again and " * 300)
     wait_until(lambda: relay.ask("messages?query=to:endless@example.com%20event:delivered")["rows"], "the delivery")
     [row] = relay.ask("messages?query=to:endless@example.com")["rows"]

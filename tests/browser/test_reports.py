@@ -1,4 +1,4 @@
-"""What others report of our mail: it comes in as mail to a local address, and is a table and a file."""
+"""Incoming DMARC and TLS reports, as a table and as CSV."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ FAILED = (
 )
 
 
-def test_reports_that_come_in_are_counted(relay: Town, page: Page) -> None:
-    """By domain, with where most failures came from."""
+def test_incoming_reports_are_counted(relay: Town, page: Page) -> None:
+    """By domain, with the main source of failures."""
     relay.save("local-addresses", pattern="*@reports.example")
     mails = (
         aggregate_mail(AGGREGATE.replace(b"</feedback>", FAILED)),

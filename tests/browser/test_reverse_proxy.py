@@ -79,9 +79,11 @@ def test_a_session_through_nginx(browser: Browser, proxied: Proxied, configurati
         assert (cookie["path"], cookie["secure"]) == ("/mtaq", True)
 
         proxied.relay.send(recipient)
+        search = f"/mtaq/api/v1/messages?query=to:{recipient}&outcome=delivered"
+        wait_until(lambda: page.request.get(search).json()["rows"], "the delivery")
         page.get_by_text(recipient).click()
         page.get_by_role("link", name="View trace").click()
-        assert page.request.get(page.get_by_role("link", name="JSON").get_attribute("href") or "").ok
+        expect(page.get_by_role("region", name="Message trace")).to_be_visible()
 
         page.get_by_role("link", name="Pauses").click()
         page.get_by_role("link", name="New pause").click()

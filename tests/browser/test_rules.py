@@ -1,4 +1,4 @@
-"""Operators' entries in the browser: seen, made as a sentence, changed, undone; mistakes stand at their field."""
+"""Creating, editing and undoing rules in the browser."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.support.browser import reader
 from tests.support.console import Town
 
 
-def test_a_limit_is_made_changed_and_undone(page: Page) -> None:
-    """What would change and the same command are there before it is saved, and the change can be undone after."""
+def test_create_edit_and_undo_a_throttle(page: Page) -> None:
+    """The preview and the equivalent command appear before saving."""
     page.goto("/limits")
     page.keyboard.press("n")
     page.get_by_label("Destination").fill("city.example")
@@ -32,8 +32,8 @@ def test_a_limit_is_made_changed_and_undone(page: Page) -> None:
     expect(page.get_by_role("row", name="city.example")).to_contain_text("connections 50")
 
 
-def test_a_mistake_stands_at_its_field(browser: Browser, relay: Town) -> None:
-    """Without scripts, too: what was typed stays, and the field says what to write instead."""
+def test_errors_appear_at_their_field(browser: Browser, relay: Town) -> None:
+    """The input is preserved, even without JavaScript."""
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/limits?new=1")
         page.get_by_label("Messages per minute").fill("80/x")
@@ -44,8 +44,8 @@ def test_a_mistake_stands_at_its_field(browser: Browser, relay: Town) -> None:
         expect(page.locator(f"#{field.get_attribute('aria-describedby')}")).to_contain_text("80/x' is not a rate")
 
 
-def test_an_empty_editor_does_not_complain(page: Page) -> None:
-    """What is missing is said once something was typed, or saved."""
+def test_empty_editor_shows_no_errors(page: Page) -> None:
+    """Errors appear only after typing or saving."""
     asked: list[str] = []
     page.on("request", lambda request: asked.append(request.url) if request.method == "POST" else None)
     page.goto("/pauses?new=1")
@@ -56,8 +56,8 @@ def test_an_empty_editor_does_not_complain(page: Page) -> None:
 
 
 @pytest.mark.parametrize("group", [*PAGES, "suppressed"])
-def test_every_kind_has_an_editor(browser: Browser, relay: Town, group: str) -> None:
-    """Each list of each page offers a new entry, and says what is missing when nothing is typed."""
+def test_every_rule_type_has_an_editor(browser: Browser, relay: Town, group: str) -> None:
+    """Saving an empty form reports what is missing."""
     with reader(browser, relay.url, scripts=False) as page:
         page.goto(f"/{group}")
         lists = page.get_by_role("navigation", name=page.title().partition(" ·")[0]).get_by_role("link").all()

@@ -1,4 +1,4 @@
-"""What the console shows is what mail does, and what is pressed there happens."""
+"""The dashboard and site pages, with real traffic."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.support.browser import reader
 from tests.support.console import Town
 from tests.support.instance import wait_until
 
-#: Within this time a change holds everywhere.
+#: Rule changes take effect within this time.
 PROMISED_S = 2.0
 
 
-def test_a_site_paused_here_stops_and_goes_on(relay: Town, page: Page) -> None:
-    """Two seconds after the click nothing more goes there; what waited arrives when it is resumed."""
+def test_pause_and_resume_a_site(relay: Town, page: Page) -> None:
+    """Delivery stops within two seconds, and held mail arrives after the resume."""
     site = "mx1.example.com"
     relay.send("before@example.com")
     wait_until(lambda: relay.arrived("before@example.com"), "mail to the site")
@@ -41,8 +41,8 @@ def test_a_site_paused_here_stops_and_goes_on(relay: Town, page: Page) -> None:
     wait_until(lambda: relay.arrived("after@example.com"), "the message that waited")
 
 
-def test_every_page_is_whole_without_scripts(browser: Browser, relay: Town) -> None:
-    """Numbers, chart and table come from the server."""
+def test_dashboard_without_javascript(browser: Browser, relay: Town) -> None:
+    """The server renders the figures, chart and table."""
     relay.send("ann@city.example")
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/")
@@ -51,8 +51,8 @@ def test_every_page_is_whole_without_scripts(browser: Browser, relay: Town) -> N
         expect(page.get_by_role("columnheader", name="Delivered")).to_be_visible()
 
 
-def test_a_chart_reaches_back_a_day_and_says_what_changed(relay: Town, page: Page) -> None:
-    """The tester of limits names what counts and what loses."""
+def test_day_chart_and_effective_limits(relay: Town, page: Page) -> None:
+    """The test form shows which throttle wins, and why."""
     page.goto("/")
     page.get_by_role("link", name="Day", exact=True).click()
     expect(page.get_by_role("img", name="Messages per minute, Last")).to_be_visible()

@@ -1,4 +1,4 @@
-"""Pages are for everybody: light, dark, on a phone, by keys alone, with a screen reader, without scripts."""
+"""Accessibility: light and dark themes, phones, keyboard use, screen readers and no JavaScript."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from tests.support.browser import barriers, reader
 from tests.support.console import Town
 from tests.support.instance import wait_until
 
-#: Pages that only other pages lead to.
-BEYOND = (
+#: Pages that are not in the menu.
+SUBPAGES = (
     "/sites/mx1.example.com", "/limits?new=1", "/suppressed?new=1", "/suppressed/import", "/pauses?new=1",
     "/tokens", "/inject", "/settings/changes", "/queues/results",
 )  # fmt: skip
 
 
 def menu(page: Page) -> list[str]:
-    """Return the address of every page in the menu, and of some beyond."""
+    """Return the URLs of the menu's pages and of ``SUBPAGES``."""
     page.goto("/keys")
     links = page.locator(".menu li a").all()
-    return ["/keys", *BEYOND, *(link.get_attribute("href") or "" for link in links)]
+    return ["/keys", *SUBPAGES, *(link.get_attribute("href") or "" for link in links)]
 
 
 #: The slowest rule of axe-core, by far.
@@ -32,11 +32,13 @@ CONTRAST = "color-contrast"
     [
         (False, False, {}),
         (False, True, {"runOnly": [CONTRAST]}),  # only colours differ
-        (True, False, {"rules": {CONTRAST: {"enabled": False}}}),  # all but colours may
+        (True, False, {"rules": {CONTRAST: {"enabled": False}}}),  # only the layout differs
     ],
     ids=["light", "dark", "phone"],
 )
-def test_nobody_is_kept_out(browser: Browser, relay: Town, phone: bool, dark: bool, choice: dict[str, object]) -> None:
+def test_every_page_is_accessible(
+    browser: Browser, relay: Town, phone: bool, dark: bool, choice: dict[str, object]
+) -> None:
     """axe-core finds nothing serious on any page, and no page is wider than its window."""
     relay.send("ann@example.com")
     wait_until(lambda: relay.ask("sites")["sites"], "a site")
@@ -49,8 +51,8 @@ def test_nobody_is_kept_out(browser: Browser, relay: Town, phone: bool, dark: bo
         assert not any(found.values()), found
 
 
-def test_light_and_dark_are_chosen_without_scripts(browser: Browser, relay: Town) -> None:
-    """The page follows the system until somebody chooses."""
+def test_theme_switch_without_javascript(browser: Browser, relay: Town) -> None:
+    """The theme follows the system until the user selects one."""
     with reader(browser, relay.url, dark=True, scripts=False) as page:
         page.goto("/settings")
         before = page.locator("body").evaluate("body => getComputedStyle(body).backgroundColor")
@@ -59,8 +61,8 @@ def test_light_and_dark_are_chosen_without_scripts(browser: Browser, relay: Town
         assert page.locator("body").evaluate("body => getComputedStyle(body).backgroundColor") != before
 
 
-def test_letters_are_keys_until_they_are_switched_off(page: Page) -> None:
-    """`g l` goes to the limits, never while a field has the focus, and not once letters are off."""
+def test_single_letter_shortcuts(page: Page) -> None:
+    """They are ignored in form fields, and can be disabled."""
     page.goto("/settings")
     page.keyboard.press("g")
     page.keyboard.press("l")

@@ -1,4 +1,4 @@
-"""What people do with queues and messages in the browser: read, send again, suppress."""
+"""Inspecting queues, resending messages and suppressing recipients in the browser."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from tests.support.console import Town
 from tests.support.instance import wait_until
 
 
-def test_a_click_reads_what_waits(relay: Town, page: Page) -> None:
-    """From the list of queues to the text of a message that their host put off."""
+def test_queue_preview(relay: Town, page: Page) -> None:
+    """The queue list links to the content of a deferred message."""
     relay.send("info@school.example", subject="Timetable", text="Monday at nine\n")
     wait_until(lambda: relay.ask("queues/outbox/messages?delayed=1")["messages"], "the message to wait")
     page.goto("/queues")
@@ -21,8 +21,8 @@ def test_a_click_reads_what_waits(relay: Town, page: Page) -> None:
     expect(page.get_by_text("mtaq queue peek outbox --limit 10 --delayed")).to_be_visible()
 
 
-def test_a_message_is_sent_again_after_its_effect_was_said(relay: Town, page: Page) -> None:
-    """From its row; the page says what will happen, and nothing does before the button is pressed."""
+def test_resend_needs_confirmation(relay: Town, page: Page) -> None:
+    """Nothing is sent until the preview is confirmed."""
     relay.send("again@example.com", subject="Your ticket", fields={"x-mq-keepmime": "true"})
     wait_until(lambda: relay.ask("messages?query=to:again@example.com&outcome=delivered")["rows"], "the delivery")
     page.goto("/messages?query=to:again@example.com")
@@ -37,8 +37,8 @@ def test_a_message_is_sent_again_after_its_effect_was_said(relay: Town, page: Pa
     wait_until(lambda: relay.arrivals("again@example.com") == 2, "the second copy")
 
 
-def test_a_recipient_is_suppressed_and_gets_mail_again(relay: Town, page: Page) -> None:
-    """From the page of the message, with a reason; and back by the button that undoes it."""
+def test_suppress_recipient_and_undo(relay: Town, page: Page) -> None:
+    """The reason is stored, and both changes appear in the audit log."""
     relay.send("leaver@example.com", subject="News")
     [row] = wait_until(lambda: relay.ask("messages?query=to:leaver@example.com&outcome=delivered")["rows"], "the mail")
     page.goto(f"/messages/{row['id']}")

@@ -1,4 +1,4 @@
-"""Lists that people bring as files."""
+"""Importing a suppression list in the browser."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from playwright.sync_api import Page, expect
 from tests.support.console import Town
 from tests.support.instance import wait_until
 
-#: As a spreadsheet saves it where commas are for decimals.
+#: As saved by a spreadsheet in a German locale.
 FILE = "E-Mail;Grund\r\nleft@example.com;abgemeldet\r\nno address;\r\n".encode("utf-16")
 
 
-def test_who_left_gets_nothing_more(relay: Town, page: Page) -> None:
-    """File is looked at, then saved; mail to its address fails here, and nothing goes to the mail host."""
+def test_import_preview_apply_and_undo(relay: Town, page: Page) -> None:
+    """Mail to an imported address fails without a delivery attempt."""
     page.goto("/suppressed")
     page.get_by_role("link", name="Import CSV").first.click()
     page.get_by_label("File").set_input_files({"name": "left.csv", "mimeType": "text/csv", "buffer": FILE})
