@@ -68,7 +68,34 @@ FORM_LAYOUTS = {
             FieldLabel("then_unlimited", "Remove the cap after the last day"),
         ),
     ),
-    "pauses": FormLayout((FieldLabel("all", "Pause all mail"), _TO, _TAG, _SENDER_DOMAIN, _FROM, _EXPIRES, _REASON)),
+    "pauses": FormLayout(
+        (
+            FieldLabel("all", "Pause all mail"), _TO, _TAG, _SENDER_DOMAIN, _FROM, FieldLabel("route", "Route", "any"),
+            _EXPIRES, _REASON,
+        )
+    ),
+    "routes": FormLayout(
+        (
+            FieldLabel("name", "Route name", "newsletter"), FieldLabel("provider", "Provider preset", "none"),
+            FieldLabel("hosts", "Smarthosts, in order of preference", "smtp.example.com:587", is_wide=True),
+            FieldLabel("direct", "Deliver directly to MX hosts instead"),
+            FieldLabel("username", "Username", "none"), FieldLabel("password", "Password"),
+            FieldLabel("domains", "Recipient domains", "one per line"),
+            FieldLabel("senders", "Senders", "one per line"), FieldLabel("tags", "Tags", "one per line"),
+            FieldLabel("security", "TLS level", "default"), _REASON,
+        ),
+        (
+            FieldLabel("fallback", "Fallback route", "none"),
+            FieldLabel("replace_sender", "Replace the sender with", "unchanged"),
+            FieldLabel("oauth2_tenant", "Microsoft 365 tenant"), FieldLabel("oauth2_client_id", "OAuth2 client ID"),
+            FieldLabel("oauth2_client_secret", "OAuth2 client secret"),
+            FieldLabel("oauth2_refresh_token", "OAuth2 refresh token"),
+            FieldLabel("oauth2_token_url", "OAuth2 token URL", "the provider's", is_wide=True),
+            FieldLabel("oauth2_scope", "OAuth2 scope", "the provider's"), _EXPIRES,
+            FieldLabel("oauth2_token_file", "OAuth2 token file (command line only)", is_wide=True),
+            FieldLabel("allow_plaintext_auth", "Send the password even without TLS"),
+        ),
+    ),
     "flood_patterns": FormLayout(
         (
             _TO, _REPLY_CODE, _REPLY_STATUS, _REPLY_TEXT, FieldLabel("pause_s", "Pause for", "no pause, or 10m"),
@@ -150,7 +177,7 @@ TEST_LABELS = {
         FieldLabel("status", "Enhanced status code", "4.7.0"), FieldLabel("addresses", "Addresses", "ann@example.com"),
         FieldLabel("recipient", "Recipient", "ann@example.com"), FieldLabel("envelope", "Envelope sender", "<>"),
         FieldLabel("tags", "Tags", "one per line"), FieldLabel("user", "SMTP AUTH user"),
-        FieldLabel("token", "API token"),
+        FieldLabel("token", "API token"), FieldLabel("sender", "Envelope sender", "me@example.org"),
     )
 }
 """The labels of the test forms' fields, by argument."""

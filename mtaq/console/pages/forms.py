@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mtaq.config.providers import smarthost_providers
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.schemas import EntryRow
 from mtaq.model.masking import MASK, mask_properties
@@ -38,6 +39,7 @@ class FormField(NamedTuple):
         is_wide: Whether the field takes a full row.
         is_required: Whether a value is required.
         is_multiline: Whether the field takes several values, one per line.
+        is_secret: Whether the field is a password input, whose value is never sent back.
     """
 
     name: str
@@ -49,6 +51,7 @@ class FormField(NamedTuple):
     is_wide: bool = False
     is_required: bool = False
     is_multiline: bool = False
+    is_secret: bool = False
 
 
 def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
@@ -64,7 +67,12 @@ def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
 
 def form_fields(rule_type: RuleType) -> tuple[list[FormField], list[FormField]]:
     """Return the main and the advanced form fields of a rule type."""
-    return layout_fields(rule_type.name, rule_arguments(rule_type))
+    secrets = secret_fields(rule_type.rule_class)
+    main, advanced = (
+        [field._replace(is_secret=field.name in secrets) for field in fields]
+        for fields in layout_fields(rule_type.name, rule_arguments(rule_type))
+    )
+    return main, advanced
 
 
 def layout_fields(type_name: str, specs: Mapping[str, Argument]) -> tuple[list[FormField], list[FormField]]:
@@ -94,12 +102,13 @@ def _build_field(label: FieldLabel, specs: Mapping[str, Argument]) -> FormField:
         return FormField(label.name, label.label, label.placeholder, _SCOPE_HELP[label.name])
     argument = specs[label.name]
     options = argument.options
+    choices = smarthost_providers() if label.name == "provider" else options.get("choices", ())
     return FormField(
         label.name,
         label.label,
         label.placeholder,
         _replace_options(r"“\1”", options["help"]),
-        choices=tuple(map(str, options.get("choices", ()))),
+        choices=tuple(map(str, choices)),
         is_flag=options.get("action") == "store_true",
         is_wide=label.is_wide,
         is_required=argument.is_required,
@@ -123,7 +132,8 @@ class ParsedForm(NamedTuple):
 
 def parse_rule_form(rule_type: RuleType, form: Mapping[str, str]) -> ParsedForm:
     """Parse a rule editor's form. Empty fields count as omitted."""
-    inputs = {name: text.strip() for name, text in form.items() if text.strip()}
+    secrets = secret_fields(rule_type.rule_class)
+    inputs = {name: text if name in secrets else text.strip() for name, text in form.items() if text.strip()}
     field_by_argument = {name: field for field, names in _SCOPE_FIELDS.items() if field in inputs for name in names}
     if source := inputs.pop("from", ""):
         inputs["source" if _is_ip(source) else "pool"] = source

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple
 
 from fastapi import APIRouter, Request
@@ -28,8 +29,9 @@ from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule, format_rule_row
 from mtaq.console.rules.nouns import rule_noun
 from mtaq.console.schemas import Chip, EntryList, EntryRow
+from mtaq.model.masking import MASK
 from mtaq.model.times import utc_now
-from mtaq.state.rule import RuleType
+from mtaq.state.rule import RuleType, secret_fields
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.store import TooManyRules
 
@@ -46,6 +48,7 @@ class RulePage(NamedTuple):
 PAGES = {
     "limits": RulePage("Limits and warm-up", {"throttles": "Limits", "warm_ups": "Warm-up"}),
     "pauses": RulePage("Pauses", {"pauses": "Pauses"}),
+    "routes": RulePage("Routes", {"routes": "Routes"}),
     "dns-overrides": RulePage("DNS overrides", {"dns_overrides": "DNS overrides"}),
     "replies": RulePage(
         "Reply patterns", {"flood_patterns": "Flood patterns", "response_patterns": "Response patterns"}
@@ -66,7 +69,9 @@ _MOVED_PAGES = {"signing": "tls"}
 
 #: Omitted from the type-specific columns, since every list ends with the expiry and reason.
 _COMMON_COLUMNS = frozenset({"reason", "expires", "added", "set", "automatic", "comment"})
-_CONDITION_COLUMNS = frozenset({"from", "to", "tag", "sender", "recipient", "envelope", "code", "status", "text"})
+_CONDITION_COLUMNS = frozenset(
+    {"from", "to", "tag", "sender", "recipient", "envelope", "code", "status", "text", "route"}
+)
 _COLUMN_LABELS = {
     "to": "Destination", "from": "Source", "together": "Shared across", "ip": "Source IP", "kind": "Type",
     "ehlo": "EHLO name", "counts": "In effect", "because": "Reason", "id": "ID", "expires_at": "Expires",
@@ -153,11 +158,13 @@ def _columns(listing: EntryList) -> list[str]:
     """Return the non-empty columns, with the destination first."""
     names = [name for name in (listing.rows[0].cells if listing.rows else ()) if name not in _COMMON_COLUMNS]
     columns = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in listing.rows)]
+    if listing.kind == "routes":  # the ID of a route is its name
+        return ["name", *columns]
     return sorted(columns, key=lambda name: name != "to")
 
 
 def _row(request: Request, selection: RulePageRequest, columns: Sequence[str], row: EntryRow) -> dict[str, Any]:
-    cells = [_format_column(name, row.cells[name]) for name in columns]
+    cells = [_format_column(selection.rule_type, name, row.cells.get(name, row.id)) for name in columns]
     notes = {
         "expires_at": "never" if row.expires_at is None else _format_cell(row.expires_at),
         "reason": f"Automatic: {row.reason}" if row.automatic else row.reason,
@@ -170,11 +177,12 @@ def _row(request: Request, selection: RulePageRequest, columns: Sequence[str], r
     }
 
 
-def _format_column(name: str, value: str | bool | datetime | None) -> str:
+def _format_column(rule_type: RuleType, name: str, value: str | bool | datetime | None) -> str:
     """Format a value of the column *name*. An empty condition matches anything; other empty values are unset."""
     if name == "to" and value == "*":
         return "all destinations"
-    return "–" if value in (None, "") and name not in _CONDITION_COLUMNS else _format_cell(value)
+    is_condition = name in _CONDITION_COLUMNS and rule_type.name != "routes"  # a route's sender is a replacement
+    return "–" if value in (None, "") and not is_condition else _format_cell(value)
 
 
 def _format_cell(value: str | bool | datetime | None) -> str:
@@ -193,6 +201,12 @@ def _editor_context(
     parsed, noun = parse_rule_form(rule_type, texts), rule_noun(rule_type.name)
     is_untouched = not error_message and "do" not in texts
     main_fields, advanced_fields = form_fields(rule_type)
+    # A token file cannot be set here. It is shown if the route has one, so that saving does not silently drop it.
+    advanced_fields = [field for field in advanced_fields if field.name != "oauth2_token_file" or field.name in texts]
+    typed_secrets = [name for name in secret_fields(rule_type.rule_class) if texts.get(name, "") not in ("", MASK)]
+    errors = dict.fromkeys(typed_secrets, "Enter this again.") | parsed.errors
+    if error_message:
+        errors[""] = error_message
     return {
         "title": f"New {noun}" if edited is None else f"{noun[0].upper()}{noun[1:]} {edited.id}",
         "action": link(
@@ -201,8 +215,8 @@ def _editor_context(
         "is_new": edited is None,
         "fields": main_fields,
         "advanced_fields": advanced_fields,
-        "inputs": texts,
-        "errors": {} if is_untouched else parsed.errors | ({"": error_message} if error_message else {}),
+        "inputs": {name: text for name, text in texts.items() if name not in typed_secrets},
+        "errors": {} if is_untouched else errors,
         "command": format_command(rule_type, parsed.texts),
         "effects": [] if is_untouched and edited is None else _preview_effects(request, selection, parsed),
         "shows_advanced": any(
@@ -230,16 +244,14 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
     before = selection.edited or existing
     sentences = []
     if before is not None:
+        show = partial(_format_column, selection.rule_type)
         sentences = [
-            Chip(
-                text=(
-                    f"{_column_label(name)}: "
-                    f"{_format_column(name, value)} (was {_format_column(name, before.cells.get(name))})."
-                )
-            )
+            Chip(text=f"{_column_label(name)}: {show(name, value)} (was {show(name, before.cells.get(name))}).")
             for name, value in new.cells.items()
             if name not in _COMMON_COLUMNS and value != before.cells.get(name)
         ]
+        if not sentences and _differs(selection.rule_type, parsed, new, before):
+            sentences.append(Chip(text="Updates the rule."))
     if existing is not None and selection.edited is not None and existing.id != selection.edited.id:
         sentences.append(Chip(text="This replaces another rule with the same conditions.", tone="later"))
     elif existing is not None and selection.edited is None:
@@ -250,6 +262,12 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
     if not sentences:
         return [Chip(text="No changes.")]
     return [*sentences, *request.app.state.console.describe_affected_mail(selection.rule_type.name, rule)]
+
+
+def _differs(rule_type: RuleType, parsed: ParsedForm, new: EntryRow, before: EntryRow) -> bool:
+    """Return whether a field without a column, such as the reason or a password, has changed."""
+    has_new_secret = any(parsed.values.get(name, MASK) != MASK for name in secret_fields(rule_type.rule_class))
+    return has_new_secret or form_values(rule_type, new) != form_values(rule_type, before)
 
 
 async def _test_context(request: Request, selection: RulePageRequest) -> dict[str, Any] | None:
@@ -272,7 +290,9 @@ async def _test_context(request: Request, selection: RulePageRequest) -> dict[st
         "inputs": texts,
         "errors": parsed.errors if "test" in query else {},
         "columns": [*map(_column_label, rows[0])] if rows else [],
-        "rows": None if rows is None else [[_format_column(*cell) for cell in row.items()] for row in rows],
+        "rows": None
+        if rows is None
+        else [[_format_column(selection.rule_type, *cell) for cell in row.items()] for row in rows],
         "empty_text": format_error(test.empty_text or selection.rule_type.empty_text),
     }
 
@@ -281,6 +301,7 @@ _TEST_TITLES = {
     "throttles": "Show effective limits",
     "local_addresses": "Test an address",
     "sender_permissions": "Test a sender",
+    "routes": "Find the route for a message",
 }
 
 

@@ -84,6 +84,7 @@ MENU: tuple[tuple[str, tuple[MenuEntry, ...]], ...] = (
         (
             MenuEntry("limits", "Limits and warm-up", "limits", letter="l"),
             MenuEntry("pauses", "Pauses", "pauses"),
+            MenuEntry("routes", "Routes", "routes"),
             MenuEntry("dns-overrides", "DNS overrides", "dns-overrides"),
             MenuEntry("replies", "Reply patterns", "replies"),
             MenuEntry("rewrites", "Rewrites", "rewrites"),

@@ -56,6 +56,7 @@ TYPED = {
     "tls_levels": [{"to": "example.com", "level": "verified"}],
     "dns_overrides": [{"domain": "example.com", "hosts": "mx.example.org [2001:db8::1]:2525"}],
     "sender_permissions": [{"user": "ada", "allowed_senders": "example.org\n{user}@example.com", "per_hour": "50"}],
+    "routes": [{"name": "bulk", "hosts": "a.example.com:587 b.example.com", "tags": "news\nspring"}],
     "blocks": [{"network": "192.0.2.0/24"}],
     "local_addresses": [{"pattern": "*@example.com", "comment": "ours"}],
 }
@@ -113,6 +114,22 @@ def test_plurals() -> None:
     """Not every noun just takes an s."""
     nouns = ("message", "local address", "entry", "key", "mailbox")
     assert [pluralize(2, noun)[2:] for noun in nouns] == ["messages", "local addresses", "entries", "keys", "mailboxes"]
+
+
+def test_a_route_password_is_never_sent_back(client: TestClient) -> None:
+    """Not with an error, a preview or the editor; and the masked value can be saved again."""
+    form = {"name": "bulk", "hosts": "smtp.example.com:587", "username": "shop", "password": "hunter2"}
+    responses = [
+        client.post("/routes?new=1", data=form | {"do": "save", "fallback": "bulk"}),
+        client.post("/routes?new=1", data=form | {"do": "try"}),
+        client.post("/routes?new=1", data=form | {"do": "save"}),
+        client.get("/routes?edit=bulk"),
+        client.post("/routes?edit=bulk", data=form | {"do": "save", "password": "***", "tags": "news"}),
+        client.post("/routes?edit=bulk", data=form | {"do": "save", "password": "***", "hosts": "other.example"}),
+    ]
+    assert [response.status_code for response in responses] == [422, 200, 200, 200, 200, 422]
+    assert not any("hunter2" in response.text for response in responses)
+    assert 'type="password" name="password" value="***"' in responses[3].text
 
 
 def undo_url(page: str) -> str:
