@@ -29,6 +29,8 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``reload``, ``health`` and ``status`` commands."""
     for name, function in (("reload", _reload), ("health", _health), ("status", _status)):
         parser = subparsers.add_parser(name, help=COMMANDS[name].summary, description=COMMANDS[name].summary)
+        if name == "status":
+            parser.add_argument("--json", action="store_true", help="print JSON")
         add_settings_arguments(parser)
         parser.set_defaults(func=function)
 
@@ -85,27 +87,43 @@ def _reload_supervisor(supervisor: RunningSupervisor) -> int:
 
 
 def _status(args: argparse.Namespace) -> int:
+    """Print the health assessment. The exit status only reflects readiness, so that a pause causes no restart."""
     settings = load_or_exit(args)
     supervisors = supervisors_or_exit(Path(settings.process.run_directory))
-    if not supervisors:
+    if not supervisors and not args.json:
         print(f"no instance is running in {settings.process.run_directory}")
         return exits.UNAVAILABLE
+    from mtaq.cli.checks.output import print_finding  # these are slow to import, and `mtaq health` runs often
+    from mtaq.diagnostics.health.assessment import assess
+    from mtaq.diagnostics.health.observation import Observation, observe
+    from mtaq.diagnostics.health.processes import ProcessHealth
+
+    stopped = Observation(settings=settings, now=time.time(), processes=ProcessHealth(supervisors=[]))
+    observation = asyncio.run(observe(settings)) if supervisors else stopped
+    workers = observation.processes.workers
+    problems = [] if observation.processes.supervisors is None else assess(observation)  # they belong to another user
+    is_down = any(problem.check in ("stopped", "worker") or problem.rule == "away broker" for problem in problems)
+    rows = [
+        {"role": role, "number": number, "ready": state == "running" and broker == "up", "broker": broker}
+        for role, number, state, broker in workers
+    ]
+    is_ready = bool(rows) and not is_down and all(row["ready"] for row in rows)
+    report = {"ready": is_ready, "workers": rows, "problems": [problem.to_json() for problem in problems]}
+    has_metrics_port = settings.process.metrics_port is not None
+    if args.json:
+        print(json.dumps(report))
+        return exits.OK if is_ready else exits.UNAVAILABLE
     print(f"mtaq is running: process {', '.join(str(supervisor.pid) for supervisor in supervisors)}")
-    if settings.process.metrics_port is None:
-        print("for its health, run mtaq doctor or set metrics-port")
-        return exits.OK
-    try:
-        reports = [_send_command(supervisor, "status") for supervisor in supervisors]
-    except PermissionError:  # only the owner may use the control socket
-        return _query_ready(settings)
-    except OSError as error:
-        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
-        return exits.UNAVAILABLE
-    if any("error" in report for report in reports):  # an older release
-        return _query_ready(settings)
-    ready = all(report["ready"] for report in reports)
-    print(json.dumps({"ready": ready, "workers": [worker for report in reports for worker in report["workers"]]}))
-    return exits.OK if ready else exits.UNAVAILABLE
+    for problem in problems:
+        print_finding("", problem.to_finding(), indent=2)
+    if not workers and not is_down:  # they are starting, or belong to another user or an older release
+        print("the state of its workers is unknown; run mtaq doctor as the relay's user")
+        return _query_ready(settings) if has_metrics_port else exits.OK
+    if not problems:
+        print("no problems found" if is_ready else "its workers are starting")
+    if has_metrics_port:
+        print(json.dumps(report))
+    return exits.UNAVAILABLE if is_down or (has_metrics_port and not is_ready) else exits.OK
 
 
 def _health(args: argparse.Namespace) -> int:

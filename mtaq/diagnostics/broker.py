@@ -1,8 +1,8 @@
-"""Check the broker connection, queue arguments, replicas and consumers."""
+"""Check the broker connection, queue arguments and replicas."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 from mtaq.broker.address import EmbeddedAddress, RabbitMQAddress, parse_addresses
 from mtaq.broker.connect import connection
@@ -13,9 +13,6 @@ from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.rabbitmq_policies import check_policies
 from mtaq.model.errors import AccessRefused, BrokerError, TopologyMismatch
 from mtaq.model.queue_message import QueueDepth, QueueSpec
-
-#: A results queue without consumers gets a warning above this size.
-MAX_UNREAD_RESULTS = 10_000
 
 
 async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
@@ -32,7 +29,6 @@ async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
             for finding in (
                 *await _check_topology(settings, broker, depths),
                 *await _check_replicas(settings, broker, names),
-                *_check_consumers(settings, depths),
             ):
                 yield finding
     except BrokerError as error:
@@ -75,21 +71,3 @@ async def _check_replicas(settings: Settings, broker: Broker, names: Sequence[st
         for queue, nodes in (await broker.members(names)).items()
         if len(nodes) < MIN_QUORUM_MEMBERS
     ]
-
-
-def _check_consumers(settings: Settings, depths: Mapping[str, QueueDepth | None]) -> Iterator[Finding]:
-    """Report dead letters, and queues that have messages but no consumer."""
-    queues = settings.queues
-    inbox, outbox, dead = queues.rabbitmq_inbox, queues.rabbitmq_outbox, queues.rabbitmq_dead
-    backlog = {name: depth.ready for name, depth in depths.items() if depth and not depth.consumers}
-    if inbox and inbox != outbox and backlog.get(inbox):
-        text = f"no consumer script is reading {inbox} ({backlog[inbox]} queued)"
-        yield Finding(ERROR, text, "start your consumer script, or check its log for errors")
-    if backlog.get(outbox):
-        yield Finding(ERROR, f"no delivery worker is reading {outbox} ({backlog[outbox]} queued)", "mtaq status")
-    if (depth := depths.get(dead)) and depth.ready:
-        yield Finding(WARNING, f"the dead-letter queue is not empty ({depth.ready} queued)", f"mtaq queue peek {dead}")
-    for name in {queues.rabbitmq_results, queues.rabbitmq_success, queues.rabbitmq_failure} - {inbox, outbox}:
-        if name and backlog.get(name, 0) > MAX_UNREAD_RESULTS:
-            text = f"{name} has {backlog[name]} results and no consumer"
-            yield Finding(WARNING, text, f"mtaq queue purge {name}   # and disable the queue in the configuration")

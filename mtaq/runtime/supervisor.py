@@ -15,6 +15,7 @@ import resource
 import secrets
 import signal
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,6 +63,10 @@ MAIL_ROLES = ("receive", "deliver")
 #: Workers get 30 s to finish their transactions and are killed after this time.
 STOP_TIMEOUT_S = 35.0
 
+#: A worker is unhealthy if it has not reported for this long, or is not ready this long after its start.
+SILENT_AFTER_S = 5.0
+STARTUP_S = 30.0
+
 
 @dataclass
 class Worker:
@@ -74,6 +79,16 @@ class Worker:
     control: ControlChannel | None = None
     last_report: dict[str, Any] = field(default_factory=dict)
     restart_delay_s: float = MIN_RESTART_DELAY_S
+    reported_at: float = 0.0  # monotonic, like the next field
+    starting_until: float = field(default_factory=lambda: time.monotonic() + STARTUP_S)  # 0 once it has been ready
+
+    def state(self, now: float) -> str:
+        """Return ``starting``, ``running``, ``silent`` or ``stopped``."""
+        if self.process is not None and self.process.returncode is not None:
+            return "stopped"
+        if now < self.starting_until:
+            return "starting"
+        return "silent" if now - self.reported_at > SILENT_AFTER_S else "running"
 
     @property
     def ready(self) -> bool:
@@ -166,12 +181,34 @@ class Supervisor:
             ],
         }
 
+    def report_health(self) -> dict[str, Any]:
+        """Return the facts that ``mtaq.diagnostics.health.processes`` reads."""
+        workers, now = [worker for worker in self.workers if worker.handles_mail], time.monotonic()
+        incidents = [incident for worker in workers for incident in worker.last_report.get("incidents", ())]
+        return {
+            "workers": [[each.role, each.number, each.state(now), each.last_report.get("broker")] for each in workers],
+            "incidents": [*self._events.incidents.snapshot(), *incidents],
+        }
+
+    def render_metrics(self) -> bytes:
+        """Return the response body of ``/metrics``. Called from the monitor's threads."""
+        from mtaq.diagnostics.health.metrics import collect_gauges  # slow to import, and only needed when scraped
+
+        try:
+            gauges = collect_gauges(self._settings)
+        except Exception as error:  # the other metrics are still useful, and an alert rule reports the missing ones
+            self._events.bug(error)
+            gauges = []
+        return metrics.render([self._metrics_directory], gauges)
+
     async def handle_request(self, request: dict[str, Any]) -> dict[str, Any]:
         """Answer a request on the control socket."""
         if request.get("command") == "status":
             return self.report()
         if request.get("command") == "settings":
             return {"settings": self._settings.to_raw()}
+        if request.get("command") == "health":
+            return self.report_health()
         if request.get("command") == "reload":
             return await self._reload_and_confirm()
         return await self.queries.query_all(request, self.workers)
@@ -342,6 +379,7 @@ class Supervisor:
             queues="ready" if self._queues_ready else "",
         )
         worker.process, worker.control = process, control
+        worker.starting_until = time.monotonic() + STARTUP_S
         self._events.write(WORKER_STARTED, role=worker.role, pid=process.pid)
         return process
 
@@ -354,7 +392,9 @@ class Supervisor:
             elif "answer" in message:
                 self.queries.on_reply(worker, message)
             else:
-                worker.last_report = message
+                worker.last_report, worker.reported_at = message, time.monotonic()
+                if worker.ready:
+                    worker.starting_until = 0.0
         worker.control.close()
         worker.control = None
         self.queries.on_worker_exit(worker)
@@ -389,7 +429,7 @@ async def supervise(
         metrics_directory=metrics_directory,
         console=console,
     )
-    monitor = open_monitor(settings, supervisor, metrics_directory)
+    monitor = open_monitor(settings, supervisor)
     socket = ControlSocket(run_directory / f"{name}.sock", supervisor.handle_request)
     await socket.start()
     events.write(SERVICE_STARTED, role="+".join(roles), pid=os.getpid(), version=__version__)
@@ -419,7 +459,7 @@ def startup_warnings(settings: Settings, roles: Sequence[str]) -> Iterator[str]:
         yield f"smtp-connections is {connections}, but a process may open only {descriptors} files (ulimit -n)"
 
 
-def open_monitor(settings: Settings, supervisor: Supervisor, metrics_directory: str) -> MonitorServer | None:
+def open_monitor(settings: Settings, supervisor: Supervisor) -> MonitorServer | None:
     """Start the HTTP server on ``metrics-port``, if configured."""
     address = settings.process.metrics_port
     if address is None:
@@ -435,6 +475,6 @@ def open_monitor(settings: Settings, supervisor: Supervisor, metrics_directory: 
         {
             "/live": lambda: MonitorResponse(200, "text/plain; charset=utf-8", b"alive\n"),
             "/ready": ready,
-            "/metrics": lambda: MonitorResponse(200, metrics.CONTENT_TYPE, metrics.render([metrics_directory])),
+            "/metrics": lambda: MonitorResponse(200, metrics.CONTENT_TYPE, supervisor.render_metrics()),
         },
     )

@@ -1,6 +1,6 @@
 """The entry point of a worker process. Only the supervisor starts it, with the arguments ``ROLE FD``.
 
-The worker receives its settings over the control channel on FD and reports the broker's state there. It shuts down
+The worker receives its settings over the control channel on FD and reports its health there. It shuts down
 gracefully on SIGTERM or when the supervisor exits.
 
 Services are imported lazily because declaring metrics opens files, and ``main`` must be able to turn those errors into
@@ -14,6 +14,7 @@ import contextlib
 import gc
 import signal
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from mtaq.receive.main import ReceiveWorker
 
 POLL_INTERVAL_S = 0.25
+#: The supervisor considers a worker unresponsive after missing several reports.
+REPORT_INTERVAL_S = 1.0
 
 
 def main() -> int:
@@ -171,15 +174,16 @@ def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
 
 
 async def watch_broker(control: ControlChannel, service: ReceiveWorker | DeliveryWorker, events: EventLog) -> None:
-    """Report changes of the broker's state to the supervisor and the log."""
+    """Report the broker's state and the open incidents to the supervisor, and log changes of the state."""
     from mtaq.broker.health import OutageLog
 
     last_state: BrokerState | None = None
     outage = OutageLog(events)
+    report_at = 0.0
     while True:
         state = service.broker_state
         if state is not last_state:
-            control.send(ready=state is BrokerState.UP, broker=state.value)
+            report_at = 0.0
             if state is BrokerState.UP:
                 outage.record_up(service.broker)
             elif last_state is not None and service.broker.failure_reason:
@@ -190,6 +194,9 @@ async def watch_broker(control: ControlChannel, service: ReceiveWorker | Deliver
                     "no publisher confirms: the cluster may have lost its quorum, or the host may be hung",
                 )
             last_state = state
+        if time.monotonic() >= report_at:
+            control.send(ready=state is BrokerState.UP, broker=state.value, incidents=events.incidents.snapshot())
+            report_at = time.monotonic() + REPORT_INTERVAL_S
         await asyncio.sleep(POLL_INTERVAL_S)
 
 

@@ -20,6 +20,7 @@ from typing import Any, Final, Literal, Protocol, Unpack
 import orjson
 
 from mtaq.telemetry.event_types import BUG, DEBUG, ERROR, INFO, LEVEL_NAMES, LEVELS, WARNING, Event, Fields
+from mtaq.telemetry.incidents import INCIDENT_EVENTS, IncidentLog
 from mtaq.telemetry.tally import Tally
 
 Record = dict[str, Any]
@@ -40,6 +41,7 @@ class EventLog:
 
     Attributes:
         node: The ``server-id``.
+        incidents: The logged outages that have not ended.
         tally: Counts events of all levels; ``None`` unless a console is connected.
         history: Receives ``(share, record, detail)`` for message events; ``None`` if the history is disabled.
     """
@@ -47,6 +49,7 @@ class EventLog:
     def __init__(self, sink: Sink, *, node: str, clock: Callable[[], datetime], level: str = "info") -> None:
         """Write to *sink* as *node* (the ``server-id``), with times from *clock* (timezone-aware)."""
         self.node = node
+        self.incidents = IncidentLog()
         self.tally: Tally | None = None
         self.history: deque[Any] | None = None
         self._sink = sink
@@ -61,6 +64,8 @@ class EventLog:
         """Log *event* if its level is enabled, omitting ``None`` fields. *detail* goes only to the history."""
         if self.tally is not None:
             self.tally.add(event, fields)
+        if event.name in INCIDENT_EVENTS:
+            self.incidents.add(event.name, fields)
         history = self.history if event.share else None
         if event.level < self._min_level and history is None:
             return

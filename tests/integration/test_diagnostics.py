@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import smtplib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,18 +10,15 @@ import trustme
 
 from mtaq.config import Settings, load
 from mtaq.diagnostics.finding import ERROR, OK, Severity
-from mtaq.diagnostics.outbound import check_outbound
 from mtaq.diagnostics.rabbitmq_policies import find_unsafe_policies
 from mtaq.diagnostics.routes import check_routes
 from mtaq.diagnostics.smtp import check_ports
-from mtaq.runtime.logs import history_directory
 from tests.support.instance import Relay, free_port
-from tests.support.patience import PATIENCE_S
 
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
-    """A relay with TLS and AUTH whose outbound connections all fail."""
+    """A relay with TLS and AUTH."""
     directory: Path = tmp_path_factory.mktemp("relay")
     pem = directory / "relay.pem"
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(pem)
@@ -71,20 +66,6 @@ async def test_smarthost(relay: Relay, password: str, security: str, severity: S
     assert finding.severity is severity, finding
     assert detail in finding.text
     assert password not in finding.text
-
-
-async def test_blocked_outbound_port(relay: Relay) -> None:
-    """Failed connection attempts in the real history become an error."""
-    settings = settings_of(relay)
-    assert (await anext(check_outbound(settings, history_directory(settings)))).severity is OK
-    with smtplib.SMTP("127.0.0.1", relay.port) as client:
-        client.starttls()
-        client.login("ann", "s3cret")
-        client.sendmail("ann@relay.test", [f"user{n}@example.test" for n in range(6)], "Subject: x\r\n\r\n")
-    async with asyncio.timeout(PATIENCE_S):
-        while (finding := await anext(check_outbound(settings, history_directory(settings)))).severity is not ERROR:
-            await asyncio.sleep(0.1)
-    assert "smarthost" in finding.fix
 
 
 OURS = {"x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}

@@ -1,6 +1,6 @@
 """``mtaq doctor``: diagnose this installation and suggest fixes.
 
-It changes nothing, and only contacts configured services: the broker, the DNS resolvers, our own ports, the
+It reports the health assessment and probes the configured services: the broker, the DNS resolvers, our own ports, the
 smarthosts and their token endpoints. The exit status is 1 if a check reports an error; warnings do not affect it.
 """
 
@@ -9,34 +9,40 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import textwrap
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
+from dataclasses import replace
 
+from mtaq.cli.checks.output import print_finding
 from mtaq.cli.helpers import add_command, read_database_if_available
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
-from mtaq.cli.terminal import sanitize_text
 from mtaq.config import Settings
 from mtaq.diagnostics.broker import check_broker
 from mtaq.diagnostics.certificates import check_certificates
 from mtaq.diagnostics.cluster import check_peers
-from mtaq.diagnostics.finding import ERROR, Finding
-from mtaq.diagnostics.host import check_clock, check_disk_space, check_processes
+from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.diagnostics.health.assessment import assess, describe_disk
+from mtaq.diagnostics.health.observation import Observation, observe
+from mtaq.diagnostics.host import check_clock, check_instance
 from mtaq.diagnostics.outbound import check_outbound
 from mtaq.diagnostics.resolver import check_resolver
 from mtaq.diagnostics.routes import ROUTE_RULE_TYPES, check_routes
 from mtaq.diagnostics.smtp import check_ports
 from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, check_source_ips
 from mtaq.runtime import exits
-from mtaq.runtime.logs import history_directory
 from mtaq.runtime.loop import run_in_loop
 
 #: Applies to each check, so that one unresponsive service cannot hold up the report.
 TIMEOUT_S = 30.0
 #: Terminal labels, where they differ from the topic names in ``--json`` output.
 _LABELS = {"names": "reverse dns", "way out": "outbound"}
-_WIDTH = 110
-_INDENT = 17
+#: The topic for each rule or check of the health assessment; the default is "mail flow".
+_TOPICS = {
+    "stopped": "instance", "worker": "instance", "worker.died": "instance", "away broker": "broker", "queues": "broker",
+    "inbox": "broker", "outbox": "broker", "dead": "broker", "unread": "broker", "stuck": "way out",
+    "destination": "way out", "failed": "way out", "route": "way out", "token": "way out", "backoff": "way out",
+    "disk": "disk",
+}  # fmt: skip
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -58,26 +64,48 @@ def _doctor(args: argparse.Namespace) -> int:
     else:
         for topic, findings in report.items():
             for index, finding in enumerate(findings):
-                _print_finding("" if index else _LABELS.get(topic, topic), finding)
+                print_finding("" if index else _LABELS.get(topic, topic), finding)
     failed = any(finding.severity is ERROR for findings in report.values() for finding in findings)
     return exits.FAILURE if failed else exits.OK
 
 
 async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
-    """Run all checks concurrently, and return their findings by topic, in display order."""
+    """Run the health assessment and all checks concurrently, and return the findings by topic, in display order."""
+    observing = asyncio.create_task(observe(settings))
     checks = {
-        "instance": check_processes(settings),
+        "instance": check_instance(settings),
         "broker": check_broker(settings),
         "cluster": check_peers(settings),
         "dns": check_resolver(settings),
         "names": _check_reverse_dns(settings),
         "ports": check_ports(settings),
-        "way out": _check_delivery(settings),
+        "way out": _check_delivery(settings, observing),
         "certificates": check_certificates(settings),
-        "disk": check_disk_space(settings),
         "clock": check_clock(settings),
     }
-    return dict(zip(checks, await asyncio.gather(*map(_collect_findings, checks.values())), strict=True))
+    findings = dict(zip(checks, await asyncio.gather(*map(_collect_findings, checks.values())), strict=True))
+    return _add_assessment(findings, await observing)
+
+
+def _add_assessment(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
+    """File each problem under its topic, replacing what the checks say about the same thing."""
+    problems = assess(observation)
+    rules = {problem.rule for problem in problems}
+    findings["disk"] = [
+        Finding(OK, describe_disk(each)) for each in observation.disks if f"disk {each.key}" not in rules
+    ]
+    findings["mail flow"] = [] if problems else [Finding(OK, "no problems found")]
+    if "away broker" in rules:
+        findings["broker"] = []
+    certificate_rules = {f"end {certificate.path}" for certificate in observation.certificates}
+    for problem in problems:
+        if problem.rule in certificate_rules:  # the certificate check reports the same
+            continue
+        finding = problem.to_finding()
+        if problem.check == "stopped":  # doctor is also run before the first start
+            finding = replace(finding, severity=WARNING)
+        findings[_TOPICS.get(problem.rule) or _TOPICS.get(problem.check, "mail flow")].append(finding)
+    return findings
 
 
 async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:
@@ -88,13 +116,14 @@ async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:
         yield finding
 
 
-async def _check_delivery(settings: Settings) -> AsyncIterator[Finding]:
+async def _check_delivery(settings: Settings, observing: Awaitable[Observation]) -> AsyncIterator[Finding]:
     rules = await asyncio.to_thread(
         lambda: read_database_if_available(settings, lambda database: database.read(ROUTE_RULE_TYPES)[1])
     )
-    for check in (check_outbound(settings, history_directory(settings)), check_routes(settings, rules or {})):
-        async for finding in check:
-            yield finding
+    async for finding in check_routes(settings, rules or {}):
+        yield finding
+    async for finding in check_outbound(settings, (await asyncio.shield(observing)).mail):
+        yield finding
 
 
 async def _collect_findings(check: AsyncIterator[Finding]) -> list[Finding]:
@@ -108,10 +137,3 @@ async def _collect_findings(check: AsyncIterator[Finding]) -> list[Finding]:
     except Exception as error:  # one crashing check must not hide the others
         findings.append(Finding(ERROR, f"the check failed: {type(error).__name__}: {error}"))
     return findings
-
-
-def _print_finding(label: str, finding: Finding) -> None:
-    prefix = f"{finding.severity.symbol} {label:<{_INDENT - 3}} "
-    print(textwrap.fill(sanitize_text(finding.text), _WIDTH, initial_indent=prefix, subsequent_indent=" " * _INDENT))
-    if finding.fix:
-        print(f"{' ' * _INDENT}→ {sanitize_text(finding.fix)}")

@@ -137,9 +137,10 @@ def test_a_change_without_configuration_names_its_folder():
 
 
 def test_status_promises_no_more_than_it_knows(capsys, tmp_path):
-    """Without ``metrics-port`` it sees processes alone, and says who sees more."""
+    """A supervisor that is still starting has no report yet."""
     with register_supervisor(tmp_path, "run"):
-        assert main.main(["status", f"--run-directory={tmp_path}"]) == exits.OK
+        options = [f"--{name}-directory={tmp_path}" for name in ("run", "data")]
+        assert main.main(["status", *options, f"--rabbitmq-address=embedded://{tmp_path}/queue"]) == exits.OK
     assert "mtaq doctor" in capsys.readouterr().out
 
 

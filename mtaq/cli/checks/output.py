@@ -1,0 +1,23 @@
+"""Terminal output of findings, for ``mtaq doctor`` and ``mtaq status``."""
+
+from __future__ import annotations
+
+import textwrap
+
+from mtaq.cli.terminal import sanitize_text
+from mtaq.diagnostics.finding import Finding
+
+_WIDTH = 110
+
+
+def print_finding(label: str, finding: Finding, *, indent: int = 17) -> None:
+    """Print *finding* and its fix, starting at column *indent*."""
+    prefix = f"{finding.severity.symbol} {label}".ljust(indent)
+    print(
+        textwrap.fill(
+            sanitize_text(finding.text), _WIDTH, initial_indent=prefix, subsequent_indent=" " * indent,
+            break_long_words=False, break_on_hyphens=False,
+        )
+    )  # fmt: skip
+    if finding.fix:
+        print(f"{' ' * indent}→ {sanitize_text(finding.fix)}")

@@ -1,0 +1,86 @@
+"""Turn an observation into a list of problems. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from mtaq.diagnostics.certificates import EXPIRY_WARNING
+from mtaq.diagnostics.finding import ERROR, WARNING
+from mtaq.diagnostics.health import backlog, delivery, outages
+from mtaq.diagnostics.health.observation import Disk, Observation
+from mtaq.diagnostics.health.problem import Problem
+
+#: A large disk is nearly full when its free space is below both of these.
+LOW_DISK_FRACTION, LOW_DISK_BYTES = 0.05, 2 * 10**9
+
+
+def check_disks(observation: Observation) -> Iterator[Problem]:
+    """Report disks that are nearly full."""
+    for disk in observation.disks:
+        free_bytes, reserve_bytes = disk.space
+        if free_bytes < max(2 * reserve_bytes, min(disk.size_bytes * LOW_DISK_FRACTION, LOW_DISK_BYTES)):
+            yield Problem(
+                rule=f"disk {disk.key}", severity=ERROR if disk.space.is_low else WARNING,
+                title="The disk is nearly full", text=f"{describe_disk(disk)}. Mail stops when it runs out.",
+                fix=f"Free up space or enlarge the disk; `du -xh {disk.directory} | sort -h` shows what mtaq uses.",
+            )  # fmt: skip
+
+
+def describe_disk(disk: Disk) -> str:
+    """Return the free space and the purpose of *disk*."""
+    free_bytes = disk.space.free_bytes
+    free = f"{free_bytes / 1e9:.1f} GB" if free_bytes >= 10**9 else f"{free_bytes / 1e6:.0f} MB"
+    return f"{free} free for {disk.directory} ({disk.key})"
+
+
+def check_expiry(observation: Observation) -> Iterator[Problem]:
+    """Report certificates and DKIM keys that expire within two weeks."""
+    renew = "Renew it, for example with `certbot renew`."
+    expiring = [
+        (each.path, f"The certificate {each.path}", each.expires_at, renew) for each in observation.certificates
+    ]
+    expiring += [
+        (f"DKIM key {key.id}", f"DKIM key {key.id}", key.expires_at, "Publish a new key; see `mtaq dkim --help`.")
+        for key in observation.rules.get("dkim_keys", ())
+        if key.expires_at is not None
+    ]
+    for subject, name, expires_at, fix in expiring:
+        remaining_s = expires_at.timestamp() - observation.now
+        if remaining_s < EXPIRY_WARNING.total_seconds():
+            yield Problem(
+                rule=f"end {subject}", severity=WARNING if remaining_s > 0 else ERROR,
+                title=f"{name} {'expires' if remaining_s > 0 else 'expired'} on {expires_at:%Y-%m-%d}", fix=fix,
+            )  # fmt: skip
+
+
+CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
+    check_disks,
+    outages.check_broker,
+    outages.check_processes,
+    outages.check_storage,
+    outages.check_tokens,
+    backlog.check_pauses,
+    backlog.check_outbox,
+    backlog.check_inbox,
+    delivery.check_stuck_mail,
+    delivery.check_rejections,
+    backlog.check_backoff,
+    backlog.check_flood_throttles,
+    backlog.check_unread_queues,
+    check_expiry,
+    outages.check_recent_failures,
+)
+"""Causes come before their consequences, because the first error becomes the dashboard's headline."""
+
+
+def assess(observation: Observation) -> list[Problem]:
+    """Return all problems, errors first."""
+    problems = [problem for check in CHECKS for problem in check(observation)]
+    if any(problem.check in ("route", "token") for problem in problems):  # these explain deferrals at AUTH
+        problems = [each for each in problems if not each.rule.startswith(("stuck auth", "destination auth"))]
+    return errors_first(problems)
+
+
+def errors_first(problems: Iterable[Problem]) -> list[Problem]:
+    """Sort *problems* by severity, keeping their order otherwise."""
+    return sorted(problems, key=lambda problem: problem.severity is not ERROR)

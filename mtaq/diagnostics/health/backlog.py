@@ -1,0 +1,199 @@
+"""Checks for mail that nobody consumes, or that mtaq holds back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+
+from mtaq.diagnostics.finding import ERROR, WARNING
+from mtaq.diagnostics.health.observation import Observation
+from mtaq.diagnostics.health.problem import Problem, count_messages
+from mtaq.state.rule import Rule
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.route import DEFAULT_ROUTE
+from mtaq.state.rules.throttle import Throttle
+from mtaq.state.scopes import Scope
+
+#: The script is behind when the inbox holds more mail than arrived in this time.
+MAX_INBOX_AGE_S = 60
+#: Reading results is optional, so a result queue without consumers is a problem only from this size.
+MAX_UNREAD_RESULTS = 1000
+MAX_THROTTLES = 5
+#: The connection limit has normally recovered this long after the last backoff.
+BACKOFF_TTL_S = 300
+
+
+def check_inbox(observation: Observation) -> Iterator[Problem]:
+    """Report a consumer script that has stopped or is too slow."""
+    names = observation.settings.queues
+    inbox = names.rabbitmq_inbox
+    depth = observation.queues.depths.get(inbox) if inbox and inbox != names.rabbitmq_outbox else None
+    if depth is None or not depth.ready:
+        return
+    text = f"{count_messages(depth.ready)} waiting in {inbox}."
+    if not depth.consumers:
+        yield Problem(
+            rule="inbox", severity=ERROR, title="No consumer script is reading the inbox", text=text,
+            fix="Start your consumer script, or check its log for errors.", messages=depth.ready,
+        )  # fmt: skip
+    elif _is_inbox_behind(observation, depth.ready):
+        yield Problem(
+            rule="inbox", severity=WARNING, title="Your script is falling behind", text=text,
+            fix="Check whether the script hangs, or run more copies of it.", messages=depth.ready,
+        )  # fmt: skip
+
+
+def _is_inbox_behind(observation: Observation, ready: int) -> bool:
+    mail, now = observation.mail, observation.now
+    arrivals = [each for each in mail.arrivals if observation.settings.queues.rabbitmq_inbox in each.queues]
+    since = max(now - MAX_INBOX_AGE_S, mail.arrivals_since)
+    recent = sum(each.recipients for each in arrivals if each.at >= since)
+    if mail.arrivals_since > now - MAX_INBOX_AGE_S:  # only the last few seconds were read, so compare with their rate
+        return ready * max(now - since, 1.0) > recent * MAX_INBOX_AGE_S > 0
+    return ready > recent and sum(each.recipients for each in arrivals) > recent
+
+
+def check_outbox(observation: Observation) -> Iterator[Problem]:
+    """Report queued mail that no delivery worker, on any host, is consuming."""
+    outbox, queued = observation.settings.queues.rabbitmq_outbox, observation.queued
+    depth = observation.queues.depths.get(outbox)
+    has_worker = any(worker.role == "deliver" for worker in observation.processes.workers)  # it has its own checks
+    if depth is not None and queued and not depth.consumers and not has_worker:
+        yield Problem(
+            rule="outbox", severity=ERROR, title="No delivery worker is running",
+            text=f"{count_messages(queued)} waiting in {outbox}.",
+            fix="Start `mtaq run` or `mtaq deliver`, or the container that runs it.", messages=queued,
+        )  # fmt: skip
+
+
+def check_unread_queues(observation: Observation) -> Iterator[Problem]:
+    """Report dead letters, and local mail or results that pile up without a consumer."""
+    names, depths = observation.settings.queues, observation.queues.depths
+    if (dead := depths.get(names.rabbitmq_dead)) is not None and dead.ready:
+        incident = observation.processes.latest("outbox.dead")
+        yield Problem(
+            rule="dead", severity=WARNING, title=f"{count_messages(dead.ready)} in the dead-letter queue",
+            text="Senders are not notified." + ("" if incident is None else f" Last reason: “{incident.reason}”."),
+            fix=f"Inspect them with `mtaq queue peek {names.rabbitmq_dead}`, fix the cause, and run `mtaq requeue`.",
+            messages=dead.ready,
+        )  # fmt: skip
+    results = (names.rabbitmq_results, names.rabbitmq_success, names.rabbitmq_failure, names.rabbitmq_retry)
+    for name, threshold in (dict.fromkeys(results, MAX_UNREAD_RESULTS) | {names.rabbitmq_local: 1}).items():
+        if not name or name in (names.rabbitmq_inbox, names.rabbitmq_outbox, names.rabbitmq_dead):
+            continue
+        if (depth := depths.get(name)) is not None and not depth.consumers and depth.ready >= threshold:
+            fix = "Start its consumer."
+            if name != names.rabbitmq_local:
+                fix = (
+                    f"Start its consumer, or disable the queue in the configuration and run `mtaq queue purge {name}`."
+                )
+            yield Problem(
+                rule=f"unread {name}", severity=WARNING, title=f"The queue {name} has no consumer",
+                text=f"{count_messages(depth.ready)} waiting in it.", fix=fix, messages=depth.ready,
+            )  # fmt: skip
+
+
+def check_pauses(observation: Observation) -> Iterator[Problem]:
+    """Report every pause, however little mail it holds."""
+    pauses = [rule for rule in observation.rules.get("pauses", ()) if isinstance(rule, Pause)]
+    for pause in filter(_is_route_pause, pauses):
+        yield _describe_route_pause(pause, observation.now)
+    pauses = [pause for pause in pauses if not _is_route_pause(pause)]
+    if not pauses:
+        return
+    total = next((each for each in pauses if describe_pause(each) == "all mail"), None)
+    since = min(each.created_at for each in pauses).timestamp()
+    if total is None and len(pauses) > 1:
+        subjects = "; ".join(sorted(map(describe_pause, pauses))[:3]) + ("; and more" if len(pauses) > 3 else "")
+        yield Problem(
+            rule="pauses", severity=WARNING, title=f"{len(pauses)} pauses are active", text=f"They hold {subjects}.",
+            fix="List them with `mtaq pause list`, and end one with `mtaq resume ID`.", since=since,
+        )  # fmt: skip
+        return
+    pause = total or pauses[0]
+    text = f"Paused {'automatically' if pause.automatic else 'by an operator'}{_describe_terms(pause, observation.now)}"
+    queued = (observation.queued or 0) if total else 0
+    yield Problem(
+        rule="pauses", severity=ERROR if total else WARNING,
+        title="All delivery is paused" if total else f"Delivery of {describe_pause(pause)} is paused",
+        text=f"{text} {count_messages(queued)} waiting." if queued else text,
+        fix=f"Resume delivery with `mtaq resume {pause.id}`.", messages=queued,
+        since=pause.created_at.timestamp(), pause_id=pause.id,
+    )  # fmt: skip
+
+
+def _is_route_pause(pause: Pause) -> bool:
+    return pause.automatic and pause.route is not None
+
+
+def _describe_route_pause(pause: Pause, now: float) -> Problem:
+    """Describe a route that mtaq has paused because the smarthost rejected its credentials or is out of quota."""
+    is_quota = "quota is exhausted" in pause.reason
+    fix = (
+        "Wait for the provider's quota to reset, or have it raised."
+        if is_quota
+        else f"Correct the credentials of the route; see `mtaq route show {pause.route}`."
+        if pause.route != DEFAULT_ROUTE
+        else "Correct smarthost-username and smarthost-password, or the OAuth2 keys, and run `mtaq reload`."
+    )
+    cause = "its quota is exhausted" if is_quota else "authentication failed"
+    return Problem(
+        rule=f"route {pause.route}", severity=ERROR, title=f"Route {pause.route} is paused: {cause}",
+        text=f"Mail is held{_describe_terms(pause, now)}", fix=f"{fix} mtaq tests the route again when the pause ends.",
+        since=pause.created_at.timestamp(), site=pause.scope.site or "", pause_id=pause.id,
+    )  # fmt: skip
+
+
+def describe_pause(pause: Pause) -> str:
+    """Return the mail that *pause* holds, such as “all mail” or “mail to example.com tagged spring”."""
+    conditions = _describe_scope(pause.scope)
+    if pause.sender_domain is not None:
+        conditions.append(f"from senders at {pause.sender_domain}" if pause.sender_domain else "from the null sender")
+    if pause.route is not None:
+        conditions.append(f"on route {pause.route}")
+    if pause.tag is not None:
+        conditions.append(f"tagged {pause.tag}")
+    return " ".join(["mail", *conditions]) if conditions else "all mail"
+
+
+def _describe_scope(scope: Scope) -> list[str]:
+    parts = {"to": scope.domain or scope.site, "from": scope.source, "from the pool": scope.pool}
+    return [f"{words} {value}" for words, value in parts.items() if value]
+
+
+def _describe_terms(rule: Rule, now: float) -> str:
+    """Return the end of a sentence that gives the expiry and the reason of *rule*."""
+    until = ""
+    if rule.expires_at is not None:
+        expires_at = rule.expires_at.astimezone(UTC)
+        is_today = expires_at.date() == datetime.fromtimestamp(now, UTC).date()
+        until = f" until {expires_at:%H:%M} UTC" if is_today else f" until {expires_at:%Y-%m-%d %H:%M} UTC"
+    return f"{until}: “{rule.reason}”." if rule.reason else f"{until}."
+
+
+def check_backoff(observation: Observation) -> Iterator[Problem]:
+    """Report the sites whose replies have recently made mtaq reduce its connections."""
+    recent = {
+        incident.subject: incident
+        for incident in sorted(observation.processes.incidents, key=lambda each: each.at)
+        if incident.event == "delivery.backoff" and observation.now - incident.at < BACKOFF_TTL_S
+    }
+    for site, incident in list(recent.items())[-MAX_THROTTLES:]:
+        reply = " ".join(filter(None, map(incident.fields.get, ("reply_code", "reply_text"))))
+        yield Problem(
+            rule=f"backoff {site}", severity=WARNING, title=f"Backing off from {site.partition(',')[0]}",
+            text=f"mtaq reduced its connections after the reply “{reply}”, and restores them gradually.",
+            fix="If this recurs, set a lower limit with `mtaq throttle add`.", since=incident.at, site=site,
+        )  # fmt: skip
+
+
+def check_flood_throttles(observation: Observation) -> Iterator[Problem]:
+    """Report the throttles that flood patterns have added."""
+    throttles = [rule for rule in observation.rules.get("throttles", ()) if isinstance(rule, Throttle)]
+    for throttle in [each for each in throttles if each.automatic][:MAX_THROTTLES]:
+        yield Problem(
+            rule=f"flood {throttle.scope.site or throttle.id}", severity=WARNING,
+            title=" ".join(["Mail", *_describe_scope(throttle.scope), "is throttled"]),
+            text=f"Throttled by a flood pattern{_describe_terms(throttle, observation.now)}",
+            fix="If this recurs, set a lower limit with `mtaq throttle add`.", since=throttle.created_at.timestamp(),
+        )  # fmt: skip

@@ -1,0 +1,172 @@
+"""Find out from the latest delivery attempts why mail is stuck.
+
+A deferred message counts as stuck until it leaves the queue, or until another attempt at its destination gets past the
+stage that failed. Nothing depends on the volume of mail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import get_args
+
+from mtaq.diagnostics.finding import ERROR, WARNING
+from mtaq.diagnostics.health.observation import Observation
+from mtaq.diagnostics.health.outages import TOKEN_FIX
+from mtaq.diagnostics.health.problem import Problem, count_messages
+from mtaq.diagnostics.health.recent_mail import Attempt
+from mtaq.model.outcome import State
+from mtaq.state.rules.route import RouteRule, default_route
+
+#: Fewer stuck messages may be due to one mistyped domain, so they matter only if nothing else is delivered.
+MIN_MESSAGES = 5
+#: On a busy relay, the very latest attempts often fail by chance, so an outage needs this long without a success.
+MIN_SILENCE_S = 10.0
+#: A retry may take this long before it appears in the history.
+MAX_ATTEMPT_S = 600.0
+MAX_SITES = 5
+#: How long a series of permanent rejections is reported.
+REJECTION_TTL_S = 3600.0
+
+_STAGES = {state: position for position, state in enumerate(get_args(State))}
+_CAUSES = {
+    "dns": "dns", "bind": "bind", "connect": "connect", "handshake": "tls", "starttls": "tls", "intro": "greeting",
+    "ehlo": "greeting", "auth": "auth", "mailfrom": "reply", "rcptto": "reply", "data": "reply", "message": "reply",
+}  # fmt: skip
+"""The cause of a deferral, by the stage at which the attempt ended. Other stages are local."""
+
+
+def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
+    """Report deferred mail by cause: for the whole relay if nothing is delivered, otherwise by site."""
+    attempts = observation.mail.attempts
+    last_success_at = max((each.at for each in attempts if each.outcome == "delivered"), default=0.0)
+    first_tried_at = {_identify(each): each.at for each in attempts if each.number == 1 and each.outcome == "deferred"}
+    by_cause: dict[str, list[Attempt]] = {}
+    for attempt in _find_stuck(observation):
+        by_cause.setdefault(_CAUSES.get(attempt.state, "local"), []).append(attempt)
+    for cause, stuck in by_cause.items():
+        # Mail that was already failing when other mail was delivered says nothing about the relay as a whole.
+        new = [each for each in stuck if first_tried_at.get(_identify(each), 0.0) >= last_success_at]
+        if cause == "reply" and len(new) < MIN_MESSAGES:
+            new = [each for each in new if each.number > 1]  # one deferral is usually greylisting
+        is_outage = len(new) >= MIN_MESSAGES or cause == "auth" or _is_smarthost(observation, stuck[0].site)
+        if new and observation.now - last_success_at >= MIN_SILENCE_S:
+            since = min(first_tried_at.get(_identify(each), each.at) for each in new)
+            yield _build_problem(observation, f"stuck {cause}", cause, stuck, is_error=is_outage, since=since)
+            continue
+        by_site: dict[str, list[Attempt]] = {}
+        for attempt in stuck:
+            by_site.setdefault("" if cause in ("dns", "bind", "local") else attempt.site, []).append(attempt)
+        for site, group in sorted(by_site.items(), key=lambda each: -len(each[1]))[:MAX_SITES]:
+            if len(group) >= MIN_MESSAGES or cause == "auth":
+                rule = f"destination {cause} {site}".strip()
+                yield _build_problem(observation, rule, cause, group, is_error=cause == "auth")
+
+
+def _identify(attempt: Attempt) -> tuple[str, str]:
+    return attempt.message_id, attempt.recipient.lower()
+
+
+def _is_smarthost(observation: Observation, site: str) -> bool:
+    routes = [rule for rule in observation.rules.get("routes", ()) if isinstance(rule, RouteRule)]
+    routes.append(default_route(observation.settings.deliver))
+    return any(address.host in site.split(",") for route in routes if not route.direct for address in route.addresses)
+
+
+def _find_stuck(observation: Observation) -> list[Attempt]:
+    """Return the last attempt of each stuck message, newest first."""
+    stuck, seen = [], set()
+    furthest: dict[str, int] = {}  # the furthest stage that later attempts reached, by site and by @domain
+    for attempt in reversed(observation.mail.attempts):
+        stage = len(_STAGES) if attempt.outcome == "delivered" else _STAGES.get(attempt.state, 0)
+        destinations = [attempt.site] if attempt.site else []
+        if attempt.state != "auth":  # another route may serve the same domain
+            destinations.append(f"@{attempt.domain}")
+        is_resolved = any(furthest.get(each, 0) > stage for each in destinations)
+        is_latest = _identify(attempt) not in seen
+        if attempt.outcome == "deferred" and is_latest and not is_resolved and _is_queued(attempt, observation):
+            stuck.append(attempt)
+        seen.add(_identify(attempt))
+        for destination in (attempt.site, f"@{attempt.domain}"):
+            furthest[destination] = max(furthest.get(destination, 0), stage)
+    return stuck
+
+
+def _is_queued(attempt: Attempt, observation: Observation) -> bool:
+    """Return whether a deferred message is still waiting; it may have been purged, or retried by another host."""
+    if observation.now >= attempt.next_at:  # the broker does not count messages that a worker holds
+        return observation.now < attempt.next_at + MAX_ATTEMPT_S
+    return observation.queued != 0
+
+
+def _build_problem(
+    observation: Observation,
+    rule: str,
+    cause: str,
+    stuck: Sequence[Attempt],
+    *,
+    is_error: bool,
+    since: float | None = None,
+) -> Problem:
+    sites = {each.site for each in stuck}
+    site = stuck[0].site if len(sites) == 1 else ""
+    title, fix = _describe_cause(cause, observation, site, len(sites), is_general=since is not None)
+    if cause == "auth" and "OAuth2 token" in stuck[0].reply:
+        title, fix = "No OAuth2 token can be obtained", TOKEN_FIX
+    amount = f"{'At least ' if observation.mail.attempts_since else ''}{count_messages(len(stuck))}"
+    waiting = "waiting" if since is None else "waiting, and nothing has been delivered since"
+    return Problem(
+        rule=rule, severity=ERROR if is_error else WARNING, title=title,
+        text=f"{amount} {waiting}. Last error: “{stuck[0].reply}”.", fix=fix, messages=len(stuck), since=since,
+        site=site,
+    )  # fmt: skip
+
+
+def _describe_cause(
+    cause: str, observation: Observation, site: str, site_count: int, *, is_general: bool
+) -> tuple[str, str]:
+    """Return the title and the next step."""
+    options = observation.settings.deliver
+    target = site.partition(",")[0].removeprefix("@") if site else f"{site_count} sites"
+    retry = "Then retry with `mtaq flush --all`."
+    if cause == "dns":
+        return "DNS lookups are failing", f"Check the DNS resolvers (dns-nameserver or /etc/resolv.conf). {retry}"
+    if cause == "bind":
+        return "The source IP is unusable", f"Check that this host has the IPs in smtp-default-ips and pools. {retry}"
+    if cause == "auth":
+        fix = f"Check smarthost-username and smarthost-password, or the route's credentials. {retry}"
+        return f"Authentication at {target} is failing", fix
+    if cause == "connect":
+        if _is_smarthost(observation, site):
+            fix = "Check the smarthost's name and port, and that no firewall blocks the connection."
+        elif is_general:
+            fix = (
+                f"If outbound port {options.delivery_port} is blocked, open it in your firewall, ask your hosting "
+                "provider to unblock it, or set smarthost."
+            )
+        else:
+            fix = "Check whether the server is down, or a firewall blocks its port."
+        return f"Cannot connect to {target}", f"{fix} {retry}"
+    if cause == "tls":
+        return f"TLS with {target} is failing", f"Check the server's certificate and the required TLS level. {retry}"
+    if cause == "greeting":
+        fix = "Check the reverse DNS of your source IP, and whether it is on a blocklist."
+        return f"Connections to {target} are rejected", f"{fix} {retry}"
+    title = f"Mail to {target} is being deferred" if cause == "reply" else "Messages cannot be prepared for delivery"
+    return title, "Read the full errors with `mtaq tail event:deferred`."
+
+
+def check_rejections(observation: Observation) -> Iterator[Problem]:
+    """Report that the latest messages were all rejected, other than for a wrong address."""
+    rejected = []
+    for attempt in reversed(observation.mail.attempts):
+        if attempt.outcome == "delivered" or observation.now - attempt.at > REJECTION_TTL_S:
+            break
+        is_policy = attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7.")
+        if attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns" and is_policy:
+            rejected.append(attempt)
+    if len(rejected) >= MIN_MESSAGES and observation.now - rejected[-1].at >= MIN_SILENCE_S:
+        yield Problem(
+            rule="failed", severity=WARNING, title="Messages are failing, and none has been delivered since",
+            text=f"Last error: “{rejected[0].reply}”.", since=rejected[-1].at,
+            fix="Read the errors with `mtaq tail event:failed`; `mtaq pause add --all` holds mail while you fix them.",
+        )  # fmt: skip

@@ -1,0 +1,196 @@
+"""Gather the facts for the health assessment. Every probe has a short timeout and reports failure as a fact."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from mtaq.broker.address import EmbeddedAddress, parse_addresses
+from mtaq.broker.connect import connection
+from mtaq.broker.disk_space import DiskSpace, measure_disk_space
+from mtaq.broker.setup import required_queues
+from mtaq.config import Settings
+from mtaq.diagnostics.certificates import CertificateInfo, read_certificates
+from mtaq.diagnostics.directories import nearest_existing_path
+from mtaq.diagnostics.health.processes import TIMEOUT_S, ProcessHealth, query_processes
+from mtaq.diagnostics.health.recent_mail import RecentMail, read_recent_mail
+from mtaq.model.errors import MtaqError
+from mtaq.model.queue_message import QueueDepth
+from mtaq.state.blocking import run_in_thread
+from mtaq.state.database import Database
+from mtaq.state.engine import sqlite_path
+from mtaq.state.rule import Rule
+from mtaq.store.content import open_message_store
+
+RULE_TYPES = ("pauses", "throttles", "routes", "dkim_keys")
+"""The rule types that the assessment reads."""
+
+#: For this long after a logged store failure, the store is also tested by writing to it.
+_WRITE_PROBE_S = 3600.0
+_STORE_PROBE_INTERVAL_S = 5.0
+
+Rules = Mapping[str, Sequence[Rule]]
+
+
+class QueueStatus(NamedTuple):
+    """The queue depths by name, or the reason why they are unknown."""
+
+    depths: Mapping[str, QueueDepth | None]
+    error: str = ""
+
+
+class Disk(NamedTuple):
+    """The file system that holds *directory*, which the configuration key *key* names."""
+
+    key: str
+    directory: Path
+    space: DiskSpace
+    size_bytes: int
+
+
+@dataclass(kw_only=True)
+class Observation:
+    """The state of a relay at the Unix time *now*.
+
+    Attributes:
+        rules: The unexpired rules, by type.
+        database_error: Why the rules could not be read, if so.
+        store_error: Why the message store is unusable, if so.
+    """
+
+    settings: Settings
+    now: float
+    processes: ProcessHealth = field(default_factory=ProcessHealth)
+    queues: QueueStatus = field(default_factory=lambda: QueueStatus({}))
+    rules: Rules = field(default_factory=dict)
+    database_error: str = ""
+    store_error: str = ""
+    store_probed_at: float = 0.0
+    mail: RecentMail = field(default_factory=RecentMail)
+    disks: Sequence[Disk] = ()
+    certificates: Sequence[CertificateInfo] = ()
+
+    @property
+    def queued(self) -> int | None:
+        """The number of ready and delayed outbox messages, or ``None`` if unknown."""
+        depth = self.queues.depths.get(self.settings.queues.rabbitmq_outbox)
+        return None if depth is None else depth.ready + sum(depth.delayed.values())
+
+
+async def observe(
+    settings: Settings,
+    *,
+    queues: QueueStatus | None = None,
+    rules: Rules | None = None,
+    previous: Observation | None = None,
+) -> Observation:
+    """Observe the relay.
+
+    A caller that does so continuously saves requests by passing the *queues* and *rules* that it already tracks, and
+    its *previous* observation.
+    """
+    observation = Observation(settings=settings, now=time.time(), rules=rules or {})
+
+    async def observe_processes_and_store() -> None:
+        observation.processes = await query_processes(Path(settings.process.run_directory))
+        if previous is not None and 0 <= observation.now - previous.store_probed_at < _STORE_PROBE_INTERVAL_S:
+            observation.store_error, observation.store_probed_at = previous.store_error, previous.store_probed_at
+        else:
+            observation.store_error = await _probe_store(settings, observation.processes)
+            observation.store_probed_at = observation.now
+
+    async def observe_queues() -> None:
+        observation.queues = await _read_depths(settings) if queues is None else queues
+
+    async def observe_rules() -> None:
+        try:
+            if rules is None:
+                observation.rules = await run_in_thread(lambda: _read_rules(settings), timeout_s=TIMEOUT_S)
+        except (MtaqError, OSError) as error:
+            observation.database_error = _describe_error(error)
+
+    def read_files() -> None:
+        observation.disks = measure_disks(settings)
+        observation.certificates = list(read_certificates(settings))
+        observation.mail = read_recent_mail(Path(settings.process.data_directory, "history"))
+
+    async def observe_files() -> None:
+        with contextlib.suppress(OSError):  # a hung disk also shows as an outage of the workers or the store
+            await run_in_thread(read_files, timeout_s=TIMEOUT_S)
+
+    await asyncio.gather(observe_processes_and_store(), observe_queues(), observe_rules(), observe_files())
+    return observation
+
+
+def _describe_error(error: Exception) -> str:
+    return str(error) or f"no response within {TIMEOUT_S:g} s"
+
+
+def _embedded_directory(settings: Settings) -> Path | None:
+    address = parse_addresses(",".join(settings.queues.rabbitmq_address))
+    return address.path if isinstance(address, EmbeddedAddress) else None
+
+
+async def _read_depths(settings: Settings) -> QueueStatus:
+    try:
+        directory = _embedded_directory(settings)
+        if directory is not None and not directory.exists():  # connecting would create it
+            return QueueStatus({})
+        async with asyncio.timeout(TIMEOUT_S), connection(settings) as broker:
+            return QueueStatus(await broker.depths([spec.name for spec in required_queues(settings)]))
+    except (MtaqError, OSError) as error:
+        return QueueStatus({}, _describe_error(error))
+
+
+def _read_rules(settings: Settings) -> dict[str, list[Any]]:
+    path = sqlite_path(settings.database_address)
+    if path is not None and not path.exists():  # opening would create it
+        return {}
+    with contextlib.closing(Database(settings.database_address)) as database:
+        database.open()
+        rules, now = database.read(RULE_TYPES)[1], datetime.now(UTC)
+    return {name: [rule for rule in found if not rule.is_expired(now)] for name, found in rules.items()}
+
+
+async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
+    """Return why the message store is unusable, or an empty string."""
+    address = settings.storage.storage_address
+    if address is None or (address.kind == "dir" and not processes.supervisors):  # created on first start
+        return ""
+    failure = processes.latest("store.lost")
+    try:
+        store = open_message_store(settings.storage)
+        assert store is not None, "storage-address is set"
+        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
+            stack.push_async_callback(store.close)
+            await run_in_thread(store.read_id, timeout_s=TIMEOUT_S)
+            if failure is not None and time.time() - failure.at < _WRITE_PROBE_S:
+                await store.discard(await store.put(b"mtaq health probe\r\n"))
+    except (MtaqError, OSError) as error:
+        return _describe_error(error)
+    return ""
+
+
+def measure_disks(settings: Settings) -> list[Disk]:
+    """Measure the file systems of the data directory, the embedded queue and a local message store, once each."""
+    store = settings.storage.storage_address
+    directories = {
+        "data-directory": Path(settings.process.data_directory),
+        "rabbitmq-address": _embedded_directory(settings),
+        "storage-address": Path(store.location) if store is not None and store.kind == "dir" else None,
+    }
+    disks: dict[int, Disk] = {}
+    for key, directory in directories.items():
+        if directory is not None:
+            with contextlib.suppress(OSError):
+                path = nearest_existing_path(directory.absolute())
+                disk = Disk(key, directory, measure_disk_space(path), shutil.disk_usage(path).total)
+                disks.setdefault(path.stat().st_dev, disk)
+    return list(disks.values())

@@ -1,0 +1,152 @@
+"""Read the latest delivery attempts and arrivals from the end of the message history.
+
+The amount is limited by size rather than by age, so that a quiet relay is judged by the last mail that it handled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.history_files import list_history_files, parse_line
+
+#: How much is read for each process: a few hundred events.
+TAIL_BYTES = 256 << 10
+_MAX_FILES = 64
+_MAX_REPLY_CHARS = 200
+
+_OUTCOMES = {"delivery.delivered": "delivered", "delivery.deferred": "deferred", "delivery.failed": "failed"}
+#: Events after which a message is no longer queued, although it has had no further attempt.
+_REMOVAL_EVENTS = frozenset({"outbox.dead", "message.purged", "message.missing"})
+
+
+class Attempt(NamedTuple):
+    """A delivery attempt. Times are Unix times.
+
+    Attributes:
+        outcome: ``delivered``, ``deferred`` or ``failed``; ``removed`` stands for a removal from the queue.
+        state: The stage at which it ended, as in results.
+        site: Empty if the attempt ended before routing.
+        scope: The ``concerns`` log field.
+        next_at: When a deferred message is retried.
+    """
+
+    at: float
+    message_id: str
+    recipient: str
+    number: int
+    outcome: str
+    state: str
+    site: str
+    scope: str
+    enhanced_code: str
+    reply: str
+    next_at: float
+
+    @property
+    def domain(self) -> str:
+        """The recipient's domain."""
+        return self.recipient.rpartition("@")[2].lower()
+
+
+class Arrival(NamedTuple):
+    """A received transaction, which put one message per recipient into one of *queues*."""
+
+    at: float
+    queues: Sequence[str]
+    recipients: int
+
+
+@dataclass(frozen=True, slots=True)
+class RecentMail:
+    """The latest events, oldest first.
+
+    Attributes:
+        attempts_since: The time from which *attempts* is complete; 0 if it covers the whole history.
+        arrivals_since: The same for *arrivals*.
+    """
+
+    attempts: Sequence[Attempt] = ()
+    arrivals: Sequence[Arrival] = ()
+    attempts_since: float = 0.0
+    arrivals_since: float = 0.0
+
+
+def read_recent_mail(directory: Path) -> RecentMail:
+    """Read the end of each process's history. Blocks; unreadable files are skipped."""
+    events: list[Attempt | Arrival] = []
+    complete_since = {"deliver": 0.0, "receive": 0.0}
+    for process, path, start, end in _list_tails(directory):
+        with contextlib.suppress(OSError):
+            first_at, tail = _read_tail(path, start, end)
+            events += tail
+            if start and (role := process.partition("-")[0]) in complete_since:
+                complete_since[role] = max(complete_since[role], first_at)
+    events.sort(key=lambda event: event.at)
+    return RecentMail(
+        [event for event in events if isinstance(event, Attempt)],
+        [event for event in events if isinstance(event, Arrival)],
+        complete_since["deliver"],
+        complete_since["receive"],
+    )
+
+
+def _list_tails(directory: Path) -> Iterator[tuple[str, Path, int, int]]:
+    """Yield the process, file and byte range of the last ``TAIL_BYTES`` that each process wrote."""
+    remaining_bytes: dict[str, int] = {}
+    for path in list_history_files(directory, ["mail"])[:_MAX_FILES]:
+        process = path.name.split(".")[2]
+        if (wanted_bytes := remaining_bytes.get(process, TAIL_BYTES)) > 0:
+            with contextlib.suppress(OSError):
+                size = path.stat().st_size
+                remaining_bytes[process] = wanted_bytes - size
+                yield process, path, max(0, size - wanted_bytes), size
+
+
+@lru_cache(maxsize=_MAX_FILES)  # files only grow, so the content of a range never changes
+def _read_tail(path: Path, start: int, end: int) -> tuple[float, list[Attempt | Arrival]]:
+    """Return the time of the first record in a byte range, and the relevant events."""
+    with path.open("rb") as file:
+        file.seek(start)
+        lines = file.read(end - start).splitlines()
+    first_at, events = 0.0, []
+    for record in filter(None, map(parse_line, lines)):
+        with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
+            first_at = first_at or _to_unix_time(record["at"])
+            if (event := _parse_event(record)) is not None:
+                events.append(event)
+    return first_at, events
+
+
+def _parse_event(record: Record) -> Attempt | Arrival | None:
+    name = record["event"]
+    if name == "message.accepted":
+        return Arrival(_to_unix_time(record["at"]), record.get("queue", "").split(), int(record.get("recipients", 1)))
+    outcome = "removed" if name in _REMOVAL_EVENTS else _OUTCOMES.get(name)
+    if outcome is None:
+        return None
+    at = _to_unix_time(record["at"])
+    reply = " ".join(str(record[field]) for field in ("reply_code", "enhanced_code", "reply_text") if field in record)
+    return Attempt(
+        at=at,
+        message_id=record.get("message_id", ""),
+        recipient=record.get("forward_path", ""),
+        number=int(record.get("attempt", 1)),
+        outcome=outcome,
+        state=record.get("state", ""),
+        site=record.get("site", ""),
+        scope=record.get("concerns", ""),
+        enhanced_code=record.get("enhanced_code", ""),
+        reply=" ".join(reply[:_MAX_REPLY_CHARS].split()),
+        next_at=_to_unix_time(record["next_attempt_at"]) if "next_attempt_at" in record else at,
+    )
+
+
+def _to_unix_time(text: Any) -> float:
+    return datetime.fromisoformat(text).timestamp()

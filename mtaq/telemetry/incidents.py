@@ -1,0 +1,90 @@
+"""Remember the outages and failures that a process has logged, for the health assessment.
+
+Workers report them to their supervisor, so they are available without a console and at any ``log-level``.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+#: Further incidents replace the oldest ones.
+MAX_INCIDENTS = 50
+_MAX_FIELD_CHARS = 300
+
+
+class _Tracking(NamedTuple):
+    """The event that ends an incident, and the field that distinguishes concurrent ones. Both are optional."""
+
+    end_event: str = ""
+    subject_field: str = ""
+
+
+_TRACKED = {
+    "broker.lost": _Tracking("broker.restored"),
+    "journal.lost": _Tracking("journal.restored"),
+    "state.lost": _Tracking("state.restored"),
+    "certificate.refused": _Tracking("certificate.renewed", "file"),
+    "delivery.token_failed": _Tracking("delivery.token_restored", "route"),
+    "delivery.backoff": _Tracking(subject_field="site"),
+    "worker.died": _Tracking(subject_field="role"),
+    "store.lost": _Tracking(),
+    "delivery.held": _Tracking(),
+    "outbox.dead": _Tracking(),
+    "hook.failed": _Tracking(),
+    "login.back_end_lost": _Tracking(),
+    "spam.filter_lost": _Tracking(),
+    "spool.held": _Tracking(),
+}
+_ENDS = {tracking.end_event: name for name, tracking in _TRACKED.items() if tracking.end_event}
+_FIELDS = ("reason", "error", "reply_code", "reply_text")
+
+INCIDENT_EVENTS = frozenset({*_TRACKED, *_ENDS})
+"""The names of the events that start or end an incident."""
+
+
+class Incident(NamedTuple):
+    """A logged failure that has not ended.
+
+    Attributes:
+        subject: What failed, if the event can concern several things.
+        since: The Unix time of the first occurrence.
+        at: The Unix time of the latest occurrence.
+        fields: Some log fields of the latest occurrence.
+    """
+
+    event: str
+    subject: str
+    since: float
+    at: float
+    fields: Mapping[str, str]
+
+    @property
+    def reason(self) -> str:
+        """The logged cause; may be empty."""
+        return self.fields.get("reason") or self.fields.get("error") or ""
+
+
+class IncidentLog:
+    """The open incidents of one process."""
+
+    def __init__(self) -> None:
+        self._open: dict[tuple[str, str], Incident] = {}
+
+    def add(self, event: str, fields: Mapping[str, Any]) -> None:
+        """Record one of ``INCIDENT_EVENTS``."""
+        name = _ENDS.get(event, event)
+        subject = str(fields.get(_TRACKED[name].subject_field) or "")
+        previous = self._open.pop((name, subject), None)
+        if event in _ENDS:
+            return
+        now = time.time()
+        texts = {field: str(fields[field])[:_MAX_FIELD_CHARS] for field in _FIELDS if fields.get(field) is not None}
+        self._open[name, subject] = Incident(name, subject, now if previous is None else previous.since, now, texts)
+        if len(self._open) > MAX_INCIDENTS:
+            del self._open[next(key for key in self._open if key[1])]  # outages have no subject, and are kept
+
+    def snapshot(self) -> list[Incident]:
+        """Return the open incidents, oldest first."""
+        return list(self._open.values())

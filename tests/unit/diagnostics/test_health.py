@@ -1,0 +1,268 @@
+"""The health assessment, from real history files and logged events."""
+
+from __future__ import annotations
+
+import time
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mtaq.broker.disk_space import DiskSpace
+from mtaq.config import load
+from mtaq.diagnostics.certificates import CertificateInfo
+from mtaq.diagnostics.health.assessment import assess
+from mtaq.diagnostics.health.observation import Disk, Observation, QueueStatus
+from mtaq.diagnostics.health.problem import Problem
+from mtaq.diagnostics.health.processes import ProcessHealth, WorkerHealth
+from mtaq.diagnostics.health.recent_mail import read_recent_mail
+from mtaq.model.queue_message import QueueDepth
+from mtaq.net.run_directory import RunningSupervisor
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.throttle import Limits, Throttle
+from mtaq.state.scopes import Scope
+from mtaq.telemetry import event_types
+from mtaq.telemetry.event_types import Event
+from mtaq.telemetry.events import format_json_line
+from tests.unit.receive.fakes import event_log
+
+HOUR_S = 3600
+
+
+class Scene:
+    """An idle relay whose facts a test changes."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.log = event_log()[0]
+        self.log.set_level("error")
+        self.depths = {name: QueueDepth(0, 1) for name in ("inbox", "outbox")}
+        workers = [WorkerHealth(role, 1, "running", "up") for role in ("receive", "deliver")]
+        options = [f"--rabbitmq-address=embedded://{directory}", "--rabbitmq-results=results"]
+        self.seen = Observation(
+            settings=load(path=None, environ={}, overrides=options),
+            now=time.time(),
+            processes=ProcessHealth([RunningSupervisor("run", 1, directory)], workers=workers),
+            queues=QueueStatus(self.depths),
+        )
+        self.at = datetime.fromtimestamp(self.seen.now, UTC)
+
+    def record(self, event: str, ago_s: float, number: int = 1, domain: str = "a.test", **fields: Any) -> None:
+        """Append an event for each of *number* messages to the history."""
+        process = "receive-1" if event == "message.accepted" else "deliver-1"
+        record = {"at": self.at - timedelta(seconds=ago_s), "event": event, "site": f"mx.{domain}", "attempt": 1}
+        with (self.directory / f"mail.20260101T000000.{process}.jsonl").open("ab") as file:
+            for each in range(number):
+                ids = {"message_id": f"{ago_s}.{each}", "forward_path": f"u{each}@{domain}"}
+                file.write(format_json_line(record | ids | fields))
+
+    def defer(self, state: str, ago_s: float, number: int = 1, domain: str = "a.test", **fields: Any) -> None:
+        """Defer messages until an hour from now."""
+        fields |= {"state": state, "reply_text": "the reply", "next_attempt_at": self.at + timedelta(hours=1)}
+        self.record("delivery.deferred", ago_s, number, domain, **fields)
+        self.depths["outbox"] = QueueDepth(0, 1, {9: number})
+
+    def problems(self) -> list[Problem]:
+        """Assess the relay."""
+        self.seen.mail = read_recent_mail(self.directory)
+        self.seen.processes.incidents = self.log.incidents.snapshot()
+        problems = assess(self.seen)
+        assert all(problem.title and problem.fix for problem in problems)
+        return problems
+
+    def levels(self) -> dict[str, str]:
+        """Return the severity of each problem, by rule."""
+        return {problem.rule: problem.level for problem in self.problems()}
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Scene:
+    """A relay without problems."""
+    scene = Scene(tmp_path)
+    assert scene.levels() == {}
+    return scene
+
+
+@pytest.mark.parametrize("state", ["dns", "connect", "bind"])
+def test_one_stuck_message_on_a_quiet_relay(scene: Scene, state: str) -> None:
+    """It is a warning however long ago it was tried, and an error once more mail fails."""
+    scene.record("delivery.delivered", 9 * HOUR_S)
+    scene.defer(state, 5 * HOUR_S)
+    assert scene.levels() == {f"stuck {state}": "warning"}
+    scene.defer(state, HOUR_S, 4, "b.test")
+    [problem] = scene.problems()
+    assert (problem.level, problem.messages) == ("error", 5)
+    assert "the reply" in problem.text
+
+
+def test_an_unreachable_smarthost_is_an_error_at_once(scene: Scene) -> None:
+    """The advice is about the smarthost, not about port 25."""
+    options = [f"--rabbitmq-address=embedded://{scene.directory}", "--smarthost=smarthost.test"]
+    scene.seen.settings = load(path=None, environ={}, overrides=options)
+    scene.defer("connect", 60, site="smarthost.test")
+    [problem] = scene.problems()
+    assert problem.level == "error"
+    assert "25" not in problem.fix
+
+
+def test_a_mistyped_domain_is_no_outage(scene: Scene) -> None:
+    """Not even when its retry is the latest attempt."""
+    scene.defer("connect", 900, domain="typo.test", message_id="typo")
+    scene.record("delivery.delivered", 600)
+    scene.defer("connect", 300, domain="typo.test", message_id="typo", attempt=2)
+    assert scene.levels() == {}
+
+
+def test_one_failing_site_among_working_ones(scene: Scene) -> None:
+    """It clears when an attempt at that site gets further."""
+    scene.record("delivery.delivered", 2, domain="b.test")
+    scene.defer("connect", 1, 20)
+    assert scene.levels() == {"destination connect mx.a.test": "warning"}
+    scene.record("delivery.failed", 0.5, state="rcptto", concerns="recipient")
+    assert scene.levels() == {}
+
+
+def test_a_rejected_password_is_always_an_error(scene: Scene) -> None:
+    """Even while another route delivers to the same domain."""
+    scene.defer("auth", 60, site="smarthost.test")
+    scene.record("delivery.delivered", 1)
+    assert scene.levels() == {"destination auth smarthost.test": "error"}
+
+
+def test_greylisting_is_reported_only_if_the_retry_fails(scene: Scene) -> None:
+    """One deferral by a remote server is normal."""
+    scene.defer("rcptto", 900, message_id="m")
+    assert scene.levels() == {}
+    scene.defer("rcptto", 300, message_id="m", attempt=2)
+    assert scene.levels() == {"stuck reply": "warning"}
+
+
+def test_purged_mail_is_not_stuck(scene: Scene) -> None:
+    """Whether the history or only the broker shows the removal."""
+    scene.defer("connect", 60, message_id="m")
+    scene.record("message.purged", 30, message_id="m")
+    assert scene.levels() == {}
+    scene.defer("connect", 20, 20)
+    scene.depths["outbox"] = QueueDepth(0, 1)
+    assert scene.levels() == {}
+
+
+def test_a_truncated_count_is_marked(scene: Scene) -> None:
+    """Only the end of a long history is read, and damaged lines are skipped."""
+    scene.defer("connect", 60, 3000)
+    scene.record("delivery.deferred", 50, at="never")
+    [problem] = scene.problems()
+    assert 0 < problem.messages < 3000
+    assert "at least" in problem.text.lower()
+
+
+@pytest.mark.parametrize(("code", "expected"), [("5.7.1", {"failed": "warning"}), ("5.1.1", {})])
+def test_a_series_of_rejections(scene: Scene, code: str, expected: dict[str, str]) -> None:
+    """Unknown recipients are not the relay's problem."""
+    scene.record("delivery.failed", 60, 5, state="rcptto", concerns="recipient", enhanced_code=code)
+    assert scene.levels() == expected
+
+
+def test_a_slow_script(scene: Scene) -> None:
+    """It is behind when the inbox holds more than the last minute's mail."""
+    scene.record("message.accepted", 300, 5, queue="inbox")
+    scene.record("message.accepted", 10, 3, queue="inbox")
+    scene.depths["inbox"] = QueueDepth(3, 1)
+    assert scene.levels() == {}
+    scene.depths["inbox"] = QueueDepth(4, 1)
+    assert scene.levels() == {"inbox": "warning"}
+
+
+def test_unread_queues(scene: Scene) -> None:
+    """Dead letters are reported with their reason, and results once they pile up."""
+    scene.log.write(event_types.OUTBOX_DEAD, reason="no recipient")
+    scene.depths |= {"dead": QueueDepth(2, 0), "results": QueueDepth(20, 0)}
+    assert ["no recipient" in problem.text for problem in scene.problems()] == [True]
+    scene.depths |= {"dead": QueueDepth(0, 0), "results": QueueDepth(1882, 0)}
+    assert scene.levels() == {"unread results": "warning"}
+
+
+def test_route_problems_replace_the_deferrals_that_they_cause(scene: Scene) -> None:
+    """A token failure ends with its own event, and a route's pause is never taken for a total one."""
+    scene.log.write(event_types.DELIVERY_TOKEN_FAILED, route="office", reason="connection refused")
+    scene.defer("auth", 60, 20)
+    assert scene.levels() == {"token office": "error"}
+    scene.log.write(event_types.DELIVERY_TOKEN_RESTORED, route="office")
+    scene.seen.rules = {"pauses": [Pause(scope=Scope(), route="office", automatic=True, created_at=scene.at)]}
+    assert scene.levels() == {"route office": "error"}
+    scene.seen.rules = {"pauses": [Pause(scope=Scope(), route="office", created_at=scene.at)]}
+    assert scene.levels() == {"stuck auth": "error", "pauses": "warning"}
+
+
+def test_backoff_is_reported_until_the_limit_has_recovered(scene: Scene) -> None:
+    """Each site has its own warning."""
+    scene.log.incidents.add("delivery.backoff", {"site": "mx.a.test", "reply_code": 421, "reply_text": "slow down"})
+    assert scene.levels() == {"backoff mx.a.test": "warning"}
+    scene.seen.now += HOUR_S
+    assert scene.levels() == {}
+
+
+def test_pauses_and_automatic_throttles(scene: Scene) -> None:
+    """An operator's own throttle is not a problem."""
+    limits, scope = Limits(messages_per_minute=1), Scope(site="mx.a.test")
+    rules: dict[str, Any] = {"throttles": [Throttle(scope=scope, limits=limits, created_at=scene.at)]}
+    scene.seen.rules = rules
+    assert scene.levels() == {}
+    rules["throttles"].append(Throttle(scope=scope, limits=limits, created_at=scene.at, automatic=True))
+    rules["pauses"] = [Pause(scope=Scope(), tag="spring", created_at=scene.at)]
+    assert scene.levels() == {"pauses": "warning", "flood mx.a.test": "warning"}
+    rules["pauses"].append(Pause(scope=Scope(), created_at=scene.at))
+    assert scene.levels()["pauses"] == "error"
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        event_types.LOGIN_BACK_END_LOST, event_types.SPAM_FILTER_LOST, event_types.WORKER_DIED, event_types.HOOK_FAILED,
+        event_types.CERTIFICATE_REFUSED, event_types.SPOOL_HELD, event_types.DELIVERY_HELD,
+    ],
+    ids=lambda event: event.name,
+)  # fmt: skip
+def test_logged_failures_expire(scene: Scene, event: Event) -> None:
+    """They are recorded at any log level."""
+    scene.log.write(event, reason="no answer")
+    assert scene.levels() == {event.name: "warning"}
+    scene.seen.now += HOUR_S
+    assert scene.levels() == {}
+
+
+@pytest.mark.parametrize(
+    ("lost", "restored"),
+    [(event_types.JOURNAL_LOST, event_types.JOURNAL_RESTORED), (event_types.STATE_LOST, event_types.STATE_RESTORED)],
+    ids=["journal", "database"],
+)
+def test_an_outage_lasts_until_it_is_restored(scene: Scene, lost: Event, restored: Event) -> None:
+    """However long ago it was logged."""
+    scene.log.write(lost, reason="disk full")
+    scene.seen.now += HOUR_S
+    assert list(scene.levels()) == [f"away {lost.name}"]
+    scene.log.write(restored)
+    assert scene.levels() == {}
+
+
+def test_a_broker_outage_comes_first_but_startup_is_none(scene: Scene) -> None:
+    """Workers have no broker for a moment after they start."""
+    scene.seen.processes.workers = [WorkerHealth("deliver", 1, "starting", "down")]
+    assert scene.levels() == {}
+    scene.seen.processes.workers.append(WorkerHealth("receive", 1, "running", "blocked"))
+    scene.depths["inbox"] = QueueDepth(7, 0)
+    assert list(scene.levels()) == ["away broker", "inbox"]
+
+
+@pytest.mark.parametrize(("free_mb", "level"), [(300, "error"), (1500, "warning"), (4000, None)])
+def test_disk_space(scene: Scene, free_mb: int, level: str | None) -> None:
+    """The warning comes before mail is rejected."""
+    scene.seen.disks = [Disk("data-directory", scene.directory, DiskSpace(free_mb << 20, 256 << 20), 100 << 30)]
+    assert scene.levels().get("disk data-directory") == level
+
+
+def test_certificate_expiry(scene: Scene) -> None:
+    """Two weeks ahead."""
+    scene.seen.certificates = [CertificateInfo(f"{days}.pem", scene.at + timedelta(days=days)) for days in (-1, 10, 20)]
+    assert scene.levels() == {"end -1.pem": "error", "end 10.pem": "warning"}
