@@ -6,6 +6,7 @@ import importlib
 import json
 import pkgutil
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from prometheus_client import REGISTRY
 import mtaq.deliver
 import mtaq.receive
 from mtaq.console.health.monitoring import CONSOLE_METRICS
+from mtaq.diagnostics.health.metrics import HEALTH_METRICS
 
 MONITORING = Path(__file__).parents[4] / "docs" / "monitoring"
 
@@ -24,7 +26,11 @@ def known() -> set[str]:
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
     families = list(REGISTRY.collect())
-    return {*CONSOLE_METRICS, *(f"{each.name}_total" if each.type == "counter" else each.name for each in families)}
+    return {
+        *CONSOLE_METRICS,
+        *HEALTH_METRICS,
+        *(f"{each.name}_total" if each.type == "counter" else each.name for each in families),
+    }
 
 
 @pytest.mark.parametrize("name", ["grafana.json", "alerts.yml"])
@@ -36,3 +42,11 @@ def test_every_metric_exists(name: str) -> None:
     asked = set(re.findall(r"mtaq_[a-z_]+", text))
     assert asked
     assert asked <= known()
+
+
+@pytest.mark.peers("promtool")
+def test_alert_rules_with_promtool() -> None:
+    """Prometheus itself evaluates the scenarios in ``alerts_test.yml``."""
+    command = ["promtool", "test", "rules", str(Path(__file__).with_name("alerts_test.yml"))]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
