@@ -26,7 +26,8 @@ SOCKET_NAME = "console.sock"
 MAX_FRAME_BYTES = 4 << 20
 
 Frame = dict[str, Any]
-"""``node``, ``process``, ``pid`` and ``at`` (seconds), plus ``Tally.drain`` and the process's status fields."""
+"""``node``, ``process``, ``pid``, ``at`` (whole seconds), the exact interval ``from`` and ``until``, ``Tally.drain``
+and the process's status fields."""
 
 
 async def stream_stats(
@@ -41,16 +42,21 @@ async def stream_stats(
     """
     path = directory / SOCKET_NAME
     writer: asyncio.StreamWriter | None = None
+    counting_since = 0.0
     try:
         while True:
             await asyncio.sleep(1 - time.time() % 1)
             if writer is None:
                 writer = await _try_connect(path)
                 events.tally = None if writer is None else Tally()
+                counting_since = time.time()
             elif writer.is_closing():
                 writer = events.tally = None
             elif events.tally is not None:
-                frame = {"node": events.node, "process": process, "pid": os.getpid(), "at": int(time.time())}
+                now = time.time()
+                frame = {"node": events.node, "process": process, "pid": os.getpid(), "at": int(now)}
+                frame |= {"from": counting_since, "until": now}
+                counting_since = now
                 line = format_json_line(frame | get_status() | events.tally.drain())
                 if writer.transport.get_write_buffer_size() + len(line) <= MAX_FRAME_BYTES:
                     writer.write(line)

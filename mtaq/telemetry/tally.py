@@ -46,7 +46,8 @@ MAX_COUNTS = 5000
 MAX_NOTES = 50
 
 CounterKey = tuple[str, str, str, str]
-"""Event name, site, source IP, and either ``first`` (a first attempt) or the reason for a wait or rejection."""
+"""Event name, site, source IP, and a detail: ``first`` (a first attempt), the reason for a wait or rejection, or the
+queues of an accepted message."""
 
 
 class Tally:
@@ -67,8 +68,10 @@ class Tally:
             number = 1
         elif name in REJECTION_EVENTS:
             key, number = (name, "", fields.get("peer_ip") or "", fields.get("reason") or ""), 1
+        elif name == MESSAGE_ACCEPTED.name:
+            key, number = (name, "", "", fields.get("queue") or ""), fields.get("recipients") or 1
         elif name in INBOUND_EVENTS:
-            key, number = (name, "", "", ""), fields.get("recipients") or 1 if name == MESSAGE_ACCEPTED.name else 1
+            key, number = (name, "", "", ""), 1
         elif name == DELIVERY_PARKED.name:
             key = (name, fields.get("site") or "", fields.get("egress_source") or "", fields.get("reason") or "")
             number = 1

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any, NamedTuple
 
 #: One hour, as a ring of five-minute slots.
@@ -40,17 +42,35 @@ def normalize_reply(text: str) -> str:
 
 
 class ReplyStats:
-    """Reply counts by site. One thread may write while others read."""
+    """Reply counts by site. Thread-safe.
+
+    Attributes:
+        live_since: ``add`` ignores attempts before this Unix time, because they are passed to ``add_past``.
+    """
 
     def __init__(self) -> None:
+        self.live_since = 0.0
+        self._lock = threading.Lock()
         self._sites: dict[str, dict[ReplyKey, list[int]]] = {}
         self._slot = 0
 
     def add(self, record: Mapping[str, Any], now: float) -> None:
         """Count the reply of an attempt."""
-        self._advance_to(int(now // SLOT_S))
+        if self.live_since:
+            at = record["at"]
+            if (datetime.fromisoformat(at) if isinstance(at, str) else at).timestamp() < self.live_since:
+                return
+        self.add_past(record, now)
+
+    def add_past(self, record: Mapping[str, Any], at: float) -> None:
+        """Count the reply of an attempt that was made at *at*."""
+        with self._lock:
+            self._count(record, int(at // SLOT_S))
+
+    def _count(self, record: Mapping[str, Any], slot: int) -> None:
+        self._advance_to(slot)
         site = record.get("site")
-        if not site:
+        if not site or slot <= self._slot - SLOTS:
             return
         site_replies = self._sites.get(site)
         if site_replies is None:
@@ -69,7 +89,7 @@ class ReplyStats:
             if len(site_replies) >= MAX_REPLIES_PER_SITE:
                 del site_replies[min(site_replies, key=lambda each: sum(site_replies[each]))]
             counts = site_replies[key] = [0] * SLOTS
-        counts[self._slot % SLOTS] += 1
+        counts[slot % SLOTS] += 1
 
     def _advance_to(self, slot: int) -> None:
         if slot <= self._slot:
@@ -91,7 +111,9 @@ class ReplyStats:
         for name in quietest[: MAX_SITES // 4]:
             del self._sites[name]
 
-    def for_site(self, site: str) -> dict[ReplyKey, int]:
-        """Return the reply counts of *site* for the last hour, most frequent first."""
-        totals = {key: sum(counts) for key, counts in list(self._sites.get(site, {}).items())}
+    def for_site(self, site: str, now: float = 0.0) -> dict[ReplyKey, int]:
+        """Return the reply counts of *site* for the hour before *now* or the latest attempt, most frequent first."""
+        with self._lock:
+            self._advance_to(int(now // SLOT_S))
+            totals = {key: sum(counts) for key, counts in self._sites.get(site, {}).items()}
         return dict(sorted(totals.items(), key=lambda each: -each[1]))

@@ -14,9 +14,9 @@ from mtaq.console.stats import report_counts
 MAX_REPORT_ROWS = 500
 
 _FAILURES = """
-SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name, code, enhanced, min(answer) AS said,
+SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name, code, enhanced, answer AS said,
   sum(iif(hour >= ?2, number, 0)) AS today, sum(iif(hour < ?2, number, 0)) / ?3 AS before
-FROM site_failures WHERE hour >= ?1 GROUP BY site, code, enhanced ORDER BY today DESC, before DESC LIMIT ?4
+FROM site_failures WHERE hour >= ?1 GROUP BY site, code, enhanced, answer ORDER BY today DESC, before DESC LIMIT ?4
 """
 _SITES = """
 SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name,
@@ -38,7 +38,7 @@ def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
         else "No failures in the last 24 hours."
     )
     return ReportAnswer(
-        kind="failures", headline=Headline(text=text),
+        kind="failures", headline=Headline(text=text, more=_describe_truncation(len(rows))),
         columns=["Site", "Code", "Reply", "Last 24 hours", "A day in the week before"],
         rows=[
             [row["site_name"] or "", f"{row['code'] or ''} {row['enhanced']}".strip(), row["said"] or "",
@@ -60,7 +60,7 @@ def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
         else "No mail went out."
     )
     return ReportAnswer(
-        kind="sites", headline=Headline(text=text),
+        kind="sites", headline=Headline(text=text, more=_describe_truncation(len(rows))),
         columns=["Site", "Delivered", "Failed", "Delivered a day before", "Failed a day before"],
         rows=[
             [row["site_name"] or "", row["delivered"], row["failed"], round(row["delivered_before"], 1),
@@ -68,6 +68,10 @@ def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
             for row in rows
         ],
     )  # fmt: skip
+
+
+def _describe_truncation(row_count: int) -> str:
+    return f"Only the {MAX_REPORT_ROWS} largest rows are shown." if row_count >= MAX_REPORT_ROWS else ""
 
 
 REPORTS: dict[str, Callable[[MailIndex, datetime], ReportAnswer]] = {

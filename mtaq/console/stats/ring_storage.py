@@ -13,9 +13,9 @@ from typing import Any
 import orjson
 
 from mtaq.console.stats.rings import RingBuffer
-from mtaq.console.stats.traffic import ALL_COUNTERS, DAY_S, TrafficStats
+from mtaq.console.stats.traffic import ALL_COUNTERS, DAY_S, Coverage, TrafficStats
 
-#: Up to this much chart data is lost if the console is killed.
+#: If the console is killed, up to this much has to be restored from the history.
 SAVE_INTERVAL_S = 300.0
 
 #: Identifies the binary layout; stored in the file's first line.
@@ -42,29 +42,40 @@ class ChartStore:
         """Save periodically until cancelled."""
         while True:
             await asyncio.sleep(SAVE_INTERVAL_S)
-            await asyncio.to_thread(self.save)
+            with contextlib.suppress(OSError):  # serialized here, so that no frame is added halfway
+                await asyncio.to_thread(_write, self._path, _serialize(self._traffic, int(time.time())))
 
 
 def save(traffic: TrafficStats, path: Path, now: int) -> None:
-    """Atomically write the overall and per-site counts to *path*.
+    """Atomically write the counts to *path*.
 
     Raises:
         OSError: Writing failed; the previous file is intact.
     """
-    sites = traffic.by_site()
+    _write(path, _serialize(traffic, now))
+
+
+def _serialize(traffic: TrafficStats, now: int) -> bytes:
+    sites, sources = traffic.by_site(), traffic.by_source()
     rings = [ring for counts in (traffic.all, *sites.values()) for ring in counts.rings]
+    source_rings = {key: counts.rings[0] for key, counts in sources.items()}
     header = {
         "format": _FORMAT,
         "at": now,
         "gaps": traffic.gaps,
         "sites": list(sites),
-        "newest": [r.newest for r in rings],
+        "newest": [ring.newest for ring in rings],
+        # Optional: older releases neither write nor read these, nor the rings of the sources.
+        "sources": [[*key, ring.newest] for key, ring in source_rings.items()],
+        "counted_until": traffic.coverage.counted_until,
+        "missing": traffic.coverage.missing,
     }
+    return b"".join([orjson.dumps(header), b"\n", *(ring.values for ring in (*rings, *source_rings.values()))])
+
+
+def _write(path: Path, data: bytes) -> None:
     temp_path = path.with_name(f"{path.name}.new")
-    with temp_path.open("wb") as file:
-        file.write(orjson.dumps(header) + b"\n")
-        for ring in rings:
-            file.write(ring.values)
+    temp_path.write_bytes(data)
     os.replace(temp_path, path)
 
 
@@ -78,6 +89,11 @@ def restore(traffic: TrafficStats, path: Path, now: int) -> None:
         rings = [ring for counts in all_counts for ring in counts.rings]
         for ring, newest in zip(rings, header["newest"], strict=True):
             _load_ring(ring, newest, file.read(len(ring.values) * ring.values.itemsize))
+        for site, source, newest in header.get("sources", ()):
+            ring = traffic.add_source(site, source).rings[0]
+            _load_ring(ring, newest, file.read(len(ring.values) * ring.values.itemsize))
+        missing = [(process, since, until) for process, since, until in header.get("missing", ())]
+        traffic.coverage = Coverage(header.get("counted_until", {}), header["at"], missing)
         gaps = [[since, min(until, header["at"])] for since, until in header["gaps"] if until > now - DAY_S]
         traffic.gaps = [*gaps, [header["at"], now]]
 

@@ -7,8 +7,11 @@ daily rows.
 from __future__ import annotations
 
 import sqlite3
+from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
+
+from mtaq.console.stats.replies import normalize_reply
 
 SCHEMA = """
 CREATE TABLE site_hours (
@@ -16,8 +19,8 @@ CREATE TABLE site_hours (
   failed INTEGER NOT NULL, PRIMARY KEY (site, hour)
 ) WITHOUT ROWID;
 CREATE TABLE site_failures (
-  hour INTEGER NOT NULL, site INTEGER NOT NULL, code INTEGER NOT NULL, enhanced TEXT NOT NULL, number INTEGER NOT NULL,
-  answer TEXT, PRIMARY KEY (site, code, enhanced, hour)
+  hour INTEGER NOT NULL, site INTEGER NOT NULL, code INTEGER NOT NULL, enhanced TEXT NOT NULL, answer TEXT NOT NULL,
+  number INTEGER NOT NULL, PRIMARY KEY (site, code, enhanced, answer, hour)
 ) WITHOUT ROWID;
 """
 """Hours count from the Unix epoch; a site or code of 0 means none. Queries group by site, so it leads the key."""
@@ -42,8 +45,8 @@ _DAILY_TOTALS = (
     " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2"
 )
 _DAILY_FAILURES = (
-    "SELECT hour / 24 * 24, site, code, enhanced, sum(number), min(answer) FROM site_failures"
-    " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2, 3, 4"
+    "SELECT hour / 24 * 24, site, code, enhanced, answer, sum(number) FROM site_failures"
+    " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2, 3, 4, 5"
 )
 
 
@@ -65,7 +68,7 @@ class CountedAttempt(NamedTuple):
 def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -> None:
     """Add *attempts* to the hourly counts."""
     sites: dict[tuple[int, int], list[int]] = {}
-    failures: dict[tuple[int, int, int, str], list[str | None]] = {}
+    failures: Counter[tuple[int, int, int, str, str]] = Counter()
     for at, event, site, code, enhanced, reply_text in attempts:
         key = int(at // HOUR_S), site or 0
         counts = sites.setdefault(key, [0, 0, 0])
@@ -75,9 +78,9 @@ def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -
             counts[1] += 1
         else:
             counts[2] += 1
-            failures.setdefault((*key, code or 0, enhanced or ""), []).append(reply_text)
+            failures[*key, code or 0, enhanced or "", normalize_reply(reply_text or "")] += 1
     db.executemany(_ADD, [(*key, *counts) for key, counts in sites.items()])
-    db.executemany(_ADD_FAILURE, [(*key, len(replies), replies[0]) for key, replies in failures.items()])
+    db.executemany(_ADD_FAILURE, [(*key, number) for key, number in failures.items()])
 
 
 def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
@@ -25,12 +26,19 @@ from mtaq.console.stats.rates import HOUR_S, Span, build_rates
 from mtaq.console.stats.rings import TimeSeriesCounters
 from mtaq.console.stats.site_names import abbreviate_hosts, display_name, provider_name
 from mtaq.console.stats.site_order import SiteOrder, select_sites
-from mtaq.console.stats.traffic import SITE_COUNTERS, ratio
+from mtaq.console.stats.traffic import MAX_SITES, SITE_COUNTERS, ratio
 
 PAGE_SIZE = 50
 RANKING_TTL_S = 3
 
-_HOLD_LABELS = {"throttle": "Limit", "full": "Busy", "pause": "Paused", "warm-up": "Warm-up", "scheduled": "Scheduled"}
+_HOLD_LABELS = {
+    "throttle": "Limit",
+    "full": "Busy",
+    "pause": "Paused",
+    "warm-up": "Warm-up",
+    "scheduled": "Scheduled",
+    "storage": "Message store",
+}
 _EMPTY_COUNTS = TimeSeriesCounters(SITE_COUNTERS, ((60, 60), (144, 600)))
 
 
@@ -135,10 +143,11 @@ def build_site_details(
     counts, backlog = state.traffic.site(site), state.history.digest.sites.get(site)
     if counts is None and backlog is None:
         return None
+    is_untracked = counts is None and len(state.traffic.by_site()) >= MAX_SITES
     counts = counts or _EMPTY_COUNTS
     row = _build_row(state, site, backlog, now)
     hour = {name: float(counts.total_until_now(name, now, HOUR_S)) for name in ("delivered", "deferred", "failed")}
-    figures: dict[str, float | None] = {**hour, "first_try": row.first_try}
+    figures: dict[str, float | None] = {**(dict.fromkeys(hour) if is_untracked else hour), "first_try": row.first_try}
     return SiteAnswer(
         headline=_headline(state, row, backlog, figures, limits, now, is_paused=bool(pauses)),
         row=row,
@@ -207,7 +216,7 @@ def list_replies(state: ConsoleState, site: str) -> list[ReplyGroup]:
             code=reply.code, enhanced=reply.enhanced, text=reply.text, tone=_TONES.get(reply.event, "plain"),
             meaning=reply.failure_scope, count=number,
         )
-        for reply, number in state.history.replies.for_site(site).items()
+        for reply, number in state.history.replies.for_site(site, time.time()).items()
     ]  # fmt: skip
 
 

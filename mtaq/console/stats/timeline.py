@@ -10,7 +10,9 @@ from typing import Any, NamedTuple
 from mtaq.console.schemas import Mark
 from mtaq.console.stats.site_names import display_name
 from mtaq.deliver.delays.requeue import matches_site
+from mtaq.diagnostics.health.backlog import describe_pause
 from mtaq.state.rule import Rule
+from mtaq.state.rules.pause import Pause
 from mtaq.state.scopes import Scope
 
 DAY_S = 86_400
@@ -81,6 +83,8 @@ class Timeline:
     def _add(self, at: float, prefix: str, rule: Any) -> None:
         scope: Scope = rule.scope
         target = (scope.site and display_name(scope.site)) or scope.domain or scope.source or scope.pool or "all mail"
+        if isinstance(rule, Pause) and (rule.tag is not None or rule.sender_domain is not None):
+            target = describe_pause(rule)
         self._events.append(_TimelineEvent(at, f"{prefix} {target}", scope))
 
     def marks(self, since: float, step_s: int, limit: int, site: str | None = None) -> list[Mark]:

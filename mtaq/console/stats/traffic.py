@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from mtaq.console.stats.rejections import RejectionTracker
@@ -54,6 +54,7 @@ _SOURCE_RINGS = ((60, 60),)
 
 MAX_SITES = 500
 MAX_SOURCES = 2000
+MAX_QUEUE_SETS = 50
 #: Untracked keys are counted for a minute, to find any that should replace a tracked one.
 MAX_CANDIDATES = 5000
 
@@ -80,6 +81,21 @@ class ProcessStatus:
     pid: int
     seen_at: int
     broker: str | None
+
+
+@dataclass
+class Coverage:
+    """Which events of the local processes have been counted; see ``backfill``. Times are Unix times.
+
+    Attributes:
+        counted_until: The end of the last frame, by process.
+        saved_at: The same for other processes: when the counters that were restored at startup had been saved.
+        missing: The process, start and end of each interval that is still to be counted.
+    """
+
+    counted_until: dict[str, float] = field(default_factory=dict)
+    saved_at: float = 0.0
+    missing: list[tuple[str, float, float]] = field(default_factory=list)
 
 
 class _TopCounters(Generic[K]):
@@ -132,6 +148,7 @@ class TrafficStats:
         since: The time of the first frame, or 0 if none has arrived.
         gaps: The intervals during which no console was collecting. The last one ends at the first frame.
         all: The overall counters.
+        arrivals: Received messages, by the set of queues that their transaction was published to.
         processes: The processes by node and name.
         events: Recent instance events, oldest first.
         timeline: The last day's chart annotations.
@@ -142,6 +159,8 @@ class TrafficStats:
         self.since = 0
         self.gaps: list[list[int]] = [[0, 1 << 60]]
         self.all = TimeSeriesCounters(ALL_COUNTERS, _TOTAL_RINGS)
+        self.arrivals: dict[frozenset[str], TimeSeriesCounters] = {}
+        self.coverage = Coverage()
         self.processes: dict[tuple[str, str], ProcessStatus] = {}
         self.events: deque[InstanceEvent] = deque(maxlen=500)
         self.timeline = Timeline()
@@ -159,20 +178,7 @@ class TrafficStats:
         if SUPERVISOR_NAME.fullmatch(name) and previous is not None and previous.pid != int(frame["pid"]):
             self.timeline.add_restart(at, node)
         self.processes[node, name] = ProcessStatus(node, name, int(frame["pid"]), at, frame.get("broker"))
-        totals = [0] * len(ALL_COUNTERS)
-        for event, site, source, detail, number in frame["counts"]:
-            if event in REJECTION_EVENTS:
-                self.rejections.add(at, source, detail or "A login failed", number)
-            if (columns := _COLUMNS.get((event, detail == "first"))) is None:
-                continue
-            increments = [(column, number) for column in columns]
-            for column in columns:
-                totals[column] += number
-            if site and (by_site := self._sites.track(site, number, at)) is not None:
-                by_site.add_all(at, increments)
-                if source and (by_source := self._sources.track((site, source), number, at)) is not None:
-                    by_source.add_all(at, increments)
-        self.all.add_all(at, list(enumerate(totals)))
+        self.add_counts(at, frame["counts"])
         self._sites.rebalance(at)
         self._sources.rebalance(at)
         for note in frame["notes"]:
@@ -180,6 +186,33 @@ class TrafficStats:
             event = str(fields.pop("event"))
             self.events.append(InstanceEvent(at, node, event, fields))
             self.timeline.add_event(at, event, fields)
+
+    def add_counts(self, at: int, counts: Iterable[Sequence[Any]]) -> None:
+        """Add the ``counts`` of a ``Tally`` for the second *at*."""
+        totals = [0] * len(ALL_COUNTERS)
+        for event, site, source, detail, number in counts:
+            if event in REJECTION_EVENTS:
+                self.rejections.add(at, source, detail or "A login failed", number)
+            elif event == "message.accepted":
+                self._count_arrivals(at, frozenset(detail.split()), number)
+            if (columns := _COLUMNS.get((event, detail == "first"))) is None:
+                continue
+            increments = [(column, number) for column in columns]
+            for column in columns:
+                totals[column] += number
+            if event == "delivery.parked" and detail == "pause" and site not in self._sites.counts:
+                continue  # mail that is paused before its MX lookup names its domain, which is not a site
+            if site and (by_site := self._sites.track(site, number, at)) is not None:
+                by_site.add_all(at, increments)
+                if source and (by_source := self._sources.track((site, source), number, at)) is not None:
+                    by_source.add_all(at, increments)
+        self.all.add_all(at, list(enumerate(totals)))
+
+    def _count_arrivals(self, at: int, queues: frozenset[str], number: int) -> None:
+        if queues not in self.arrivals and len(self.arrivals) < MAX_QUEUE_SETS:
+            self.arrivals[queues] = TimeSeriesCounters(("received",), ((HOUR_S, 1),))
+        if queues in self.arrivals:
+            self.arrivals[queues].add(at, "received", number)
 
     def sites(self) -> Iterable[str]:
         """Return the names of the busiest sites."""
@@ -196,6 +229,14 @@ class TrafficStats:
     def add_site(self, name: str) -> TimeSeriesCounters:
         """Start tracking a site and return its counters."""
         return self._sites.counts.setdefault(name, TimeSeriesCounters(SITE_COUNTERS, _SITE_RINGS))
+
+    def by_source(self) -> dict[tuple[str, str], TimeSeriesCounters]:
+        """Return the counters of all tracked pairs of site and source IP."""
+        return dict(self._sources.counts)
+
+    def add_source(self, site: str, source: str) -> TimeSeriesCounters:
+        """Start tracking a source IP for a site and return its counters."""
+        return self._sources.counts.setdefault((site, source), TimeSeriesCounters(SITE_COUNTERS, _SOURCE_RINGS))
 
     def is_unknown(self, start: int, end: int) -> bool:
         """Return whether the whole interval lies in a gap without data."""

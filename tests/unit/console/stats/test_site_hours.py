@@ -55,6 +55,13 @@ def test_reports_say_the_same_before_and_after_old_hours_were_put_together(index
     assert before["failures"].headline.text == "Three messages failed in the last 24 hours."
 
 
+def test_failures_with_one_code_get_a_row_per_reply(index: MailIndex) -> None:
+    """Replies that differ only in addresses and numbers share a row."""
+    for hours_ago, number, text in ((1, 2, "blocked"), (2, 4, "no user a@b.test"), (3, 5, "no user c@d.test")):
+        index.add(attempts("failed", hours_ago, number, reply_code=550, reply_text=text))
+    assert [row[2:4] for row in REPORTS["failures"](index, NOW).rows] == [["no user …", 9], ["blocked", 2]]
+
+
 def test_what_a_site_usually_refuses_is_that_of_a_week(index: MailIndex) -> None:
     """The hour that goes on is no part of it, nor is a site with little mail."""
     index.add(attempts("delivered", 40, 196) + attempts("failed", 50, 4))

@@ -1,0 +1,114 @@
+"""Restore from the message history the last hour's statistics that the console did not receive.
+
+Processes count only while a console is connected, and a killed console loses what it had not saved. Each frame says
+which interval it covers, so the missing intervals are known exactly for every process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from mtaq.console.stats.replies import ReplyStats
+from mtaq.console.stats.traffic import HOUR_S, TrafficStats
+from mtaq.net.frames import Frame
+from mtaq.state.blocking import start_in_thread
+from mtaq.telemetry.event_types import (
+    DELIVERY_DEFERRED,
+    DELIVERY_DELIVERED,
+    DELIVERY_FAILED,
+    DELIVERY_PARKED,
+    MESSAGE_ACCEPTED,
+)
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.history import file_start_time
+from mtaq.telemetry.history_files import list_history_files, parse_line, seek_to_time
+from mtaq.telemetry.tally import ATTEMPT_EVENTS, Tally
+
+#: Processes write their history within this time.
+FLUSH_S = 2.0
+
+_COUNTED_EVENTS = {
+    event.name: event
+    for event in (MESSAGE_ACCEPTED, DELIVERY_DELIVERED, DELIVERY_DEFERRED, DELIVERY_FAILED, DELIVERY_PARKED)
+}
+
+
+class Backfill:
+    """Fills the gaps in *traffic* and *replies* from the history in *directory*."""
+
+    def __init__(self, traffic: TrafficStats, replies: ReplyStats, directory: Path) -> None:
+        self._traffic = traffic
+        self._replies = replies
+        self._directory = directory
+        self._started_at = replies.live_since = time.time()
+
+    def add_frame(self, frame: Frame) -> None:
+        """Note the interval that a local process's frame covers, and any gap before it."""
+        if "from" not in frame:  # an older release
+            return
+        coverage, process = self._traffic.coverage, str(frame["process"]).replace(" ", "-")
+        counted_until = coverage.counted_until.get(process, coverage.saved_at)
+        if frame["from"] > counted_until:
+            coverage.missing.append((process, counted_until, frame["from"]))
+        coverage.counted_until[process] = frame["until"]
+
+    async def run(self) -> None:
+        """Restore the replies, and then fill each gap that appears, until cancelled."""
+        await asyncio.sleep(FLUSH_S)
+        await start_in_thread(self.replay_replies)
+        while True:
+            await self.fill_gaps(time.time())
+            await asyncio.sleep(FLUSH_S / 2)
+
+    def replay_replies(self) -> None:
+        """Count the replies of the hour before the console started. Blocks."""
+        for at, record in self._read(None, self._started_at - HOUR_S, self._started_at):
+            if record["event"] in ATTEMPT_EVENTS:
+                self._replies.add_past(record, at)
+
+    async def fill_gaps(self, now: float) -> None:
+        """Count the events of the gaps whose history has been written."""
+        missing = self._traffic.coverage.missing
+        while missing and missing[0][2] <= now - FLUSH_S:
+            process, since, until = missing[0]
+            counts = await start_in_thread(lambda: self._count(process, max(since, now - HOUR_S), until))  # noqa: B023
+            for at, rows in counts.items():
+                self._traffic.add_counts(at, rows)
+            del missing[0]
+            if not missing and len(self._traffic.nodes(int(now))) == 1:  # other hosts have their own history
+                self._close_chart_gaps(now)
+
+    def _count(self, process: str, since: float, until: float) -> dict[int, list[Any]]:
+        tallies: defaultdict[int, Tally] = defaultdict(Tally)
+        for at, record in self._read(process, since, until):
+            tallies[int(at)].add(_COUNTED_EVENTS[record["event"]], record)
+        return {at: tally.drain()["counts"] for at, tally in sorted(tallies.items())}
+
+    def _close_chart_gaps(self, now: float) -> None:
+        paths = list_history_files(self._directory, ["mail"])
+        if paths and (oldest := file_start_time(paths[-1])) is not None:
+            known_since = int(max(now - HOUR_S, oldest.replace(tzinfo=UTC).timestamp()))
+            gaps = self._traffic.gaps
+            self._traffic.gaps = [[since, min(until, known_since)] for since, until in gaps if since < known_since]
+
+    def _read(self, process: str | None, since: float, until: float) -> Iterator[tuple[float, Record]]:
+        """Yield the counted events that *process*, or any process, logged in an interval."""
+        for path in reversed(list_history_files(self._directory, ["mail"])):
+            if process not in (None, path.name.split(".")[2]):
+                continue
+            with contextlib.suppress(OSError), path.open("rb") as file:
+                seek_to_time(file, f"{datetime.fromtimestamp(since - FLUSH_S, UTC):%Y-%m-%dT%H:%M:%S}".encode())
+                for record in filter(None, map(parse_line, file)):
+                    if record.get("event") in _COUNTED_EVENTS:
+                        at = datetime.fromisoformat(record["at"]).timestamp()
+                        if at > until + FLUSH_S:
+                            break
+                        if since <= at < until:
+                            yield at, record

@@ -1,0 +1,58 @@
+"""Rates and ages of the queues. Brokers report only depths, so a figure is ``None`` unless it follows from them."""
+
+from __future__ import annotations
+
+from mtaq.console.queues.monitor import age_of_oldest
+from mtaq.console.snapshot import ConsoleState
+from mtaq.model.queue_message import QueueDepth
+
+
+def current_depth(state: ConsoleState, name: str | None) -> QueueDepth | None:
+    """Return the depth of a queue, or ``None`` if it is missing or the broker is unavailable."""
+    return state.queues.depths.get(name or "") if state.queues.unavailable_since is None else None
+
+
+def count_delayed_messages(state: ConsoleState) -> int | None:
+    """Return the number of delayed outbox messages."""
+    depth = current_depth(state, state.settings.queues.rabbitmq_outbox)
+    return None if depth is None else sum(depth.delayed.values())
+
+
+def inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[int] | None:
+    """Return how many messages the SMTP server put into the inbox in each of the last *seconds*."""
+    if not state.traffic.since:
+        return None
+    names, totals = state.settings.queues, [0] * seconds
+    for queues, counts in state.traffic.arrivals.items():
+        if names.rabbitmq_inbox in queues:
+            series = counts.series("received", now, seconds, 1)
+            if any(series) and ({names.rabbitmq_local, names.rabbitmq_reports} - {names.rabbitmq_inbox}) & queues:
+                return None  # a transaction's recipients were split between queues
+            totals = [total + number for total, number in zip(totals, series, strict=True)]
+    return totals
+
+
+def inbox_in_rate(state: ConsoleState, now: int) -> int | None:
+    """Return how many messages entered the inbox in the last minute."""
+    arrivals = inbox_arrivals(state, now, 60)
+    return None if arrivals is None else sum(arrivals)
+
+
+def out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int | None:
+    """Return how many messages left a queue in the last minute, which is known if it kept up or was left alone."""
+    depth, growth = current_depth(state, name), state.queues.growth(name or "")
+    if depth is None or growth is None or in_rate is None:
+        return None
+    if not depth.consumers and growth > 0:
+        return 0
+    return in_rate if not depth.ready and not growth else None
+
+
+def inbox_age_s(state: ConsoleState, now: int) -> int | None:
+    """Return the age of the oldest inbox message, assuming that the script consumes in order."""
+    depth = current_depth(state, state.settings.queues.rabbitmq_inbox)
+    if depth is None or not depth.ready:
+        return None if depth is None else 0
+    seconds = min(3600, now - state.traffic.since)
+    arrivals = inbox_arrivals(state, now, seconds) if seconds > 0 else None
+    return None if arrivals is None else age_of_oldest(depth.ready, arrivals, 1)
