@@ -6,13 +6,15 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 
 from mtaq.console.formatting import format_duration, format_time, pluralize, spell_count
-from mtaq.console.health.alerts import estimate_inbox_age_s
 from mtaq.console.schemas import Bar, Concern, Headline, Now, Station, Tone
 from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.flow import count_delayed_messages, current_depth, inbox_age_s, inbox_in_rate, out_rate
 from mtaq.console.stats.rates import Span, build_rates
 from mtaq.console.stats.sites import build_site_rows, rank_sites
 
 MAX_SITES = 8
+#: The history and the broker are sampled seconds apart, so they may differ by this much while mail is flowing.
+_MAX_DRIFT_FRACTION = 0.05
 
 CAUSES: Mapping[str, tuple[str, Tone]] = {
     "retry": ("Retry", "later"),
@@ -21,64 +23,55 @@ CAUSES: Mapping[str, tuple[str, Tone]] = {
     "pause": ("Pause", "held"),
     "warm-up": ("Warm-up", "held"),
     "scheduled": ("Scheduled", "plain"),
+    "storage": ("Message store", "later"),
     "other": ("Other", "plain"),
+    "unknown": ("Unknown", "plain"),
 }
 """The label and display style of each cause of delay."""
 
 _DUE_BUCKETS = ((10, "Within 10 min"), (60, "Within an hour"), (1440, "Within a day"), (None, "Later"))
 
 
-def build_dashboard(state: ConsoleState, alerts: Sequence[Concern], now: int, span: Span = "hour") -> Now:
-    """Build the dashboard, with rates for the period *span*."""
+def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: int, span: Span = "hour") -> Now:
+    """Build the dashboard, with rates for the period *span*. *alerts* is ``None`` if the health is unknown."""
     digest = state.history.digest
     amount = count_delayed_messages(state)
     sites = rank_sites(state, now)
     return Now(
         at=datetime.fromtimestamp(now, UTC),
         headline=_headline(state, alerts, now),
-        concerns=list(alerts),
+        concerns=list(alerts or ()),
         line=_build_pipeline(state, now),
         rates=build_rates(state.traffic.all, state, now, ("received", "delivered", "deferred", "failed"), span),
         waiting=amount,
-        causes=cause_bars(scale_to_total(digest.causes, amount), digest.last_at),
+        causes=cause_bars(reconcile(digest.causes, amount), digest.last_at),
         due=_due_bars(digest.due, amount),
         sites=build_site_rows(state, sites[:MAX_SITES], now),
         sites_total=len(sites),
     )
 
 
-def count_delayed_messages(state: ConsoleState) -> int | None:
-    """Return the number of delayed outbox messages, or ``None`` if unknown."""
-    depth = state.queues.depths.get(state.settings.queues.rabbitmq_outbox)
-    return None if depth is None else sum(depth.delayed.values())
-
-
-def _headline(state: ConsoleState, alerts: Sequence[Concern], now: int) -> Headline:
-    workers = state.workers(now)
-    outages = [alert for alert in alerts if alert.rule.startswith("away")]
-    if outages:
-        since = format_time(outages[0].since, now=datetime.fromtimestamp(now, UTC))
-        return Headline(
-            text=f"Mail is not flowing. {outages[0].title} (since {since}).", more=outages[0].text, tone="lost"
-        )
-    if not workers:
-        text = "The relay is not responding."
-        return Headline(text=text, more="Start it with `mtaq run`, or see `mtaq status`.", tone="lost")
-    delivered = state.traffic.all.total("delivered", now, 300)
+def _headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: int) -> Headline:
+    if alerts is None:
+        return Headline(text="Checking the relay…")
+    if alerts and alerts[0].severity == "error":
+        since = format_time(alerts[0].since, now=datetime.fromtimestamp(now, UTC))
+        return Headline(text=f"{alerts[0].title}.", more=f"Since {since} UTC. {alerts[0].fix}", tone="lost")
+    is_flowing = bool(state.traffic.all.total_until_now("delivered", now, 300))
+    delayed = count_delayed_messages(state)
+    details = [f"{spell_count(delayed, 'message is', 'messages are')} queued for later."] if delayed else []
     p50, p95 = state.history.digest.latency_s(0.5), state.history.digest.latency_s(0.95)
-    detail = "" if p50 is None or p95 is None else (
-        f"Delivery latency: p50 {format_duration(p50)}, p95 {format_duration(p95)}."
-    )  # fmt: skip
+    if not is_flowing:
+        details.append("Nothing was delivered in the last five minutes.")
+    elif p50 is not None and p95 is not None:
+        details.append(f"Delivery latency: p50 {format_duration(p50)}, p95 {format_duration(p95)}.")
     if not alerts:
-        text = "Mail is flowing. Nothing needs attention." if delivered else "No problems. There is no mail to deliver."
-        return Headline(text=text, more=detail, tone="gone")
-    if any(alert.messages for alert in alerts):
-        issues_text = spell_count(len(alerts), "issue is", "issues are")
-        text = f"Mail is flowing. {issues_text} delaying some of it." if delivered else f"{issues_text} delaying mail."
-    else:
-        text = f"{'Mail is flowing.' if delivered else 'There is no mail to deliver.'} "
-        text += f"{spell_count(len(alerts), 'issue needs', 'issues need')} attention."
-    return Headline(text=text, more=detail)
+        text = "Mail is flowing. Nothing needs attention." if is_flowing else "No problems found."
+        return Headline(text=text, more=" ".join(details), tone="gone")
+    if len(alerts) == 1 and not is_flowing:
+        return Headline(text=f"{alerts[0].title}.", more=" ".join(details), tone="later")
+    text = f"{spell_count(len(alerts), 'issue needs', 'issues need')} attention."
+    return Headline(text=f"Mail is flowing. {text}" if is_flowing else text, more=" ".join(details), tone="later")
 
 
 def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
@@ -86,10 +79,11 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
     total, queues = state.traffic.all, state.settings.queues
     received, delivered = total.total("received", now, 60), total.total("delivered", now, 60)
     is_known = bool(state.traffic.since)
-    inbox = state.queues.depths.get(queues.rabbitmq_inbox or "")
-    outbox = state.queues.depths.get(queues.rabbitmq_outbox)
-    age = estimate_inbox_age_s(state, now)
-    script_rate = estimate_script_rate(state, now)
+    inbox = current_depth(state, queues.rabbitmq_inbox)
+    outbox = current_depth(state, queues.rabbitmq_outbox)
+    age = inbox_age_s(state, now)
+    has_script = queues.rabbitmq_inbox not in (None, queues.rabbitmq_outbox)
+    script_rate = out_rate(state, queues.rabbitmq_inbox, inbox_in_rate(state, now)) if has_script else None
     consumers = 0 if inbox is None else inbox.consumers
     sessions = total.total("sessions", now, 60)
     return [
@@ -100,13 +94,14 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
         Station(
             name="inbox", amount=None if inbox is None else inbox.ready, unit="wait",
             note="" if inbox is None else "empty" if not inbox.ready
-            else f"oldest: {format_duration(age)}" if age is not None else "",
+            else f"oldest: about {format_duration(age)}" if age is not None else "",
             tone="lost" if inbox is not None and inbox.ready and not consumers else "plain",
         ),
         Station(
             name="script", amount=script_rate, unit="a min",
-            note=pluralize(consumers, "consumer") if consumers else "no consumers",
-            tone="plain" if consumers else "lost",
+            note="not used" if not has_script else "" if inbox is None
+            else pluralize(consumers, "consumer") if consumers else "no consumers",
+            tone="lost" if has_script and inbox is not None and inbox.ready and not consumers else "plain",
         ),
         Station(
             name="outbox", amount=None if outbox is None else outbox.ready, unit="wait",
@@ -117,13 +112,6 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
             note=f"{pluralize(total.total('deferred', now, 60), 'deferral')} in the last minute", tone="gone",
         ),
     ]  # fmt: skip
-
-
-def estimate_script_rate(state: ConsoleState, now: int) -> int | None:
-    """Estimate the script's messages per minute as arrivals minus inbox growth."""
-    inbox = state.settings.queues.rabbitmq_inbox
-    growth = state.queues.growth(inbox) if inbox else None
-    return None if growth is None else max(0, state.traffic.all.total("received", now, 60) - growth)
 
 
 def cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[Bar]:
@@ -137,26 +125,18 @@ def cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[
     ]  # fmt: skip
 
 
-def scale_to_total(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
-    """Adjust *parts*, from the history, so that they add up to the broker's *total*.
+def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
+    """Compare a breakdown from the history with the broker's *total*. No count is ever scaled.
 
-    The two are sampled seconds apart, so small differences are distributed proportionally. A large surplus, such as
-    other hosts' messages, is counted as ``other``.
+    Messages that only the broker knows, such as those of other hosts, are added as ``unknown``. If the history lists
+    clearly more than there are, it has missed a removal, and all are ``unknown``.
     """
-    parts_total = sum(parts.values())
-    if total is None or parts_total == total:
+    if total is None:
         return dict(parts)
-    surplus = total - parts_total
-    if not parts_total or surplus > max(_MAX_DRIFT, total * _MAX_DRIFT_FRACTION):
-        return {**parts, "other": parts.get("other", 0) + surplus} if surplus > 0 else {}
-    scaled = {name: amount * total // parts_total for name, amount in parts.items()}
-    remainder = total - sum(scaled.values())
-    for name in sorted(parts, key=lambda name: -(parts[name] * total % parts_total))[:remainder]:
-        scaled[name] += 1
-    return {name: amount for name, amount in scaled.items() if amount}
-
-
-_MAX_DRIFT, _MAX_DRIFT_FRACTION = 10, 0.05
+    surplus = total - sum(parts.values())
+    if surplus < -total * _MAX_DRIFT_FRACTION:
+        return {"unknown": total} if total else {}
+    return {**parts, "unknown": surplus} if surplus > 0 else dict(parts)
 
 
 def _due_bars(due: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
@@ -170,9 +150,5 @@ def _due_bars(due: Mapping[str, Mapping[int, int]], total: int | None) -> list[B
             if low <= minute and (high is None or minute < high)
         )
         low = high or low
-    scaled = scale_to_total(buckets, total)
-    names = [*buckets, *(("other",) if "other" in scaled else ())]
-    return [Bar(name=_UNKNOWN if name == "other" else name, amount=scaled.get(name, 0)) for name in names if scaled]
-
-
-_UNKNOWN = "Not known"
+    counts = reconcile(buckets, total) if total != 0 else {}
+    return [Bar(name="Unknown" if name == "unknown" else name, amount=amount) for name, amount in counts.items()]

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import PlainTextResponse
 
-from mtaq.console.queues.monitor import total_depth
+from mtaq.console.health.alerts import HealthMonitor
+from mtaq.console.health.dashboard import reconcile
 from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.flow import count_delayed_messages
+from mtaq.diagnostics.health.metrics import build_gauges
 from mtaq.net.run_directory import find_supervisors
 from mtaq.telemetry import metrics
 from mtaq.telemetry.metrics import ComputedGauge
@@ -20,28 +23,23 @@ from mtaq.telemetry.metrics import ComputedGauge
 MAX_SITES = 50
 
 CONSOLE_METRICS = {
-    "mtaq_queue_messages": ("Messages in a queue, including delayed ones.", "queue"),
-    "mtaq_queue_consumers": ("Consumers attached to a queue.", "queue"),
     "mtaq_waiting": ("Messages waiting for a later attempt, by cause.", "cause"),
     "mtaq_site_waiting": ("Messages waiting per site, for the sites with the largest backlogs.", "site"),
     "mtaq_instance_silent": ("Whether a previously seen instance has stopped reporting.", "node"),
-    "mtaq_concerns": ("Active dashboard alerts, by check.", "rule"),
 }
-"""The help text and label of each metric that the console computes itself."""
+"""The help text and label of each metric that only the console provides."""
 
 
-def collect_metrics(state: ConsoleState, alert_counts: dict[str, float], now: int) -> Iterator[ComputedGauge]:
-    """Return the values of ``CONSOLE_METRICS``."""
-    depths = {name: depth for name, depth in state.queues.depths.items() if depth is not None}
+def collect_metrics(state: ConsoleState, health: HealthMonitor, now: int) -> Iterator[ComputedGauge]:
+    """Return the gauges of the health assessment and the values of ``CONSOLE_METRICS``."""
+    if health.problems is not None:
+        yield from build_gauges(health.problems, health.queue_status())
     digest = state.history.digest
     sites = sorted(digest.sites.items(), key=lambda each: -each[1].total)[:MAX_SITES]
-    values: dict[str, dict[str, float]] = {
-        "mtaq_queue_messages": {name: total_depth(depth) for name, depth in depths.items()},
-        "mtaq_queue_consumers": {name: depth.consumers for name, depth in depths.items()},
-        "mtaq_waiting": dict(digest.causes),
+    values: dict[str, Mapping[str, float]] = {
+        "mtaq_waiting": reconcile(digest.causes, count_delayed_messages(state)),
         "mtaq_site_waiting": {site: backlog.total for site, backlog in sites if site},
         "mtaq_instance_silent": {node: float(state.is_silent(node, now)) for node in state.traffic.nodes(now)},
-        "mtaq_concerns": alert_counts,
     }
     for name, (help, label) in CONSOLE_METRICS.items():
         yield ComputedGauge(name, help, label, values[name])

@@ -10,11 +10,15 @@ from mtaq.console.formatting import pluralize
 from mtaq.console.schemas import Chip, Concern, Frame, InstanceState, Tone
 from mtaq.console.snapshot import ConsoleState
 
-_PAGE_BY_ALERT = {"deferred": "sites", "failed": "sites", "dead": "queues", "inbox": "queues", "pauses": "pauses"}
+_PAGE_BY_ALERT = {
+    **dict.fromkeys(("deferred", "failed", "stuck", "destination", "backoff"), "sites"),
+    **dict.fromkeys(("dead", "inbox", "outbox", "unread"), "queues"),
+    **dict.fromkeys(("pauses", "route"), "pauses"),
+}
 
 
-def build_page_frame(state: ConsoleState, alerts: Sequence[Concern], viewer: Viewer, now: int) -> Frame:
-    """Return the page frame for *viewer*."""
+def build_page_frame(state: ConsoleState, alerts: Sequence[Concern] | None, viewer: Viewer, now: int) -> Frame:
+    """Return the page frame for *viewer*. *alerts* is ``None`` if the health is unknown."""
     instances = [
         InstanceState(
             name=node, processes=len(processes),
@@ -23,22 +27,27 @@ def build_page_frame(state: ConsoleState, alerts: Sequence[Concern], viewer: Vie
         )
         for node, processes in sorted(state.traffic.nodes(now).items())
     ]  # fmt: skip
-    summary, tone = _summarize_cluster(instances, is_healthy=not alerts)
+    summary, tone = _summarize_cluster(instances, alerts)
     return Frame(
         node=state.settings.process.server_id, at=datetime.fromtimestamp(now, UTC), summary=summary, tone=tone,
-        instances=instances, badges=_build_badges(alerts), user=viewer.name, role=viewer.role,
+        instances=instances, badges=_build_badges(alerts or ()), user=viewer.name, role=viewer.role,
         domains=None if viewer.domains is None else list(viewer.domains),
     )  # fmt: skip
 
 
-def _summarize_cluster(instances: Sequence[InstanceState], *, is_healthy: bool) -> tuple[str, Tone]:
+def _summarize_cluster(instances: Sequence[InstanceState], alerts: Sequence[Concern] | None) -> tuple[str, Tone]:
     responding = [each for each in instances if not each.silent]
     if not responding:
         return "the relay is not responding", "lost"
     if len(responding) < len(instances):
         return f"{len(responding)} of {len(instances)} hosts responding", "later"
     processes = pluralize(sum(each.processes for each in responding), "process", "processes")
-    return f"{pluralize(len(responding), 'host')}, {processes}{', healthy' if is_healthy else ''}", "gone"
+    summary = f"{pluralize(len(responding), 'host')}, {processes}"
+    if alerts is None:
+        return summary, "plain"
+    if not alerts:
+        return f"{summary}, healthy", "gone"
+    return f"{summary}, {pluralize(len(alerts), 'alert')}", "lost" if alerts[0].severity == "error" else "later"
 
 
 def _build_badges(alerts: Sequence[Concern]) -> dict[str, Chip]:

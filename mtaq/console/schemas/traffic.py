@@ -44,12 +44,16 @@ class Concern(ResponseModel):
 
     rule: str
     """Identifies the check and its subject; stable while the alert is active."""
+    severity: Literal["error", "warning"]
+    """`error` if mail has stopped."""
     tone: Tone
     title: str
     text: str
+    fix: str
+    """The next step, with commands in backticks."""
     since: datetime
     messages: int
-    """The number of affected messages."""
+    """The number of affected messages; 0 if unknown."""
     button: Button | None
 
 
@@ -58,6 +62,7 @@ class Station(ResponseModel):
 
     name: Literal["received", "inbox", "script", "outbox", "delivered"]
     amount: int | None
+    """`None` if unknown."""
     unit: Literal["a min", "wait"]
     note: str
     tone: Tone = "plain"
@@ -94,7 +99,7 @@ class Now(ResponseModel):
     waiting: int | None
     """The number of messages queued for a later attempt."""
     causes: list[Bar]
-    """Waiting messages by cause."""
+    """Waiting messages by cause. Those that the message history cannot explain are listed as `Unknown`."""
     due: list[Bar]
     """Waiting messages by time until the next attempt."""
     sites: list[SiteRow]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 
-from mtaq.console.health.dashboard import scale_to_total
+from mtaq.console.health.dashboard import reconcile
 from mtaq.console.queues.monitor import age_of_oldest
 from mtaq.console.stats.ring_storage import restore, save
 from mtaq.console.stats.rings import TimeSeriesCounters
@@ -116,16 +116,14 @@ def test_sites_have_the_names_that_people_use() -> None:
     assert abbreviate_hosts("a.example.com,b.example.net") == "a.example.com and 1 more"
 
 
-def test_the_parts_of_what_waits_are_as_many_as_the_whole() -> None:
-    """Broker and history are read some seconds apart; what only the broker knows has a name of its own."""
-    assert scale_to_total({"retry": 42}, 41) == {"retry": 41}
-    assert scale_to_total({"retry": 700, "pause": 300}, 1001) == {"retry": 701, "pause": 300}
-    assert scale_to_total({"retry": 3, "pause": 1}, 0) == {}
-    assert scale_to_total({"retry": 60}, 100) == {"retry": 60, "other": 40}
-    assert scale_to_total({}, 7) == {"other": 7}
-    assert scale_to_total({"retry": 5}, None) == {"retry": 5}
-    for total in range(1, 60):
-        assert sum(scale_to_total({"a": 17, "b": 5, "c": 9}, total).values()) == total
+def test_delayed_counts_are_never_scaled() -> None:
+    """A difference between the history and the broker is shown as unknown."""
+    assert reconcile({"retry": 42}, 41) == {"retry": 42}
+    assert reconcile({"retry": 700, "pause": 300}, 1001) == {"retry": 700, "pause": 300, "unknown": 1}
+    assert reconcile({"retry": 42, "pause": 60}, 42) == {"unknown": 42}
+    assert reconcile({"retry": 3, "pause": 1}, 0) == {}
+    assert reconcile({}, 7) == {"unknown": 7}
+    assert reconcile({"retry": 5}, None) == {"retry": 5}
 
 
 def test_charts_go_on_after_a_restart(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What needs a look: the rules, and when each is shown."""
+"""The console's view of the health assessment, and the warnings that it adds from its statistics."""
 
 from __future__ import annotations
 
@@ -12,97 +12,143 @@ import pytest
 
 from mtaq.config import load
 from mtaq.console.console import Console
-from mtaq.console.health.alerts import DEBOUNCE_S, AlertTracker
 from mtaq.console.health.expiry import seconds_until_full
-from mtaq.console.snapshot import ConsoleState
-from mtaq.diagnostics.certificates import CertificateInfo
+from mtaq.console.health.trends import check_trends
+from mtaq.console.mail.digest import build_digest
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.stats.traffic import ProcessStatus
 from mtaq.model.queue_message import QueueDepth
+from mtaq.net.slots import SLOTS_FILE
+from mtaq.state.rules.pause import Pause
+from mtaq.state.scopes import Scope
+from tests.support.slot_worker import SlotProcess
 from tests.unit.receive.fakes import event_log
 
-NOW = int(time.time()) // 60 * 60
+SITE = "mx.test"
+
+
+class Scene:
+    """A console that receives frames from one worker."""
+
+    def __init__(self, directory: Path) -> None:
+        options = [f"--data-directory={directory}", f"--run-directory={directory}", "--server-id=n"]
+        options += ["--smtp-connections=100", f"--rabbitmq-address=embedded://{directory}/queue"]
+        self.directory = directory
+        self.now = int(time.time())
+        self.console = Console(load(path=None, environ={}, overrides=options), event_log()[0])
+        self.state = self.console._state
+        self.state.queues.depths = {"inbox": QueueDepth(0, 1), "outbox": QueueDepth(0, 1), "dead": QueueDepth(0, 0)}
+        self.state.traffic.processes["n", "receive 1"] = ProcessStatus("n", "receive 1", 2, self.now + 3600, "up")
+
+    def report(self, *counts: list[object], at: int) -> None:
+        """Receive a frame."""
+        frame = {"node": "n", "process": "deliver 1", "pid": 1, "at": at, "broker": "up", "notes": []}
+        self.state.traffic.add_frame(frame | {"counts": list(counts)})
+
+    def add_history(self, event: str, number: int, *, days_ago: int = 0, **fields: Any) -> None:
+        """Index an event for each of *number* messages."""
+        at = datetime.fromtimestamp(self.now, UTC) - timedelta(days=days_ago)
+        record = {"event": f"delivery.{event}", "at": at.isoformat(), "site": SITE, "forward_path": "b@example.com"}
+        index = MailIndex(self.directory / "console.db")
+        index.add([record | {"message_id": f"{event}.{days_ago}.{each}"} | fields for each in range(number)])
+        self.state.history.digest = build_digest(index, self.now)
+        self.state.history.baseline_failure_rates = index.baseline_failure_rates(self.now)
+        index.close()
+
+    def trends(self) -> list[str]:
+        """Return the rules of the statistical warnings."""
+        return [problem.rule for problem in check_trends(self.state, self.now)]
 
 
 @pytest.fixture
-def known(tmp_path: Path) -> ConsoleState:
-    """What a console knows that has heard of a relay where all is well."""
-    folders = [f"--data-directory={tmp_path}", f"--run-directory={tmp_path}", "--server-id=n"]
-    settings = load(path=None, environ={}, overrides=[*folders, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
-    found = Console(settings, event_log()[0])._state
-    found.traffic.add_frame(frame())
-    found.queues.depths = {"inbox": QueueDepth(0, 1), "outbox": QueueDepth(0, 1), "dead": QueueDepth(0, 0)}
-    return found
+def scene(tmp_path: Path) -> Scene:
+    """A healthy relay."""
+    return Scene(tmp_path)
 
 
-def frame(*counts: list[object], at: int = NOW, **more: Any) -> dict[str, Any]:
-    """Return what a process says."""
-    said = {"node": "n", "process": "deliver 1", "pid": 1, "at": at, "broker": "up", "notes": [], "seen": 1}
-    return said | {"counts": list(counts)} | more
+async def test_a_total_pause_is_the_headline(scene: Scene) -> None:
+    """With a Resume button and a badge; before the first assessment, nothing is claimed."""
+    assert (await scene.console.dashboard()).headline.tone == "plain"
+    await scene.console._health.refresh()
+    assert (await scene.console.dashboard()).headline.tone == "gone"
+    pause = Pause(scope=Scope(), created_at=datetime.now(UTC))
+    scene.state.rules = {"pauses": [pause]}
+    scene.console._health.reassess(time.time())
+    dashboard = await scene.console.dashboard()
+    [alert] = dashboard.concerns
+    assert alert.title in dashboard.headline.text
+    assert alert.button is not None
+    assert (alert.button.method, alert.button.path) == ("DELETE", f"/pauses/{pause.id}")
+    assert "pauses" in (await scene.console.frame()).badges
 
 
-def titles(known: ConsoleState, now: float = NOW) -> list[str]:
-    """Return what has held for a minute."""
-    concerns = AlertTracker()
-    concerns.evaluate(known, now)
-    concerns.evaluate(known, now + DEBOUNCE_S)
-    return [concern.title for concern in concerns.visible(now + DEBOUNCE_S)]
+def test_a_tag_pause_is_not_described_as_all_mail(scene: Scene) -> None:
+    """Neither in its preview nor on the chart."""
+    scene.report(["delivery.delivered", SITE, "", "", 10], at=scene.now)
+    scene.add_history("deferred", 41)
+    pause = Pause(scope=Scope(), tag="spring", created_at=datetime.now(UTC))
+    [preview] = scene.console.describe_affected_mail("pauses", pause)
+    assert "spring" in preview.text
+    assert "41" not in preview.text
+    scene.state.traffic.timeline.add_rule_changes({"pauses": [pause]}, scene.now)
+    assert ["spring" in mark.text for mark in scene.state.traffic.timeline.marks(0, 60, 5)] == [True]
 
 
-def test_nothing_needs_a_look_where_all_is_well(known: ConsoleState) -> None:
-    """No rule fires for a relay at rest."""
-    assert titles(known) == []
+async def test_mail_paused_before_routing_is_listed_under_its_site(scene: Scene) -> None:
+    """Its domain does not become a second site."""
+    scene.add_history("deferred", 2, mx_host=SITE)
+    scene.add_history("parked", 3, site="example.com", reason="pause")
+    scene.report(["delivery.parked", "example.com", "", "pause", 3], at=scene.now)
+    assert [(row.site, row.waiting) for row in (await scene.console.sites()).sites] == [(SITE, 5)]
 
 
-def test_the_first_shows_at_once_and_the_others_when_they_hold(known: ConsoleState) -> None:
-    """And each goes when it has not held for a minute."""
-    concerns = AlertTracker()
-    known.queues.depths = {"inbox": QueueDepth(7, 0), "dead": QueueDepth(0, 0)}
-    concerns.evaluate(known, NOW)
-    assert [concern.title for concern in concerns.visible(NOW)] == ["The inbox has no consumer"]
-    known.queues.depths = {"inbox": QueueDepth(7, 0), "dead": QueueDepth(14, 0)}
-    concerns.evaluate(known, NOW + DEBOUNCE_S)
-    assert len(concerns.visible(NOW + DEBOUNCE_S)) == 1
-    concerns.evaluate(known, NOW + 2 * DEBOUNCE_S)
-    assert len(concerns.visible(NOW + 2 * DEBOUNCE_S)) == 2
-    known.queues.depths = {"inbox": QueueDepth(0, 1), "dead": QueueDepth(14, 0)}
-    concerns.evaluate(known, NOW + 3 * DEBOUNCE_S + 1)
-    assert [concern.title for concern in concerns.visible(NOW + 3 * DEBOUNCE_S + 1)] == [
-        "14 messages could not be processed"
-    ]
+async def test_queues_page_names_unread_results_and_hides_stale_depths(scene: Scene) -> None:
+    """Depths from before an outage are not presented as current."""
+    scene.state.queues.depths = {"outbox": QueueDepth(0, 1, {3: 7}), "results": QueueDepth(1882, 0)}
+    assert "1,882" in (await scene.console.queues()).headline.text
+    assert (await scene.console.dashboard()).waiting == 7
+    scene.state.queues.unavailable_since = scene.now
+    assert (await scene.console.queues()).queues == []
+    assert (await scene.console.dashboard()).waiting is None
 
 
-def test_a_broker_that_is_away_is_the_first_thing_said(known: ConsoleState) -> None:
-    """Whatever else is wrong."""
-    known.traffic.add_frame(frame(broker="down"))
-    known.queues.unavailable_since = NOW - 100
-    known.queues.depths = {"inbox": QueueDepth(7, 0)}
-    assert titles(known)[0] == "The queue is unavailable"
+def test_a_high_deferral_rate_is_reported(scene: Scene) -> None:
+    """Above a tenth of at least a hundred attempts."""
+    scene.report(["delivery.deferred", SITE, "", "", 31], ["delivery.delivered", SITE, "", "", 69], at=scene.now - 60)
+    assert scene.trends() == []  # nothing is waiting any more
+    scene.add_history("deferred", 31)
+    assert scene.trends() == [f"deferred {SITE}"]
+    scene.report(["delivery.delivered", SITE, "", "", 400], at=scene.now - 60)
+    assert scene.trends() == []
 
 
-def test_a_site_that_defers_much_is_named(known: ConsoleState) -> None:
-    """With a tenth of a hundred attempts or more."""
-    site = "a.protection.outlook.com"
-    known.traffic.add_frame(frame(["delivery.deferred", site, "", "", 31], ["delivery.delivered", site, "", "", 69]))
-    assert titles(known, NOW + 60) == ["Outlook defers 31 % of attempts"]
-    known.traffic.add_frame(frame(["delivery.delivered", site, "", "", 400]))
-    assert titles(known, NOW + 60) == []
+def test_rejections_are_compared_with_the_last_week(scene: Scene) -> None:
+    """A site that always rejects this much is not reported."""
+    scene.report(["delivery.failed", SITE, "", "", 8], ["delivery.delivered", SITE, "", "", 92], at=scene.now - 60)
+    scene.add_history("delivered", 970, days_ago=2)
+    scene.add_history("failed", 30, days_ago=2)
+    assert scene.trends() == [f"failed {SITE}"]
+    scene.add_history("failed", 30, days_ago=3)
+    assert scene.trends() == []
 
 
-def test_what_ends_soon_is_told(known: ConsoleState) -> None:
-    """Two weeks before a certificate, a day before the disk."""
-    end = datetime.fromtimestamp(NOW, UTC)
-    known.resources.certificates = [
-        CertificateInfo("/a.pem", end + timedelta(days=10)),
-        CertificateInfo("/b.pem", end + timedelta(days=20)),
-    ]
-    known.resources.disk_full_s = 7200
-    found = titles(known)
-    assert len(found) == 2
-    assert any(title.startswith("/a.pem expires in") for title in found)
-    assert "The disk will be full in 2 h" in found
+def test_connections_are_reported_before_they_run_out(scene: Scene) -> None:
+    """From 95 of 100."""
+    relay = SlotProcess(scene.directory / SLOTS_FILE, 100)
+    try:
+        assert relay.do("take", 94) == 94
+        assert scene.trends() == []
+        assert relay.do("take", 1) == 1
+        assert scene.trends() == ["smtp-connections"]
+    finally:
+        relay.kill()
+    assert scene.trends() == []
 
 
-def test_a_disk_is_full_when_its_trend_says_so() -> None:
-    """A disk that gets emptier, or that was looked at just now, is no concern."""
-    assert seconds_until_full(deque([(0, 100), (3600, 50)])) == 3600
+def test_disk_growth_is_extrapolated(scene: Scene) -> None:
+    """Only from a long enough trend."""
     assert seconds_until_full(deque([(0, 100), (3600, 100)])) is None
     assert seconds_until_full(deque([(0, 100), (60, 50)])) is None
+    scene.state.resources.disk_full_s = seconds_until_full(deque([(0, 100), (3600, 50)]))
+    assert scene.state.resources.disk_full_s == 3600
+    assert scene.trends() == ["disk"]

@@ -1,0 +1,70 @@
+"""Warnings that need the console's statistics. They supplement the shared health assessment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from mtaq.console.formatting import format_duration, format_percent, pluralize
+from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.site_names import display_name
+from mtaq.diagnostics.finding import WARNING
+from mtaq.diagnostics.health.problem import Problem, count_messages
+
+#: A site's deferral and failure rates are checked only with this many attempts in the window.
+MIN_ATTEMPTS, WINDOW_S = 100, 300
+MAX_DEFERRAL_RATE, MAX_FAILURE_RATE = 0.10, 0.02
+#: Warn when this fraction of a connection limit is in use.
+CONNECTION_USAGE_THRESHOLD = 0.95
+DISK_WARNING_S = 86_400
+
+
+def check_trends(state: ConsoleState, now: float) -> list[Problem]:
+    """Run all checks of this module."""
+    return [*_check_site_error_rates(state, now), *_check_connection_limits(state), *_check_disk_growth(state)]
+
+
+def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem]:
+    for site, counts in state.traffic.by_site().items():
+        attempts = {name: counts.total(name, int(now), WINDOW_S) for name in ("delivered", "deferred", "failed")}
+        total = sum(attempts.values())
+        if total < MIN_ATTEMPTS:
+            continue
+        backlog = state.history.digest.sites.get(site)
+        waiting = 0 if backlog is None else backlog.total
+        for event, limit, verb in (("deferred", MAX_DEFERRAL_RATE, "defers"), ("failed", MAX_FAILURE_RATE, "rejects")):
+            rate = attempts[event] / total
+            if rate <= limit or (event == "failed" and rate < 2 * state.history.baseline_failure_rates.get(site, 0.0)):
+                continue
+            if event == "deferred" and (backlog is None or "retry" not in backlog.causes):  # it has recovered
+                continue
+            replies = [reply for reply in state.history.replies.for_site(site, now) if reply.event == event]
+            text = f"“{replies[0].text}”. " if replies and replies[0].text else ""
+            if backlog is not None and waiting:
+                text += f"{count_messages(waiting)} waiting, the oldest for {format_duration(now - backlog.oldest_at)}."
+            yield Problem(
+                rule=f"{event} {site}", severity=WARNING,
+                title=f"{display_name(site)} {verb} {format_percent(rate)} of attempts", text=text.strip(),
+                fix="Read the site's replies, and lower its limits or pause it if necessary.", messages=waiting,
+                site=site,
+            )  # fmt: skip
+
+
+def _check_connection_limits(state: ConsoleState) -> Iterator[Problem]:
+    gauges = state.gauges()
+    for usage in gauges.connection_usage() if gauges is not None else ():
+        if usage.used >= CONNECTION_USAGE_THRESHOLD * usage.limit:
+            yield Problem(
+                rule=usage.key, severity=WARNING,
+                title=f"{usage.used:,} of {pluralize(usage.limit, 'connection is', 'connections are')} in use",
+                text="At the limit, new clients are rejected and deliveries are delayed.", fix=f"Raise {usage.key}.",
+            )  # fmt: skip
+
+
+def _check_disk_growth(state: ConsoleState) -> Iterator[Problem]:
+    full_s = state.resources.disk_full_s
+    if full_s is not None and full_s < DISK_WARNING_S:
+        yield Problem(
+            rule="disk", severity=WARNING, title=f"The disk will be full in {format_duration(full_s)}",
+            text=f"Estimated from the recent growth of {state.settings.process.data_directory}.",
+            fix="Free up space or enlarge the disk.",
+        )  # fmt: skip
