@@ -42,7 +42,7 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         "reload": CliCommand("mtaq.cli.instance", "reload the configuration of the running instance"),
     },
     "Monitoring and queues": {
-        "status": CliCommand("mtaq.cli.instance", "show whether mtaq is running and ready; exit status 0 or 69"),
+        "status": CliCommand("mtaq.cli.instance", "show whether mtaq is ready, and any problems; exit status 0 or 69"),
         "doctor": CliCommand(
             "mtaq.cli.checks.doctor",
             "diagnose this installation and suggest fixes; exits with 1 if a check fails",

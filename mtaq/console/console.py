@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
-from mtaq.console.health.alerts import AlertTracker
+from mtaq.console.health.alerts import HealthMonitor
 from mtaq.console.health.dashboard import build_dashboard
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.health.identity import IdentityStatus
@@ -59,6 +59,7 @@ from mtaq.console.schemas.clients import ClientList
 from mtaq.console.settings import list_settings, read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats import timeline
+from mtaq.console.stats.backfill import Backfill
 from mtaq.console.stats.clients import list_clients
 from mtaq.console.stats.cluster import ClusterStats
 from mtaq.console.stats.limits import LIMIT_RULE_TYPES, get_limit_usage, get_warm_up_usage
@@ -93,6 +94,7 @@ BROADCAST_TIMEOUT_S = 1.0
 _CACHED_RULE_TYPES = (
     "sources",
     "pools",
+    "routes",
     "blocks",
     "tokens",
     "sender_permissions",
@@ -143,7 +145,8 @@ class Console:
         self.suppressed = SuppressionService(settings.database_address)
         self.uploads = Uploads()
         self.identity = IdentityStatus(self._state, settings, events, self.keys)
-        self._alerts = AlertTracker()
+        self._health = HealthMonitor(self._state, events)
+        self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history")
         self._dead_letter_cache: tuple[float, list[DeadGroup]] = (-DEAD_LETTER_CACHE_S, [])
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -162,6 +165,8 @@ class Console:
             self._live.run(),
             self.identity.run(),
             self._chart_store.run(),
+            self._health.run(),
+            self._backfill.run(),
         ]
         if self.settings_now.state.cluster_exchange is not None:
             coroutines.append(self._cluster.run())
@@ -169,6 +174,7 @@ class Console:
 
     def _on_frame(self, frame: dict[str, Any]) -> None:
         self._state.traffic.add_frame(frame)
+        self._backfill.add_frame(frame)
         self._cluster.enqueue(frame)
 
     async def stop(self) -> None:
@@ -188,7 +194,7 @@ class Console:
                 with contextlib.suppress(StateUnavailable, TimeoutError):
                     await self._reload_rules()
                 await asyncio.to_thread(self._state.resources.sample, time.time())
-                self._alerts.evaluate(self._state, time.time())
+                self._health.reassess(time.time())
             except Exception as error:  # keep the task alive; the next refresh may succeed
                 self._events.bug(error)
             await asyncio.sleep(REFRESH_INTERVAL_S)
@@ -212,12 +218,7 @@ class Console:
 
     def collect_metrics(self) -> list[ComputedGauge]:
         """Return the Prometheus metrics that the console computes itself."""
-        now = time.time()
-        alert_counts: dict[str, float] = {}
-        for alert in self._alerts.visible(now):
-            check = alert.rule.partition(" ")[0]
-            alert_counts[check] = alert_counts.get(check, 0.0) + 1
-        return list(collect_metrics(self._state, alert_counts, int(now)))
+        return list(collect_metrics(self._state, self._health, int(time.time())))
 
     def is_ready(self, now: int) -> bool:
         """Return whether mail workers are reporting and all of them are connected to the broker."""
@@ -238,11 +239,11 @@ class Console:
 
     async def frame(self) -> Frame:
         """Return the status and user information shown on every page."""
-        return build_page_frame(self._state, self._alerts.visible(time.time()), viewer.get(), int(time.time()))
+        return build_page_frame(self._state, self._health.alerts(), viewer.get(), int(time.time()))
 
     async def dashboard(self, span: Span = "hour") -> Now:
         """Return the dashboard, with rates for the period *span*."""
-        return build_dashboard(self._state, self._alerts.visible(time.time()), int(time.time()), span)
+        return build_dashboard(self._state, self._health.alerts(), int(time.time()), span)
 
     async def sites(self, cursor: str | None = None, find: str = "", order: SiteOrder = "queued") -> SiteList:
         """Return a page of the sites that match *find*."""

@@ -1,4 +1,4 @@
-"""Check the default route and the named routes: pauses, fallbacks, OAuth2 tokens, and a login at each smarthost."""
+"""Check the default route and the named routes: fallbacks, OAuth2 tokens, and a login at each smarthost."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
 from mtaq.deliver.routing.router import build_smarthost_route
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.smtp import ProbeFailed, probe_smtp
-from mtaq.model.times import format_time, utc_now
+from mtaq.model.times import utc_now
 from mtaq.state.rule import Rule
-from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route
 
-ROUTE_RULE_TYPES = ("routes", "pauses")
+ROUTE_RULE_TYPES = ("routes",)
 
 _MICROSOFT_OAUTH2_FIX = (
     "grant the application SMTP.SendAsApp, run New-ServicePrincipal and Add-MailboxPermission, and enable SMTP AUTH "
@@ -31,10 +30,6 @@ async def check_routes(settings: Settings, rules: Mapping[str, Sequence[Rule]]) 
     now = utc_now()
     active = [rule for name in ROUTE_RULE_TYPES for rule in rules.get(name, ()) if not rule.is_expired(now)]
     routes = [default_route(settings.deliver), *(rule for rule in active if isinstance(rule, RouteRule))]
-    for pause in active:
-        if isinstance(pause, Pause) and pause.automatic and pause.route is not None and pause.expires_at is not None:
-            text = f"{pause.reason}; the route is paused until the next probe at {format_time(pause.expires_at)} UTC"
-            yield Finding(ERROR, text, f"when the cause is fixed: mtaq resume --route {pause.route}")
     names = {route.name for route in routes}
     for route in routes:
         if route.fallback is not None and route.fallback not in names:

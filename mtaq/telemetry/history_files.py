@@ -95,7 +95,7 @@ def _matching_lines(
         with path.open("rb") as file:
             until = b"~"  # sorts after every timestamp
             if time_range is not None:
-                _seek_to_time(file, _format_timestamp(time_range[0] - _MAX_TIME_SKEW))
+                seek_to_time(file, _format_timestamp(time_range[0] - _MAX_TIME_SKEW))
                 until = _format_timestamp(time_range[1] + _MAX_TIME_SKEW)
             while chunk := file.read(_CHUNK_BYTES) + file.readline():
                 if _read_timestamp(chunk) > until:
@@ -124,7 +124,7 @@ def _read_timestamp(line: bytes) -> bytes:
 _FIND_TIME = re.compile(rb'"at":"([\dT:-]{19})').search
 
 
-def _seek_to_time(file: BinaryIO, timestamp: bytes) -> None:
+def seek_to_time(file: BinaryIO, timestamp: bytes) -> None:
     """Seek to a line shortly before the first one at *timestamp*."""
     low, high = 0, file.seek(0, SEEK_END)
     while high - low > _SEEK_PRECISION_BYTES:

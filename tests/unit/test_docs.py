@@ -15,6 +15,7 @@ import pytest
 from mtaq.cli.main import COMMANDS, build_full_parser
 from mtaq.config.table import OPTIONS, is_key
 from mtaq.console.health.monitoring import CONSOLE_METRICS
+from mtaq.diagnostics.health.metrics import HEALTH_METRICS
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
 from mtaq.telemetry.event_types import EVENTS, Fields
@@ -224,7 +225,7 @@ def test_metrics_named_are_all_there_are() -> None:
     """The page on operating lists every metric, under the name that it is served by."""
     text = text_of(ROOT / "docs" / "guide" / "operations.md")
     listed = set(re.findall(r"^\| `(mtaq_\w+)` \|", text, flags=re.MULTILINE))
-    assert listed == {*metrics(), *CONSOLE_METRICS}
+    assert listed == {*metrics(), *CONSOLE_METRICS, *HEALTH_METRICS}
     assert set(re.findall(r"`(mtaq_\w+)", text)) == listed
 
 

@@ -55,6 +55,15 @@ class MailDigest:
         return self.latencies_s[int(quantile * (len(self.latencies_s) - 1))] if self.latencies_s else None
 
 
+def _find_sites_by_domain(index: MailIndex) -> dict[str, str]:
+    """Return the latest site of recently used domains. Mail that is paused before its MX lookup names its domain."""
+    rows = index.query(
+        "SELECT recipient, name FROM messages CROSS JOIN sites ON sites.id = site WHERE host IS NOT NULL"
+        " ORDER BY number DESC LIMIT 10000"
+    )
+    return {recipient.rpartition("@")[2]: name for recipient, name in reversed(rows)}
+
+
 def build_digest(index: MailIndex, now: float) -> MailDigest:
     """Compute a snapshot from *index*. This takes milliseconds, or longer with a large backlog."""
     digest = MailDigest(at=now)
@@ -63,9 +72,11 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
         " WHERE state = ? AND cause <> 'script' GROUP BY site, cause",
         (WAITING,),
     )
+    sites_by_domain = _find_sites_by_domain(index) if any(row[1] == "pause" for row in rows) else {}
     for name, raw_cause, number, oldest_at, last_at in rows:
-        cause, backlog = raw_cause or "other", digest.sites.setdefault(name or "", SiteBacklog())
-        backlog.causes[cause] = number
+        site = sites_by_domain.get(name, name) if raw_cause == "pause" else name
+        cause, backlog = raw_cause or "other", digest.sites.setdefault(site or "", SiteBacklog())
+        backlog.causes[cause] = backlog.causes.get(cause, 0) + number
         backlog.total += number
         backlog.oldest_at = min(backlog.oldest_at or oldest_at, oldest_at)
         digest.causes[cause] = digest.causes.get(cause, 0) + number

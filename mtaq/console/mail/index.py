@@ -18,7 +18,7 @@ WAITING, DELIVERED, FAILED, REFUSED = range(4)
 STATES = ("waiting", "delivered", "failed", "refused")
 
 #: The schema version. An index with a different version is rebuilt.
-SCHEMA_VERSION = 5
+SCHEMA_VERSION = 6
 
 _INBOUND_COLUMNS = ("id", "recipient", "at", "last", "state", "cause", "sender", "size", "subject", "tags", "client")
 _ATTEMPT_COLUMNS = (

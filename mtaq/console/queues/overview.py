@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from mtaq.console.formatting import pluralize, spell_count
-from mtaq.console.health.alerts import estimate_inbox_age_s
-from mtaq.console.health.dashboard import count_delayed_messages
 from mtaq.console.mail.digest import HOLD_CAUSES
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.schemas import DeadGroup, DueBucket, Headline, QueueAnswer, QueueList, Tone
 from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.flow import count_delayed_messages, inbox_age_s, inbox_in_rate, out_rate
 from mtaq.console.stats.site_names import display_name
+from mtaq.diagnostics.health.backlog import MAX_INBOX_AGE_S
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
 
 #: Bucket boundaries of the retry schedule. A final bucket holds everything later.
@@ -22,6 +22,9 @@ _DUE_MINUTES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 #: The number of dead letters sampled for their reasons.
 MAX_DEAD_LETTERS_SAMPLED = 1000
 
+#: A consumer is falling behind if its queue grows by this much in a minute.
+MIN_GROWTH = 100
+
 QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 
@@ -29,7 +32,7 @@ def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> Qu
     """Return the status of all configured queues. *dead* holds the dead letters grouped by reason."""
     names = state.settings.queues
     rows: list[QueueAnswer] = []
-    for name, depth in state.queues.depths.items():
+    for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():
         rows.append(_build_queue_row(state, name, depth, now))
         if name == names.rabbitmq_outbox:
             rows.append(_build_delayed_row(state, depth, now))
@@ -39,30 +42,23 @@ def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> Qu
 
 
 def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:
-    names, growth = state.settings.queues, state.queues.growth(name)
+    names, total = state.settings.queues, state.traffic.all
     role, note = _describe_role(state, name)
-    total = state.traffic.all
-    in_rate = {
-        "inbox": total.total("received", now, 60),
-        "results": total.total("delivered", now, 60) + total.total("failed", now, 60),
-    }.get(role)
-    out_rate = None if in_rate is None or growth is None else max(0, in_rate - growth)
-    if role == "outbox":
-        out_rate = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
-        in_rate = (
-            None
-            if growth is None
-            else max(0, growth + total.total("delivered", now, 60) + total.total("failed", now, 60))
-        )
+    in_rate = inbox_in_rate(state, now) if name == names.rabbitmq_inbox and role == "inbox" else None
+    if role == "results" and state.traffic.since:
+        in_rate = total.total("delivered", now, 60) + total.total("failed", now, 60)
+    out = out_rate(state, name, in_rate)
+    if role == "outbox" and state.traffic.since:
+        out = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
     ready = None if depth is None else depth.ready
     tone: Tone = "plain"
     if role == "dead" and ready:
         tone = "lost"
-    elif role == "inbox" and ready and depth is not None and not depth.consumers:
-        tone, note = "lost", "No consumers"
+    elif ready and depth is not None and not depth.consumers:
+        tone, note = "lost" if role in ("inbox", "outbox") else "later", "No consumers"
     return QueueAnswer(
-        name=name, role=role, note=note, messages=ready, in_per_minute=in_rate, out_per_minute=out_rate,
-        oldest_s=estimate_inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
+        name=name, role=role, note=note, messages=ready, in_per_minute=in_rate, out_per_minute=out,
+        oldest_s=inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
     )  # fmt: skip
 
@@ -95,18 +91,20 @@ def _build_delayed_row(state: ConsoleState, depth: QueueDepth | None, now: int) 
 def _headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
     if not rows:
         return Headline(text=f"{state.broker_name()} is unavailable.", more=state.queues.last_error, tone="lost")
-    inbox = next((row for row in rows if row.role == "inbox"), None)
     number = count_delayed_messages(state) or 0
     delayed_text = f"{spell_count(number, 'message is', 'messages are')} queued for later."
     digest = state.history.digest
     top_site = max(digest.sites, key=lambda site: digest.sites[site].total, default="")
     detail = f"The largest backlog is for {display_name(top_site)}." if top_site and number else ""
-    if inbox is not None and inbox.tone == "lost":
-        return Headline(
-            text=f"{pluralize(inbox.messages or 0, 'message')} in {inbox.name}, which has no consumer.", tone="lost"
-        )
-    if inbox is not None and (state.queues.growth(inbox.name) or 0) > 0 and (inbox.oldest_s or 0) > 30:
-        return Headline(text="Your script is falling behind.", more=delayed_text, tone="later")
+    for row in rows:
+        if row.role != "dead" and row.messages and row.readers == 0:
+            text = f"{pluralize(row.messages, 'message is', 'messages are')} in {row.name}, which has no consumer."
+            return Headline(text=text, more=delayed_text if number else "", tone=row.tone)
+    for row in rows:
+        if row.role == "inbox" and (row.oldest_s or 0) > MAX_INBOX_AGE_S:
+            return Headline(text="Your script is falling behind.", more=delayed_text, tone="later")
+        if row.role in ("results", "other") and row.messages and (state.queues.growth(row.name) or 0) >= MIN_GROWTH:
+            return Headline(text=f"The consumer of {row.name} is falling behind.", more=delayed_text, tone="later")
     return Headline(
         text=f"Your consumers are keeping up. {delayed_text if number else ''}".strip(), more=detail, tone="gone"
     )

@@ -8,7 +8,9 @@ from mtaq.console.formatting import pluralize
 from mtaq.console.schemas import Chip
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import matches_site
+from mtaq.diagnostics.health.backlog import describe_pause
 from mtaq.state.rule import Rule, RuleType
+from mtaq.state.rules.pause import Pause
 from mtaq.state.scopes import Scope
 
 #: Rule changes reach all processes within this time.
@@ -33,6 +35,8 @@ def describe_effects(state: ConsoleState, rule_type: RuleType, rule: Rule, now: 
 def describe_affected_mail(state: ConsoleState, rule_type: RuleType, rule: Rule, now: int) -> list[Chip]:
     """Describe how much mail *rule* affects, if it has a scope."""
     scope: Any = getattr(rule, "scope", None)
+    if isinstance(rule, Pause) and (rule.tag is not None or rule.sender_domain is not None):  # counted only by site
+        return [Chip(text=f"Holds only {describe_pause(rule)}, starting within {PROPAGATION_DELAY_S} s.", tone="held")]
     return [_describe_traffic(state, rule_type, scope, now)] if isinstance(scope, Scope) else []
 
 
