@@ -23,7 +23,8 @@ async def connection(settings: Settings) -> AsyncIterator[Broker]:
     """
     from mtaq.broker.setup import create_broker  # slow to import, and not needed for --help
 
-    logging.getLogger().addHandler(logging.NullHandler())  # our errors already include the library's messages
+    if not logging.getLogger().handlers:
+        logging.getLogger().addHandler(logging.NullHandler())  # our errors already include the library's messages
     broker = create_broker(settings, "command line")
     try:
         try:

@@ -143,7 +143,8 @@ async def _read_depths(settings: Settings) -> QueueStatus:
         directory = _embedded_directory(settings)
         if directory is not None and not directory.exists():  # connecting would create it
             return QueueStatus({})
-        async with asyncio.timeout(TIMEOUT_S), connection(settings) as broker:
+        # The outer timeout ends the wait for a hung broker to confirm that the connection is closed.
+        async with asyncio.timeout(TIMEOUT_S + 1), asyncio.timeout(TIMEOUT_S), connection(settings) as broker:
             return QueueStatus(await broker.depths([spec.name for spec in required_queues(settings)]))
     except (MtaqError, OSError) as error:
         return QueueStatus({}, _describe_error(error))
