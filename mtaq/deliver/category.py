@@ -1,4 +1,4 @@
-"""Classify a failed attempt: its ``failure_category``, and whether it concerns the message, recipient, host or site.
+"""Classify a failed attempt: its ``category``, and whether it concerns the message, recipient, host or site.
 
 Unambiguous status codes rank first, then the reply text, other status codes, and the reply code. The first matching
 table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those need a reply that is about
