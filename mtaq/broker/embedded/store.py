@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from mtaq.broker.disk_space import measure_disk_space
-from mtaq.broker.embedded import tables
+from mtaq.broker.embedded import siblings, tables
 from mtaq.broker.embedded.admission import DiskBudget
 from mtaq.broker.embedded.clock import QueueClock
 from mtaq.broker.embedded.operations import (
@@ -48,6 +48,8 @@ from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, QueueSp
 
 #: Polling interval for other processes' commits; it resets to the minimum after each one.
 _POLL_MIN_S, _POLL_MAX_S = 0.002, 0.015
+#: How long to leave a message to the process that holds its siblings, which may be busy or out of prefetch capacity.
+_SIBLING_WAIT_S = 0.5
 #: How often to check for dead processes.
 _REAP_INTERVAL_S = 0.25
 _VACUUM_INTERVAL_S = 1.0
@@ -91,6 +93,7 @@ class QueueStore:
         self._reap_at = 0.0
         self._vacuum_at = 0.0
         self._is_disk_low = False
+        self._left_to_other: dict[int, tuple[int, float]] = {}  # message ID and deadline, by queue ID
 
     # The BatchStore interface.
 
@@ -357,7 +360,9 @@ class QueueStore:
             queue = self._find_queue(connection, subscription.queue) if subscription.needs_poll and credit > 0 else None
             if queue is None or remaining_bytes <= 0:
                 continue
-            share = self._fair_share(connection, subscription, queue[0], credit)
+            share = self._fair_share(connection, subscription, queue[0], credit, is_outbox=queue[1])
+            if not share:
+                continue
             rows, has_more = tables.fetch(
                 connection,
                 queue[0],
@@ -377,7 +382,7 @@ class QueueStore:
         return fetched
 
     def _fair_share(
-        self, connection: sqlite3.Connection, subscription: Subscription, queue_id: int, credit: int
+        self, connection: sqlite3.Connection, subscription: Subscription, queue_id: int, credit: int, *, is_outbox: bool
     ) -> int:
         """Return this process's share of a short queue, scheduling another poll in case the rest is not taken."""
         consumer_count = tables.count_consumers(connection, subscription.queue)
@@ -385,10 +390,26 @@ class QueueStore:
             return credit
         ready = tables.count_ready(connection, queue_id, credit * consumer_count)
         share = math.ceil(ready / consumer_count)
+        if share and is_outbox and subscription.prefetch >= siblings.MAX_SIBLINGS:
+            if self._should_leave_head(connection, queue_id):
+                share = 0
+            elif share < min(credit, ready):
+                share += siblings.count_following_siblings(connection, queue_id, share, credit - share)
         if share < credit:
             subscription.needs_poll = False
             self._next_poll_at = min(self._next_poll_at, time.monotonic() + _POLL_MAX_S)
         return min(credit, share)
+
+    def _should_leave_head(self, connection: sqlite3.Connection, queue_id: int) -> bool:
+        """Return whether to leave the first ready message to the process that holds its siblings."""
+        head_id = siblings.find_head_for_other_owner(connection, queue_id, self._owner)
+        if head_id is None:
+            return False
+        left_id, deadline = self._left_to_other.get(queue_id, (0, 0.0))
+        if left_id != head_id:
+            deadline = time.monotonic() + _SIBLING_WAIT_S
+            self._left_to_other[queue_id] = head_id, deadline
+        return time.monotonic() < deadline
 
     def _dispatch(self, fetched: FetchedMessages) -> None:
         for subscription, rows in fetched:

@@ -1,0 +1,64 @@
+"""Keep the messages of one submission with one consumer, which can then send them in a single SMTP transaction.
+
+Siblings are recognised by their correlation IDs, ``<transaction>.<n>``. This only affects which process gets a message.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+import orjson
+
+#: Larger submissions need several transactions anyway, so they are shared between the consumers.
+MAX_SIBLINGS = 100
+#: How many messages of other submissions or queues may lie between two siblings.
+_MAX_DISTANCE = 100
+
+_LIST_READY = """
+    SELECT id, (SELECT properties FROM contents WHERE contents.id = messages.id) FROM messages
+    WHERE queue = ? AND owner IS NULL AND due_at IS NULL ORDER BY priority DESC, id LIMIT ? OFFSET ?"""
+_FIND_PREVIOUS = """
+    SELECT owner, (SELECT properties FROM contents WHERE contents.id = messages.id) FROM messages
+    WHERE id BETWEEN ? AND ? AND +queue = ? ORDER BY id DESC LIMIT 1"""
+
+
+def count_following_siblings(connection: sqlite3.Connection, queue: int, share: int, limit: int) -> int:
+    """Return how many ready messages, at most *limit*, directly follow the first *share* as siblings of the last."""
+    cursor = connection.execute(_LIST_READY, (queue, min(limit, MAX_SIBLINGS) + 1, share - 1))
+    last_id, count = "", 0
+    for _, properties in cursor:
+        message_id = _correlation_id(properties)
+        if last_id and _is_next_sibling(last_id, message_id):
+            count += 1
+        elif last_id or not message_id:
+            break
+        last_id = message_id
+    cursor.close()
+    return count
+
+
+def find_head_for_other_owner(connection: sqlite3.Connection, queue: int, owner: int) -> int | None:
+    """Return the ID of the first ready message if a process other than *owner* holds its preceding sibling."""
+    head = connection.execute(_LIST_READY, (queue, 1, 0)).fetchone()
+    if head is None or (message_id := _correlation_id(head[1])).endswith(".1"):
+        return None
+    previous = connection.execute(_FIND_PREVIOUS, (head[0] - _MAX_DISTANCE, head[0] - 1, queue)).fetchone()
+    if previous is None or previous[0] in (None, owner):
+        return None
+    return int(head[0]) if _is_next_sibling(_correlation_id(previous[1]), message_id) else None
+
+
+def _correlation_id(properties: bytes) -> str:
+    return str(orjson.loads(properties)[1])
+
+
+def _is_next_sibling(previous_id: str, message_id: str) -> bool:
+    transaction, _, number = message_id.rpartition(".")
+    return (
+        bool(transaction)
+        and previous_id.rpartition(".")[0] == transaction
+        and previous_id != message_id
+        and len(number) < 10
+        and number.isdecimal()
+        and int(number) % MAX_SIBLINGS != 1
+    )
