@@ -121,6 +121,7 @@ def _merge_site_rows(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counte
         for name in _SUMMED_COLUMNS:
             totals[name] = round(totals[name] + row[name], 1)
         totals["paused"] = bool(totals.get("paused")) or row["paused"]
+        totals["backoff"] = totals.get("backoff") or row.get("backoff")
     for site in parked.keys() - {site for site, _ in merged}:
         merged[site, ""] = {
             "site": site,
@@ -128,6 +129,7 @@ def _merge_site_rows(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counte
             **dict.fromkeys(_SUMMED_COLUMNS, 0),
             "limits": {},
             "paused": False,
+            "backoff": None,
         }
     seen: set[str] = set()
     for (site, _), row in sorted(merged.items()):

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from mtaq.config import DeliveryTimeouts
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, PeerInfo, result_from_reply, result_from_store_error
+from mtaq.deliver.recipient_privacy import separate_results
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.tls.certificate import parse_certificate_fields
 from mtaq.deliver.tls.policy import TlsCheck
@@ -26,8 +27,8 @@ from mtaq.model.errors import RemoteProtocolError, StoreError
 from mtaq.model.message import StoredBody
 from mtaq.model.outcome import ResultCode, State
 from mtaq.net.connect import TcpStream
-from mtaq.smtp.client_commands import Transaction, find_incompatibility
-from mtaq.smtp.client_session import ClientSession
+from mtaq.smtp.client_commands import PeerExtensions, Transaction, find_incompatibility
+from mtaq.smtp.client_session import ClientSession, HostReply
 from mtaq.telemetry.transcript import MAX_CHUNK_BYTES, MAX_CHUNKS, NOTE, RECEIVED, SENT, Chunk, ReusedConnection
 
 #: QUIT is a courtesy (RFC 5321 §4.1.1.10), so the wait for its reply is short.
@@ -74,12 +75,21 @@ class OutboundConnection:
         self._timeouts = timeouts
         self._peer_info = peer_info._replace(source=stream.local_ip, destination=stream.remote_ip)
         self._broken = False
+        self._recipient_count = 1
         self._now = asyncio.get_running_loop().time
 
     @property
     def is_usable(self) -> bool:
         """Whether another transaction can start."""
+        max_transactions = self._session.extensions.max_transactions
+        if max_transactions is not None and self.message_count >= max_transactions:  # RFC 9422 MAILMAX
+            return False
         return self._session.ready and not self._broken
+
+    @property
+    def extensions(self) -> PeerExtensions:
+        """The extensions that the server advertised."""
+        return self._session.extensions
 
     @property
     def is_busy(self) -> bool:
@@ -220,29 +230,30 @@ class OutboundConnection:
             self._broken = True
             raise HostFailure(self._network_failure(error, self._session.step.state), error) from error
 
-    async def deliver(self, transaction: Transaction, deadline: float) -> AttemptResult:
-        """Run a single-recipient mail transaction and return its result.
+    async def deliver(self, transaction: Transaction, deadline: float) -> list[AttemptResult]:
+        """Run a mail transaction and return the result of each recipient.
 
         Args:
             deadline: Event loop time at which to give up. Once all content is sent, only the configured timeout for the
                 final dot applies.
         """
-        session = self._session
+        session, count = self._session, len(transaction.forward_paths)
         if transaction.prepare_for_peer is not None:
             try:
                 transaction = await transaction.prepare_for_peer(transaction, session.extensions)
             except HostFailure as failure:
-                return failure.result
+                return [failure.result] * count
             except StoreError as store_error:
-                return result_from_store_error(store_error)
-        rejection = find_incompatibility(transaction, session.extensions)
-        if rejection is not None:
-            return replace(result_from_reply("mailfrom", rejection, self._peer_snapshot()), is_local=True)
+                return [result_from_store_error(store_error)] * count
         if self.message_count:
             self._transcript = [(self._now(), NOTE, ReusedConnection(self.message_count + 1, self._setup_transcript))]
         else:
             self._transcript = self._setup_transcript.copy()
+        rejection = find_incompatibility(transaction, session.extensions)
+        if rejection is not None:
+            return [replace(result_from_reply("mailfrom", rejection, self._peer_snapshot()), is_local=True)] * count
         self.message_count += 1
+        self._recipient_count, transcript_start = count, len(self._transcript)
         session.begin(transaction)
         error_result: AttemptResult | None = None
         try:
@@ -253,12 +264,20 @@ class OutboundConnection:
         except StoreError as store_error:
             self.abort()  # the server discards an unterminated message (RFC 5321 §4.1.1.4)
             error_result = result_from_store_error(store_error)
-        (response,) = session.replies
+        peer = self._peer_snapshot()
+        results = [self._recipient_result(response, peer, error_result) for response in session.replies]
+        if count == 1:
+            return results
+        return separate_results(results, transaction.forward_paths, self._transcript, transcript_start)
+
+    def _recipient_result(
+        self, response: HostReply | None, peer: PeerInfo, error_result: AttemptResult | None
+    ) -> AttemptResult:
         if response is None:
             assert error_result is not None, "the recipient must have a reply if no error occurred"
             return error_result
         stale = response.reply.code == 421 and self._is_stale(response.state)
-        return result_from_reply(response.state, response.reply, self._peer_snapshot(), stale=stale)
+        return result_from_reply(response.state, response.reply, peer, stale=stale)
 
     def _is_stale(self, state: State) -> bool:
         return self.message_count > 1 and state == "mailfrom"
@@ -324,8 +343,10 @@ class OutboundConnection:
         data = await self._stream.read(read_deadline)
         if not data:
             raise ConnectionError("the remote server closed the connection")
-        if len(self._transcript) < MAX_CHUNKS and self._session.step.phase != "auth":
-            self._transcript.append((self._now(), RECEIVED, data[:MAX_CHUNK_BYTES]))
+        count = self._recipient_count
+        if len(self._transcript) < MAX_CHUNKS * count and self._session.step.phase != "auth":
+            # Several recipients' replies are told apart by counting lines, so none may be cut.
+            self._transcript.append((self._now(), RECEIVED, data[:MAX_CHUNK_BYTES] if count == 1 else data))
         return data
 
     async def wait_idle(self, wake: asyncio.Future[bool], idle_s: float) -> None:

@@ -6,6 +6,7 @@ volume may simply be mounted, so the message fails only after three such attempt
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -46,6 +47,7 @@ class ContentLoader:
         self._options = options
         self._clock = clock
         self._offload_enabled = store is not None and options.storage_policy in ("out", "all")
+        self._checks: dict[StoredKey, asyncio.Future[None]] = {}
 
     async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         """Resolve the stored content of *message* so that it is ready to send.
@@ -71,7 +73,7 @@ class ContentLoader:
             if message.content:
                 if key.size_bytes is None:
                     raise BadMessage("mime-header: not allowed with a key that mtaq did not create; use headers")
-                await self._store.check(key)
+                await (self._check_once(self._store, key) if key.copies > 1 else self._store.check(key))
                 return replace(message, stored=self._store.body(key))
             header, key = await self._store.read_header(key)
             if not header:
@@ -82,6 +84,14 @@ class ContentLoader:
         except StoreError as error:
             self._events.write(STORE_LOST, message_id=message.message_id, reason=str(error))
             raise Postponed(self._options.storage_reschedule, "storage") from error
+
+    def _check_once(self, store: MessageStore, key: StoredKey) -> asyncio.Future[None]:
+        """Check that the content exists, sharing one read among the recipients that are waiting for it."""
+        check = self._checks.get(key)
+        if check is None:
+            check = self._checks[key] = asyncio.ensure_future(store.check(key))
+            check.add_done_callback(lambda _: self._checks.pop(key))
+        return asyncio.shield(check)
 
     async def _render_template(self, store: MessageStore, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         template, files = message.template, {}

@@ -15,6 +15,7 @@ import orjson
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.combine import count_copies
 from mtaq.mime.edit import edit_headers
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
@@ -173,6 +174,7 @@ def build_transaction(
         ret=message.dsn.ret,
         envid=message.dsn.envid,
         dsn=(RecipientDsn(message.dsn.notify, message.dsn.orcpt),),
+        copies=count_copies(message, content),
     )
 
 

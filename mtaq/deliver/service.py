@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import Enum
 from functools import partial
@@ -24,6 +24,7 @@ from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.bounces import DsnPlanner
 from mtaq.deliver.classify import build_outcome
+from mtaq.deliver.combine import count_copies
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.contents import ContentLoader, needs_store
 from mtaq.deliver.delays.parking import (
@@ -55,8 +56,10 @@ from mtaq.deliver.routing.offline import OfflineAddresses
 from mtaq.deliver.routing.router import NetworkContext, Router, Target
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler import view
+from mtaq.deliver.scheduler.backoff import Overload, early_retry_s
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
+from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
@@ -68,7 +71,7 @@ from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import URGENT_PRIORITY, BrokerState, QueueDelivery
 from mtaq.net.slots import ConnectionSlots
 from mtaq.state.rule_set import LiveRules
-from mtaq.telemetry.event_types import DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
+from mtaq.telemetry.event_types import DELIVERY_BACKOFF, DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
 from mtaq.telemetry.events import EventLog
 from mtaq.templating.render import render_message_async
 
@@ -182,6 +185,7 @@ class DeliveryService:
             rng=resources.rng,
             on_full=partial(events.write, DELIVERY_WAITING),
             is_congested=lambda: 2 * len(self._tasks) > names.prefetch,
+            on_backoff=self._log_backoff,
             prefetch=names.prefetch,
         )
         self._signing_planner = SigningPlanner(
@@ -422,9 +426,15 @@ class DeliveryService:
         duration_ms: int,
     ) -> Outcome:
         """Build the outcome of an attempt, including any DSN."""
-        now = self._clock()
+        now, rng = self._clock(), self._rng
+        if result.result != "accepted" and not result.final:
+            if (retry_s := early_retry_s(result, rewritten, self._options)) is not None:
+                result = replace(result, retry_after_s=retry_s)
+            elif count_copies(rewritten, rewritten.content) != 1:
+                # The recipients of one submission get the same jitter, so that their retries can be combined too.
+                rng = random.Random(f"{rewritten.message_id.rpartition('.')[0]} {rewritten.attempts}")  # noqa: S311
         outcome = build_outcome(
-            result, rewritten, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=self._rng
+            result, rewritten, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=rng
         )
         if claimed.copy_number:
             claimed.assign_identity(outcome)
@@ -508,4 +518,16 @@ class DeliveryService:
     def _log_offline(self, source: str | None, target: Target, reason: str) -> None:
         self._events.write(
             DELIVERY_HOST_OFFLINE, mx_host=target.host, remote_ip=target.address, egress_source=source, reason=reason
+        )
+
+    def _log_backoff(self, queue: ReadyQueue, overload: Overload, result: AttemptResult) -> None:
+        self._events.write(
+            DELIVERY_BACKOFF,
+            site=queue.route.site,
+            egress_source=queue.source,
+            reason=overload,
+            connections=int(queue.backoff_limit),
+            reply_code=result.code,
+            enhanced_code=result.status,
+            reply_text=result.description,
         )

@@ -63,6 +63,8 @@ class _SealRequest:
 class _SigningPlan:
     """The conversion and signing to apply once the server's extensions are known.
 
+    Equal plans treat content alike, so their messages can share a transaction.
+
     Attributes:
         signers: The first signer's header goes on top.
         log_unsigned: Logs why a signature or seal was skipped.
@@ -71,11 +73,11 @@ class _SigningPlan:
 
     signers: tuple[Signer, ...]
     seal_request: _SealRequest | None
-    clock: Callable[[], datetime] = field(repr=False)
-    log_unsigned: Callable[[str], None] = field(repr=False)
+    clock: Callable[[], datetime] = field(repr=False, compare=False)
+    log_unsigned: Callable[[str], None] = field(repr=False, compare=False)
     convert_8bit: bool
 
-    async def apply(self, transaction: Transaction, peer: PeerExtensions) -> Transaction:
+    async def __call__(self, transaction: Transaction, peer: PeerExtensions) -> Transaction:
         """Return *transaction* converted and signed for *peer*.
 
         Raises:
@@ -202,7 +204,7 @@ class SigningPlanner:
         )
         return replace(
             transaction,
-            prepare_for_peer=plan.apply,
+            prepare_for_peer=plan,
             extra_bytes=_estimate_extra_bytes(plan, transaction),
         )
 

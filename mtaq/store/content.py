@@ -134,7 +134,7 @@ class MessageStore:
     def body(self, key: StoredKey) -> StoredBody:
         """Return a handle for streaming the body of *key*, whose size must be known."""
         assert key.size_bytes is not None
-        return StoredBody(key.size_bytes - key.header_bytes, partial(self.iter_blocks, key), partial(self.stream, key))
+        return StoredBody(key.body_bytes, partial(self.iter_blocks, key), partial(self.stream, key), key)
 
     def iter_blocks(self, key: StoredKey) -> Iterator[bytes]:
         """Yield the content after ``header_bytes`` in blocks, using blocking I/O.

@@ -35,4 +35,4 @@ def with_crlf(body: StoredBody, header: bytes) -> StoredBody:
             if normalized := normalizer.feed(block):
                 yield normalized
 
-    return StoredBody(body.size_bytes, blocks, stream)
+    return StoredBody(body.size_bytes, blocks, stream, body.key)

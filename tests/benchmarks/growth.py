@@ -78,6 +78,7 @@ def _delivered(node: RabbitNode, batch: int, *, waiting: int, sites: int, **opti
             relay = Relay(
                 folder, node.address, verb="deliver", smtp_threads=1, rabbitmq_outbox="growth",
                 smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port, **options,
+                delivery_max_recipients=1,  # the sink counts transactions
             )  # fmt: skip
             stack.callback(relay.cleanup)
             relay.start()  # declares the queue

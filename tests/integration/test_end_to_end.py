@@ -167,5 +167,6 @@ def test_a_thousand_recipients_get_one_message_each(whole: Whole) -> None:
         reply = wire.data(CONTENTS["text"])
     assert reply.startswith("250 2.6.0 test.")
     assert reply.endswith(".1-1000 accepted")
-    notes = [note for note, _ in whole.arrived(1000)]
+    wait_until(lambda: sum(len(note["forward-paths"]) for note in whole.sink.notes()) >= 1000, "all recipients")
+    notes = [note for note, _ in whole.arrived(len(whole.sink.notes()))]
     assert sorted(path for note in notes for path in note["forward-paths"]) == sorted(recipients)

@@ -87,7 +87,7 @@ def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
                     queues.publish("outbox", message)
                 if number == 2:
                     break
-        wait_until(lambda: len(sink.notes()) == 2, "both copies")
+        wait_until(lambda: sum(len(note["forward-paths"]) for note in sink.notes()) == 2, "both copies")
         assert {body_hash(each) for each in sink.contents()} == {body_hash(content)}
         assert b"X-MQ-" not in sink.contents()[0]
         assert len(objects(tmp_path)) == 1

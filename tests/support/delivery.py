@@ -40,9 +40,15 @@ START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
 def options(**changes: Any) -> DeliverOptions:
-    """Return the options as built in, with short time-outs and no jitter."""
+    """Return the options as built in, with short time-outs and no jitter.
+
+    Transactions are not combined, because most tests use one ``outbox_json`` to stand for many different messages.
+    """
     quick = DeliveryTimeouts(connect=5, banner=5, ehlo=5, tls=5, auth=5, mail=5, rcpt=5, data=5, block=5, dot=5)
-    return replace(DeliverOptions(delivery_timeouts=quick, retry_jitter=0, delivery_allow_private=True), **changes)
+    usual = DeliverOptions(
+        delivery_timeouts=quick, retry_jitter=0, delivery_allow_private=True, delivery_max_recipients=1
+    )
+    return replace(usual, **changes)
 
 
 def outbox_json(recipient: str = "bob@example.com", **properties: Any) -> dict[str, Any]:
@@ -319,10 +325,14 @@ class FakeSlots:
     def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
         """Count."""
         assert slot in self.held
-        others = sum(other == counter for other in self.claims.values()) + self.elsewhere.get(counter, 0)
+        others = self.count_claimed(counter)
         if others < cap:
             self.claims[slot] = counter
         return others < cap
+
+    def count_claimed(self, counter: bytes) -> int:
+        """Count the connections of all processes."""
+        return sum(other == counter for other in self.claims.values()) + self.elsewhere.get(counter, 0)
 
 
 def live_control(clock: Callable[[], datetime]) -> LiveRules:

@@ -10,7 +10,7 @@ than one per message. Each connection holds an instance-wide slot; mail that get
 unchanged. Throttled or overflowing mail raises ``Postponed``, which is not an attempt. An unexpected exception fails
 its job, never the dispatcher.
 
-See docs/develop/scheduler.md for limits and connection sharing between processes.
+See docs/develop/scheduler.md for limits, connection sharing between processes, combined transactions and backoff.
 """
 
 from __future__ import annotations
@@ -25,10 +25,13 @@ from typing import Final
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.combine import count_within_limits, merge_transactions, plan_resend
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.delays.parking import ParkingState
 from mtaq.deliver.routing.router import Route
+from mtaq.deliver.scheduler.backoff import LAST_CONNECTION_PAUSE_S, ConnectionBackoff, OnBackoff
+from mtaq.deliver.scheduler.combiner import Combiner
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.cpu_load import CpuMonitor
 from mtaq.deliver.scheduler.limiter import PathLimiter, request_share
@@ -98,6 +101,7 @@ class Dispatcher:
         rng: random.Random,
         on_full: Callable[[], None],
         is_congested: Callable[[], bool] = lambda: False,
+        on_backoff: OnBackoff = lambda queue, overload, result: None,
         prefetch: int = 1000,
     ) -> None:
         """Create an idle dispatcher.
@@ -105,6 +109,7 @@ class Dispatcher:
         Args:
             on_full: Called periodically while the instance has no free connection slot.
             is_congested: Returns whether so many messages are in flight that slow sites must shed theirs.
+            on_backoff: Called when a reply has lowered a site's connection limit.
             prefetch: Maximum number of messages in flight.
         """
         self.options = options
@@ -114,6 +119,8 @@ class Dispatcher:
         self._is_congested = is_congested
         self._prefetch = prefetch
         self._slots = SlotQueue(slots, close_idle=lambda: _close_one_idle(self.queues()), on_full=on_full)
+        self._combiner = Combiner(admit=self._admit, max_lingering=prefetch // 2)
+        self._backoff = ConnectionBackoff(counters, slots, on_backoff)
         self._loop = asyncio.get_running_loop()
         self._groups: dict[bytes, ConnectionGroup] = {}
         self._workers: set[asyncio.Task[None]] = set()
@@ -137,6 +144,8 @@ class Dispatcher:
         urgent: bool = False,
     ) -> AttemptResult:
         """Run *transaction* over a connection to *route* and return the result.
+
+        The transaction has one recipient. It may be combined with identical ones.
 
         Args:
             deadline: Event loop time by which the attempt must finish.
@@ -167,13 +176,24 @@ class Dispatcher:
         )
         if parked is not None and parked.park_count and queue.parked_count:
             queue.parked_count -= 1
-        postponed = queue.check_admission(job, self.options, self._rng)
+        max_recipients = queue.max_recipients(self.options)
+        if max_recipients == 1 or not self._combiner.collect(queue, job, max_recipients):
+            self._admit(queue, job)
+        try:
+            return await job.future
+        finally:
+            queue.forget(job)
+
+    def _admit(self, queue: ReadyQueue, job: Job) -> None:
+        """Add *job* to *queue*, or postpone it."""
+        postponed = None if job.future.done() else queue.check_admission(job, self.options, self._rng)
         if postponed is not None:
+            job.resolve(postponed)
+        if job.future.done():
             self._drop_if_empty(queue)
-            raise postponed
-        queue.jobs.add(job)
-        self._dispatch(queue)
-        return await job.future
+        else:
+            queue.jobs.add(job)
+            self._dispatch(queue)
 
     def _get_queue(
         self, route: Route, source: str | None, tls: TlsRequirement, limits: EffectiveLimits, daily: DailyCap | None
@@ -225,45 +245,96 @@ class Dispatcher:
             while connection.is_usable and connection.message_count < max_messages:
                 if self._stopping or queue.should_yield(now(), self.options):
                     break
+                if connection in group.yielding or queue.exceeds_backoff_limit():
+                    group.yielding.add(connection)
+                    break
                 if group.should_yield_share(opened_at, now(), self.options, self._counters):
                     group.yielding.add(connection)
                     group.full_until = self._schedule_dispatch(group, YIELD_S)
                     break
                 job = self._next_job(queue)
                 if job is not None:
+                    jobs = self._take_members(queue, connection, job)
                     self._grow_pool(queue)  # for the remaining jobs
-                    await self._run_job(queue, connection, job)
+                    await self._run_transaction(queue, connection, jobs)
                 elif self._slots.waiting or not queue.is_current or not await self._wait_for_job(queue, connection):
                     break
             await connection.close()
         finally:
             self._release_connection(queue, resources)
 
-    async def _run_job(self, queue: ReadyQueue, connection: OutboundConnection, job: Job) -> None:
+    def _take_members(self, queue: ReadyQueue, connection: OutboundConnection, leader: Job) -> list[Job]:
+        """Return *leader* and as many followers as the server and the rate limits allow; put the others back."""
+        jobs = leader.members
+        leader.is_sealed, leader.followers = True, []
+        if len(jobs) == 1:
+            return jobs
+        max_count = count_within_limits([job.transaction for job in jobs], connection.extensions)
+        count = 1
+        while count < max_count and (queue.limiter.is_unlimited or queue.limiter.try_acquire_recipient()):
+            count += 1
+        queue.jobs.put_back_combined(jobs[count:], len(jobs))
+        return jobs[:count]
+
+    async def _run_transaction(self, queue: ReadyQueue, connection: OutboundConnection, jobs: list[Job]) -> None:
         if not queue.busy:
             queue.progress_at = self._loop.time()
-        queue.busy += 1
+        queue.busy += len(jobs)
         try:
-            result = await connection.deliver(job.transaction, job.deadline)
-        except Exception as error:  # fail only this job; its caller logs the error
+            transaction = (
+                jobs[0].transaction if len(jobs) == 1 else merge_transactions([job.transaction for job in jobs])
+            )
+            results = await connection.deliver(transaction, jobs[0].deadline)
+        except Exception as error:  # fail only these jobs; their callers log the error
             connection.abort()
-            job.resolve(error)
+            for job in jobs:
+                job.resolve(error)
             return
         except BaseException:
-            job.future.cancel()
+            for job in jobs:
+                job.future.cancel()
             raise
         finally:
-            queue.busy -= 1
+            queue.busy -= len(jobs)
             queue.progress_at = self._loop.time()
-        queue.completed_count += 1
-        if result.code is not None:
+        self._finish_transaction(queue, connection, jobs, results)
+
+    def _finish_transaction(
+        self, queue: ReadyQueue, connection: OutboundConnection, jobs: list[Job], results: list[AttemptResult]
+    ) -> None:
+        """Give each job its result, or put it back if it failed only because of the connection or the other jobs."""
+        first = results[0]
+        queue.completed_count += len(jobs)
+        if first.code is not None:
             queue.reply_count += 1
             queue.last_reply_at = queue.progress_at
-        if result.stale and job.stale_count < MAX_STALE_RETRIES:
-            job.stale_count += 1
-            queue.jobs.put_back(job)
-        else:
-            job.resolve(result)
+        if len(jobs) == 1 and first.result == "accepted":
+            jobs[0].resolve(first)
+            return
+        connection_count = self._backoff.react(queue, results)
+        if connection_count > queue.backoff_limit:
+            queue.group.yielding.add(connection)
+        elif connection_count == 1:
+            queue.throttled_until = self._schedule_dispatch(queue.group, LAST_CONNECTION_PAUSE_S)
+
+        resent: list[Job] = []
+        batch_size = len(jobs)
+        if first.stale and jobs[0].stale_count < MAX_STALE_RETRIES:
+            jobs[0].stale_count += 1
+            resent = jobs
+        elif len(jobs) > 1:
+            resend = plan_resend(results)
+            resent, batch_size = [jobs[index] for index in resend.indexes], resend.batch_size
+            if resend.is_server_limit:
+                queue.server_max_recipients = batch_size
+        for job, result in zip(jobs, results, strict=True):
+            if job not in resent:
+                job.resolve(result)
+            elif self._stopping:
+                job.resolve(ShuttingDown())
+        if resent and not self._stopping:
+            queue.jobs.put_back_combined(resent, batch_size)
+            queue.wake_one(to_work=True)  # this connection may be about to close
 
     async def _wait_for_job(self, queue: ReadyQueue, connection: OutboundConnection) -> bool:
         """Wait for a job; return false if the connection should close instead."""
@@ -305,6 +376,7 @@ class Dispatcher:
 
     def _claim_connection(self, queue: ReadyQueue, slot: int) -> bool:
         """Claim a share of the cross-process connection cap; return false if none is needed or allowed."""
+        self._backoff.refresh(queue)
         group, max_connections = queue.group, queue.group.max_connections(self.options)
         while queue.jobs and queue.jobs.first.future.done():
             queue.jobs.pop_first()
@@ -326,6 +398,8 @@ class Dispatcher:
 
     def _handle_open_failure(self, queue: ReadyQueue, failure: AttemptResult | Exception) -> None:
         """Cap the pool at its current size or, if it has no connections, fail all waiting jobs."""
+        if isinstance(failure, AttemptResult):
+            self._backoff.react(queue, [failure])
         if queue.connections or queue.opening > 1:
             queue.ceiling = max(len(queue.connections), 1)
             queue.ceiling_until = self._loop.time() + CEILING_DURATION_S
@@ -404,6 +478,7 @@ class Dispatcher:
 
     def recheck_waiting(self) -> None:
         """Re-evaluate all waiting jobs after a change to limits or pauses."""
+        self._combiner.fail_lingering(RulesChanged())
         for queue in self.queues():
             queue.is_current = False
             self._fail_waiting(queue, RulesChanged())
@@ -417,6 +492,7 @@ class Dispatcher:
         self._stopping = True
         self._sweep_timer.cancel()
         self._slots.stop()
+        self._combiner.fail_lingering(ShuttingDown())
         for queue in self.queues():
             self._fail_waiting(queue, ShuttingDown())
         self.close_idle()
@@ -432,7 +508,7 @@ class Dispatcher:
 
     def _drop_if_empty(self, queue: ReadyQueue) -> None:
         group = queue.group
-        if not (queue.jobs or queue.connections or queue.opening):
+        if not (queue.jobs or queue.connections or queue.opening or queue.lingering):
             group.queues.pop(queue.key, None)
         if not group.queues:
             self._groups.pop(group.counter, None)
@@ -454,6 +530,7 @@ class Dispatcher:
             if group.should_yield_share(now - TIME_SLICE_S, now, self.options, self._counters):
                 _close_one_idle(group.queues.values())
             for queue in group.queues.values():
+                self._backoff.refresh(queue)
                 for job in queue.jobs:
                     if now >= job.deadline:
                         job.resolve(
@@ -471,7 +548,7 @@ class Dispatcher:
                     self._grow_pool(queue)  # congestion may have held the pool back
                 while not queue.is_current and queue.wake_one(to_work=False):
                     pass
-        READY.set(sum(len(queue.jobs) for queue in self.queues()))
+        READY.set(sum(queue.jobs.recipient_count for queue in self.queues()))
         self._sweep_timer = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
 

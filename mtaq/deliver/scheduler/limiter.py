@@ -29,6 +29,7 @@ class PathLimiter:
         daily: The daily warm-up cap, if any.
         reservation_key: Identifies the reservation schedule. It changes with the rates and is empty if there are none.
         is_unlimited: Whether messages can be sent without being counted.
+        counts_recipients: Whether each recipient of a combined transaction needs a message token.
     """
 
     limits: EffectiveLimits
@@ -36,6 +37,7 @@ class PathLimiter:
     counters: DeliveryCounters
     reservation_key: bytes = field(init=False)
     is_unlimited: bool = field(init=False)
+    counts_recipients: bool = field(init=False)
 
     def __post_init__(self) -> None:
         limits = self.limits
@@ -45,6 +47,8 @@ class PathLimiter:
         object.__setattr__(self, "reservation_key", reservation_key)
         is_counted = _is_active(limits.messages_per_minute) or _is_active(limits.bytes_per_minute)
         object.__setattr__(self, "is_unlimited", self.daily is None and not is_counted)
+        rate = limits.messages_per_minute
+        object.__setattr__(self, "counts_recipients", _is_active(rate) and not rate.per_transaction)
 
     def try_acquire_message(self, size_bytes: int) -> float:
         """Count a message and return 0, or return the seconds to wait if a limit is reached."""
@@ -67,6 +71,11 @@ class PathLimiter:
             return max(counters.rates.peek(key, now=now), 0.001)
         return counters.volumes.acquire(volume.counter, limit=int(volume.amount), count=size_bytes, now=now)
 
+    def try_acquire_recipient(self) -> bool:
+        """Count a further recipient of a transaction; return false if a limit is reached."""
+        rate = self.limits.messages_per_minute if self.counts_recipients else None
+        return not self._try_acquire("messages", rate, self.burst, self.counters.now()) and self.try_acquire_daily()
+
     def try_acquire_daily(self) -> bool:
         """Count a message against the daily cap; return false if the cap is reached."""
         daily = self.daily
@@ -81,13 +90,14 @@ class PathLimiter:
         """Count a new connection and return 0, or return the seconds to wait if the limit is reached."""
         return self._try_acquire("connections", self.limits.connections_per_minute, 1, self.counters.now())
 
-    def interval_s(self, size_bytes: int, messages_per_connection: int) -> float:
-        """Return the minimum interval between messages of this size, or 0 without rate limits."""
+    def interval_s(self, size_bytes: int, messages_per_connection: int, recipients: int = 1) -> float:
+        """Return the minimum interval between transactions of this size, or 0 without rate limits."""
         limits, min_interval_s = self.limits, 0.0
         if not self.reservation_key:
             return min_interval_s
         if _is_active(limits.messages_per_minute):
             min_interval_s = MINUTE_S / limits.messages_per_minute.amount
+            min_interval_s *= recipients if self.counts_recipients else 1
         if _is_active(limits.bytes_per_minute):
             min_interval_s = max(min_interval_s, MINUTE_S * min(1.0, size_bytes / limits.bytes_per_minute.amount))
         if _is_active(limits.connections_per_minute):

@@ -11,7 +11,7 @@ import asyncio
 import math
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
@@ -64,7 +64,7 @@ QueueKey = tuple[str | None, TlsRequirement, Route, EffectiveLimits, DailyCap | 
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """A transaction waiting for a connection.
+    """A message waiting for a connection, and the identical ones that will share its transaction.
 
     Attributes:
         transaction: A single-recipient transaction.
@@ -76,6 +76,9 @@ class Job:
         queued_at: Event loop time at which the job was queued.
         stale_count: Number of stale pooled connections it has hit.
         urgent: Whether it goes ahead of normal-priority jobs.
+        followers: The jobs to send with this one; see ``combiner``.
+        fingerprint: Its key in ``ReadyQueue.leaders``, if it can be combined.
+        is_sealed: Whether it has been taken for a transaction, so that no more jobs may follow it.
     """
 
     transaction: Transaction
@@ -87,6 +90,19 @@ class Job:
     queued_at: float
     stale_count: int = 0
     urgent: bool = False
+    followers: list[Job] = field(default_factory=list)
+    fingerprint: Hashable | None = None
+    is_sealed: bool = False
+
+    @property
+    def members(self) -> list[Job]:
+        """This job and its followers."""
+        return [self, *self.followers]
+
+    @property
+    def recipient_count(self) -> int:
+        """The number of ``members``."""
+        return 1 + len(self.followers)
 
     @property
     def size_bytes(self) -> int:
@@ -94,7 +110,9 @@ class Job:
         return self.transaction.size_bytes
 
     def resolve(self, outcome: AttemptResult | Exception) -> None:
-        """Resolve the job's future, unless it is already done or cancelled."""
+        """Resolve the futures of the job and its followers, unless they are already done or cancelled."""
+        for follower in self.followers:
+            follower.resolve(outcome)
         if self.future.done():
             return
         if isinstance(outcome, AttemptResult):
@@ -108,9 +126,14 @@ class Job:
 
 
 class JobQueue:
-    """A two-level priority queue: urgent jobs go first, but normal jobs get a periodic turn."""
+    """A two-level priority queue: urgent jobs go first, but normal jobs get a periodic turn.
+
+    Attributes:
+        recipient_count: The number of jobs including their followers, which ``len`` does not count.
+    """
 
     def __init__(self) -> None:
+        self.recipient_count = 0
         self._urgent: deque[Job] = deque()
         self._normal: deque[Job] = deque()
         self._urgent_streak = 0  # urgent jobs since the last normal one
@@ -142,20 +165,36 @@ class JobQueue:
     def add(self, job: Job) -> None:
         """Add *job* at the back of its priority level."""
         (self._urgent if job.urgent else self._normal).append(job)
+        self.recipient_count += job.recipient_count
+
+    def add_follower(self, leader: Job, job: Job) -> None:
+        """Let *job* follow *leader*, which is in this queue."""
+        leader.followers.append(job)
+        self.recipient_count += 1
 
     def put_back(self, job: Job) -> None:
         """Add *job* at the front of its priority level."""
         (self._urgent if job.urgent else self._normal).appendleft(job)
+        self.recipient_count += job.recipient_count
+
+    def put_back_combined(self, jobs: list[Job], batch_size: int) -> None:
+        """Put back *jobs*, which have no followers, in order and in transactions of *batch_size* recipients."""
+        for start in reversed(range(0, len(jobs), batch_size)):
+            jobs[start].followers = jobs[start + 1 : start + batch_size]
+            self.put_back(jobs[start])
 
     def pop_first(self) -> Job:
         """Remove and return the next job to run."""
         job = self._next_level().popleft()
         self._urgent_streak = self._urgent_streak + 1 if job.urgent and self._normal else 0
+        self.recipient_count -= job.recipient_count
         return job
 
     def pop_last(self) -> Job:
         """Remove and return the job that would run last."""
-        return (self._normal or self._urgent).pop()
+        job = (self._normal or self._urgent).pop()
+        self.recipient_count -= job.recipient_count
+        return job
 
     def _next_level(self) -> deque[Job]:
         return (
@@ -173,9 +212,10 @@ class ConnectionGroup:
         counter: Key of the cross-process connection count.
         cap: Connection limit; ``None`` for the configured default, 0 for unlimited.
         connections: This process's connections, including those being opened.
-        yielding: Connections that are closing in favor of other processes.
+        yielding: Connections that are closing in favor of other processes, or to back off.
         full_until: When to try again after other processes used up the cap.
         share_requested: Whether another process needed a connection as of ``checked_at``.
+        backoff_limit: A lower limit after the site reported overload; see ``backoff``.
     """
 
     counter: bytes
@@ -185,12 +225,17 @@ class ConnectionGroup:
     full_until: float = 0.0
     share_requested: bool = False
     checked_at: float = 0.0
+    backoff_limit: float = math.inf
     queues: dict[QueueKey, ReadyQueue] = field(default_factory=dict)
 
-    def max_connections(self, options: DeliverOptions) -> float:
-        """Return the connection limit across all processes."""
+    def configured_connections(self, options: DeliverOptions) -> float:
+        """Return the connection limit across all processes, without any backoff."""
         cap = options.delivery_connections_per_site if self.cap is None else self.cap
         return cap or math.inf
+
+    def max_connections(self, options: DeliverOptions) -> float:
+        """Return the current connection limit across all processes."""
+        return min(self.configured_connections(options), self.backoff_limit)
 
     def should_yield_share(
         self, opened_at: float, now: float, options: DeliverOptions, counters: DeliveryCounters
@@ -221,7 +266,7 @@ class ReadyQueue:
         ceiling: Temporary connection limit, valid until ``ceiling_until``.
         throttled_until: When the rate limits next allow a message.
         connect_throttled_until: When the rate limits next allow a connection.
-        busy: Jobs in progress.
+        busy: Jobs in progress, including followers.
         progress_at: When a job last finished, or started after an idle period.
         backlog_throughput: Smoothed jobs per second, measured only while there is a backlog.
         late_s: Wait of the oldest job at the last update; 0 if below the threshold.
@@ -231,6 +276,11 @@ class ReadyQueue:
         completed_count: Jobs completed since the last update.
         throughput: Smoothed jobs per second.
         capacity: Maximum jobs under congestion, including those in progress.
+        backoff_limit: A lower connection limit after the site reported overload; see ``backoff``.
+        leaders: The latest unfinished job with each fingerprint.
+        lingering: Leaders that are waiting for followers before they enter ``jobs``.
+        last_large_message: Its fingerprint, and when it arrived.
+        server_max_recipients: The recipient limit that the site's replies revealed; 0 if none.
     """
 
     group: ConnectionGroup
@@ -262,6 +312,11 @@ class ReadyQueue:
     late_s: float = 0.0
     overflow_count: int = 0
     parked_count: int = 0
+    backoff_limit: float = math.inf
+    leaders: dict[Hashable, Job] = field(default_factory=dict)
+    lingering: int = 0
+    last_large_message: tuple[Hashable, float] = (None, 0.0)
+    server_max_recipients: int = 0
 
     # Pool sizing.
 
@@ -280,7 +335,14 @@ class ReadyQueue:
             and now >= max(self.throttled_until, self.connect_throttled_until, group.full_until)
             and (connections < self.ceiling or now >= self.ceiling_until)
             and connections < self.slow_start_limit(now, congested=congested)
+            and connections < self.backoff_limit
         )
+
+    def exceeds_backoff_limit(self) -> bool:
+        """Return whether this queue alone has more connections than the backoff allows."""
+        if len(self.connections) <= self.backoff_limit:
+            return False
+        return len(self.connections.keys() - self.group.yielding) > self.backoff_limit
 
     def slow_start_limit(self, now: float, *, congested: bool) -> int:
         """Return the slow-start connection limit, which keeps unresponsive sites from tying up resources."""
@@ -307,8 +369,34 @@ class ReadyQueue:
 
     @property
     def job_count(self) -> int:
-        """The number of waiting and running jobs."""
-        return len(self.jobs) + self.busy
+        """The number of waiting and running jobs, including followers."""
+        return self.jobs.recipient_count + self.busy
+
+    def max_recipients(self, options: DeliverOptions) -> int:
+        """Return how many jobs may share a transaction, before the server's LIMITS are known."""
+        limiter, limit = self.limiter, options.delivery_max_recipients
+        limit = min(limit, self.route.max_recipients or limit, self.server_max_recipients or limit)
+        if limiter.counts_recipients:
+            limit = min(limit, limiter.burst)
+        ready = limiter.limits.ready_messages
+        return min(limit, int(ready.amount)) if ready is not None and ready.amount else limit
+
+    @property
+    def has_room_for_follower(self) -> bool:
+        """Whether a job may bypass ``check_admission`` by following one that is already queued."""
+        ready, queued = self.limiter.limits.ready_messages, self.jobs.recipient_count
+        if ready is not None and 0 < ready.amount <= queued:
+            return False
+        if self.limiter.counts_recipients and queued >= min(self.limiter.burst, MAX_READY):
+            return False
+        return self.job_count < self.capacity
+
+    def forget(self, job: Job) -> None:
+        """Forget a job that has finished. If it was cancelled, so are its followers, which would never be sent."""
+        if self.leaders.get(job.fingerprint) is job:
+            del self.leaders[job.fingerprint]
+        for follower in job.followers:
+            follower.future.cancel()  # no effect on a resolved future
 
     def messages_per_connection(self, options: DeliverOptions) -> int:
         """Return the maximum number of messages per connection."""
@@ -316,8 +404,8 @@ class ReadyQueue:
         return int(limit.amount) if limit and limit.amount else options.delivery_messages_per_connection
 
     def interval_s(self, job: Job, options: DeliverOptions) -> float:
-        """Return the minimum interval between messages of this job's size, or 0 without rate limits."""
-        return self.limiter.interval_s(job.size_bytes, self.messages_per_connection(options))
+        """Return the minimum interval between transactions like this job's, or 0 without rate limits."""
+        return self.limiter.interval_s(job.size_bytes, self.messages_per_connection(options), job.recipient_count)
 
     @property
     def is_slow(self) -> bool:
@@ -353,7 +441,7 @@ class ReadyQueue:
 
     def check_admission(self, job: Job, options: DeliverOptions, rng: random.Random) -> Postponed | None:
         """Return a postponement if *job* cannot be queued, otherwise ``None``."""
-        limits, queued = self.limiter.limits, len(self.jobs)
+        limits, queued = self.limiter.limits, self.jobs.recipient_count
         if self.limiter.is_daily_cap_reached:
             return self.postpone(0.0, "warm-up")
         if job.urgent and self.jobs.urgent_count < MIN_CAPACITY:
@@ -368,11 +456,12 @@ class ReadyQueue:
     def _check_rate_admission(self, job: Job, interval_s: float, rng: random.Random) -> Postponed | None:
         limiter = self.limiter
         max_queued = min(max(limiter.burst, math.ceil(READY_WINDOW_S / interval_s)), MAX_READY)
+        queued = self.jobs.recipient_count if limiter.counts_recipients else len(self.jobs)
         if job.has_reservation(limiter.reservation_key):
             if job.early_s > MIN_DELAY_S:  # flushed early, but the limits are unchanged
                 return self.postpone(job.early_s, "throttle", reservation_key=limiter.reservation_key)
-            return None if len(self.jobs) < 2 * max_queued else self.postpone_overflow(job, rng)
-        if len(self.jobs) < max_queued and limiter.backlog_s() <= READY_WINDOW_S:
+            return None if queued < 2 * max_queued else self.postpone_overflow(job, rng)
+        if queued < max_queued and limiter.backlog_s() <= READY_WINDOW_S:
             return None
         return self.postpone_with_reservation(job, interval_s)
 
@@ -403,8 +492,8 @@ class ReadyQueue:
         The delay grows each time, but is capped so that the site does not run out of work.
         """
         park_count = job.parked.park_count if job.parked is not None else 0
-        self.overflow_count += 1
-        self.parked_count += 1
+        self.overflow_count += job.recipient_count
+        self.parked_count += job.recipient_count
         max_wait_s = min(
             MAX_OVERFLOW_DELAY_S, max(INITIAL_OVERFLOW_DELAY_S, self.parked_count / max(self.backlog_throughput, 0.01))
         )

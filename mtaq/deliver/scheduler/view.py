@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
+from mtaq.config import DeliverOptions
 from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.state.rule_set import LiveRules
@@ -24,7 +25,7 @@ def site_rows(dispatcher: Dispatcher, offline: Sequence[tuple[str | None, str, f
     Args:
         offline: Tuples of source IP, skipped address or site, and remaining seconds.
     """
-    rows = [_site_row(queue, rules) for queue in dispatcher.queues()]
+    rows = [_site_row(queue, rules, dispatcher.options) for queue in dispatcher.queues()]
     rows += [{"offline": ip, "source": source, "seconds": round(remaining_s)} for source, ip, remaining_s in offline]
     return rows[:MAX_ROWS]
 
@@ -51,18 +52,20 @@ def connection_rows(dispatcher: Dispatcher, now: float) -> list[Row]:
     return rows[:MAX_ROWS]
 
 
-def _site_row(queue: ReadyQueue, rules: LiveRules) -> Row:
+def _site_row(queue: ReadyQueue, rules: LiveRules, options: DeliverOptions) -> Row:
     limits = queue.limiter.limits
     pause = pause_for(rules, DeliveryPath("", queue.route.site, queue.source), tags=(), sender_domain="")
     active_limits = {field.name: getattr(limits, field.name) for field in fields(limits)}
+    is_backing_off = queue.backoff_limit < queue.group.configured_connections(options)
     return {
         "site": queue.route.site,
         "source": queue.source,
-        "ready": len(queue.jobs),
+        "ready": queue.jobs.recipient_count,
         "connections": len(queue.connections),
         "opening": queue.opening,
         "idle": len(queue.idle),
         "messages-per-minute": round(queue.throughput * 60, 1),
         "limits": {name.replace("_", "-"): limit.amount for name, limit in active_limits.items() if limit is not None},
         "paused": pause is not None,
+        "backoff": int(queue.backoff_limit) if is_backing_off else None,
     }

@@ -43,7 +43,7 @@ class FakeConnection:
         self._opener = opener
         self._endings = endings
 
-    async def deliver(self, transaction: Transaction, deadline: float) -> AttemptResult:
+    async def deliver(self, transaction: Transaction, deadline: float) -> list[AttemptResult]:
         self.message_count += 1
         self.carried.append(transaction.forward_paths[0].local_part)
         self._opener.busy.release()
@@ -53,7 +53,7 @@ class FakeConnection:
         if isinstance(ending, Exception):
             raise ending
         self.is_usable = not ending.stale
-        return ending
+        return [ending]
 
     async def wait_idle(self, wake: asyncio.Future[bool], idle_s: float) -> None:
         leaving = asyncio.ensure_future(self.left.wait())

@@ -1,0 +1,185 @@
+"""Decide which single-recipient transactions can be sent as one, and what to do with the server's replies.
+
+Only transactions that are identical except for their RCPT command are combined, so every recipient gets the same bytes
+as if it had been sent alone. ``scheduler.combiner`` collects them. See docs/develop/scheduler.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.category import failure_category
+from mtaq.deliver.recipient_privacy import OTHER_RECIPIENT
+from mtaq.model.message import OutboxMessage
+from mtaq.model.reply import Reply
+from mtaq.smtp.client_commands import PeerExtensions, Transaction
+from mtaq.smtp.client_session import is_recipient_limit, is_too_many_recipients
+from mtaq.smtp.dsn import RecipientDsn
+
+#: Bytes at each end of the content that go into a fingerprint. Hashing all of it would slow down every message.
+_FINGERPRINT_BYTES = 512
+#: How far into the content to look for our own ``Received`` header.
+_TRACE_HEADER_BYTES = 4096
+
+_is_mtaq_id = re.compile(r".+\.[0-9a-v]{26}\.[0-9]+").fullmatch
+#: Amazon SES reports its limit only after the content: ``554 Transaction failed: Recipient count exceeds 50``.
+_RECIPIENT_COUNT = re.compile(r"too many recipients|recipient count", re.IGNORECASE)
+#: Failure categories of a reply to the content that may be the fault of a single recipient.
+_RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain", "quota")
+_AMBIGUOUS_CATEGORIES = ("policy", "other")
+
+
+def count_copies(message: OutboxMessage, content: bytes) -> int | None:
+    """Return how many recipients *message* was submitted for, or ``None`` if there were an unknown number of several.
+
+    This is only a hint whether identical messages are worth waiting for. When in doubt, it is 1.
+    """
+    if message.template is not None:
+        return 1
+    if message.key is not None and message.key.copies:
+        return message.key.copies
+    message_id = message.message_id
+    if not message_id.endswith(".1"):
+        return None if _is_mtaq_id(message_id) else 1
+    # Our Received header names the recipient only if there is no other.
+    id_clause = b"\tid " + message_id[:-2].encode()
+    start = content.find(id_clause, 0, _TRACE_HEADER_BYTES)
+    return 1 if start < 0 or content.startswith(b"\r\n\tfor <", start + len(id_clause)) else None
+
+
+def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable | None:
+    """Return a cheap key that is equal for transactions that ``can_combine``, or ``None`` if this one must go alone.
+
+    Servers reject bounces with several recipients, and one non-ASCII address would require SMTPUTF8 for all of them.
+
+    Args:
+        across_domains: Whether the server is a smarthost. The MX hosts of Google and Microsoft serve many domains, but
+            only one per transaction.
+    """
+    recipient, content, stored = transaction.forward_paths[0], transaction.content, transaction.stored
+    if transaction.reverse_path is None or not recipient.is_ascii or (stored is not None and stored.key is None):
+        return None
+    return (
+        transaction.reverse_path,
+        "" if across_domains else recipient.domain,
+        len(content),
+        hash(content[:_FINGERPRINT_BYTES]),
+        hash(content[-_FINGERPRINT_BYTES:]) if stored is None else stored.key,
+    )
+
+
+def can_combine(transaction: Transaction, others: Sequence[Transaction]) -> bool:
+    """Return whether *transaction* can join *others*, which have the same fingerprint and are combined already."""
+    first, recipient = others[0], transaction.forward_paths[0]
+    if _parameters(transaction) != _parameters(first) or transaction.content != first.content:
+        return False
+    # A server would merge two copies for the same mailbox.
+    local_part = recipient.local_part.lower()
+    return not any(
+        path.domain == recipient.domain and path.local_part.lower() == local_part
+        for other in others
+        for path in other.forward_paths
+    )
+
+
+def _parameters(transaction: Transaction) -> tuple[object, ...]:
+    return (
+        transaction.body,
+        transaction.smtputf8,
+        transaction.requiretls,
+        transaction.ret,
+        transaction.envid,
+        transaction.prepare_for_peer,
+    )
+
+
+def count_within_limits(transactions: Sequence[Transaction], peer: PeerExtensions) -> int:
+    """Return how many of *transactions*, from the first, fit the server's RCPTMAX and RCPTDOMAINMAX (RFC 9422)."""
+    count = min(len(transactions), peer.max_recipients or len(transactions))
+    if peer.max_recipient_domains is not None:
+        domains = set()
+        for index, transaction in enumerate(transactions[:count]):
+            domains.add(transaction.forward_paths[0].domain)
+            if len(domains) > peer.max_recipient_domains:
+                return index
+    return count
+
+
+def merge_transactions(transactions: Sequence[Transaction]) -> Transaction:
+    """Return one transaction for the recipients of all *transactions*."""
+
+    def on_content() -> None:
+        for transaction in transactions:
+            if transaction.on_content is not None:
+                transaction.on_content()
+
+    return replace(
+        transactions[0],
+        forward_paths=tuple(transaction.forward_paths[0] for transaction in transactions),
+        dsn=tuple(transaction.dsn[0] if transaction.dsn else RecipientDsn() for transaction in transactions),
+        on_content=on_content,
+    )
+
+
+class Resend(NamedTuple):
+    """The recipients of a combined transaction that failed only because they were combined.
+
+    Attributes:
+        indexes: Their positions in the transaction.
+        batch_size: How many of them the next transaction may carry.
+        is_server_limit: Whether *batch_size* applies to other mail for this server too.
+    """
+
+    indexes: Sequence[int]
+    batch_size: int
+    is_server_limit: bool = False
+
+
+def plan_resend(results: Sequence[AttemptResult]) -> Resend:
+    """Return the recipients to send again at once, given the *results* of a transaction with several.
+
+    None of them has received the message. Each resend has fewer recipients than this transaction, so resending ends.
+    """
+    total = len(results)
+    failed = [index for index, result in enumerate(results) if result.result != "accepted"]
+    # The first recipient cannot be over the limit, so such a reply counts only after a different one.
+    first_other = next((index for index, result in enumerate(results) if not _is_over_limit(result)), total)
+    over_limit = [index for index in failed if index > first_other and _is_over_limit(results[index])]
+    after_rcpt = [index for index in failed if results[index].state in ("data", "message")]
+    if after_rcpt and (shared := results[after_rcpt[0]]).has_remote_reply:
+        if is_too_many_recipients(_as_reply(shared)) or _RECIPIENT_COUNT.search(shared.description):
+            return Resend(sorted(after_rcpt + over_limit), (total + 1) // 2, is_server_limit=True)
+        names_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt)
+        if len(after_rcpt) > 1 and (names_recipient or _may_concern_one_recipient(shared)):
+            return Resend(sorted(after_rcpt + over_limit), 1)
+    # Servers hang up after too many rejected recipients, which is no reason to defer the valid ones.
+    cut_off = [index for index in failed if _is_cut_off(results[index])]
+    if cut_off and len(cut_off) < total:
+        return Resend(sorted(cut_off + over_limit), over_limit[0] if over_limit else total)
+    if over_limit and is_too_many_recipients(_as_reply(results[over_limit[0]])):
+        # A server that accepts recipients after this reply objects to their domains rather than their number.
+        is_count = len(over_limit) == total - over_limit[0]
+        return Resend(over_limit, over_limit[0] if is_count else total, is_server_limit=is_count)
+    return Resend(over_limit, total)
+
+
+def _as_reply(result: AttemptResult) -> Reply:
+    return Reply(result.code or 0, result.status, (result.description,))
+
+
+def _is_over_limit(result: AttemptResult) -> bool:
+    return result.state == "rcptto" and is_recipient_limit(_as_reply(result))
+
+
+def _is_cut_off(result: AttemptResult) -> bool:
+    return result.state == "rcptto" and (result.code == 421 or result.result == "lost")
+
+
+def _may_concern_one_recipient(result: AttemptResult) -> bool:
+    """Return whether a rejection of the content may be about one recipient, as with servers that verify them late."""
+    category = failure_category(result)
+    return category in _RECIPIENT_CATEGORIES or (result.final and category in _AMBIGUOUS_CATEGORIES)

@@ -1,0 +1,93 @@
+"""Keep the recipients of a combined transaction out of each other's results.
+
+A result and its transcript reach scripts, bounces and console users who may only see one recipient's domain.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.model.address import Address
+from mtaq.telemetry.transcript import NOTE, RECEIVED, SENT, Chunk
+
+#: Replaces the address of another recipient in a reply.
+OTHER_RECIPIENT = "[another recipient]"
+
+
+def separate_results(
+    results: Sequence[AttemptResult], recipients: Sequence[Address], transcript: Sequence[Chunk], start: int
+) -> list[AttemptResult]:
+    """Return the result of each recipient without any trace of the others.
+
+    Args:
+        transcript: The transcript of the connection, in which the transaction begins at index *start*.
+    """
+    addresses = [str(recipient).lower() for recipient in recipients]
+    lines = _attribute_lines(transcript[start:])
+    redactor = _Redactor(addresses)
+    started_at = lines[0][1][0] if lines else 0.0
+    opening: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
+    separated = []
+    for index, (result, address) in enumerate(zip(results, addresses, strict=True)):
+        chunks = [redactor.redact_chunk(chunk, address) for owner, chunk in lines if owner is None or owner == index]
+        peer = None if result.peer is None else result.peer._replace(transcript=opening + chunks)
+        separated.append(replace(result, description=redactor.redact(result.description, address), peer=peer))
+    return separated
+
+
+def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
+    """Split *chunks* into lines, each with the index of the recipient whose RCPT command or reply it is, if any."""
+    lines: list[tuple[int | None, Chunk]] = []
+    unanswered: deque[int | None] = deque()
+    recipient_count, partial_line = 0, b""
+    for chunk in chunks:
+        at, direction, data = chunk
+        if not isinstance(data, bytes):
+            lines.append((None, chunk))
+        elif direction == SENT:
+            for line in data.splitlines(keepends=True):
+                is_rcpt = line.startswith(b"RCPT ")
+                unanswered.append(recipient_count if is_rcpt else None)
+                recipient_count += is_rcpt
+                lines.append((unanswered[-1], (at, SENT, line)))
+        else:
+            *complete, partial_line = (partial_line + data).split(b"\n")
+            for line in complete:
+                lines.append((unanswered[0] if unanswered else None, (at, RECEIVED, line + b"\n")))
+                if unanswered and line[3:4] != b"-":
+                    unanswered.popleft()
+    return lines
+
+
+class _Redactor:
+    """Replaces the recipients' addresses, which are in lower case, in a server's replies."""
+
+    def __init__(self, addresses: Sequence[str]) -> None:
+        self._addresses = sorted(addresses, key=len, reverse=True)  # one address may contain another
+        self._patterns: dict[str, re.Pattern[str] | None] = {}
+
+    def redact(self, text: str, own_address: str) -> str:
+        """Return *text* with no recipient's address except *own_address*."""
+        if "@" not in text:
+            return text
+        if text not in self._patterns:
+            lowered = text.lower()
+            named = [re.escape(address) for address in self._addresses if address in lowered]
+            self._patterns[text] = re.compile("|".join(named), re.IGNORECASE) if named else None
+        pattern = self._patterns[text]
+        if pattern is None:
+            return text
+        return pattern.sub(lambda match: match[0] if match[0].lower() == own_address else OTHER_RECIPIENT, text)
+
+    def redact_chunk(self, chunk: Chunk, own_address: str) -> Chunk:
+        """Like ``redact``, for a line of a transcript."""
+        at, direction, data = chunk
+        if direction == SENT:
+            return chunk
+        if isinstance(data, bytes) and b"@" in data:
+            return at, direction, self.redact(data.decode("latin-1"), own_address).encode("latin-1")
+        return (at, direction, self.redact(data, own_address)) if isinstance(data, str) else chunk
