@@ -32,8 +32,8 @@ from mtaq.client.sync import Message, Queues, connect
 from mtaq.model.queue_message import QueueDepth
 from mtaq.model.times import utc_now
 from tests.support.dns_thread import running_dns
-from tests.support.fake_mx import FakeMx
-from tests.support.instance import Relay, wait_until
+from tests.support.fake_mx import FakeMx, Script
+from tests.support.instance import Relay, free_port, wait_until
 from tests.support.pairwise import Row, pairwise
 from tests.support.patience import PATIENCE_S
 from tests.support.verbs import run_verb
@@ -45,7 +45,8 @@ RELAY_FACTORS = {
     "queue": ("embedded", "rabbitmq"),
     "store": (False, True),
     "hook": (None, "aiosmtpd", "python"),
-    "smarthost": (False, True),
+    "smarthost": (False, True, "route"),
+    "combine": (False, True),
     "split": (False, True),
     "sweep": (False, True),
     "export": (False, True),
@@ -53,7 +54,7 @@ RELAY_FACTORS = {
 }
 MAIL_FACTORS = {
     "content": ("small", "lf", "large"),
-    "recipients": (1, 3),
+    "recipients": (1, 5),
     "copy": (False, True),
     "template": (False, True),
     "hold": (None, "pause", "delay"),
@@ -67,7 +68,10 @@ def hardest(factors: dict[str, Any], **changes: Any) -> Row:
 RELAYS = pairwise(RELAY_FACTORS, seed=SEED, include=[hardest(RELAY_FACTORS, queue=q) for q in RELAY_FACTORS["queue"]])
 MAILS = pairwise(MAIL_FACTORS, seed=SEED, include=[hardest(MAIL_FACTORS, template=False)])
 
-SUPPRESSED = "suppressed@example.com"
+SUPPRESSED, UNKNOWN = "suppressed@example.com", "unknown@example.com"
+RECIPIENTS = ["first@example.com", "second@example.com", UNKNOWN, "third@example.com", SUPPRESSED]
+#: The stage at which the recipients that must fail do so.
+FAILURES = {SUPPRESSED: "suppression", UNKNOWN: "rcptto"}
 ZONES = {"example.com": {"MX": [[10, "mx.example.com"]]}, "mx.example.com": {"A": ["127.0.0.1"]}}
 #: The rows share their RabbitMQ queues, because declaring them takes seconds.
 PREFIX = f"conservation-{uuid.uuid4().hex[:8]}"
@@ -95,10 +99,12 @@ class Scenario:
             options |= {"storage_address": self.storage, "storage_threshold": "10KB"}
         if row["hook"]:
             options["smtp_hook"] = f"python://tests.support.conservation_hooks:{row['hook'].title()}Hook"
-        if row["smarthost"]:
+        if row["smarthost"] is True:
             options |= {"smarthost": "127.0.0.1", "smarthost_port": mx.port}
         else:
             options |= {"delivery_port": mx.port, "delivery_allow_private": "true"}
+        if not row["combine"]:
+            options["delivery_max_recipients"] = 1
         roles = ("receive", "deliver") if row["split"] else ("run",)
         self.processes = [Relay(directory, address, verb=role, name=role, **options) for role in roles]
 
@@ -120,6 +126,13 @@ class Scenario:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
+    def add_routes(self) -> None:
+        """Send all mail through a route that is down, and then through the second host of its fallback."""
+        down = f"127.0.0.1:{free_port()}"
+        self.command("route", "add", "backup", down, f"127.0.0.1:{self.mx.port}")
+        self.command("route", "add", "primary", down, "--fallback", "backup", "--domain", "example.com")
+        self.processes[-1].options["delivery-port"] = free_port()  # direct delivery would fail
+
     def depth(self, role: str) -> QueueDepth:
         """Return the depth of a queue."""
 
@@ -137,17 +150,19 @@ class Scenario:
         """Send every mail by SMTP."""
         with smtplib.SMTP("127.0.0.1", self.processes[0].port, "client.test", PATIENCE_S) as client:
             for number, mail in enumerate(MAILS):
-                recipients = ["first@example.com", "second@example.com", SUPPRESSED][: mail["recipients"]]
+                recipients = RECIPIENTS[: mail["recipients"]]
                 content = b"From: ada@example.org\r\nSubject: %d\r\n\r\n" % number + body_of(number)
                 assert client.sendmail("ada@example.org", recipients, content) == {}
                 self.accepted += [(recipient, number) for recipient in recipients]
 
     def run_script(self) -> None:
-        """Act as the consumer script until the inbox is empty."""
+        """Act as the consumer script until the inbox is empty. Meanwhile the server stalls, so that mail piles up."""
+        self.mx.loop.call_soon_threadsafe(self.mx.gate.clear)
         with connect(self.address, storage=self.storage) as queues:
             for message in islice(queues.consume(QUEUES["inbox"]), len(self.accepted)):
                 with message:
                     self._forward(message, queues)
+        self.mx.loop.call_soon_threadsafe(self.mx.gate.set)
 
     def _forward(self, message: Message, queues: Queues) -> None:
         number = message["number"] = int(message["extracted"]["subject"])
@@ -211,7 +226,9 @@ class Scenario:
     def verify(self) -> None:
         """Compare the ledger with the delivered mail, the results and the queues."""
         delivered = []
-        for arrival in self.mx.mail:
+        arrivals = [arrival for arrival in self.mx.mail if arrival.commands[1:]]
+        assert any(arrival.commands[2:] for arrival in arrivals) == self.row["combine"]
+        for arrival in arrivals:
             header, _, body = arrival.content.partition(b"\r\n\r\n")
             fields = email.message_from_bytes(header)
             number = int(fields["Subject"])
@@ -220,15 +237,15 @@ class Scenario:
             assert intact, f"{MAILS[number]} arrived damaged: {body[:80]!r}"
             assert fields["X-Hook"] == self.row["hook"]
             delivered += [(rcpt.partition("<")[2].partition(">")[0], number) for rcpt in arrival.commands[1:]]
-        assert Counter(delivered) == Counter(each for each in self.accepted if each[0] != SUPPRESSED)
+        assert Counter(delivered) == Counter(each for each in self.accepted if each[0] not in FAILURES)
 
         outcomes = []
         for line in map(json.loads, self.command("queue", "export", QUEUES["results"]).splitlines()):
             result = json.loads(line["body"])
             outcomes.append((result["recipient"], result["number"], line["headers"]["outcome"]))
-            assert ("suppress" in json.dumps(result["results"])) == (result["recipient"] == SUPPRESSED)
+            assert [attempt["state"] for attempt in result["results"]] == [FAILURES.get(result["recipient"], "message")]
         assert Counter(outcomes) == Counter(
-            (recipient, number, "failed" if recipient == SUPPRESSED else "delivered")
+            (recipient, number, "failed" if recipient in FAILURES else "delivered")
             for recipient, number in self.accepted
         )
         for role in ("inbox", "outbox", "dead"):
@@ -240,7 +257,7 @@ class Scenario:
 def mx() -> Iterator[FakeMx]:
     """The remote server, in a thread."""
     loop = asyncio.new_event_loop()
-    server = loop.run_until_complete(FakeMx().__aenter__())
+    server = loop.run_until_complete(FakeMx(Script(unknown_users=frozenset({UNKNOWN}))).__aenter__())
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     yield server
@@ -267,6 +284,8 @@ def test_accepted_mail_is_conserved(row: Row, mx: FakeMx, tmp_path: Path, reques
         scenario.processes[0].write_configuration()
         scenario.command("pause", "add", "--tag", "paused")
         scenario.command("suppress", "add", SUPPRESSED)
+        if row["smarthost"] == "route":
+            scenario.add_routes()
         scenario.start()
 
         scenario.submit()

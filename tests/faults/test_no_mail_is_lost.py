@@ -22,7 +22,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.instance import ROOT, Relay, Sink, wait_until
+from tests.support.instance import ROOT, Program, Relay, Sink, free_port, wait_until
 from tests.support.load import Ledger, Load, wait_for_arrivals
 from tests.support.other_program import OtherProgram
 from tests.support.patience import PATIENCE_S
@@ -77,6 +77,21 @@ class Trial:
         )  # fmt: skip
         self.kills: list[float] = []
 
+    def use_routes(self) -> None:
+        """Reach the sink only through the second host of a route's fallback. Call this before starting the relay."""
+        del self.relay.options["smtp-sink-address"]
+        self.relay.write_configuration()
+        down = f"127.0.0.1:{free_port()}"
+        for route in (
+            ("backup", down, f"127.0.0.1:{self.sink.port}"),
+            ("primary", down, "--fallback", "backup", "--domain", "example.com"),
+        ):
+            command = Program(
+                self.relay.folder, "route", "route", "add", *route, "--config", str(self.relay.configuration)
+            )
+            command.start()
+            assert command.wait() == 0, command.log.read_text()
+
     def wait_for_deliveries(self, count: int) -> None:
         """Wait until the sink has received *count* more messages."""
         goal = len(self.sink.notes()) + count
@@ -99,7 +114,13 @@ class Trial:
 
 @contextmanager
 def running(
-    folder: Path, kind: str, *, script: bool = False, faults: Sequence[str] = (), **options: object
+    folder: Path,
+    kind: str,
+    *,
+    script: bool = False,
+    routes: bool = False,
+    faults: Sequence[str] = (),
+    **options: object,
 ) -> Iterator[Trial]:
     """Run everything while the block lasts; *faults* are the sink's, *options* the relay's."""
     with ExitStack() as stack:
@@ -111,6 +132,8 @@ def running(
             node = stack.enter_context(running_node())  # its own: it is killed
             address = node.address
         path = Trial(folder, address, node, script=script, faults=faults, options=options)
+        if routes:
+            path.use_routes()
         for program in (path.sink, path.relay):
             stack.callback(program.cleanup)
             program.start()
@@ -148,9 +171,9 @@ def check(path: Trial, ledger: Ledger, others: Collection[str] = (), *, noted_af
     assert twice.keys() <= named, f"not named in the log: {twice.keys() - named}"
 
 
-async def load_while(path: Trial, disturb: list[str]) -> Ledger:
+async def load_while(path: Trial, disturb: list[str], *, recipients: int = 1) -> Ledger:
     """Send while everything in *disturb* is killed, a round each."""
-    load = Load(path.relay.port, pause_s=PAUSE_S)
+    load = Load(path.relay.port, pause_s=PAUSE_S * recipients, recipients=recipients)
     await asyncio.wait_for(load.sent(50), RECOVERY_S)
     for what in disturb:
         await asyncio.to_thread(path.wait_for_deliveries, DELIVERIES_PER_ROUND)
@@ -206,6 +229,17 @@ async def test_content_in_the_message_store_survives_kills(tmp_path: Path, kind:
         check(path, await load_while(path, ["receive", "deliver"] * max(1, ROUNDS // 2)))
         assert len(list((tmp_path / "store").glob("??/*"))) >= 50
         assert not [line for line in path.relay.events("delivery.failed") if line["state"] == "storage"]
+        assert not path.relay.events("bug")
+
+
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+async def test_combined_transactions_on_routes_survive_kills(tmp_path: Path, kind: str) -> None:
+    """Each message has five recipients, of which the server takes three at a time and defers some."""
+    faults = ["--reply", "rcpt=451 later", "--percent", "20", "--rule", "recipients: 3"]
+    with running(tmp_path, kind, routes=True, faults=faults) as path:
+        check(path, await load_while(path, ["deliver", "receive", "deliver"] * max(1, ROUNDS // 2), recipients=5))
+        assert max(len(note["forward-paths"]) for note in path.sink.notes()) == 3
+        assert path.relay.events("delivery.deferred")
         assert not path.relay.events("bug")
 
 

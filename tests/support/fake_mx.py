@@ -46,6 +46,7 @@ class Script:
         early: See above; when empty, nothing is said and nothing more read.
         byte_pause_s: Answers go out byte by byte with this pause between.
         idle_words: Said, unasked, behind the answer to each content.
+        unknown_users: Addresses that are rejected at RCPT and left out of ``Mail.commands``.
     """
 
     replies: dict[str, bytes | Sequence[bytes]] = field(default_factory=dict)
@@ -58,6 +59,7 @@ class Script:
     early: bytes = b"552 5.3.4 enough\r\n"
     byte_pause_s: float = 0.0
     idle_words: bytes = b""
+    unknown_users: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -108,6 +110,7 @@ class FakeMx:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
+        self.loop = asyncio.get_running_loop()
         self._server = await asyncio.start_server(self._accept, self.ip, self.port, ssl=self.secure)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
@@ -182,6 +185,9 @@ class _Dialog:
         verb = line.split(" ", 1)[0].upper()
         if verb == "BDAT":
             await self._take_chunk(line)
+            return
+        if verb == "RCPT" and line.partition("<")[2].partition(">")[0] in self._script.unknown_users:
+            await self._send(b"550 5.1.1 no such user\r\n")
             return
         if verb in ("MAIL", "RSET"):
             self._envelope = []

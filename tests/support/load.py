@@ -1,6 +1,6 @@
 """A load with a ledger: sends messages over SMTP and notes which were answered 250.
 
-Each message has a recipient of its own, so that whatever arrives can be told apart. A message that is refused or whose
+Each message has recipients of its own, so that whatever arrives can be told apart. A message that is refused or whose
 connection breaks is not sent again: only what was promised counts.
 """
 
@@ -36,12 +36,20 @@ class Load:
     """Sends over parallel sessions until stopped; each session waits *pause_s* between messages."""
 
     def __init__(
-        self, port: int, *, sessions: int = 8, size_bytes: int = 2000, prefix: str = "m", pause_s: float = 0
+        self,
+        port: int,
+        *,
+        sessions: int = 8,
+        size_bytes: int = 2000,
+        prefix: str = "m",
+        pause_s: float = 0,
+        recipients: int = 1,
     ) -> None:
         self.ledger = Ledger()
         self._port = port
         self._pause_s = pause_s
         self._prefix = prefix
+        self._recipients = recipients
         self._numbers = itertools.count(1)
         self._line = b"x" * 76 + b"\r\n"
         self._lines = max(1, size_bytes // len(self._line))
@@ -80,17 +88,18 @@ class Load:
             return
         await self._command(reader, writer, b"EHLO load.test\r\n")
         while self._running:
-            recipient = f"{self._prefix}{next(self._numbers)}@example.com"
-            envelope = f"MAIL FROM:<load@example.org>\r\nRCPT TO:<{recipient}>\r\nDATA\r\n".encode()
+            recipients = [f"{self._prefix}{next(self._numbers)}@example.com" for _ in range(self._recipients)]
+            rcpt_commands = "".join(f"RCPT TO:<{recipient}>\r\n" for recipient in recipients)
+            envelope = f"MAIL FROM:<load@example.org>\r\n{rcpt_commands}DATA\r\n".encode()
             writer.write(envelope)
-            replies = [await read_reply(reader) for _ in range(3)]
+            replies = [await read_reply(reader) for _ in range(2 + len(recipients))]
             if replies[-1][:3] != "354":
                 self._note(replies[-1])
                 return
-            writer.write(b"Subject: " + recipient.encode() + b"\r\n\r\n" + self._line * self._lines + b".\r\n")
+            writer.write(b"Subject: " + recipients[0].encode() + b"\r\n\r\n" + self._line * self._lines + b".\r\n")
             final = await read_reply(reader)
             if final.startswith("250"):
-                self.ledger.accepted.append(recipient)
+                self.ledger.accepted += recipients
                 await asyncio.sleep(self._pause_s)
             else:
                 self._note(final)
