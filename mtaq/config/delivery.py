@@ -180,6 +180,10 @@ class DeliverOptions:
             "processes of the instance. A `mtaq throttle` rule overrides it.")
     delivery_messages_per_connection: int = option(
         integer(1, 1_000_000), "100", reload=True, doc="Maximum number of messages per connection.")
+    delivery_max_recipients: int = option(
+        integer(1, 1000), "100", reload=True, rfc="RFC 5321 §4.5.3.1.8, RFC 9422",
+        doc="Maximum number of recipients per SMTP transaction. Identical messages for the same route are sent "
+            "together, and each recipient still gets its own result. 1 sends every message separately.")
     delivery_idle: int = option(
         seconds, "5", unit="seconds", reload=True, doc="How long an idle connection is kept open.")
     delivery_timeouts: DeliveryTimeouts = option(

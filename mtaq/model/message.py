@@ -104,11 +104,13 @@ class StoredBody(NamedTuple):
         blocks: Returns a blocking iterator. Corruption raises ``StoreError`` before the last block is yielded, so a
             complete read is always intact.
         stream: The async equivalent of ``blocks``.
+        key: Identifies the body: equal keys mean equal bytes. ``None`` if unknown.
     """
 
     size_bytes: int
     blocks: Callable[[], Iterator[bytes]]
     stream: Callable[[], AsyncIterator[bytes]]
+    key: StoredKey | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

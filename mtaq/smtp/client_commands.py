@@ -51,6 +51,7 @@ class Transaction:
         ret: The sender's RET parameter, if any.
         envid: The sender's decoded ENVID parameter, if any.
         dsn: NOTIFY and ORCPT per recipient; may be shorter than *forward_paths*.
+        copies: How many recipients the message was submitted for; ``None`` for an unknown number of several.
     """
 
     reverse_path: Address | None
@@ -69,6 +70,7 @@ class Transaction:
     ret: str | None = None
     envid: str | None = None
     dsn: tuple[RecipientDsn, ...] = ()
+    copies: int | None = 1
 
     @property
     def size_bytes(self) -> int:
@@ -86,6 +88,7 @@ class PeerExtensions:
         auth: SASL mechanisms, in upper case (RFC 4954).
         max_recipients: The limit per transaction (RFC 9422 RCPTMAX), if any.
         max_transactions: The limit per connection (MAILMAX), if any.
+        max_recipient_domains: The limit on different recipient domains (RCPTDOMAINMAX), if any.
     """
 
     pipelining: bool = False
@@ -101,6 +104,7 @@ class PeerExtensions:
     auth: frozenset[str] = frozenset()
     max_recipients: int | None = None
     max_transactions: int | None = None
+    max_recipient_domains: int | None = None
 
 
 def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
@@ -127,6 +131,7 @@ def parse_extensions(lines: Sequence[str]) -> PeerExtensions:
         auth=frozenset(keywords.get("AUTH", "").upper().split()),
         max_recipients=limits.get("RCPTMAX"),
         max_transactions=limits.get("MAILMAX"),
+        max_recipient_domains=limits.get("RCPTDOMAINMAX"),
     )
 
 

@@ -25,6 +25,7 @@ class Fields(TypedDict, total=False):
     changed: Annotated[str | None, "keys whose new value is in effect"]
     check: Annotated[str | None, "name of the check"]
     concerns: Annotated[str | None, "scope of a failure: message, recipient, host, site, or here (local)"]
+    connections: Annotated[int | None, "connection limit"]
     dkim: Annotated[str | None, "distinct DKIM results"]
     dmarc: Annotated[str | None, "DMARC result"]
     domain: Annotated[str | None, "affected domain"]
@@ -272,6 +273,12 @@ DELIVERY_TOKEN_FAILED = Event(
 DELIVERY_TOKEN_RESTORED = Event("delivery.token_restored", INFO, "A route gets OAuth2 access tokens again.", "route")
 DELIVERY_PLAINTEXT_AUTH = Event(
     "delivery.plaintext_auth", WARNING, "A named route may send its password without TLS.", "route"
+)
+DELIVERY_BACKOFF = Event(
+    "delivery.backoff",
+    WARNING,
+    "A site reported too high a `rate` or `concurrency`, so its connection limit was lowered. It recovers gradually.",
+    "site egress_source reason connections reply_code enhanced_code reply_text",
 )
 DELIVERY_PARKED = Event(
     "delivery.parked",
