@@ -12,6 +12,7 @@ Files are JSON lines named ``<share>.<start time>.<process>.jsonl``; ``telemetry
 from __future__ import annotations
 
 import os
+import re
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -43,6 +44,7 @@ CLEANUP_INTERVAL: Final = timedelta(minutes=5)
 #: The fraction of free disk space that the history must leave for mail.
 _RESERVED_FOR_MAIL: Final = 3 / 4
 _MODE: Final = 0o640
+_MESSAGE_ID_HEADER: Final = re.compile(rb"(?:\A|\n)(?i:message-id)[ \t]*:\s*(\S+)")
 
 
 @dataclass(slots=True)
@@ -58,6 +60,7 @@ class EventDetail:
         transcript: The SMTP transcript.
         subject: The subject; hooks and scripts may have set it to any type.
         counts: A report's counts per domain.
+        header_id: The ``Message-ID`` header, of any type; by default it is read from ``header_prefix``.
     """
 
     headers: Mapping[str, str | int | bool] = field(default_factory=dict)
@@ -68,6 +71,7 @@ class EventDetail:
     transcript: Sequence[Chunk] = ()
     subject: Any = None
     counts: Sequence[Sequence[str | int]] = ()
+    header_id: Any = None
 
 
 class HistoryLimits(NamedTuple):
@@ -202,6 +206,11 @@ def file_start_time(path: Path) -> datetime | None:
         return None
 
 
+def clean_header_id(value: Any) -> str:
+    """Return a ``Message-ID`` header without its angle brackets."""
+    return str(value or "").strip(" \t<>")[:MAX_SUBJECT_CHARS]
+
+
 def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Record | None]:
     """Return an event's history entry and, for a delivered message, its separate transcript entry."""
     if detail is None:
@@ -210,6 +219,13 @@ def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Rec
     for name in ("traceparent", "script"):
         if name in detail.headers:
             entry[name] = str(detail.headers[name])[:200]
+    header_id = detail.header_id
+    if header_id is None and detail.header_prefix:
+        match = _MESSAGE_ID_HEADER.search(detail.header_prefix)
+        if match is not None:
+            header_id = match[1].decode(errors="replace")
+    if header_id:
+        entry["header_id"] = clean_header_id(header_id)
     if detail.counts:
         entry["counts"] = [[*each] for each in detail.counts]
     if detail.properties is not None:

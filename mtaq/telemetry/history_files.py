@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from os import SEEK_END
 from pathlib import Path
@@ -56,20 +57,35 @@ class HistorySearch:
         self._deadline = time.monotonic() + timeout_s
 
     def find(
-        self, texts: Sequence[str], *, shares: Iterable[Share] = tuple(SHARES), limit: int = MAX_RESULTS
+        self,
+        texts: Sequence[str],
+        *,
+        shares: Iterable[Share] = tuple(SHARES),
+        limit: int = MAX_RESULTS,
+        matches: Callable[[Record], bool] | None = None,
     ) -> list[Record]:
-        """Return the events that contain any of *texts*, ignoring case, in chronological order."""
+        """Return the events that contain any of *texts*, ignoring ASCII case, in chronological order.
+
+        Args:
+            matches: Has the last word, before the limit applies. It also sees every line that is not ASCII, and all
+                lines if one of *texts* is empty.
+        """
+        if matches is not None and "" in texts:
+            texts = ["event"]  # a field of every event
         # Lowercasing both sides is several times faster than a case-insensitive search.
         escaped = [re.escape(orjson.dumps(text)[1:-1].lower()) for text in texts if text]
         if not escaped:
             return []
         pattern = re.compile(b"|".join(escaped))
+        non_ascii_pattern = pattern if matches is None else re.compile(b"|".join([*escaped, rb"[\x80-\xff]"]))
         records: list[Record] = []
         for path in self._files(shares):
             if len(records) >= limit or time.monotonic() > self._deadline:
                 self.is_truncated = True
                 break
-            records += _matching_lines(path, pattern, self._time_range)
+            lines = _matching_lines(path, pattern, non_ascii_pattern, self._time_range)
+            records += deque(filter(matches, lines), maxlen=limit + 1)
+        self.is_truncated |= len(records) > limit
         records.sort(key=lambda record: str(record.get("at", "")))
         return records[-limit:]
 
@@ -89,7 +105,10 @@ class HistorySearch:
 
 
 def _matching_lines(
-    path: Path, pattern: re.Pattern[bytes], time_range: tuple[datetime, datetime] | None = None
+    path: Path,
+    ascii_pattern: re.Pattern[bytes],
+    non_ascii_pattern: re.Pattern[bytes],
+    time_range: tuple[datetime, datetime] | None,
 ) -> Iterator[Record]:
     try:
         with path.open("rb") as file:
@@ -98,9 +117,10 @@ def _matching_lines(
                 seek_to_time(file, _format_timestamp(time_range[0] - _MAX_TIME_SKEW))
                 until = _format_timestamp(time_range[1] + _MAX_TIME_SKEW)
             while chunk := file.read(_CHUNK_BYTES) + file.readline():
-                if _read_timestamp(chunk) > until:
+                if read_timestamp(chunk) > until:
                     return
                 lowered, position = chunk.lower(), 0
+                pattern = ascii_pattern if chunk.isascii() else non_ascii_pattern
                 while match := pattern.search(lowered, position):
                     start = chunk.rfind(b"\n", 0, match.start()) + 1
                     position = chunk.find(b"\n", match.end()) + 1 or len(chunk)
@@ -115,7 +135,7 @@ def _format_timestamp(at: datetime) -> bytes:
     return f"{at:%Y-%m-%dT%H:%M:%S}".encode()
 
 
-def _read_timestamp(line: bytes) -> bytes:
+def read_timestamp(line: bytes) -> bytes:
     """Return the timestamp at the start of *line*; empty if the line is truncated."""
     match = _FIND_TIME(line, 0, 200)
     return match[1] if match else b""
@@ -131,7 +151,7 @@ def seek_to_time(file: BinaryIO, timestamp: bytes) -> None:
         middle = (low + high) // 2
         file.seek(middle)
         file.readline()
-        low, high = (middle, high) if b"" < _read_timestamp(file.readline()) < timestamp else (low, middle)
+        low, high = (middle, high) if b"" < read_timestamp(file.readline()) < timestamp else (low, middle)
     file.seek(low)
     if low:
         file.readline()

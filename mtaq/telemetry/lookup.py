@@ -6,7 +6,7 @@ proportional to the size of the history, so run this in a thread or a CLI comman
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ from mtaq.telemetry.query import Query
 #: Maximum message traces per search.
 MAX_MESSAGES = 100
 #: Filters to search by, most selective first. The remaining filters only narrow the results.
-_FILTERS_BY_SELECTIVITY = ("id", "address", "to", "from", "text", "ip", "tag", "site", "event")
+_FILTERS_BY_SELECTIVITY = ("id", "message-id", "address", "to", "from", "subject", "text", "ip", "tag", "site", "event")
 
 
 #: Filters that select recipients within a transaction.
@@ -42,30 +42,33 @@ class TraceSearchResult(NamedTuple):
 def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> TraceSearchResult:
     """Return the traces of the newest messages that match *query* in the history *directory*."""
     search = HistorySearch(directory)
-    hits = [record for record in search.find(search_strings(query)) if "event" in record and query.matches(record)]
+    hits = search.find(search_strings(query), matches=lambda record: "event" in record and query.matches(record))
     message_ids, ids = newest_messages(hits, limit)
-    trace_ids = {str(record["traceparent"])[3:35] for record in hits if record.get("traceparent")}
+    newest = [record for record in hits if record.get("message_id") in message_ids]
+    trace_ids = {str(record["traceparent"])[3:35] for record in newest if record.get("traceparent")}
     rejected = [record for record in hits if not record.get("message_id")][-limit:]
     records = [*rejected, *search.find([*ids, *trace_ids])]
     recipient_query = Query(tuple(term for term in query.terms if term.kind in _RECIPIENT_FILTERS))
+    header_ids = {record["message_id"]: record["header_id"] for record in records if "header_id" in record}
     message_traces = [
         trace
         for trace in build_traces(records)
-        if not trace.message_id or _is_match(trace, message_ids, recipient_query)
+        if not trace.message_id or _is_match(trace, message_ids, recipient_query, header_ids)
     ]
-    return TraceSearchResult(message_traces[-limit:], records, search.is_truncated or len(message_traces) > limit)
+    is_truncated = search.is_truncated or len(message_traces) > limit or len(newest) + len(rejected) < len(hits)
+    return TraceSearchResult(message_traces[-limit:], records, is_truncated)
 
 
 def search_strings(query: Query) -> list[str]:
-    """Return strings such that every event matching *query* contains at least one."""
+    """Return strings such that every event matching *query* contains at least one, or is not ASCII."""
     for kind in _FILTERS_BY_SELECTIVITY:
         values = [term.value for term in query.terms if term.kind == kind and not term.negated]
         if kind in ("id", "address"):
             values = [transaction_id_of(value) for value in values]
         values = [max(value.split("*"), key=len).strip("<>") for value in values]
-        if values and all(values):
+        if values and all(values) and not (kind == "event" and "waiting" in values):
             return values
-    return ['"event":']
+    return [""]
 
 
 def newest_messages(hits: Sequence[Record], limit: int) -> tuple[set[str], list[str]]:
@@ -76,10 +79,11 @@ def newest_messages(hits: Sequence[Record], limit: int) -> tuple[set[str], list[
     return set(message_ids[:limit]), list(dict.fromkeys(map(transaction_id_of, message_ids[:limit])))
 
 
-def _is_match(trace: MessageTrace, ids: Container[str], recipient_query: Query) -> bool:
+def _is_match(trace: MessageTrace, ids: Container[str], recipient_query: Query, header_ids: Mapping[str, str]) -> bool:
     """Return whether *trace* belongs to a matched message or transaction and satisfies *recipient_query*."""
     if trace.message_id not in ids and transaction_id_of(trace.message_id) not in ids:
         return False
     renamed = [change.before or "" for step in trace.steps for change in step.changed if change.name == "recipient"]
     envelope = {"forward_path": " ".join([trace.recipient, *renamed]), "reverse_path": trace.sender}
-    return recipient_query.matches({**envelope, "message_id": trace.message_id})
+    header_id = header_ids.get(trace.message_id) or header_ids.get(transaction_id_of(trace.message_id))
+    return recipient_query.matches({**envelope, "message_id": trace.message_id, "header_id": header_id})

@@ -13,8 +13,10 @@ from typing import Any, Literal, NamedTuple
 from mtaq.model.times import humanize_duration
 from mtaq.telemetry.event_types import EVENTS
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.query import split_recipients
 from mtaq.telemetry.shape import Difference, diff_shapes
 from mtaq.telemetry.status_text import (
+    NOTE_OUTCOMES,
     MessageStatus,
     build_customer_reply,
     build_headline,
@@ -43,6 +45,7 @@ _HOLD_REASONS = {
     "full": "other messages are queued for the same site",
     "pause": "delivery is paused",
     "warm-up": "today's warm-up cap was reached",
+    "storage": "the message store is unavailable",
     "scheduled": "the sender scheduled it for later",
 }
 
@@ -74,7 +77,8 @@ class MessageTrace(NamedTuple):
 
     Attributes:
         message_id: Empty for a rejected message.
-        outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped`` or ``waiting``.
+        outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped``, ``purged``, ``consumed``,
+            ``unknown`` or ``waiting``.
         headline: The delivery status in one sentence.
         answer: The status as a reply that can be sent to the sender or recipient.
         steps: The steps in chronological order.
@@ -159,7 +163,7 @@ def _trace_id_of(record: Record) -> str:
 
 
 def _recipients(record: Record) -> list[str]:
-    return list(dict.fromkeys(str(record.get("forward_path") or "").split()))
+    return list(dict.fromkeys(split_recipients(record)))
 
 
 def _build_trace(
@@ -178,21 +182,13 @@ def _build_trace(
         steps.append(_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
     sources = [*reversed(events), inbound or {}]
-    last = next((event for event in reversed(events) if event.get("outcome") in _TONES), None)
-    held = next((event for event in reversed(events) if event.get("event") == "delivery.parked"), None)
-    if held is not None and (last is None or event_time(held) > event_time(last)):
-        last = held
-    dead = next((event for event in reversed(events) if event.get("event") == "outbox.dead"), None)
-    if dead is not None and (
-        last is None or (last.get("outcome") not in _FINAL_OUTCOMES and event_time(dead) >= event_time(last))
-    ):
-        last = dead
+    last = _find_deciding_event(events)
     trace = MessageTrace(
         message_id=message_id,
         subject=_first_value(sources, "subject"),
         sender=_first_value(sources, "reverse_path"),
         recipient=recipient or _first_value([event for event in sources if event is not inbound], "forward_path"),
-        outcome="waiting" if last is None else str(last.get("outcome") or "waiting"),
+        outcome=_outcome_of(last or {}),
         headline="",
         answer="",
         steps=steps,
@@ -200,6 +196,28 @@ def _build_trace(
     if inbound is not None and inbound.get("event") == "message.dropped":
         trace = trace._replace(outcome="dropped")
     return trace._replace(headline=build_headline(trace, last), answer=build_customer_reply(status_of(trace, last)))
+
+
+def _find_deciding_event(events: Sequence[Record]) -> Record | None:
+    """Return the event that determines a message's status, or ``None`` if nothing has happened to it yet."""
+    last: Record | None = None
+    for event in events:
+        name, previous = event.get("event"), (last or {}).get("event")
+        is_finished = last is not None and last.get("outcome") in _FINAL_OUTCOMES
+        if name == "message.injected":  # the ID may have been used before
+            last = None
+        elif name == "message.consumed":
+            last = last or event
+        elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled"):
+            last = last if is_finished or previous == "message.purged" else event
+        elif event.get("outcome") in _TONES or name == "delivery.parked":
+            is_cancelling = previous == "message.cancelled" and event.get("outcome") not in _FINAL_OUTCOMES
+            last = last if is_cancelling else event
+    return last
+
+
+def _outcome_of(last: Record) -> str:
+    return NOTE_OUTCOMES.get(str(last.get("event"))) or str(last.get("outcome") or "waiting")
 
 
 def _first_value(records: Iterable[Record], name: str) -> str:
@@ -281,9 +299,14 @@ def _event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Li
         return TraceStep(at, name, title, _describe_attempt(event), _TONES[event["outcome"]], number, transcript)
     if name == "delivery.parked":
         explanation = _HOLD_REASONS.get(str(event.get("reason")), str(event.get("reason")))
-        return TraceStep(
-            at, name, "Held", f"Until {format_timestamp(event.get('next_attempt_at'))}: {explanation}.", "held"
-        )
+        until = "Until resumed" if event.get("reason") == "pause" else None  # its time is only that of the next check
+        until = until or f"Until {format_timestamp(event.get('next_attempt_at'))}"
+        title = "Scheduled" if event.get("reason") == "scheduled" else "Held"
+        return TraceStep(at, name, title, f"{until}: {explanation}.", "held")
+    if name in _NOTE_STEPS:
+        title, text = _NOTE_STEPS[name]
+        by = f" by {event['user']}" if event.get("user") else ""
+        return TraceStep(at, name, title, text.format(by=by, queue=event.get("queue")))
     reason = f" {event['reason']}." if event.get("reason") else ""
     if name == "message.returned":
         return TraceStep(
@@ -296,6 +319,13 @@ def _event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Li
     return TraceStep(at, name, title, f"{_EVENT_DESCRIPTIONS.get(name, '')}{reason}".strip())
 
 
+_NOTE_STEPS = {
+    "message.injected": ("Injected", "Queued in {queue}{by}."),
+    "message.cancelled": ("Cancelled", "Cancellation was requested{by}."),
+    "message.purged": ("Purged", "Deleted from {queue}{by}."),
+    "message.consumed": ("Consumed", "A script took it from {queue}."),
+    "message.missing": ("Missing", "It is no longer in the outbox, and this host recorded no result."),
+}
 _DSN_PHRASES = {"failure": "could not be delivered", "delay": "is delayed", "success": "was delivered"}
 
 

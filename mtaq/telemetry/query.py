@@ -1,13 +1,15 @@
 """The event filter syntax of the console, ``mtaq tail`` and ``mtaq trace``.
 
-Example: ``to:ann@example.com event:deferred -site:google``. Terms of the same kind are ORed, different kinds are ANDed,
-and ``-`` negates. The kind of a bare term is inferred. Only an invalid time, code or event name raises ``QueryError``.
+Example: ``to:ann@example.com event:deferred -site:google``. All words must match. Other terms of the same kind are
+ORed, different kinds are ANDed, and ``-`` negates. The kind of a bare term is inferred. Only an invalid time, code or
+event name raises ``QueryError``.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+import unicodedata
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
@@ -21,18 +23,27 @@ from mtaq.telemetry.event_types import EVENTS
 FILTERS: dict[str, str] = {
     "to": "recipient address, or part of one",
     "from": "sender address, or part of one; `from:<>` for bounces",
+    "subject": "part of the subject",
     "site": "site or MX hostname, or part of one",
     "tag": "message tag",
     "event": "event name: `deferred` or `delivery.deferred`",
     "code": "reply code, enhanced status code or prefix: `451`, `4xx`, `5.7`",
     "since": "start time: `2h`, `7d`, `14:00`, `2026-12-15`",
+    "until": "end time, as for `since`; a date includes that whole day",
     "id": "message, transaction or session ID",
+    "message-id": "the `Message-ID` header",
 }
 """Each filter name with its help text."""
 
+TIME_FILTERS = ("since", "until")
+
 Record = Mapping[str, Any]
 
-_TOKEN = re.compile(r'(-?)(?:([a-z]+):)?(?:"([^"]*)"?|(\S+))')
+_TOKEN = re.compile(r'(-?)(?:([A-Za-z]+(?:-[A-Za-z]+)?):)?(?:"([^"]*)"?|(\S+))')
+#: The space in a pasted header line.
+_HEADER_SPACE = re.compile(r"(?<=\bmessage-id:)\s+|(?<=\bsubject:)\s+", re.IGNORECASE)
+#: An address in a space-separated list. A quoted local part may contain spaces.
+_LISTED_ADDRESS = re.compile(r'"(?:[^"\\]|\\.)*"\S*|\S+')
 #: An address with a display name, as copied from a mail client.
 _NAME_ADDR = re.compile(r"""\s*(?:[^<>@:]*|"[^<>"]*"\s*)<([^<>\s@]+@[^<>\s@]+)>[\s,;]*""")
 _AGE = re.compile(r"([0-9]{1,6})\s*(s|m|h|d|w)", re.ASCII)
@@ -41,6 +52,14 @@ _CODE = re.compile(r"[245](?:[0-9x]{0,2}|\.[0-9]{1,3}(?:\.[0-9]{1,3})?)", re.ASC
 _ID = re.compile(r"[^@\s]+\.[0-9]+|[A-Za-z0-9-]+\.[0-9a-v]{26}", re.ASCII)
 #: Event names and their components, plus ``waiting`` for messages without a final result.
 _EVENTS = {"waiting", *(word for event in EVENTS for word in (event.name, *event.name.split(".")))}
+_EVENT_ALIASES = {
+    "bounced": "failed",
+    "rejected": "refused",
+    "held": "parked",
+    "queued": "waiting",
+    "sent": "delivered",
+}
+_WAITING_EVENTS = ("message.accepted", "message.injected", "delivery.deferred", "delivery.parked")
 #: The fields searched by free-text terms.
 _TEXT_FIELDS = (
     "subject", "forward_path", "reverse_path", "site", "mx_host", "tags", "reply_text", "reason", "event", "user",
@@ -90,16 +109,16 @@ class Query:
     Attributes:
         terms: All terms in order, including ``since:``.
         since: The earliest event time, or ``None`` for no limit.
+        until: The time before which events must have happened, or ``None`` for no limit.
     """
 
-    def __init__(self, terms: tuple[Term, ...] = (), since: datetime | None = None) -> None:
+    def __init__(
+        self, terms: tuple[Term, ...] = (), since: datetime | None = None, until: datetime | None = None
+    ) -> None:
         self.terms = terms
         self.since = since
-        terms_by_kind: dict[str, list[Term]] = {}
-        for term in terms:
-            if not term.negated and term.kind != "since":
-                terms_by_kind.setdefault(term.kind, []).append(term)
-        self._required = [(_MATCHERS[kind], [term.value for term in group]) for kind, group in terms_by_kind.items()]
+        self.until = until
+        self._required = [(_MATCHERS[group[0].kind], [term.value for term in group]) for group in group_terms(terms)]
         self._excluded = [(_MATCHERS[term.kind], term.value) for term in terms if term.negated]
 
     def __str__(self) -> str:
@@ -109,10 +128,32 @@ class Query:
         """Return whether a log record matches the query."""
         if self.since is not None and _parse_event_time(record.get("at")) < self.since:
             return False
+        if self.until is not None and _parse_event_time(record.get("at")) >= self.until:
+            return False
         for matches, values in self._required:
             if not any(matches(record, value) for value in values):
                 return False
         return not any(matches(record, value) for matches, value in self._excluded)
+
+
+def group_terms(terms: Iterable[Term]) -> list[list[Term]]:
+    """Group the terms so that a match needs one term of each group. Times and negated terms are left out."""
+    groups: dict[object, list[Term]] = {}
+    for term in terms:
+        if not term.negated and term.kind not in TIME_FILTERS:
+            groups.setdefault(term if term.kind in ("text", "subject") else term.kind, []).append(term)
+    return list(groups.values())
+
+
+def fold_case(text: str) -> str:
+    """Normalize *text* for comparisons that ignore case and Unicode composition."""
+    return text.lower() if text.isascii() else unicodedata.normalize("NFKC", text).casefold()
+
+
+def split_recipients(record: Record) -> list[str]:
+    """Return the addresses in an event's ``forward_path``."""
+    text = str(record.get("forward_path") or "")
+    return _LISTED_ADDRESS.findall(text) if '"' in text else text.split()
 
 
 def parse_query(text: str, *, now: datetime) -> Query:
@@ -122,18 +163,23 @@ def parse_query(text: str, *, now: datetime) -> Query:
         now: The timezone-aware reference for relative times.
 
     Raises:
-        QueryError: A time, code or event name is invalid, or ``since:`` is negated.
+        QueryError: A time, code or event name is invalid, or a time is negated.
     """
     terms: list[Term] = []
-    since: datetime | None = None
+    times: dict[str, datetime] = {}
     if (name_addr := _NAME_ADDR.fullmatch(text)) is not None:
         text = name_addr[1]
-    for match in _TOKEN.finditer(text):
+    for match in _TOKEN.finditer(_HEADER_SPACE.sub("", text)):
         minus, kind, quoted, unquoted = match.groups()
         value = (unquoted if quoted is None else quoted).lower()
+        kind = kind and kind.lower()
         if kind is not None and kind not in FILTERS:  # such as "re: invoice" or a URL
             kind, value = None, f"{kind}:{value}"
-        if "@" in value and quoted is None:  # strip punctuation around a pasted address
+        if kind == "message-id":
+            value = value.strip("<>")
+        elif kind == "event":
+            value = _EVENT_ALIASES.get(value, value)
+        elif "@" in value and quoted is None:  # strip punctuation around a pasted address
             value = _normalize_address(value.removeprefix("mailto:").strip("<>,;"))
         if kind is None:
             kind = "text" if quoted is not None else _infer_kind(value)
@@ -142,15 +188,14 @@ def parse_query(text: str, *, now: datetime) -> Query:
         elif kind == "event" and value not in _EVENTS:
             suggestion = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
             raise QueryError(match[0], f"{match[0]} is not an event. Try {minus}event:{suggestion}")
-        elif kind == "since":
+        elif kind in TIME_FILTERS:
             if minus:
-                raise QueryError(
-                    match[0], f"{match[0]} is not valid: since cannot be negated. Try since:2h for the last two hours"
-                )
-            since = _parse_since(value, now, match[0])
+                other = "until" if kind == "since" else "since"
+                raise QueryError(match[0], f"{match[0]} is not valid: {kind} cannot be negated. Try {other}:{value}")
+            times[kind] = _parse_time(kind, value, now, match[0])
         if value or kind in ("from", "to"):
             terms.append(Term(kind, value, bool(minus)))
-    return Query(tuple(terms), since)
+    return Query(tuple(terms), **times)
 
 
 def _normalize_address(address: str) -> str:
@@ -172,7 +217,7 @@ def _infer_kind(value: str) -> str:
     return "ip"
 
 
-def _parse_since(value: str, now: datetime, token: str) -> datetime:
+def _parse_time(kind: str, value: str, now: datetime, token: str) -> datetime:
     if age := _AGE.fullmatch(value):
         try:
             return now - timedelta(**{_AGE_UNITS[age[2]]: int(age[1])})
@@ -184,8 +229,10 @@ def _parse_since(value: str, now: datetime, token: str) -> datetime:
             moment = now.astimezone(UTC).replace(hour=hour, minute=minute, second=0, microsecond=0)
             return moment if moment <= now else moment - timedelta(days=1)
         moment = datetime.fromisoformat(value.upper())
-    except ValueError:
-        message = f"{token} is not a time. Try since:2h, since:7d, since:14:00 or since:2026-12-15 (UTC)"
+        if kind == "until" and len(value) <= len("2026-12-15"):
+            moment += timedelta(days=1, microseconds=-1)
+    except (ValueError, OverflowError):
+        message = f"{token} is not a time. Try {kind}:2h, {kind}:7d, {kind}:14:00 or {kind}:2026-12-15 (UTC)"
         raise QueryError(token, message) from None
     return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
 
@@ -214,7 +261,7 @@ def matches_address(value: str, pattern: str) -> bool:
 
 
 def _match_to(record: Record, pattern: str) -> bool:
-    return any(matches_address(value, pattern) for value in str(record.get("forward_path") or "").split())
+    return any(matches_address(value, pattern) for value in split_recipients(record))
 
 
 def _match_from(record: Record, pattern: str) -> bool:
@@ -229,12 +276,12 @@ def _match_site(record: Record, pattern: str) -> bool:
 
 
 def _match_tag(record: Record, pattern: str) -> bool:
-    return pattern in str(record.get("tags") or "").lower().split(",")
+    return fold_case(pattern) in fold_case(str(record.get("tags") or "")).split(",")
 
 
 def _match_event(record: Record, pattern: str) -> bool:
     name = str(record.get("event"))
-    return pattern == name or pattern in name.split(".")
+    return pattern == name or pattern in name.split(".") or (pattern == "waiting" and name in _WAITING_EVENTS)
 
 
 def _match_code(record: Record, pattern: str) -> bool:
@@ -248,11 +295,18 @@ def _match_id(record: Record, pattern: str) -> bool:
     value = str(record.get("message_id") or "").lower()
     if value and (value == pattern or value.startswith(f"{pattern}.") or pattern.startswith(f"{value}.")):
         return True
-    return str(record.get("session_id") or "").lower() == pattern
+    return str(record.get("session_id") or "").lower() == pattern or _match_header_id(record, pattern)
+
+
+def _match_header_id(record: Record, pattern: str) -> bool:
+    return str(record.get("header_id") or "").lower() == pattern
 
 
 def _match_text(record: Record, pattern: str) -> bool:
-    return any(pattern in str(record[name]).lower() for name in _TEXT_FIELDS if record.get(name))
+    if str(record.get("message_id") or "").lower() == pattern:
+        return True
+    pattern = fold_case(pattern)
+    return any(pattern in fold_case(str(record[name])) for name in _TEXT_FIELDS if record.get(name))
 
 
 _MATCHERS: dict[str, Callable[[Record, str], bool]] = {
@@ -263,6 +317,8 @@ _MATCHERS: dict[str, Callable[[Record, str], bool]] = {
     "event": _match_event,
     "code": _match_code,
     "id": _match_id,
+    "message-id": _match_header_id,
+    "subject": lambda record, wanted: fold_case(wanted) in fold_case(str(record.get("subject") or "")),
     "address": lambda record, wanted: (
         _match_to(record, wanted) or _match_from(record, wanted) or _match_id(record, wanted)
     ),

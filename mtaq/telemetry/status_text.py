@@ -6,17 +6,33 @@ A summary never claims that a message reached an inbox; mtaq only knows that a s
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mtaq.model.times import humanize_duration
-from mtaq.telemetry.event_types import REPEATED
+from mtaq.telemetry.event_types import CANCELLED, REPEATED
 from mtaq.telemetry.events import Record
 
 if TYPE_CHECKING:
     from mtaq.telemetry.message_trace import MessageTrace
 
+#: The outcomes of messages that left their queue without a delivery result, by event.
+NOTE_OUTCOMES = {"message.purged": "purged", "message.consumed": "consumed", "message.missing": "unknown"}
+#: The cause of a failure due to the suppression list.
+SUPPRESSED = "suppressed"
+
+_HEADLINES = {
+    "dropped": "Accepted, then dropped by a hook.",
+    "purged": "Deleted from the queue by an operator.",
+    "consumed": "Consumed by your script, with no delivery attempt on this host.",
+    "unknown": "Unknown: the message left the outbox, but this host recorded no result.",
+    "cancelling": "Cancelled; the message will not be sent, and its result is pending.",
+    "paused": "On hold: delivery is paused.",
+    CANCELLED: "Cancelled by an operator.",
+    SUPPRESSED: "Not sent: the recipient is on the suppression list.",
+    REPEATED: "Duplicate of an earlier message; it was not sent twice.",
+}
 #: Plain-language explanations of enhanced status codes (RFC 3463 §3).
 _STATUS_EXPLANATIONS = {
     "1.1": "the address does not exist",
@@ -49,19 +65,20 @@ def build_headline(trace: MessageTrace, last: Record | None) -> str:
     )
     if trace.steps[0].event != "message.accepted":
         elapsed_text = ""
-    if trace.outcome == "dropped":
-        return "Accepted, then dropped by a hook."
+    if (headline := _HEADLINES.get(status_of(trace, last).outcome)) is not None:
+        return headline
+    if last is None and trace.steps[0].event == "message.injected":
+        return "Queued, with no delivery attempt yet."
     if last is None:
         return "Received, with no delivery attempt yet: the message is queued or being processed by your script."
     if last.get("event") == "delivery.parked":
-        return f"Held until {format_timestamp(last.get('next_attempt_at'))}."
+        label = "Scheduled for" if last.get("reason") == "scheduled" else "Held until"
+        return f"{label} {format_timestamp(last.get('next_attempt_at'))}."
     if last.get("event") == "outbox.dead":
         return f"Could not be processed and was moved to the queue {last.get('queue')}: {last.get('reason')}."
     number = last.get("attempt")
     attempts = number if isinstance(number, int) and number > 0 else 1
     ordinal = format_ordinal(attempts)
-    if last.get("reason") == REPEATED:
-        return "Duplicate of an earlier message; it was not sent twice."
     if trace.outcome == "delivered":
         return f"Delivered on the {ordinal} attempt{elapsed_text}."
     if trace.outcome == "deferred":
@@ -77,8 +94,8 @@ class MessageStatus(NamedTuple):
 
     Attributes:
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused`` (rejected by the SMTP server), ``dropped`` (by
-            local policy), ``repeated`` (a duplicate), ``held``, ``dead`` (dead-lettered) or ``waiting`` (not attempted
-            yet).
+            local policy), ``repeated`` (a duplicate), ``held``, ``paused``, ``dead`` (dead-lettered), ``cancelling``,
+            ``cancelled``, ``suppressed``, a value of ``NOTE_OUTCOMES``, or ``waiting`` (not attempted yet).
         at: The time of the outcome.
         host: The remote server that replied, if any.
         site: The destination site.
@@ -103,8 +120,9 @@ def status_of(trace: MessageTrace, last: Record | None) -> MessageStatus:
     initial = MessageStatus("waiting", trace.recipient, trace.subject, trace.steps[0].at)
     if trace.outcome == "dropped" or last is None:
         return initial._replace(outcome="dropped" if trace.outcome == "dropped" else "waiting")
-    outcomes = {"delivery.parked": "held", "outbox.dead": "dead"}
-    final_outcome = REPEATED if last.get("reason") == REPEATED else trace.outcome
+    held = "paused" if last.get("reason") == "pause" else "held"
+    outcomes = {"delivery.parked": held, "outbox.dead": "dead", "message.cancelled": "cancelling"}
+    final_outcome = failure_cause(last) or trace.outcome
     return initial._replace(
         outcome=outcomes.get(str(last.get("event")), final_outcome),
         at=event_time(last),
@@ -115,6 +133,13 @@ def status_of(trace: MessageTrace, last: Record | None) -> MessageStatus:
         reply_text=str(last.get("reply_text") or ""),
         next_at=_parse_time(last.get("next_attempt_at")),
     )
+
+
+def failure_cause(event: Mapping[str, Any]) -> str:
+    """Return why mtaq chose not to send a message (cancelled, repeated or suppressed), or an empty string."""
+    if event.get("state") == "suppression":
+        return SUPPRESSED
+    return str(event["reason"]) if event.get("reason") in (CANCELLED, REPEATED) else ""
 
 
 def build_customer_reply(status: MessageStatus) -> str:
@@ -136,6 +161,16 @@ def build_customer_reply(status: MessageStatus) -> str:
             return f"{description} was received on {timestamp} and is being processed."
         case "held":
             return f"{description} is queued and will be sent on or after {format_timestamp(status.next_at)}."
+        case "paused":
+            return f"{description} is on hold and has not been sent yet."
+        case "cancelling" | "cancelled" | "purged":
+            return f"{description} was cancelled on {timestamp} and will not be delivered."
+        case "suppressed":  # the reply text is the operator's internal note
+            return f"{description} was not sent because the address is on our suppression list."
+        case "consumed":
+            return f"{description} was received and handed over to our application."
+        case "unknown":
+            return f"{description} has left our queue, but we have no record of its delivery."
         case "dead":
             return (
                 f"{description} has not been sent because of a problem on our side. "

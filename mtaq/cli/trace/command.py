@@ -11,6 +11,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from mtaq.admin.history import describe_content, describe_envelope
 from mtaq.broker.port import Broker
 from mtaq.cli.helpers import read_database
 from mtaq.cli.parser import Subparsers
@@ -123,14 +124,10 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
 
     def visit(message: ScannedMessage) -> None:
         raw = message.body.lower() + message.correlation_id.lower().encode()
-        if not any(text in raw for text in texts):
+        if raw.isascii() and not any(text in raw for text in texts):
             return
         mail = QueuedMail(message)
-        known_fields = {
-            "message_id": mail.id,
-            "forward_path": mail.recipient,
-            "reverse_path": mail.properties.get("envelope"),
-        }
+        known_fields = describe_envelope(mail.properties) | describe_content(mail.properties) | {"message_id": mail.id}
         if query.matches({"at": utc_now(), **known_fields}):
             rows.append(_queued_row(mail))
 

@@ -63,7 +63,7 @@ def search(
             for raw in _read_lines(path):
                 remaining_bytes -= len(raw)
                 lowered = raw.lower()
-                if any(needle in lowered for needle in needles):
+                if any(needle in lowered for needle in needles) or not raw.isascii():
                     record = _parse_record(raw)
                     if record is not None and (predicate(record) if predicate else belongs_to(record, texts)):
                         lines.append(Line(str(path), record))

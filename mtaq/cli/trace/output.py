@@ -12,7 +12,9 @@ from mtaq.cli.terminal import sanitize_text
 from mtaq.telemetry.message_trace import MessageTrace, TraceStep
 from mtaq.telemetry.status_text import shorten_subject
 
-_SYMBOLS = {"delivered": "✓", "deferred": "…", "waiting": "…", "failed": "✗", "refused": "✗", "dropped": "✗"}
+_SYMBOLS = {"delivered": "✓", "deferred": "…", "waiting": "…"} | dict.fromkeys(
+    ("failed", "refused", "dropped", "purged"), "✗"
+)
 _WIDTH = 110
 _INDENT = 14
 

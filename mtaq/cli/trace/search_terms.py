@@ -12,7 +12,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.telemetry.query import FILTERS, Query, QueryError, parse_query
 
 #: Options whose value is a separate argument.
-_OPTIONS_WITH_VALUE = ("--config", "--log")
+_OPTIONS_WITH_VALUE = ("--config", "--log", "--id")
 
 
 def add_search_command(
@@ -55,4 +55,4 @@ def _restore_quotes(term: str) -> str:
     if '"' in term or " " not in term or re.search(rf"\s-?({'|'.join(FILTERS)}):", term):
         return term
     field_name, colon, value = term.partition(":")
-    return f'{field_name}:"{value}"' if colon and field_name.lstrip("-").isalpha() else f'"{term}"'
+    return f'{field_name}:"{value}"' if colon and field_name.replace("-", "").isalpha() else f'"{term}"'

@@ -74,7 +74,7 @@ def test_a_message_with_two_attempts():
         (
             [ACCEPTED, {**DEFERRED, "event": "delivery.parked", "outcome": None, "reason": "pause"}],
             "waiting",
-            "is queued",
+            "on hold",
         ),
         (
             [ACCEPTED, {"at": DEFERRED["at"], "event": "outbox.dead", "message_id": f"{ID}.1", "queue": "dead",

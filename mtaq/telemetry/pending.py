@@ -1,0 +1,101 @@
+"""Find the unfinished messages in the history, without the console's index."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.history_files import list_history_files, parse_line
+from mtaq.telemetry.query import split_recipients
+from mtaq.telemetry.status_text import event_time
+
+#: Marks the IDs that the console assigns to messages without one.
+SYNTHETIC_ID_PREFIX = "no-id-"
+#: A message that a script consumed this recently may still be on its way to a first delivery attempt.
+IN_FLIGHT_PERIOD = timedelta(minutes=30)
+
+_UNFINISHED = frozenset({"message.injected", "delivery.deferred", "delivery.parked", "outbox.dead"})
+_FINISHED = frozenset({"delivery.delivered", "delivery.failed", "message.purged", "message.missing"})
+_KEPT_FIELDS = (
+    "event", "message_id", "reverse_path", "forward_path", "tags", "subject", "header_id", "site", "mx_host", "peer_ip",
+    "egress_source", "reply_code", "enhanced_code", "reply_text", "reason",
+)  # fmt: skip
+
+
+class PendingMessage(NamedTuple):
+    """A message without a final result.
+
+    Attributes:
+        id: Empty or synthetic if the message has none.
+        tags: Separated by commas.
+        is_with_script: Whether it has yet to pass the consumer script, which may change its recipient.
+        is_consumed: Whether the script has already taken it from its queue.
+        is_dead: Whether it is a dead letter.
+    """
+
+    id: str
+    recipient: str
+    sender: str
+    tags: str
+    is_with_script: bool = False
+    is_consumed: bool = False
+    is_dead: bool = False
+
+    @classmethod
+    def from_record(cls, record: Record) -> PendingMessage:
+        """Build it from history fields."""
+        id, recipient, sender, tags = (
+            str(record.get(name) or "") for name in ("message_id", "forward_path", "reverse_path", "tags")
+        )
+        event = record.get("event")
+        is_consumed = event == "message.consumed"
+        is_with_script = is_consumed or event == "message.accepted"
+        return cls(id, recipient, sender, tags, is_with_script, is_consumed, is_dead=event == "outbox.dead")
+
+
+def read_history(directory: Path) -> Iterator[Record]:
+    """Yield all message events in chronological order."""
+    return heapq.merge(*map(_read_file, list_history_files(directory, ("mail",))), key=event_time)
+
+
+def _read_file(path: Path) -> Iterator[Record]:
+    try:
+        with path.open("rb") as file:
+            yield from filter(None, map(parse_line, file))
+    except FileNotFoundError:  # deleted by cleanup
+        return
+
+
+def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None) -> list[Record]:
+    """Return one record per unfinished message, with the time of its first event and the latest other fields."""
+    pending: dict[tuple[str, str], list[Record]] = {}  # several only if they have no ID
+    with_script: dict[str, Record] = {}
+    for record in records:
+        event, id = record.get("event"), str(record.get("message_id") or "")
+        if event == "message.accepted":
+            for number, recipient in enumerate(split_recipients(record), 1):
+                own = {"at": record["at"], "message_id": f"{id}.{number}", "forward_path": recipient}
+                with_script[own["message_id"]] = _kept_fields(record) | own
+        elif event == "message.consumed" and id in with_script:
+            if inbox not in str(record.get("queue")).split() or now - event_time(record) > IN_FLIGHT_PERIOD:
+                del with_script[id]
+            else:
+                with_script[id]["event"] = event
+        elif event in _UNFINISHED or event in _FINISHED:
+            key = "" if id.startswith(SYNTHETIC_ID_PREFIX) else id, str(record.get("forward_path") or "").lower()
+            copies = pending.pop(key, [])
+            is_new = not copies or (not id and "shape" in record)
+            earlier = with_script.pop(id, {"at": record["at"]}) if is_new else copies.pop(0)
+            if event in _UNFINISHED:
+                copies.append(earlier | _kept_fields(record))
+            if copies:
+                pending[key] = copies
+    return [*with_script.values(), *(record for copies in pending.values() for record in copies)]
+
+
+def _kept_fields(record: Record) -> Record:
+    return {name: record[name] for name in _KEPT_FIELDS if name in record}
