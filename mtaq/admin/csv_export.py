@@ -20,13 +20,14 @@ def escape_formula(cell: str) -> str:
 
 def export_suppressions(suppressions: Iterable[Suppression]) -> Iterator[str]:
     """Yield the suppression list as chunks of CSV, in the format that ``mtaq suppress import`` reads."""
-    yield _format_rows([COLUMN_NAMES])
+    yield format_csv_rows([COLUMN_NAMES])
     rows = (export_row(suppression).values() for suppression in suppressions)
-    while chunk := _format_rows(islice(rows, _ROWS_PER_CHUNK)):
+    while chunk := format_csv_rows(islice(rows, _ROWS_PER_CHUNK)):
         yield chunk
 
 
-def _format_rows(rows: Iterable[Iterable[str]]) -> str:
+def format_csv_rows(rows: Iterable[Iterable[str]]) -> str:
+    """Return *rows* as CSV text, with formulas escaped."""
     buffer = io.StringIO()
     csv.writer(buffer, lineterminator="\n").writerows(map(escape_formula, row) for row in rows)
     return buffer.getvalue()

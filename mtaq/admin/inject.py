@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from dataclasses import replace
 from typing import NamedTuple
 
 import orjson
 
+from mtaq.admin.history import record_injection
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.deliver.attempt_result import HostFailure
@@ -68,14 +70,19 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
     return Injection(message_id, message.recipient, queue_message)
 
 
-async def inject_message(broker: Broker, settings: Settings, injection: Injection) -> None:
+async def inject_message(broker: Broker, settings: Settings, injection: Injection, *, owner: str = "") -> None:
     """Publish a message to the outbox and wait for the publisher confirm.
+
+    Args:
+        owner: Who submitted it, for the history: ``token:NAME`` or ``user:NAME``.
 
     Raises:
         BrokerError: The broker did not confirm the message.
     """
     queue_message = await _store_large_content(injection.queue_message, settings)
+    at = utc_now()  # before any delivery event
     await broker.publish(settings.queues.rabbitmq_outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
+    await asyncio.to_thread(record_injection, settings, queue_message.body, owner, at)
 
 
 async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:

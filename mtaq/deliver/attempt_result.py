@@ -65,7 +65,8 @@ class AttemptResult:
         stale: Whether a reused connection failed before any content was sent.
         peer: ``None`` if no server was reached.
         is_local: Whether we generated the reply because the server's EHLO response ruled the message out.
-        suppress_dsn: Send no bounce, because another copy of the message was sent.
+        suppress_dsn: Send no bounce, because another copy of the message was sent or it was cancelled.
+        reason: The ``reason`` to log; empty for the default.
         site: The destination site; empty if the attempt ended before routing.
         changes: Message properties set by a response pattern; a ``None`` value removes a property.
         retry_after_s: Overrides the normal retry interval.
@@ -82,6 +83,7 @@ class AttemptResult:
     peer: PeerInfo | None = None
     is_local: bool = False
     suppress_dsn: bool = False
+    reason: str = ""
     site: str = ""
     changes: Mapping[str, Any] | None = None
     retry_after_s: int | None = None

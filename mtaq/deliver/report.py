@@ -11,6 +11,7 @@ from typing import Final, Literal
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import failure_scope
 from mtaq.deliver.delays.parking import PARKING_REASONS, UNTIL_HEADER, Postponed
+from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.deliver.results import ClaimedMessage
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
@@ -82,6 +83,7 @@ class DeliveryLogger:
             message_id=message.message_id,
             reverse_path=message.envelope,
             forward_path=message.recipient,
+            tags=",".join(message.tags) or None,
             site=postponed.site or None,
             egress_source=postponed.source,
             reason=postponed.reason,
@@ -90,6 +92,21 @@ class DeliveryLogger:
         if postponed.reason == "throttle" and self._should_log_throttle(postponed):
             self._events.write(
                 DELIVERY_THROTTLED, site=postponed.site, egress_source=postponed.source, next_attempt_at=until
+            )
+
+    def log_scheduled(self, claimed: ClaimedMessage, until: datetime) -> None:
+        """Log a message that its sender scheduled for later. A retry that returned early keeps its status."""
+        message = claimed.message
+        if not message.attempts:
+            self._events.write(
+                DELIVERY_PARKED,
+                _build_history_detail(claimed, ()),
+                message_id=message.message_id,
+                reverse_path=message.envelope,
+                forward_path=message.recipient,
+                tags=",".join(message.tags) or None,
+                reason="scheduled",
+                next_attempt_at=until,
             )
 
     def _should_log_throttle(self, postponed: Postponed) -> bool:
@@ -150,8 +167,8 @@ class DeliveryLogger:
             "size_bytes": len(message.content) if message.key is None else message.size_bytes,
             "duration_ms": result["duration"],
         }
-        if attempt_result.suppress_dsn:
-            fields["reason"] = REPEATED
+        if attempt_result.reason or attempt_result.suppress_dsn:
+            fields["reason"] = attempt_result.reason or REPEATED
         if "next" in outcome:
             fields["next_attempt_at"] = parse_time(outcome["next"])
         if peer is not None:
@@ -196,7 +213,10 @@ def _build_history_detail(claimed: ClaimedMessage, transcript: Sequence[Chunk]) 
     """Return the extra data for the message history: the outbox message and the SMTP transcript."""
     message, headers, header_section = claimed.message, claimed.delivery.headers, header_prefix(claimed.message.content)
     subject = _extract_subject(message, header_section)
-    if message.attempts or UNTIL_HEADER in headers:  # the message itself was recorded on first delivery
+    was_scheduled = message.due_at is not None and REDELIVERED_HEADER in headers
+    if (
+        message.attempts or UNTIL_HEADER in headers or was_scheduled
+    ):  # the message itself was recorded on first delivery
         return EventDetail(headers, transcript=transcript, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0

@@ -29,12 +29,16 @@ _SHORT_DELAY_S, _SHORT_DELAY_LEVELS = 4.0, 2
 
 
 def run_with_broker(
-    args: argparse.Namespace, work: Callable[[Settings, Broker], Awaitable[T]], *, audit_command: str = ""
+    args: argparse.Namespace,
+    work: Callable[[Settings, Broker], Awaitable[T]],
+    *,
+    audit_command: str | Callable[[T], str] = "",
 ) -> T:
     """Run *work* with a connection to the configured broker. On failure, exit with the matching status.
 
     Args:
-        audit_command: The command to record in the audit log; empty for read-only operations.
+        audit_command: The command to record in the audit log, or a function of the result that returns it; empty for
+            read-only operations.
     """
     settings = load_or_exit(args)
     try:
@@ -42,7 +46,9 @@ def run_with_broker(
         switch_to_service_user(settings)
         result = run_in_loop(_connect_and_run(settings, work))
         if author is not None:
-            audit_operation(settings, author, audit_command)
+            audit_operation(
+                settings, author, audit_command if isinstance(audit_command, str) else audit_command(result)
+            )
         return result
     except ConfigError as error:
         print(f"mtaq: {error}", file=sys.stderr)

@@ -7,15 +7,27 @@ import json
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
+from mtaq.admin.history import describe_envelope, record_events, script_queues
 from mtaq.broker.port import REMOVE, Broker, Removal
-from mtaq.cli.helpers import add_command, exit_with_usage_error
+from mtaq.cli.helpers import add_command, current_author, exit_with_usage_error
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all
 from mtaq.cli.queue.requeue import Selection, add_selection_arguments
 from mtaq.config import Settings
+from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.deliver.intake import REDELIVERED_HEADER
-from mtaq.model.queue_message import QueueMessage, ScanCounts, ScannedMessage, copy_for_republish, is_outbox_subqueue
+from mtaq.model.queue_message import (
+    RESULT_TYPE,
+    QueueMessage,
+    ScanCounts,
+    ScannedMessage,
+    copy_for_republish,
+    is_outbox_subqueue,
+)
+from mtaq.model.times import utc_now
 from mtaq.runtime import exits
+from mtaq.telemetry.event_types import MESSAGE_PURGED
+from mtaq.telemetry.events import Record
 
 
 def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
@@ -86,19 +98,34 @@ def _purge(args: argparse.Namespace) -> int:
             return exits.FAILURE
     selection = Selection(args)
 
-    async def operation(_: Settings, broker: Broker) -> ScanCounts:
+    user = current_author().name
+
+    async def operation(settings: Settings, broker: Broker) -> ScanCounts:
         progress = ProgressBar("scanned", await count_messages(broker, args.queue))
+        queues = settings.queues
+        # Deleting a result or an archived copy does not affect the message itself.
+        holds_mail = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *script_queues(settings))
+        purged: list[Record] = []
 
         def choose(message: ScannedMessage) -> Removal | None:
             progress.add(1)
-            return REMOVE if selection.select(message) else None
+            if not selection.select(message):
+                return None
+            if holds_mail and message.type != RESULT_TYPE:
+                mail = QueuedMail(message)
+                note = {"message_id": mail.id or None, "queue": args.queue, "user": user}
+                purged.append(describe_envelope(mail.properties) | note)
+            return REMOVE
 
         try:
-            return await scan_all(broker, args.queue, choose)
+            result = await scan_all(broker, args.queue, choose)
         finally:
             progress.finish()
+        record_events(settings, MESSAGE_PURGED, purged, at=utc_now())
+        return result
 
-    result = run_with_broker(args, operation, audit_command=f"mtaq queue purge {args.queue}{selection}")
+    command = f"mtaq queue purge {args.queue}{selection}"
+    result = run_with_broker(args, operation, audit_command=lambda counts: f"{counts.moved:,} deleted: {command}")
     if args.json:
         print(json.dumps({"looked-at": result.seen, "deleted": result.moved}))
     else:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import shlex
 import sys
-from collections.abc import Callable
+from typing import NamedTuple
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.broker.port import Broker
@@ -18,7 +19,28 @@ from mtaq.model.errors import BadMessage
 from mtaq.model.queue_message import ScanCounts, ScannedMessage
 from mtaq.runtime import exits
 
-MessagePredicate = Callable[[QueuedMail], bool]
+
+class MatchCondition(NamedTuple):
+    """A ``--match`` condition."""
+
+    name: str
+    value: str
+
+    def __call__(self, mail: QueuedMail) -> bool:
+        """Return whether the header or property, or one of its list elements, has the value."""
+        actual = mail.headers.get(self.name, mail.properties.get(self.name))
+        candidates = [actual, *actual] if isinstance(actual, list) else [actual]
+        texts = [each if isinstance(each, str) else json.dumps(each) for each in candidates]
+        is_substring = len(self.value) > 1 and self.value.startswith("*") and self.value.endswith("*")
+        return any(self.value[1:-1] in text for text in texts) if is_substring else self.value in texts
+
+    def __str__(self) -> str:
+        """Return the option as text for the audit log, hiding values that may be secret."""
+        is_secret = self.name.startswith(("smarthost", "dkim", "mime", "key", "data"))
+        return f"--match {shlex.quote(f'{self.name}={_HIDDEN if is_secret else self.value}')}"
+
+
+_HIDDEN = "(hidden)"
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -39,8 +61,8 @@ def add_selection_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--limit", metavar="N", type=argument_type(parse_limit), help="process at most N messages")
     parser.add_argument(
         "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[], type=argument_type(parse_match),
-        help="only messages with this property or queue header, e.g. reason; NAME=*TEXT* matches a substring; may "
-             "be repeated",
+        help="only messages with this property, list element or queue header, e.g. tags=spring; NAME=*TEXT* matches "
+             "a substring; may be repeated",
     )  # fmt: skip
 
 
@@ -53,12 +75,12 @@ class Selection:
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.count = 0
-        self._predicates: list[MessagePredicate] = args.matches
+        self._predicates: list[MatchCondition] = args.matches
         self._limit: int | None = args.limit
 
     def __str__(self) -> str:
         """Return the options as text for the audit log."""
-        match_text = " --match …" if self._predicates else ""
+        match_text = "".join(f" {condition}" for condition in self._predicates)
         return match_text if self._limit is None else f"{match_text} --limit {self._limit}"
 
     def select(self, message: ScannedMessage) -> bool:
@@ -83,8 +105,8 @@ def parse_limit(text: str) -> int:
     return int(text)
 
 
-def parse_match(text: str) -> MessagePredicate:
-    """Parse a ``NAME=VALUE`` condition into a predicate.
+def parse_match(text: str) -> MatchCondition:
+    """Parse a ``NAME=VALUE`` condition.
 
     Raises:
         ValueError: *text* does not have that form.
@@ -92,14 +114,7 @@ def parse_match(text: str) -> MessagePredicate:
     name, separator, value = text.partition("=")
     if not separator or not name:
         raise ValueError(f"{text!r} is not a valid condition; expected name=value")
-    is_substring = len(value) > 1 and value.startswith("*") and value.endswith("*")
-
-    def matches(mail: QueuedMail) -> bool:
-        actual = mail.headers.get(name, mail.properties.get(name))
-        actual_text = actual if isinstance(actual, str) else json.dumps(actual)
-        return value[1:-1] in actual_text if is_substring else actual_text == value
-
-    return matches
+    return MatchCondition(name, value)
 
 
 def _requeue(args: argparse.Namespace) -> int:

@@ -1,4 +1,4 @@
-"""Sweep the delay queues automatically when a rule change releases parked mail.
+"""Sweep the delay queues automatically when a rule change releases parked mail or mail is cancelled.
 
 Each process waits for the change to reach the others, which would otherwise park the mail again. The first to get the
 lock then runs the sweep and records its start time in the lock file, so that the others can skip theirs. A cooldown
@@ -23,6 +23,7 @@ from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
 from mtaq.net.counters import uptime_s
+from mtaq.state.cancellations import CANCELLATIONS
 from mtaq.telemetry.event_types import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 from mtaq.telemetry.events import EventLog
 
@@ -121,8 +122,9 @@ class AutoRequeuer:
 
     def on_rules_changed(self, rule_types: frozenset[str]) -> None:
         """Handle a change to the given rule types; registered with ``on_change``."""
-        if rule_types & RELEASING_RULE_TYPES:
+        if CANCELLATIONS in rule_types or rule_types & RELEASING_RULE_TYPES:
             self._noticed_at = uptime_s()
+            self._sweep_needed |= CANCELLATIONS in rule_types
             self._sweep_needed |= self._release_policy.poll_changes()  # check now, before the rule can change again
             self._changed.set()
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import HostFailure
+from mtaq.deliver.cancellation import check_cancelled
 from mtaq.deliver.delays.parking import RESERVATION_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
@@ -22,6 +23,7 @@ from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.model.errors import BadMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import QueueMessage, ScannedMessage
+from mtaq.state.cancellations import CANCELLATIONS
 from mtaq.state.rule import Rule
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.pause import Pause
@@ -96,6 +98,8 @@ class ReleasePolicy:
         }
 
     def _can_release(self, mail: QueuedMail) -> bool:
+        if CANCELLATIONS in self._rules.tables and check_cancelled(self._rules, decode_outbox(mail.raw.body)):
+            return True  # delivery publishes its result
         if mail.cause == "throttle":
             return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._reservation_keys(mail)
         if mail.cause == "pause":

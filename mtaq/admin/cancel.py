@@ -1,0 +1,272 @@
+"""Cancel queued mail, for ``mtaq cancel``, the console and the API.
+
+Messages are found in the history first, because that is fast enough to stop a campaign. The queues are scanned only for
+what the history cannot know: dead letters, and mail that no delivery worker has seen yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from mtaq.admin.dead_letters import NON_MAIL_TYPES
+from mtaq.admin.history import describe_content, describe_envelope, record_events
+from mtaq.broker.port import REMOVE, Broker, Removal
+from mtaq.config import Settings
+from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
+from mtaq.model.errors import BrokerError
+from mtaq.model.queue_message import ScannedMessage
+from mtaq.model.times import utc_now
+from mtaq.state.audit_log import Author
+from mtaq.state.blocking import run_in_thread
+from mtaq.state.cancellations import ANY_RECIPIENT, CancellationKey, add_cancellations, cancellation_key
+from mtaq.state.database import Database, StateUnavailable
+from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.history import WRITE_INTERVAL_S
+from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, PendingMessage
+from mtaq.telemetry.query import Query
+
+DATABASE_TIMEOUT_S = 60.0
+_NOTIFY_TIMEOUT_S = 1.0
+#: After this time, the history contains everything that happened before the request.
+_HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
+#: Search terms that can be checked against a queued message alone.
+_ENVELOPE_TERMS = frozenset({"to", "from", "address", "tag"})
+_CONTENT_TERMS = frozenset({"id", "address", "message-id", "subject", "text"})
+
+CancelResult = Literal["cancelled", "deleted", "consumed", "not_queued"]
+"""``deleted`` is for dead letters. ``consumed``: a script has the message, which is cancelled if it is passed on."""
+
+
+class CancelRequest(NamedTuple):
+    """The messages to cancel: those with *ids*, or else those that match *query*.
+
+    Attributes:
+        bounce: Whether to notify the senders.
+        outcome: ``waiting`` leaves out dead letters, and ``failed`` selects only them.
+        is_allowed: Given a message's history fields, returns whether the user may cancel it.
+    """
+
+    ids: Sequence[str] = ()
+    query: Query | None = None
+    bounce: bool = False
+    outcome: str = "all"
+    is_allowed: Callable[[Record], bool] = lambda record: True
+
+    @property
+    def command(self) -> str:
+        """The equivalent command."""
+        selection = [f"--id {shlex.quote(id)}" for id in self.ids] or [shlex.quote(str(self.query))]
+        return " ".join(["mtaq cancel", *(["--bounce"] if self.bounce else ()), *selection])
+
+
+class CancelledMessage(NamedTuple):
+    """What a cancel request did, or would do, to one message."""
+
+    id: str
+    recipient: str
+    result: CancelResult
+
+
+@dataclass
+class CancelReport:
+    """The outcome of a cancel request.
+
+    Attributes:
+        warnings: The steps that failed after some messages had been cancelled.
+    """
+
+    messages: list[CancelledMessage] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def count(self, result: CancelResult) -> int:
+        """Return the number of messages with *result*."""
+        return sum(message.result == result for message in self.messages)
+
+
+async def cancel_messages(
+    broker: Broker,
+    settings: Settings,
+    request: CancelRequest,
+    find_pending: Callable[[], Awaitable[list[PendingMessage]]],
+    *,
+    author: Author,
+    dry_run: bool = False,
+) -> CancelReport:
+    """Cancel the selected messages, and record that in the history and the audit log.
+
+    Args:
+        find_pending: Returns the selected messages that are unfinished according to the history.
+
+    Raises:
+        StateUnavailable: The database is unreachable. Repeat the request, since it may have been partly applied.
+        BrokerError: The queues cannot be read, and nothing was cancelled.
+    """
+    started_at, canceller = time.monotonic(), _Canceller(broker, settings, request, author, dry_run=dry_run)
+    await canceller.cancel(await find_pending())
+    try:
+        try:
+            await canceller.scan_queues()
+        except BrokerError as error:
+            if not canceller.pending:
+                raise
+            canceller.report.warnings.append(f"Dead letters and new mail in the outbox were not searched: {error}")
+        if not dry_run and (not request.ids or canceller.missing_ids()):
+            await asyncio.sleep(started_at + _HISTORY_DELAY_S - time.monotonic())
+            await canceller.cancel(await find_pending())
+    finally:
+        await canceller.finish()
+    return canceller.report
+
+
+class _Canceller:
+    """The state of one cancel request."""
+
+    def __init__(
+        self, broker: Broker, settings: Settings, request: CancelRequest, author: Author, *, dry_run: bool
+    ) -> None:
+        self._broker, self._settings, self._request, self._author = broker, settings, request, author
+        self._dry_run = dry_run
+        self._can_match_queued = _can_match_queued(request.query)
+        self._copies: Counter[CancellationKey] = Counter()
+        self._dead_ids: set[str] = set()
+        self._deleted: list[Record] = []
+        self.pending: list[PendingMessage] = []
+        self.report = CancelReport()
+
+    def missing_ids(self) -> set[str]:
+        """Return the requested IDs that have not been found."""
+        found = {message.id for message in self.pending} | {record["message_id"] for record in self._deleted}
+        return set(self._request.ids) - found
+
+    async def cancel(self, found: Iterable[PendingMessage]) -> None:
+        """Cancel those of the messages *found* that this request has not cancelled yet."""
+        copies: Counter[CancellationKey] = Counter()
+        new: list[PendingMessage] = []
+        for message in found:
+            if message.is_dead:
+                self._dead_ids.add(message.id)
+                continue
+            key = _key_of(message)
+            copies[key] += 1
+            is_known = key not in self._copies and (message.id, ANY_RECIPIENT) in self._copies
+            if copies[key] > self._copies[key] and not is_known:
+                new.append(message)
+        self._copies |= copies
+        if new and not self._dry_run:
+            await self._save(new, copies)
+        self.pending += new
+
+    async def _save(self, new: Sequence[PendingMessage], copies: Counter[CancellationKey]) -> None:
+        keys = [key for key in {_key_of(message) for message in new} for _ in range(copies[key])]
+        at, bounce = utc_now(), self._request.bounce
+        await self._write(lambda database: add_cancellations(database, keys, bounce=bounce, now=at))
+        if (exchange := self._settings.state.cluster_exchange) is not None:
+            with contextlib.suppress(BrokerError, TimeoutError):  # the workers also poll
+                await self._broker.broadcast(exchange, b"changed", timeout_s=_NOTIFY_TIMEOUT_S)
+        records = (
+            {"message_id": each.id, "reverse_path": each.sender, "forward_path": each.recipient, "user": self._user}
+            for each in new
+            if each.id and not each.is_consumed
+        )
+        await asyncio.to_thread(record_events, self._settings, MESSAGE_CANCELLED, records, at=at)
+
+    @property
+    def _user(self) -> str | None:
+        return self._author.name or None
+
+    async def scan_queues(self) -> None:
+        """Delete the selected dead letters, and cancel selected mail in the outbox that the history does not show."""
+        if self._request.outcome in ("all", "failed"):
+            await self._delete_dead_letters()
+        missing_ids, outbox = self.missing_ids(), self._settings.queues.rabbitmq_outbox
+        if self._request.outcome not in ("all", "waiting") or not (missing_ids or self._can_match_queued):
+            return
+        found: list[PendingMessage] = []
+
+        def collect(queued: ScannedMessage) -> None:
+            if (record := self._select(queued, missing_ids)) is not None:
+                found.append(PendingMessage.from_record(record))
+
+        await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
+        # Delayed mail is in the history, unless that is disabled or on another host.
+        if missing_ids or not self.pending:
+            await self._broker.scan(outbox, collect, delayed=True, republish_headers=REPUBLISH_HEADERS)
+        await self.cancel(found)
+
+    async def _delete_dead_letters(self) -> None:
+        queue = self._settings.queues.rabbitmq_dead
+        ids = {*self._request.ids, *self._dead_ids, *(message.id for message in self.pending)}
+
+        def choose(queued: ScannedMessage) -> Removal | None:
+            record = None if queued.type in NON_MAIL_TYPES else self._select(queued, ids, queued.correlation_id)
+            if record is None:
+                return None
+            self._deleted.append(record | {"queue": queue, "user": self._user})
+            return None if self._dry_run else REMOVE
+
+        await self._broker.scan(queue, choose)
+        if not self._dry_run:
+            await asyncio.to_thread(record_events, self._settings, MESSAGE_PURGED, self._deleted, at=utc_now())
+
+    def _select(self, queued: ScannedMessage, ids: Collection[str], fallback_id: str = "") -> Record | None:
+        """Return the history fields of a queued message if it has one of *ids* or matches the query."""
+        mail, query = QueuedMail(queued), self._request.query
+        record = describe_envelope(mail.properties)
+        id = record["message_id"] = record["message_id"] or fallback_id
+        if not id or id not in ids:
+            if query is None or not self._can_match_queued:
+                return None
+            needs_content = any(term.kind in _CONTENT_TERMS for term in query.terms)
+            if not query.matches(record | describe_content(mail.properties) if needs_content else record):
+                return None
+        return record if self._request.is_allowed(record) else None
+
+    async def finish(self) -> None:
+        """Complete the report and write the audit log."""
+        report = self.report
+        deleted_ids = {record["message_id"] for record in self._deleted} - {""}
+        report.messages += [
+            CancelledMessage(each.id, each.recipient, "consumed" if each.is_consumed else "cancelled")
+            for each in self.pending
+            if each.id not in deleted_ids
+        ]
+        report.messages += [CancelledMessage(r["message_id"], r["forward_path"], "deleted") for r in self._deleted]
+        if report.messages and not self._dry_run:
+            entry = f"{len(report.messages):,} cancelled: {self._request.command}"
+            try:
+                await self._write(lambda database: database.audit_operation(entry))
+            except (StateUnavailable, TimeoutError):
+                report.warnings.append("This was not recorded in the audit log because the database is unavailable.")
+        report.messages += [CancelledMessage(id, "", "not_queued") for id in sorted(self.missing_ids())]
+
+    async def _write(self, work: Callable[[Database], None]) -> None:
+        def run() -> None:
+            database = Database(self._settings.database_address, author=self._author)
+            database.open()
+            with contextlib.closing(database):
+                work(database)
+
+        await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
+
+
+def _key_of(message: PendingMessage) -> CancellationKey:
+    if message.is_with_script:
+        return message.id, ANY_RECIPIENT
+    id = "" if message.id.startswith(SYNTHETIC_ID_PREFIX) else message.id
+    return cancellation_key(id, message.recipient, message.sender, [message.tags])
+
+
+def _can_match_queued(query: Query | None) -> bool:
+    """Return whether *query* can be checked against a queued message. Excluded text might be in a server's reply."""
+    return query is not None and all(
+        term.kind in _ENVELOPE_TERMS | _CONTENT_TERMS and not (term.negated and term.kind == "text")
+        for term in query.terms
+    )

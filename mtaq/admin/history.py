@@ -1,0 +1,96 @@
+"""Record in the message history what happens to mail outside the workers, such as an injection or a purge."""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from mtaq.config import Settings
+from mtaq.mime.extract import extracted_shared
+from mtaq.model.codec import get_inline_content, get_stored_header, is_stored
+from mtaq.model.errors import BadMessage
+from mtaq.model.times import utc_now
+from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.history import MAX_PENDING, MAX_SUBJECT_CHARS, HistoryLimits, HistoryWriter, clean_header_id
+
+_MAX_HEADER_BYTES = 256 * 1024
+_write_lock = threading.Lock()
+
+
+def record_events(settings: Settings, event: Event, records: Iterable[Record], *, at: datetime) -> None:
+    """Append an *event* for each of *records* to the history. This call blocks, and never raises on a full disk."""
+    options = settings.log
+    limits = HistoryLimits(
+        options.history_size, timedelta(seconds=options.history_age), timedelta(seconds=options.history_dialogues)
+    )
+    writer = _get_writer(Path(settings.process.data_directory) / "history", limits)
+    common = {"at": at, "event": event.name, "level": LEVEL_NAMES[event.level], "node": settings.process.server_id}
+    hidden = () if options.history_subjects else ("subject",)
+    remaining = iter(records)
+    while batch := list(islice(remaining, MAX_PENDING)):
+        with _write_lock:
+            for record in batch:
+                fields = {name: value for name, value in record.items() if value is not None and name not in hidden}
+                writer.pending.append(("mail", common | fields, None))
+            writer.write()
+
+
+def record_injection(settings: Settings, body: bytes, owner: str, at: datetime) -> None:
+    """Record that *owner* published the valid outbox JSON *body*. This call blocks."""
+    properties = orjson.loads(body)
+    record = describe_envelope(properties) | describe_content(properties)
+    record |= {"queue": settings.queues.rabbitmq_outbox, "user": owner or None}
+    record_events(settings, MESSAGE_INJECTED, [record], at=at)
+
+
+@functools.lru_cache(maxsize=1)
+def _get_writer(directory: Path, limits: HistoryLimits) -> HistoryWriter:
+    return HistoryWriter(directory, "admin", limits, utc_now)
+
+
+def script_queues(settings: Settings) -> set[str]:
+    """Return the queues in which received mail waits for a script."""
+    queues = settings.queues
+    names = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
+    return {name for name in names if name and name != queues.rabbitmq_outbox}
+
+
+def describe_envelope(properties: Mapping[str, Any]) -> Record:
+    """Return the history fields that identify a message, given its untrusted JSON."""
+    message_id, sender, recipient, tags = map(properties.get, ("message-id", "envelope", "recipient", "tags"))
+    return {
+        "message_id": message_id if isinstance(message_id, str) and message_id else None,
+        "reverse_path": sender if isinstance(sender, str) else "",
+        "forward_path": recipient if isinstance(recipient, str) else "",
+        "tags": (",".join(map(str, tags)) or None) if isinstance(tags, list) else None,
+    }
+
+
+def describe_content(properties: Mapping[str, Any]) -> Record:
+    """Return a message's subject and ``Message-ID`` as history fields. Unrendered templates are left out."""
+    mime = properties.get("mime")
+    headers = mime if isinstance(mime, dict) else extracted_shared(read_header_section(properties), "")
+    values = {"subject": headers.get("subject"), "header_id": clean_header_id(headers.get("message-id"))}
+    is_template = properties.get("data") is not None
+    return {
+        name: value[:MAX_SUBJECT_CHARS]
+        for name, value in values.items()
+        if value and isinstance(value, str) and not (is_template and "{" in value)
+    }
+
+
+def read_header_section(properties: Mapping[str, Any]) -> bytes:
+    """Return the start of a message's content, with its headers; empty if the JSON does not contain them."""
+    try:
+        content = get_stored_header(properties) if is_stored(properties) else get_inline_content(properties)
+    except BadMessage:
+        return b""
+    return (content or b"")[:_MAX_HEADER_BYTES]

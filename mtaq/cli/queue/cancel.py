@@ -1,0 +1,114 @@
+"""``mtaq cancel``: cancel queued messages by ID or by search."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import sys
+from typing import TYPE_CHECKING
+
+from mtaq.broker.port import Broker
+from mtaq.cli.commands import COMMANDS
+from mtaq.cli.helpers import current_author, exit_with_usage_error
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.terminal import sanitize_text
+from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
+from mtaq.config import Settings
+from mtaq.model.times import utc_now
+from mtaq.runtime import exits
+from mtaq.runtime.logs import history_directory
+from mtaq.telemetry.history_files import HistorySearch
+from mtaq.telemetry.message_trace import transaction_id_of
+from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
+
+if TYPE_CHECKING:
+    from mtaq.admin.cancel import CancelReport, CancelRequest
+    from mtaq.state.audit_log import Author
+
+_MAX_EVENTS_BY_ID = 100_000
+
+
+def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
+    """Register the ``cancel`` command."""
+    parser = add_search_command(subparsers, "cancel", _cancel, COMMANDS["cancel"].summary)
+    parser.add_argument("words", metavar="TERM", nargs="*", help="search terms as for mtaq trace, such as tag:spring")
+    parser.add_argument(
+        "--id", dest="ids", metavar="ID", action="append", default=[], help="this message ID; may be repeated"
+    )
+    parser.add_argument("--bounce", action="store_true", help="send a bounce for each message")
+    parser.add_argument("--dry-run", action="store_true", help="count the messages without cancelling them")
+    parser.add_argument("--yes", action="store_true", help="do not ask before cancelling the results of a search")
+
+
+def _cancel(args: argparse.Namespace) -> int:
+    from mtaq.admin.cancel import CancelRequest  # slow to import
+    from mtaq.state.database import StateUnavailable
+
+    query = parse_query_or_exit("cancel", args.words, now=utc_now())
+    if bool(query.terms) == bool(args.ids):
+        exit_with_usage_error("cancel", "specify either search terms or --id")
+    request = CancelRequest(ids=args.ids, query=query if query.terms else None, bounce=args.bounce)
+    names_messages = all(term.kind == "id" and not term.negated for term in query.terms)
+    needs_confirmation = not (args.yes or args.dry_run or names_messages)
+    if needs_confirmation and not sys.stdin.isatty():
+        exit_with_usage_error("cancel", "cannot ask for confirmation without a terminal; use --yes or --dry-run")
+    author = current_author()
+    try:
+        report = _run(args, request, author, dry_run=args.dry_run or needs_confirmation)
+        if needs_confirmation and report.messages:
+            print(f"Cancel {len(report.messages)} messages permanently? [y/N] ", end="", file=sys.stderr, flush=True)
+            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+                print("nothing was cancelled", file=sys.stderr)
+                return exits.FAILURE
+            report = _run(args, request, author, dry_run=False)
+    except StateUnavailable as error:
+        print(f"mtaq cancel: the database is unavailable; try again: {error}", file=sys.stderr)
+        return exits.UNAVAILABLE
+    return _print_report(report, as_json=args.json, dry_run=args.dry_run)
+
+
+def _run(args: argparse.Namespace, request: CancelRequest, author: Author, *, dry_run: bool) -> CancelReport:
+    from mtaq.admin.cancel import cancel_messages
+
+    async def operation(settings: Settings, broker: Broker) -> CancelReport:
+        async def find_pending() -> list[PendingMessage]:
+            return await asyncio.to_thread(_find_pending, settings, request)
+
+        return await cancel_messages(broker, settings, request, find_pending, author=author, dry_run=dry_run)
+
+    return run_with_broker(args, operation)
+
+
+def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMessage]:
+    directory, query, inbox = history_directory(settings), request.query, settings.queues.rabbitmq_inbox
+    if query is None:
+        needles = [transaction_id_of(id) for id in request.ids]
+        events = HistorySearch(directory).find(needles, shares=("mail",), limit=_MAX_EVENTS_BY_ID)
+        records = [
+            record for record in fold_pending(events, utc_now(), inbox) if record.get("message_id") in request.ids
+        ]
+    else:
+        records = list(filter(query.matches, fold_pending(read_history(directory), utc_now(), inbox)))
+    return [PendingMessage.from_record(record) for record in records]
+
+
+def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
+    """Print *report* and return the exit status."""
+    cancelled, deleted, consumed = report.count("cancelled"), report.count("deleted"), report.count("consumed")
+    if as_json:
+        messages = [message._asdict() for message in report.messages]
+        print(json.dumps({"cancelled": cancelled, "deleted": deleted, "dry-run": dry_run, "messages": messages}))
+    else:
+        print(f"{'would cancel' if dry_run else 'cancelled'} {cancelled} messages")
+        if deleted:
+            print(f"{'would delete' if dry_run else 'deleted'} {deleted} dead letters")
+        if consumed:
+            print(f"a script has consumed {consumed} more; they are cancelled if they reach the outbox")
+    problems = [f"{each.id} is not queued" for each in report.messages if each.result == "not_queued"]
+    for problem in [*problems, *report.warnings]:
+        print(sanitize_text(f"mtaq cancel: {problem}"), file=sys.stderr)
+    if report.warnings:
+        return exits.TEMPORARY
+    return exits.FAILURE if problems or not report.messages else exits.OK

@@ -1,0 +1,150 @@
+"""Pending cancellations of queued messages.
+
+Finding a message in a long queue takes time, so a cancellation is saved in the rule database instead. Every delivery
+worker loads it within two seconds and fails the message when it next sees it. The cancellation is then deleted, so a
+corrected message may reuse the ID.
+
+The table is created on first use, so it needs no schema migration.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from sqlalchemy import Connection, func, inspect, select, text
+
+from mtaq.model.times import format_time
+from mtaq.state.database import Database
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.tables import changes
+
+#: The name of the version counter, and the key in ``LiveRules.tables``.
+CANCELLATIONS = "cancellations"
+#: How long a cancellation waits for its message.
+LIFETIME = timedelta(days=30)
+#: In place of a recipient: every message with this ID, since a script may change the recipient or send copies.
+ANY_RECIPIENT = ""
+#: How long an ``ANY_RECIPIENT`` cancellation waits for further copies after the first.
+_COPIES_LIFETIME = timedelta(hours=1)
+
+_TABLE = "mtaq_cancellations"
+_ADVISORY_LOCK = 0x6D746171  # the same advisory lock that migrations take
+_CREATE = (
+    "CREATE TABLE IF NOT EXISTS mtaq_cancellations (message TEXT NOT NULL, recipient TEXT NOT NULL,"
+    " bounce BOOLEAN NOT NULL, copies INTEGER NOT NULL, request BIGINT NOT NULL, expires_at VARCHAR(19) NOT NULL,"
+    " PRIMARY KEY (message, recipient))"
+)
+_INSERT = (
+    "INSERT INTO mtaq_cancellations VALUES (:message, :recipient, :bounce, :copies, :request, :expires_at)"
+    " ON CONFLICT (message, recipient) DO UPDATE SET bounce = excluded.bounce, copies = excluded.copies,"
+    " request = excluded.request, expires_at = excluded.expires_at"
+)
+_COUNT_DOWN = (
+    "UPDATE mtaq_cancellations SET copies = copies - :copies, expires_at = coalesce(:expires_at, expires_at)"
+    " WHERE message = :message AND recipient = :recipient"
+)
+_DELETE_FINISHED = "DELETE FROM mtaq_cancellations WHERE copies <= 0 OR expires_at <= :now"
+_SELECT = "SELECT message, recipient, bounce, request FROM mtaq_cancellations WHERE expires_at > :now"
+
+CancellationKey = tuple[str, str]
+"""A message's identity and its lowercase recipient; see ``cancellation_key``."""
+
+
+def cancellation_key(message_id: str, recipient: str, sender: str, tags: Iterable[str]) -> CancellationKey:
+    """Return the key of a message. One without an ID is identified by its envelope and tags."""
+    identity = message_id or f"<{sender.lower()}> {','.join(tags)}"
+    return identity.replace("\0", ""), recipient.lower().replace("\0", "")  # PostgreSQL cannot store NUL
+
+
+class CancellationTable(NamedTuple):
+    """The cancellations loaded in one process.
+
+    Attributes:
+        bounces: Whether to send a bounce, for each cancelled message.
+        latest_request: Increases whenever cancellations are added.
+        completed: The cancellations carried out since the last sync.
+    """
+
+    bounces: Mapping[CancellationKey, bool]
+    latest_request: int
+    completed: Counter[CancellationKey]
+
+    def find(self, key: CancellationKey) -> CancellationKey | None:
+        """Return the key of the cancellation that applies to a message, or ``None``."""
+        return next((each for each in (key, (key[0], ANY_RECIPIENT)) if each in self.bounces), None)
+
+
+def add_cancellations(database: Database, keys: Iterable[CancellationKey], *, bounce: bool, now: datetime) -> None:
+    """Cancel messages. Repeat a key to cancel several identical messages.
+
+    Raises:
+        StateUnavailable: Nothing was written.
+    """
+    with database.versioned_transaction(CANCELLATIONS) as connection:
+        version = connection.execute(select(changes.c.version).where(changes.c.name == CANCELLATIONS)).scalar_one()
+        common = {"bounce": bounce, "request": version, "expires_at": format_time(now + LIFETIME)}
+        rows = [{"message": key[0], "recipient": key[1], "copies": n, **common} for key, n in Counter(keys).items()]
+        _create_table(connection)
+        connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
+        connection.execute(text(_INSERT), rows)
+
+
+def _create_table(connection: Connection) -> None:
+    if not inspect(connection).has_table(_TABLE):
+        if connection.dialect.name == "postgresql":  # two instances could create the table concurrently
+            connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
+        connection.execute(text(_CREATE))
+
+
+class CancellationSync:
+    """Keeps one process's ``CancellationTable`` in sync with the database."""
+
+    def __init__(self, rules: LiveRules) -> None:
+        self._rules = rules
+        self._completed: Counter[CancellationKey] = Counter()
+        self._latest_request = 0
+
+    def unsaved(self) -> Counter[CancellationKey]:
+        """Return a copy of the completed cancellations that are still in the database."""
+        return self._completed.copy()
+
+    def exchange(self, database: Database, completed: Counter[CancellationKey], now: datetime) -> CancellationTable:
+        """Delete the *completed* cancellations and load the others. This call blocks.
+
+        Raises:
+            StateUnavailable: The database is unreachable.
+        """
+        if completed:
+            with database.versioned_transaction(CANCELLATIONS) as connection:
+                _create_table(connection)
+                connection.execute(text(_COUNT_DOWN), [_count_down(key, n, now) for key, n in completed.items()])
+                connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
+        with database.transaction() as connection:
+            exists = inspect(connection).has_table(_TABLE)
+            rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if exists else []
+        bounces = {(row[0], row[1]): bool(row[2]) for row in rows}
+        return CancellationTable(bounces, max((row[3] for row in rows), default=0), self._completed)
+
+    def install(self, table: CancellationTable, saved: Counter[CancellationKey]) -> None:
+        """Apply the result of ``exchange``, which was called with *saved*, and announce any new cancellations."""
+        self._completed -= saved
+        if table.bounces:
+            self._rules.tables[CANCELLATIONS] = table
+        else:
+            self._rules.tables.pop(CANCELLATIONS, None)
+        if table.latest_request > self._latest_request:
+            self._latest_request = table.latest_request
+            self._rules.notify_changed([CANCELLATIONS])
+
+
+def _count_down(key: CancellationKey, copies: int, now: datetime) -> dict[str, object]:
+    is_open_ended = key[1] == ANY_RECIPIENT
+    return {
+        "message": key[0],
+        "recipient": key[1],
+        "copies": 0 if is_open_ended else copies,
+        "expires_at": format_time(now + _COPIES_LIFETIME) if is_open_ended else None,
+    }
