@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
@@ -20,10 +20,13 @@ from mtaq.console.health.monitoring import collect_metrics
 from mtaq.console.health.status_bar import build_page_frame
 from mtaq.console.live import LiveStreams, format_sse
 from mtaq.console.mail.actions import MailActions
+from mtaq.console.mail.cancel import cancel_selected
+from mtaq.console.mail.departures import DepartureWatcher
+from mtaq.console.mail.headers import find_headers
 from mtaq.console.mail.history_reader import HistoryReader
-from mtaq.console.mail.index import MailIndex
-from mtaq.console.mail.search import find_messages
-from mtaq.console.mail.traces import find_trace, find_transcript
+from mtaq.console.mail.queries import MessageQueries
+from mtaq.console.mail.selection import MessageSelection
+from mtaq.console.mail.traces import find_transcript
 from mtaq.console.pages.forms import format_command, format_error, parse_arguments, rule_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, inject, requeue
@@ -56,6 +59,7 @@ from mtaq.console.schemas import (
     SiteList,
 )
 from mtaq.console.schemas.clients import ClientList
+from mtaq.console.schemas.mail import CancelEffect, MessageHeaders
 from mtaq.console.settings import list_settings, read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats import timeline
@@ -72,7 +76,6 @@ from mtaq.console.stats.traffic import TrafficStats
 from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
 from mtaq.net.frames import FrameServer
-from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import StateUnavailable, Versions
 from mtaq.state.rule import Rule
 from mtaq.state.rule_set import build_live_rules
@@ -80,10 +83,7 @@ from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.dkim import DkimKey
 from mtaq.state.rules.token import ApiToken, hash_token, new_token
 from mtaq.telemetry.events import EventLog
-from mtaq.telemetry.message_trace import TraceStep
 from mtaq.telemetry.metrics import ComputedGauge
-
-T = TypeVar("T")
 
 REFRESH_INTERVAL_S = 2.0
 #: How long the summary of dead letters is cached.
@@ -110,8 +110,10 @@ class Console:
         settings_now: The configuration.
         changes: The audit log.
         identity: The status of DKIM keys, certificates and source IPs.
-        mail: Resend and suppress actions for messages.
+        message_queries: Search and export of the message index.
+        mail: Retry, resend and suppress actions for messages.
         suppressed: The suppression list.
+        cleanups: Blocking functions that are called every few seconds.
         uploads: Uploaded suppression files awaiting confirmation.
     """
 
@@ -127,6 +129,7 @@ class Console:
             size_bytes=settings.log.history_size,
             age=timedelta(seconds=settings.log.history_age),
             on_events=self._live.publish_events,
+            outbox=settings.queues.rabbitmq_outbox,
         )
         self._state = ConsoleState(settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings))
         self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
@@ -141,9 +144,11 @@ class Console:
         self._versions: Versions | None = None
         self._cached_rules: dict[str, Sequence[Rule]] = {}
         self.changes = AuditLog(settings.database_address)
-        self.mail = MailActions(self._state, self.messages, self.changes.record)
+        self.message_queries = MessageQueries(settings, self._index_path, history)
+        self.mail = MailActions(self._state, self.message_queries, self.changes.record)
         self.suppressed = SuppressionService(settings.database_address)
         self.uploads = Uploads()
+        self.cleanups: list[Callable[[], None]] = []
         self.identity = IdentityStatus(self._state, settings, events, self.keys)
         self._health = HealthMonitor(self._state, events)
         self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history")
@@ -163,6 +168,7 @@ class Console:
             self._state.queues.run(),
             self._refresh_loop(),
             self._live.run(),
+            DepartureWatcher(self._state, self.message_queries, self._events).run(),
             self.identity.run(),
             self._chart_store.run(),
             self._health.run(),
@@ -193,6 +199,8 @@ class Console:
             try:
                 with contextlib.suppress(StateUnavailable, TimeoutError):
                     await self._reload_rules()
+                for cleanup in self.cleanups:
+                    await asyncio.to_thread(cleanup)
                 await asyncio.to_thread(self._state.resources.sample, time.time())
                 self._health.reassess(time.time())
             except Exception as error:  # keep the task alive; the next refresh may succeed
@@ -290,38 +298,30 @@ class Console:
         Raises:
             QueryError: The query is invalid.
         """
-        domains, now = viewer.get().domains, utc_now()
-        return await self._query_index(
-            lambda index: find_messages(index, query, outcome=outcome, cursor=cursor, domains=domains, now=now)
-        )
+        return await self.message_queries.search(query, outcome=outcome, cursor=cursor)
 
     async def message(self, id: str) -> MessageStory | None:
         """Return the trace of message *id*, or ``None`` if it is not found."""
-        result = await self._find_trace(id)
+        result = await self.message_queries.trace(id)
         return None if result is None else result[0]
 
     async def transcript(self, id: str, attempt: int) -> Dialogue | None:
         """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
-        result = await self._find_trace(id)
+        result = await self.message_queries.trace(id)
         return None if result is None else find_transcript(id, attempt, result[1])
 
-    async def _find_trace(self, id: str) -> tuple[MessageStory, list[TraceStep]] | None:
-        domains, now = viewer.get().domains, utc_now()
-        directory = Path(self.settings_now.process.data_directory) / "history"
-        return await self._query_index(lambda index: find_trace(index, directory, id, domains, now))
+    async def message_headers(self, id: str) -> MessageHeaders:
+        """Return the headers of a queued message; see ``find_headers``."""
+        return await find_headers(self._state, self.message_queries, id)
+
+    async def cancel(self, selection: MessageSelection, *, bounce: bool, dry_run: bool) -> CancelEffect:
+        """Cancel queued messages; see ``cancel_selected``."""
+        return await cancel_selected(self._state, self.message_queries, selection, bounce=bounce, dry_run=dry_run)
 
     async def report(self, type_name: str) -> ReportAnswer:
         """Build the report named *type_name*, a key of ``REPORTS``."""
         now = utc_now()
-        return await self._query_index(lambda index: REPORTS[type_name](index, now))
-
-    async def _query_index(self, query: Callable[[MailIndex], T]) -> T:
-        def run_query() -> T:
-            index = MailIndex(self._index_path)
-            with contextlib.closing(index):
-                return query(index)
-
-        return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
+        return await self.message_queries.run(lambda index: REPORTS[type_name](index, now))
 
     async def settings(self) -> SettingList:
         """Return all configuration keys with their values and origins."""

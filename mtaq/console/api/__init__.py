@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+from fastapi import APIRouter, Depends
 
 from mtaq.console.api import actions, identity, mail, queries, suppressions
+from mtaq.console.api.validation import validate_request
 
-router = APIRouter()
+router = APIRouter(dependencies=[Depends(validate_request)])
 router.include_router(queries.router)
 router.include_router(actions.inject_router)
 router.include_router(actions.router)

@@ -29,7 +29,7 @@ _GENERATED_FIELDS = frozenset({"sha256"})
 async def inject(
     console: ConsoleDep, message: dict[str, Any], key: IdempotencyKey = "", dry_run: DryRun = False
 ) -> Effect:
-    """Submit a message in the [outbox JSON format](message-json.md)."""
+    """Submit a message in the outbox JSON format. Its ID is in `ids`."""
     return await console.inject(message, key, dry_run=dry_run)
 
 

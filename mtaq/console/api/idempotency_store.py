@@ -27,10 +27,12 @@ IDEMPOTENCY_HEADER = "Idempotency-Key"
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
+PRAGMA secure_delete = ON;
 CREATE TABLE IF NOT EXISTS requests (
   number INTEGER PRIMARY KEY, name BLOB UNIQUE NOT NULL, content BLOB NOT NULL, ends_at INTEGER NOT NULL,
   status INTEGER, answer BLOB
 );
+CREATE INDEX IF NOT EXISTS by_expiry ON requests (ends_at);
 """
 
 
@@ -77,7 +79,7 @@ class IdempotencyStore:
 
     def _begin(self, request_id: bytes, digest: bytes, now: int) -> StoredResponse | None:
         db = self._connection()
-        db.execute("DELETE FROM requests WHERE name = ? AND ends_at <= ?", (request_id, now))
+        self._delete_expired(now)
         inserted = db.execute(
             "INSERT OR IGNORE INTO requests (name, content, ends_at) VALUES (?, ?, ?)",
             (request_id, digest, now + self._ttl_s),
@@ -125,6 +127,20 @@ class IdempotencyStore:
         with self._lock, contextlib.suppress(sqlite3.Error):
             self._running.discard(request_id)
             self._connection().execute("DELETE FROM requests WHERE name = ?", (request_id,))
+
+    def delete_expired(self) -> None:
+        """Delete the requests older than the TTL, whose responses may contain addresses. Never raises."""
+        with self._lock, contextlib.suppress(sqlite3.Error):
+            if self._path.exists() and self._delete_expired(int(time.time())):
+                self._connection().execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def _delete_expired(self, now: int) -> int:
+        expired = (
+            self._connection().execute("DELETE FROM requests WHERE ends_at <= ? RETURNING name", (now,)).fetchall()
+        )
+        for (request_id,) in expired:
+            self._secret_responses.pop(request_id, None)
+        return len(expired)
 
     def _connection(self) -> sqlite3.Connection:
         if self._db is None:

@@ -1,17 +1,62 @@
-"""API routes for resending messages and suppressing their recipients."""
+"""API routes for finding messages and acting on them."""
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+from typing import Annotated, Any, Literal
+
+from fastapi import APIRouter, HTTPException, Query
+from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from mtaq.console.api.actions import DryRun
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute
-from mtaq.console.api.queries import ConsoleDep, Outcome
+from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
-from mtaq.console.schemas import Effect
+from mtaq.console.schemas import Dialogue, Effect, MessageList, MessageStory
+from mtaq.console.schemas.mail import CancelEffect, MessageHeaders
 
 router = APIRouter(route_class=IdempotentRoute)
+
+Outcome = Literal["all", "delivered", "waiting", "failed", "refused", "consumed", "unknown"]
+SearchQuery = Annotated[str, Query(description="Search terms, such as `to:ann@example.com since:2h`.")]
+
+_CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
+
+
+@router.get("/messages")
+async def messages(
+    console: ConsoleDep, query: SearchQuery = "", outcome: Outcome = "all", cursor: str | None = None
+) -> MessageList:
+    """Search messages and their delivery status, newest first."""
+    return await console.messages(query, outcome=outcome, cursor=cursor)
+
+
+@router.get("/messages.csv", response_class=StreamingResponse, responses=_CSV)
+async def export_messages(console: ConsoleDep, query: SearchQuery = "", outcome: Outcome = "all") -> StreamingResponse:
+    """Export all results of a search as CSV."""
+    return StreamingResponse(console.message_queries.export_csv(query, outcome), media_type="text/csv")
+
+
+@router.get("/messages/{id:path}/attempts/{attempt}/dialogue")
+async def dialogue(console: ConsoleDep, id: str, attempt: int) -> Dialogue:
+    """Get the SMTP transcript of one delivery attempt."""
+    if (result := await console.transcript(id, attempt)) is None:
+        raise HTTPException(404, f"Attempt {attempt} of message {id} was not found.")
+    return result
+
+
+@router.get("/messages/{id:path}/headers")
+async def headers(console: ConsoleDep, id: str) -> MessageHeaders:
+    """Get the headers of a queued message or dead letter. Requires the `operate` scope."""
+    return await console.message_headers(id)
+
+
+@router.get("/messages/{id:path}")
+async def message(console: ConsoleDep, id: str) -> MessageStory:
+    """Get the status and trace of a message. A `send` or `inject` token can get those that it injected."""
+    if (result := await console.message(id)) is None:
+        raise HTTPException(404, f"Message {id} was not found.")
+    return result
 
 
 class ChosenMessages(BaseModel):
@@ -33,6 +78,20 @@ class ChosenRecipients(ChosenMessages):
 
     reason: str = Field("", max_length=500, description="The reason for the suppression.")
     expires_at: str = Field("", max_length=100, description="The expiry, such as `30d`; default: never.")
+
+
+class CancelMessages(ChosenMessages):
+    """A selection of messages to cancel."""
+
+    bounce: bool = Field(False, description="Send a bounce for each message.")
+
+
+@router.post("/messages/cancel")
+async def cancel(
+    console: ConsoleDep, chosen: CancelMessages, key: IdempotencyKey = "", dry_run: DryRun = False
+) -> CancelEffect:
+    """Cancel queued messages and delete dead letters. Use `dry_run` to get the count first."""
+    return await console.cancel(chosen.to_selection(), bounce=chosen.bounce, dry_run=dry_run)
 
 
 @router.post("/messages/again")

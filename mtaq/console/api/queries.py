@@ -11,11 +11,8 @@ from fastapi.responses import StreamingResponse
 from mtaq.console.console import Console
 from mtaq.console.schemas import (
     ChangeList,
-    Dialogue,
     EntryList,
     Frame,
-    MessageList,
-    MessageStory,
     Now,
     QueueList,
     QueueMessages,
@@ -39,7 +36,6 @@ async def get_console(request: Request) -> Console:
 
 
 ConsoleDep = Annotated[Console, Depends(get_console)]
-Outcome = Literal["all", "delivered", "waiting", "failed", "refused"]
 
 
 @router.get("/frame")
@@ -102,30 +98,6 @@ async def site(console: ConsoleDep, site: str, span: Span = "hour") -> SiteAnswe
     """Get a site's limits, pauses and rates: per minute for an hour, or per ten minutes for a day."""
     if (result := await console.site(site, span)) is None:
         raise HTTPException(404, f"no recent mail for {site}")
-    return result
-
-
-@router.get("/messages")
-async def messages(
-    console: ConsoleDep, query: str = "", outcome: Outcome = "all", cursor: str | None = None
-) -> MessageList:
-    """Search messages and their delivery status, newest first."""
-    return await console.messages(query, outcome=outcome, cursor=cursor)
-
-
-@router.get("/messages/{id}")
-async def message(console: ConsoleDep, id: str) -> MessageStory:
-    """Get the trace of a message by the ID from its 250 reply."""
-    if (result := await console.message(id)) is None:
-        raise HTTPException(404, f"Message {id} was not found.")
-    return result
-
-
-@router.get("/messages/{id}/attempts/{attempt}/dialogue")
-async def dialogue(console: ConsoleDep, id: str, attempt: int) -> Dialogue:
-    """Get the SMTP transcript of one delivery attempt."""
-    if (result := await console.transcript(id, attempt)) is None:
-        raise HTTPException(404, f"Attempt {attempt} of message {id} was not found.")
     return result
 
 

@@ -14,11 +14,12 @@ from typing import NamedTuple
 from mtaq.admin.resend import ResendResult, resend_messages
 from mtaq.console.auth.viewer import current_author
 from mtaq.console.formatting import spell_count
+from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
 from mtaq.console.pages.forms import parse_arguments
 from mtaq.console.problems import FieldError
-from mtaq.console.queues.actions import require_broker
-from mtaq.console.schemas import Chip, Effect, MessageList, MessageRow
+from mtaq.console.queues.actions import flush, require_broker
+from mtaq.console.schemas import Chip, Effect, MessageRow
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
@@ -32,9 +33,6 @@ QUERY_TIMEOUT_S = 10.0
 
 _SUPPRESSION_ARGUMENTS = {name: declared_arguments(Suppression)[name] for name in ("reason", "expires_at")}
 
-MessageSearch = Callable[..., Awaitable[MessageList]]
-"""The signature of ``Console.messages``."""
-
 AuditRecorder = Callable[[Effect], Awaitable[Effect]]
 """The signature of ``AuditLog.record``."""
 
@@ -47,11 +45,11 @@ class SuppressionChange(NamedTuple):
 
 
 class MailActions:
-    """Resend and suppress actions for selected messages."""
+    """Retry, resend and suppress actions for selected messages."""
 
-    def __init__(self, state: ConsoleState, search: MessageSearch, audit: AuditRecorder) -> None:
+    def __init__(self, state: ConsoleState, queries: MessageQueries, audit: AuditRecorder) -> None:
         self._state = state
-        self._search = search
+        self._queries = queries
         self._audit = audit
 
     async def _select_rows(self, selection: MessageSelection) -> list[MessageRow]:
@@ -60,28 +58,22 @@ class MailActions:
         Raises:
             FieldError: The selection is empty or too large.
         """
-        if bool(selection.ids) == bool(selection.query):
-            raise FieldError("ids", "Specify either message IDs or a query.")
-        rows: dict[tuple[str, str], MessageRow] = {}
-        for query in [f"id:{id}" for id in selection.ids] or [selection.query]:
-            cursor = None
-            while True:
-                page = await self._search(query, outcome=selection.outcome, cursor=cursor)
-                rows |= {
-                    (row.id, row.recipient): row for row in page.rows if not selection.ids or row.id in selection.ids
-                }
-                cursor = page.next
-                if len(rows) > MAX_SELECTED_MESSAGES:
-                    raise FieldError(
-                        "query",
-                        f"The query matches more than {MAX_SELECTED_MESSAGES} messages. "
-                        "Add a search term, such as since:2h.",
-                    )
-                if cursor is None or selection.ids:
-                    break
+        rows = await self._queries.select(selection, limit=MAX_SELECTED_MESSAGES + 1)
+        if len(rows) > MAX_SELECTED_MESSAGES:
+            text = f"The query matches more than {MAX_SELECTED_MESSAGES} messages. Add a search term, such as since:2h."
+            raise FieldError("query", text)
         if not rows:
             raise FieldError("ids" if selection.ids else "query", "No matching message was found.", 404)
-        return list(rows.values())
+        return rows
+
+    async def retry(self, id: str) -> Effect:
+        """Retry one delayed message now.
+
+        Raises:
+            FieldError: The user can see no such message.
+        """
+        [row, *_] = await self._select_rows(MessageSelection([id]))
+        return await self._audit(await flush(self._state, site="", ids=[row.id], dry_run=False))
 
     async def resend(self, selection: MessageSelection, *, dry_run: bool) -> Effect:
         """Resend the selected messages whose content was retained.
@@ -184,7 +176,7 @@ class MailActions:
         return Effect(sentences=sentences, command=command, done=not dry_run, ids=names), change
 
     async def _count_queued(self, addresses: Sequence[str]) -> int:
-        matches = await self._search(" ".join(f"to:{address}" for address in addresses[:50]), outcome="waiting")
+        matches = await self._queries.search(" ".join(f"to:{address}" for address in addresses[:50]), outcome="waiting")
         return matches.counts["waiting"]
 
     async def undo(self, change: SuppressionChange) -> None:

@@ -6,6 +6,7 @@ and keep pages responsive.
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 import threading
 import time
@@ -16,13 +17,15 @@ from typing import Any
 
 import orjson
 
+from mtaq.console.mail.chunks import read_oldest_chunks
 from mtaq.console.mail.digest import MailDigest, build_digest
-from mtaq.console.mail.index import MailIndex, to_unix_time
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.indexing import to_unix_time
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.telemetry.history_files import list_history_files
 
-CHUNK_BYTES = 1 << 18
 READ_INTERVAL_S = 1.0
+_CATCH_UP_POLL_S = 0.01
 DIGEST_INTERVAL_S = 5.0
 CLEANUP_INTERVAL_S = 60.0
 BASELINE_INTERVAL_S = 600.0
@@ -45,7 +48,14 @@ class HistoryReader:
     """
 
     def __init__(
-        self, directory: Path, index: Path, *, size_bytes: int, age: timedelta, on_events: Callable[[Records], None]
+        self,
+        directory: Path,
+        index: Path,
+        *,
+        size_bytes: int,
+        age: timedelta,
+        on_events: Callable[[Records], None],
+        outbox: str = "outbox",
     ) -> None:
         """Initialize. *on_events* is called with recent events from the reader thread."""
         self.digest = MailDigest()
@@ -57,6 +67,9 @@ class HistoryReader:
         self._size_bytes = max(_MIN_INDEX_BYTES, int(size_bytes * _INDEX_FRACTION))
         self._age_s = age.total_seconds()
         self._on_events = on_events
+        self._outbox = outbox
+        self._read_until = 0.0
+        self._wake = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
 
@@ -67,12 +80,23 @@ class HistoryReader:
     def close(self) -> None:
         """Stop the reader thread."""
         self._stopping.set()
+        self._wake.set()
         self._thread.join(timeout=5)
+
+    async def catch_up(self, timeout_s: float) -> bool:
+        """Wait until everything now in the history files is indexed; return false after *timeout_s*."""
+        started_at = time.monotonic()
+        self._wake.set()
+        while self._read_until < started_at and self._thread.is_alive():
+            if time.monotonic() - started_at > timeout_s:
+                return False
+            await asyncio.sleep(_CATCH_UP_POLL_S)
+        return True
 
     def _run(self) -> None:
         while not self._stopping.is_set():
             try:
-                index = MailIndex(self._index_path)
+                index = MailIndex(self._index_path, outbox=self._outbox)
                 try:
                     self._read(index)
                 finally:
@@ -84,7 +108,11 @@ class HistoryReader:
         positions = index.positions()
         digest_at = clean_at = baseline_at = 0.0
         while not self._stopping.is_set():
+            self._wake.clear()
+            started_at = time.monotonic()
             self.is_behind = self._read_chunks(index, positions)
+            if not self.is_behind:
+                self._read_until = started_at
             now = time.time()
             if now >= digest_at:
                 self.digest = build_digest(index, now)
@@ -97,30 +125,23 @@ class HistoryReader:
                 index.compact_counts(now, self._age_s)
                 self.baseline_failure_rates = index.baseline_failure_rates(now)
             if not self.is_behind:
-                self._stopping.wait(READ_INTERVAL_S)
+                self._wake.wait(READ_INTERVAL_S)
 
     def _read_chunks(self, index: MailIndex, positions: dict[str, int]) -> bool:
-        """Read a chunk from each file that has grown, and return whether more data remains."""
-        is_behind = False
-        paths = list_history_files(self._directory, ("mail", "refused"))[::-1]
-        for path in paths:
-            position = positions.get(path.name, 0)
-            try:
-                if path.stat().st_size <= position:
-                    continue
-                with path.open("rb") as file:
-                    file.seek(position)
-                    chunk = file.read(CHUNK_BYTES)
-            except OSError:  # deleted since it was listed
-                continue
-            end = chunk.rfind(b"\n") + 1
-            if not end and len(chunk) == CHUNK_BYTES:  # skip it; mtaq never writes lines this long
-                end = len(chunk)
-            records = [record for line in chunk[:end].splitlines() if (record := _parse_record(line)) is not None]
-            positions[path.name] = position + end
-            index.add(records, {path.name: position + end})
-            self._publish_recent(records)
-            is_behind = is_behind or len(chunk) == CHUNK_BYTES
+        """Index the oldest unread events of all files, and return whether more remain."""
+        paths = list_history_files(self._directory, ("mail", "refused"))
+        chunks, is_behind = read_oldest_chunks(paths, positions)
+        records = [
+            record
+            for chunk in chunks.values()
+            for line in chunk.splitlines()
+            if (record := _parse_record(line)) is not None
+        ]
+        if chunks:
+            ends = {name: positions.get(name, 0) + len(chunk) for name, chunk in chunks.items()}
+            index.add(records, ends)
+            positions |= ends
+            self._publish_recent(sorted(records, key=lambda record: record["at"]))
         for name in positions.keys() - {path.name for path in paths}:
             del positions[name]
             index.forget_file(name)

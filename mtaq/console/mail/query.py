@@ -5,19 +5,31 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from mtaq.console.mail.index import DELIVERED, FAILED, REFUSED, WAITING
-from mtaq.telemetry.query import Query, Term
+from mtaq.console.mail.indexing import CONSUMED, DELIVERED, FAILED, REFUSED, UNKNOWN, WAITING
+from mtaq.telemetry.query import Query, Term, fold_case, group_terms
 
-_STATES = {"delivered": DELIVERED, "failed": FAILED, "refused": REFUSED, "waiting": WAITING}
-#: Conditions for the event terms that do not correspond to a single state.
-_CAUSES = {
-    "accepted": f"!= {REFUSED}",
-    "deferred": f"= {WAITING} AND cause = 'retry'",
-    "parked": f"= {WAITING} AND cause NOT IN ('retry', 'script')",
-    "dropped": f"= {FAILED} AND cause = 'dropped'",
-    "dead": f"= {FAILED} AND cause = 'dead'",
+
+def state_sql(state: int) -> str:
+    """Return the condition for a state. SQLite uses a partial index only if its condition is repeated."""
+    return f"state = {state}" if state == DELIVERED else f"(state <> {DELIVERED} AND state = {state})"
+
+
+#: The messages that each ``event:`` term selects.
+_EVENTS = {
+    "delivered": state_sql(DELIVERED),
+    "failed": state_sql(FAILED),
+    "refused": state_sql(REFUSED),
+    "waiting": state_sql(WAITING),
+    "consumed": state_sql(CONSUMED),
+    "missing": state_sql(UNKNOWN),
+    "accepted": f"state <> {REFUSED}",
+    "injected": "owner IS NOT NULL",
+    "deferred": f"{state_sql(WAITING)} AND cause = 'retry'",
+    "parked": f"{state_sql(WAITING)} AND cause NOT IN ('retry', 'script', 'queued')",
+    "cancelled": f"(cause = 'cancelled' OR (state = {WAITING} AND is_cancelled))",
+    **{cause: f"{state_sql(FAILED)} AND cause = '{cause}'" for cause in ("dropped", "dead", "purged")},
 }
-_TEXT_COLUMNS = ("subject", "recipient", "sender", "answer", "host", "tags")
+_TEXT_COLUMNS = ("recipient", "sender", "answer", "host", "tags")
 
 
 class Condition(NamedTuple):
@@ -25,14 +37,12 @@ class Condition(NamedTuple):
 
     Attributes:
         values: The bound parameters.
-        is_indexed: Whether an index covers the condition.
         is_selective: Whether it matches so few rows that fetching them before sorting is faster.
         may_be_selective: Whether selectivity depends on the data and should be probed through an index.
     """
 
     sql: str
-    values: tuple[str | int, ...] = ()
-    is_indexed: bool = False
+    values: tuple[str | float, ...] = ()
     is_selective: bool = False
     may_be_selective: bool = False
 
@@ -42,8 +52,8 @@ def _any_of(conditions: Iterable[Condition]) -> Condition:
     values = tuple(value for each in alternatives for value in each.values)
     return Condition(
         f"({' OR '.join(each.sql for each in alternatives)})", values,
-        all(each.is_indexed for each in alternatives), all(each.is_selective for each in alternatives),
-        all(each.may_be_selective for each in alternatives),
+        all(each.is_selective for each in alternatives),
+        all(each.is_selective or each.may_be_selective for each in alternatives),
     )  # fmt: skip
 
 
@@ -62,12 +72,33 @@ def _contains(column: str, value: str) -> Condition:
 def _match_address(column: str, value: str) -> Condition:
     """Match a full or partial address. ``@example.com`` matches a domain and ``*`` any text."""
     if value in ("<>", ""):
-        return Condition(f"{column} = ''", (), True)
+        return Condition(f"{column} = ''", may_be_selective=True)
     if "*" in value:
         return _like(column, _escape_like(value).replace("*", "%"))
     if value.startswith("@"):
         return _like(column, f"%{_escape_like(value)}")
-    return Condition(f"{column} = ?", (value,), True) if "@" in value[:-1] else _contains(column, value)
+    return _equals(column, value) if "@" in value[:-1] else _contains(column, value)
+
+
+def _equals(column: str, value: str) -> Condition:
+    return Condition(f"{column} = ?", (value,), may_be_selective=True)
+
+
+def _match_id(value: str) -> Condition:
+    """Match a message or transaction ID, which are one index range. The index ignores only ASCII case."""
+    if not value.isascii():
+        return Condition("fold_case(id) = ?", (fold_case(value),))
+    sql = "(id >= ? AND id < ? || '/' AND substr(id, ?, 1) IN ('', '.'))"
+    return Condition(sql, (value, value, len(value) + 1), is_selective=True)
+
+
+def _match_subject(value: str) -> Condition:
+    return _contains("coalesce(folded_subject, subject)", fold_case(value))
+
+
+def _fold(column: str, value: str) -> str:
+    """Return *column* for comparing with *value*. LIKE ignores only ASCII case, but is much faster than Python."""
+    return column if value.isascii() else f"fold_case({column})"
 
 
 def _build_condition(term: Term) -> Condition:
@@ -78,48 +109,45 @@ def _build_condition(term: Term) -> Condition:
         case "from":
             return _match_address("sender", value)
         case "address":
-            return _any_of((_match_address("recipient", value), _match_address("sender", value)))
+            addresses = (_match_address("recipient", value), _match_address("sender", value))
+            return _any_of((*addresses, _equals("header_id", value), _equals("id", value)))
+        case "message-id":
+            return _equals("header_id", value)
+        case "subject":
+            return _match_subject(value)
         case "site":  # a site's name lists its MX hosts
             name_match = _contains("name", value)
             site_sql = f"site IN (SELECT id FROM sites WHERE {name_match.sql})"  # noqa: S608 - values are bound
             return Condition(site_sql, name_match.values, may_be_selective=True)
         case "tag":
-            return _like("(',' || tags || ',')", f"%,{_escape_like(value)},%")
+            return _contains(f"(',' || {_fold('tags', value)} || ',')", f",{fold_case(value)},")
         case "event":
-            event = value.rpartition(".")[2]
-            if event in _CAUSES:
-                return Condition(f"(state {_CAUSES[event]})")
-            state = _STATES.get(event)
-            if state in (FAILED, REFUSED):  # SQLite uses a partial index only if its condition is repeated
-                return Condition(f"(state >= {FAILED} AND state = {state})", (), True)
-            return Condition("0") if state is None else Condition(f"state = {state}")
+            sql = _EVENTS.get(value.rpartition(".")[2], "0")
+            return Condition(f"({sql})", may_be_selective=sql.startswith(f"(state <> {DELIVERED}"))
         case "code" if "." in value:
             return _like("(enhanced || '.')", f"{_escape_like(value)}.%")
         case "code":
             return _like("code", f"{value.rstrip('x')}%")
-        case "id":  # a message or transaction ID; both are one index range
-            sql = "(id >= ? AND id < ? || '/' AND substr(id, ?, 1) IN ('', '.'))"
-            return Condition(sql, (value, value, len(value) + 1), True, True)
+        case "id":
+            return _any_of((_match_id(value), _equals("header_id", value)._replace(is_selective=True)))
         case "ip":
             return Condition("(client = ? OR source = ?)", (value, value))
         case _:
-            return _any_of(_contains(column, value) for column in _TEXT_COLUMNS)
+            columns = (_contains(_fold(column, value), fold_case(value)) for column in _TEXT_COLUMNS)
+            return _any_of((_match_subject(value), *columns, _equals("id", value)))
 
 
 def build_conditions(query: Query, domains: Sequence[str] | None) -> list[Condition]:
-    """Return the conditions for *query*, restricted to *domains* unless that is ``None``.
-
-    Terms of the same kind are combined with OR. The caller handles ``since``.
-    """
-    clauses: list[Condition] = []
-    terms_by_kind: dict[str, list[Term]] = {}
+    """Return the conditions for *query*, restricted to *domains* unless that is ``None``."""
+    clauses = [_any_of(map(_build_condition, terms)) for terms in group_terms(query.terms)]
     for term in query.terms:
         if term.negated:
             excluded = _build_condition(term)
             clauses.append(Condition(f"NOT coalesce({excluded.sql}, 0)", excluded.values))
-        elif term.kind != "since":
-            terms_by_kind.setdefault(term.kind, []).append(term)
-    clauses += [_any_of(map(_build_condition, terms)) for terms in terms_by_kind.values()]
+    if query.since is not None:
+        clauses.append(Condition("at >= ?", (query.since.timestamp(),)))
+    if query.until is not None:
+        clauses.append(Condition("at < ?", (query.until.timestamp(),)))
     if domains is not None:
         domain_matches = [
             _match_address(column, f"@{domain}") for domain in domains for column in ("recipient", "sender")

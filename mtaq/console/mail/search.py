@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -10,26 +9,28 @@ from difflib import get_close_matches
 from typing import Any
 
 from mtaq.console.formatting import pluralize, spell_count
-from mtaq.console.mail.index import STATES, MailIndex
+from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.query import Condition, build_conditions
+from mtaq.console.mail.scan import PAGE_SIZE as PAGE_SIZE
+from mtaq.console.mail.scan import Page, find_page
 from mtaq.console.mail.status import build_message_row
 from mtaq.console.problems import parse_cursor
 from mtaq.console.schemas import Headline, MessageList, MessageRow, Token
-from mtaq.telemetry.query import FILTERS, Query, Term, parse_query
+from mtaq.telemetry.query import FILTERS, TIME_FILTERS, Query, Term, parse_query
 
-PAGE_SIZE = 50
-#: Unindexed searches scan in batches until the time budget is used up; the next page continues from there.
-SCAN_BATCH_SIZE, BUDGET_S = 2000, 0.15
-#: Result counts are capped at this value.
-MAX_COUNT = 10_000
-#: Greater than every row number.
-_MAX_ROW_NUMBER = 1 << 62
 #: The number of candidates considered when suggesting a similar address.
 MAX_SUGGESTION_CANDIDATES = 100
 
 
 def find_messages(
-    index: MailIndex, text: str, *, outcome: str, cursor: str | None, domains: Sequence[str] | None, now: datetime
+    index: MailIndex,
+    text: str,
+    *,
+    outcome: str,
+    cursor: str | None,
+    domains: Sequence[str] | None,
+    now: datetime,
+    has_archive: bool = False,
 ) -> MessageList:
     """Return the messages that match the query *text*, newest first.
 
@@ -37,6 +38,7 @@ def find_messages(
         outcome: One of ``STATES``, or ``all``.
         cursor: The previous page's ``next``.
         domains: The domains that the user is restricted to, or ``None``.
+        has_archive: Whether an archive queue keeps a copy of received mail.
 
     Raises:
         QueryError: The query is invalid.
@@ -44,113 +46,61 @@ def find_messages(
     """
     started = time.perf_counter()
     query = parse_query(text, now=now)
-    lowest = index.first_since(query.since.timestamp()) if query.since is not None else 0
-    highest = _MAX_ROW_NUMBER if (cursor_row := parse_cursor(cursor)) is None else cursor_row
-    rows, counts, stopped_at = search(index, build_conditions(query, domains), outcome, lowest, highest)
-    messages = [build_message_row(row, now) for row in rows[:PAGE_SIZE]]
-    next_cursor = rows[PAGE_SIZE - 1]["number"] if len(rows) > PAGE_SIZE else stopped_at
+    page = find_page(index, query, domains, outcome, parse_cursor(cursor))
+    messages = [build_message_row(row, now, has_archive=has_archive) for row in page.rows]
     oldest = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
     return MessageList(
-        headline=_headline(
-            messages, counts, query, is_truncated=stopped_at is not None, is_first_page=highest == _MAX_ROW_NUMBER
-        ),
+        headline=_headline(messages, page, query, is_first_page=not cursor),
         query=str(query),
         tokens=[
             Token(word=_FILTER_NAMES.get(term.kind, "text"), value=term.value, hides=term.negated)
             for term in query.terms
         ],
-        counts=counts,
+        counts=page.counts,
+        truncated_counts=page.truncated_counts,
         rows=messages,
-        next=None if next_cursor is None else str(next_cursor),
+        next=None if page.next_cursor is None else str(page.next_cursor),
         took_s=round(time.perf_counter() - started, 3),
         kept_since=datetime.fromtimestamp(oldest[0]["at"], UTC) if oldest else None,
         hints=[] if messages else _suggest_queries(index, query, domains),
     )
 
 
-_FILTER_NAMES: dict[str, Any] = {word: word for word in ("to", "from", "site", "tag", "event", "code", "since", "id")}
+_FILTER_NAMES: dict[str, Any] = {word: word for word in FILTERS}
 
 
-def search(
-    index: MailIndex, where: Sequence[Condition], outcome: str = "all", lowest: int = 0, highest: int = 1 << 62
-) -> tuple[list[sqlite3.Row], dict[str, int], int | None]:
-    """Return a page of rows plus one, the counts by state, and the row at which an incomplete scan stopped.
-
-    Indexed conditions need one query. Others are scanned in batches, newest first, for up to ``BUDGET_S``.
-    """
-    counts = dict.fromkeys(("all", *STATES), 0)
-    outcome_sql = f"state = {STATES.index(outcome)}" if outcome in STATES else "1"
-    numbers: list[int] = []
-    upper = min(highest, index.query("SELECT coalesce(max(number), 0) AS top FROM messages")[0]["top"] + 1)
-    is_selective = any(condition.is_selective or _is_selective(index, condition) for condition in where)
-    is_indexed = is_selective or any(condition.is_indexed for condition in where)
-    number = "+number" if is_selective else "number"  # unary + stops SQLite from scanning by rowid
-    values = [value for condition in where for value in condition.values]
-    where_sql = " AND ".join([f"{number} < ?", f"{number} >= ?", *(condition.sql for condition in where)])
-    # Count in SQL, because sqlite3 reacquires the GIL for every row that it returns.
-    statement = (
-        # Values are bound.
-        f"WITH found AS (SELECT number, state FROM messages WHERE {where_sql} ORDER BY {number} DESC LIMIT ?)"  # noqa: S608
-        " SELECT state, count(*), NULL FROM found GROUP BY state UNION ALL SELECT NULL, NULL, number FROM"
-        f" (SELECT number FROM found WHERE {outcome_sql} ORDER BY number DESC LIMIT {PAGE_SIZE + 1})"
-    )
-    stopped_at, started = None, time.perf_counter()
-    while upper > lowest:
-        lower = lowest if is_indexed else max(lowest, upper - SCAN_BATCH_SIZE)
-        for state, row_count, row_number in index.query(statement, (upper, lower, *values, MAX_COUNT)):
-            if state is None:
-                numbers.append(row_number)
-            else:
-                counts["all"] += row_count
-                counts[STATES[state]] += row_count
-        upper = lower
-        if counts["all"] >= MAX_COUNT or time.perf_counter() - started > BUDGET_S:
-            stopped_at = upper if upper > lowest else None
-            break
-    del numbers[PAGE_SIZE + 1 :]
-    page_sql = f"number IN ({', '.join(map(str, numbers))})"
-    site = "(SELECT name FROM sites WHERE sites.id = site) AS site_name"
-    # Integers only.
-    rows = index.query(f"SELECT messages.*, {site} FROM messages WHERE {page_sql} ORDER BY number DESC")  # noqa: S608
-    return rows, counts, stopped_at
-
-
-def _is_selective(index: MailIndex, condition: Condition) -> bool:
-    """Probe the index to see whether *condition* matches few rows."""
-    if not condition.may_be_selective:
-        return False
-    probe_sql = f"SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MAX_COUNT}"  # noqa: S608 - values are bound
-    return bool(index.query(f"SELECT count(*) AS many FROM ({probe_sql})", condition.values)[0]["many"] < MAX_COUNT)  # noqa: S608
-
-
-def _headline(
-    rows: Sequence[MessageRow], counts: dict[str, int], query: Query, *, is_truncated: bool, is_first_page: bool
-) -> Headline:
+def _headline(rows: Sequence[MessageRow], page: Page, query: Query, *, is_first_page: bool) -> Headline:
     """Summarize the results. On later pages, the summary covers only the remaining, older messages."""
-    total, older = counts["all"], "" if is_first_page else "older "
-    detail = "Older messages were not searched." if is_truncated else ""
+    counts, older = page.counts, "" if is_first_page else "older "
+    total, delivered, is_truncated = counts["all"], counts["delivered"], bool(page.truncated_counts)
+    detail = "Counts marked + are incomplete, because older messages were not counted." if is_truncated else ""
+    if not total and is_truncated:
+        return Headline(text="No matches so far.", more="Older messages have not been searched yet.")
     if not total:
         text = "No messages yet." if not query.terms else _describe_no_results(query)
-        text = text if is_first_page else "There are no older messages."
-        return Headline(text=text, more=detail)
-    recipients = {row.recipient for row in rows}
-    recipient_text = f" of {rows[0].recipient}" if len(recipients) == 1 and rows else ""
-    if total == 1:
-        tone = rows[0].tone if rows else "plain"
-        return Headline(text=f"{rows[0].answer}." if rows else "One message.", more=detail, tone=tone)
-    total_text = f"more than {MAX_COUNT:,}" if total >= MAX_COUNT else f"{total:,}"
-    delivered = counts["delivered"]
-    if delivered == total:
-        text = f"All {total_text} {older}messages reached the mail server{recipient_text or 's of their recipients'}."
-    elif recipient_text:
-        text = (
-            f"{spell_count(delivered, '').strip()} of {total_text} {older}messages "
-            f"reached the mail server{recipient_text}."
-        )
-    else:
-        rest = f"{counts['waiting']:,} queued, {counts['failed']:,} failed"
-        text = f"{pluralize(total, f'{older}message')}: {delivered:,} delivered, {rest}."
-    return Headline(text=text, more=detail, tone="gone" if delivered == total else "plain")
+        return Headline(text=text if is_first_page else "There are no older messages.")
+    recipient_text = f" of {rows[0].recipient}" if len(rows) == total and len({r.recipient for r in rows}) == 1 else ""
+    if total == 1 and not is_truncated:
+        return Headline(text=f"{rows[0].answer}.", tone=rows[0].tone) if rows else Headline(text="One message.")
+    if delivered == total and not is_truncated:
+        text = f"All {total:,} {older}messages reached the mail server{recipient_text or 's of their recipients'}."
+        return Headline(text=text, tone="gone")
+    if recipient_text and not is_truncated:
+        count_text = spell_count(delivered, "").strip()
+        return Headline(text=f"{count_text} of {total:,} {older}messages reached the mail server{recipient_text}.")
+    parts = [
+        f"{counts.get(name, 0):,}{'+' if name in page.truncated_counts else ''} {label}"
+        for name, label in _COUNT_LABELS.items()
+        if counts.get(name) or name in ("delivered", "waiting", "failed")
+    ]
+    total_text = f"{'At least ' if is_truncated else ''}{pluralize(total, f'{older}message')}"
+    return Headline(text=f"{total_text}: {', '.join(parts)}.", more=detail)
+
+
+_COUNT_LABELS = {
+    "delivered": "delivered", "waiting": "queued", "failed": "failed", "refused": "rejected", "consumed": "consumed",
+    "unknown": "unknown",
+}  # fmt: skip
 
 
 def _suggest_queries(index: MailIndex, query: Query, domains: Sequence[str] | None) -> list[str]:
@@ -163,8 +113,8 @@ def _suggest_queries(index: MailIndex, query: Query, domains: Sequence[str] | No
         if term.kind in ("to", "address") and at and name and domain:
             candidates = _similar_recipients(index, term.value, name, domains)
             hints += [f"to:{each}" for each in get_close_matches(term.value, candidates, n=3, cutoff=0.8)]
-    if query.since is not None:
-        hints.append(" ".join(str(term) for term in query.terms if term.kind != "since"))
+    if query.since is not None or query.until is not None:
+        hints.append(" ".join(str(term) for term in query.terms if term.kind not in TIME_FILTERS))
     return hints
 
 
@@ -209,6 +159,7 @@ def _describe_no_results(query: Query) -> str:
 
 _TERM_PHRASES = {
     "to": "to {}", "address": "to or from {}", "from": "from {}", "site": "through {}", "tag": "with the tag {}",
-    "event": "that was {}", "code": "with the reply {}", "id": "with the ID {}", "text": "with “{}”", "ip":
-        "involving {}",
+    "event": "that was {}", "code": "with the reply {}", "id": "with the ID {}", "text": "with “{}”",
+    "ip": "involving {}", "subject": "with “{}” in its subject", "message-id": "with the Message-ID {}",
+    "until": "until {}",
 }  # fmt: skip

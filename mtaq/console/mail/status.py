@@ -4,76 +4,135 @@ from __future__ import annotations
 
 import sqlite3
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from mtaq.console.formatting import format_time
-from mtaq.console.health.dashboard import CAUSES
-from mtaq.console.mail.index import DELIVERED, FAILED, REFUSED, STATES, WAITING
+from mtaq.console.mail.indexing import CONSUMED, DELIVERED, FAILED, REFUSED, STATES, UNKNOWN, WAITING
 from mtaq.console.schemas import MessageRow, Tone
-from mtaq.telemetry.event_types import REPEATED
-from mtaq.telemetry.status_text import MessageStatus, build_customer_reply
+from mtaq.console.schemas.mail import MessageAction, Status
+from mtaq.telemetry.event_types import CANCELLED, REPEATED
+from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
+from mtaq.telemetry.status_text import SUPPRESSED, MessageStatus, build_customer_reply
 
-_TONES: dict[int, Tone] = {DELIVERED: "gone", WAITING: "later", FAILED: "lost", REFUSED: "lost"}
+
+class _Display(NamedTuple):
+    """How a status is shown. *outcome* selects the customer reply; see ``MessageStatus``."""
+
+    label: str
+    tone: Tone
+    outcome: str
+
+
+_DISPLAYS: dict[Status, _Display] = {
+    "awaiting_script": _Display("Waiting for your script", "plain", "waiting"),
+    "queued": _Display("Queued for delivery", "plain", "waiting"),
+    "scheduled": _Display("Scheduled", "plain", "held"),
+    "held": _Display("Held", "held", "held"),
+    "deferred": _Display("Deferred", "later", "deferred"),
+    "cancelling": _Display("Cancelled, result pending", "held", "cancelling"),
+    "delivered": _Display("Accepted", "gone", "delivered"),
+    "failed": _Display("Not delivered", "lost", "failed"),
+    "suppressed": _Display("Suppressed", "lost", SUPPRESSED),
+    "duplicate": _Display("Duplicate, not sent twice", "plain", REPEATED),
+    "dropped": _Display("Dropped by a hook", "lost", "dropped"),
+    "dead_letter": _Display("Dead letter", "lost", "dead"),
+    "cancelled": _Display("Cancelled", "lost", CANCELLED),
+    "purged": _Display("Purged from the queue", "lost", "purged"),
+    "rejected": _Display("Rejected by mtaq", "lost", "refused"),
+    "consumed": _Display("Consumed by your script", "plain", "consumed"),
+    "unknown": _Display("Unknown: left the outbox without a result on this host", "plain", "unknown"),
+}
+_STATUS_BY_STATE: dict[int, Status] = {
+    WAITING: "held", DELIVERED: "delivered", FAILED: "failed", REFUSED: "rejected", CONSUMED: "consumed",
+    UNKNOWN: "unknown",
+}  # fmt: skip
+_STATUS_BY_CAUSE: dict[tuple[int, str], Status] = {
+    (WAITING, "script"): "awaiting_script",
+    (WAITING, "queued"): "queued",
+    (WAITING, "scheduled"): "scheduled",
+    (WAITING, "retry"): "deferred",
+    (FAILED, SUPPRESSED): "suppressed",
+    (FAILED, REPEATED): "duplicate",
+    (FAILED, "dropped"): "dropped",
+    (FAILED, "dead"): "dead_letter",
+    (FAILED, CANCELLED): "cancelled",
+    (FAILED, "purged"): "purged",
+}
+_HOLD_LABELS = {
+    "pause": "paused",
+    "throttle": "rate limit",
+    "full": "busy site",
+    "warm-up": "warm-up cap",
+    "storage": "message store unavailable",
+}
 _OUTCOMES: Any = STATES
 
 
-def build_message_row(row: sqlite3.Row, now: datetime) -> MessageRow:
-    """Convert a row of the message index to its response model."""
-    state, updated_at = row["state"], datetime.fromtimestamp(row["last"], UTC)
-    is_held = state == WAITING and row["cause"] not in ("retry", "script", "")
-    is_neutral = row["cause"] in ("script", REPEATED)
+def last_change_of(row: sqlite3.Row) -> float:
+    """Return the Unix time of a message's latest event."""
+    return float(max(row["last"], row["noted"] or 0))
+
+
+def build_message_row(row: sqlite3.Row, now: datetime, *, has_archive: bool = False) -> MessageRow:
+    """Convert a row of the message index to its response model.
+
+    Args:
+        has_archive: Whether an archive queue keeps a copy of received mail.
+    """
+    state, cause = row["state"], row["cause"]
+    status = _STATUS_BY_CAUSE.get((state, cause), _STATUS_BY_STATE[state])
+    if state == WAITING and row["is_cancelled"]:
+        status = "cancelling"
+    is_paused = status == "held" and cause == "pause"  # its next_at is only the next check of the pause
+    has_next = status in ("scheduled", "held", "deferred") and not is_paused and row["next_at"] is not None
+    next_at = datetime.fromtimestamp(row["next_at"], UTC) if has_next else None
+    updated_at = datetime.fromtimestamp(last_change_of(row), UTC)
+    customer_reply = build_customer_reply(
+        MessageStatus(
+            "paused" if is_paused else _DISPLAYS[status].outcome, row["recipient"], row["subject"] or "", updated_at,
+            host=row["host"] or "", site=row["site_name"] or "", reply_code=row["code"],
+            enhanced_code=row["enhanced"] or "", reply_text=row["answer"] or "", next_at=next_at,
+        )
+    )  # fmt: skip
     return MessageRow(
         id=row["id"], recipient=row["recipient"], at=datetime.fromtimestamp(row["at"], UTC), subject=row["subject"],
-        sender=row["sender"] or "", site=row["site_name"] or "", outcome=_OUTCOMES[state],
-        answer=_describe_status(row, now), tone="held" if is_held else "plain" if is_neutral else _TONES[state],
+        sender=row["sender"] or "", site=row["site_name"] or "", outcome=_OUTCOMES[state], status=status,
+        hold_reason=cause if status == "held" else None, updated_at=updated_at, next_attempt_at=next_at,
+        reply_code=row["code"], enhanced_code=row["enhanced"], reply_text=row["answer"], mx_host=row["host"],
+        source_ip=row["source"], header_message_id=row["header_id"], actions=_list_actions(row, status, has_archive),
+        answer=_describe_status(row, status, next_at, now), tone=_DISPLAYS[status].tone,
         duration_s=round(row["last"] - row["at"], 3) if row["attempts"] else None, attempts=row["attempts"] or 0,
         tags=[tag for tag in (row["tags"] or "").split(",") if tag], size_bytes=row["size"],
-        client_ip=row["client"] or "", for_whoever_asks=build_customer_reply(_build_status(row, updated_at)),
+        client_ip=row["client"] or "", customer_reply=customer_reply, for_whoever_asks=customer_reply,
     )  # fmt: skip
 
 
-def _describe_status(row: sqlite3.Row, now: datetime) -> str:
+def _describe_status(row: sqlite3.Row, status: Status, next_at: datetime | None, now: datetime) -> str:
     """Return a short description of the delivery status."""
-    reply_text = row["answer"] or ""
-    match row["state"]:
-        case 1:
-            return f"Accepted by {row['host'] or row['site_name'] or 'the remote server'}"
-        case 2 if row["cause"] == "dropped":
-            return "Dropped by a hook"
-        case 2 if row["cause"] == REPEATED:
-            return "Duplicate, not sent twice"
-        case 2 if row["cause"] == "dead":
-            return f"Dead letter: {reply_text}"
-        case 2:
-            return f"Rejected: {reply_text}" if row["host"] else f"Not delivered: {reply_text}"
-        case 3:
-            return f"Rejected by mtaq: {reply_text}"
-    if row["cause"] == "script":
-        return "Waiting for your script"
-    next_at = None if row["next_at"] is None else datetime.fromtimestamp(row["next_at"], UTC)
-    retry_text = "" if next_at is None else f", next retry at {format_time(next_at, now=now)}"
-    if row["cause"] == "retry":
-        return f"Deferred: {reply_text}{retry_text}"
-    return f"Held: {CAUSES.get(row['cause'], (row['cause'] or 'queued', ''))[0].lower()}{retry_text}"
+    label = "Rejected" if status == "failed" and row["host"] else _DISPLAYS[status].label
+    time_text = "" if next_at is None else format_time(next_at, now=now)
+    retry_text = time_text and f", next retry at {time_text}"
+    match status:
+        case "delivered":
+            return f"{label} by {row['host'] or row['site_name'] or 'the remote server'}"
+        case "scheduled":
+            return f"{label} for {time_text}"
+        case "held":
+            return f"{label}: {_HOLD_LABELS.get(row['cause'], row['cause'])}{retry_text}"
+        case "deferred" | "failed" | "rejected" | "dead_letter":
+            reply = " ".join(str(row[name]) for name in ("code", "enhanced", "answer") if row[name])
+            return f"{label}: {reply}{retry_text}"
+    return label
 
 
-def _build_status(row: sqlite3.Row, updated_at: datetime) -> MessageStatus:
-    """Convert a row to the summary that traces use, so that both give the same customer reply."""
-    state, cause = row["state"], row["cause"]
-    outcome = {DELIVERED: "delivered", FAILED: "failed", REFUSED: "refused"}.get(state, "held")
-    if state == FAILED and cause in ("dropped", "dead", REPEATED):
-        outcome = cause
-    elif state == WAITING and cause in ("retry", "script"):
-        outcome = "deferred" if cause == "retry" else "waiting"
-    return MessageStatus(
-        outcome,
-        row["recipient"],
-        row["subject"] or "",
-        updated_at,
-        host=row["host"] or "",
-        site=row["site_name"] or "",
-        reply_code=row["code"],
-        enhanced_code=row["enhanced"] or "",
-        reply_text=row["answer"] or "",
-        next_at=None if row["next_at"] is None else datetime.fromtimestamp(row["next_at"], UTC),
-    )
+def _list_actions(row: sqlite3.Row, status: Status, has_archive: bool) -> list[MessageAction]:
+    has_id = not row["id"].startswith(SYNTHETIC_ID_PREFIX)
+    has_result = status in ("delivered", "failed", "suppressed", "cancelled")
+    is_archived = has_archive and row["client"] and (has_result or status == "purged")
+    applies: dict[MessageAction, object] = {
+        "retry": has_id and (status == "deferred" or (status == "held" and row["cause"] in ("full", "storage"))),
+        "cancel": (row["state"] == WAITING and status != "cancelling") or (has_id and status == "dead_letter"),
+        "resend": has_id and (status == "dead_letter" or is_archived or (has_result and row["keeps_content"])),
+        "suppress": "@" in row["recipient"] and status != "suppressed",
+    }
+    return [action for action, is_applicable in applies.items() if is_applicable]

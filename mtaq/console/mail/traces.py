@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 from mtaq.console.auth.domain_filter import filter_trace
-from mtaq.console.mail.index import SYNTHETIC_ID_PREFIX, MailIndex
-from mtaq.console.mail.query import build_conditions
-from mtaq.console.mail.search import search
-from mtaq.console.mail.status import build_message_row
+from mtaq.console.auth.viewer import Viewer
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.indexing import REFUSED
+from mtaq.console.mail.status import build_message_row, last_change_of
+from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
 from mtaq.console.schemas import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
 from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.message_trace import MessageTrace, TraceStep, build_traces, transaction_id_of
-from mtaq.telemetry.query import Query, Term
+from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
 
 #: Results and bounces are logged within this time after a message's last attempt.
 LOG_DELAY_MARGIN = timedelta(seconds=10)
@@ -26,23 +28,30 @@ _NO_TRACE_REASONS = (
     "The message has no message-id, so its history cannot be found.",
 )
 
+#: The suffix of a message whose ID was later reused.
+_ARCHIVE_SUFFIX = re.compile(r"\.0[0-9]+$")
+
 _SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
 
 
 def find_trace(
-    index: MailIndex, directory: Path, id: str, domains: Sequence[str] | None, now: datetime
+    index: MailIndex, directory: Path, id: str, caller: Viewer, now: datetime, *, has_archive: bool = False
 ) -> tuple[MessageStory, list[TraceStep]] | None:
-    """Return the trace of message *id* and its raw steps, or ``None`` if it is not found."""
-    rows, _, _ = search(index, build_conditions(Query((Term("id", id.lower()),)), domains))
-    if not rows:
+    """Return the trace of message *id* and its raw steps, or ``None`` if *caller* can see no such message."""
+    row, domains = find_visible_message(index, id, caller), caller.domains
+    if row is None:
         return None
-    row = rows[0]
-    started_at, ended_at = (datetime.fromtimestamp(row[name], UTC) for name in ("at", "last"))
+    started_at, ended_at = (datetime.fromtimestamp(at, UTC) for at in (row["at"], last_change_of(row)))
     history = HistorySearch(directory, timeout_s=SEARCH_TIMEOUT_S, time_range=(started_at, ended_at + LOG_DELAY_MARGIN))
     records = history.find([transaction_id_of(row["id"])])
+    if is_limited_to_own_mail(caller):  # other mail may have the same ID, or one that contains it
+        records = [each for each in records if str(each.get("forward_path")).lower() == row["recipient"]]
     traces = build_traces(records if domains is None else filter_trace(records, domains, row["sender"]))
-    match = next((trace for trace in traces if trace.message_id == row["id"]), traces[-1] if traces else None)
-    message = build_message_row(row, now)
+    ids = (row["id"], _ARCHIVE_SUFFIX.sub("", row["id"]))
+    match = next((trace for id in ids for trace in traces if trace.message_id == id), None)
+    if match is None and row["state"] == REFUSED and traces:
+        match = traces[-1]
+    message = build_message_row(row, now, has_archive=has_archive)
     if match is None:
         note = Headline(
             text=f"{message.answer}.",
@@ -81,11 +90,25 @@ def _time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
     return [span for span in spans.values() if span.seconds > 0]
 
 
+def _find_deciding_line(step: TraceStep) -> int:
+    """Return the position of the reply that decided an attempt. With pipelining, more replies may follow it."""
+    quoted = [
+        position
+        for position, (_, mark, text) in enumerate(step.dialogue)
+        if mark == "<" and text[:3].isdecimal() and f": {text[:3]} {text[4:]}" in step.text
+    ]
+    return quoted[-1] if quoted else len(step.dialogue) - 1
+
+
 def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialogue | None:
     """Return the SMTP transcript of an attempt, or ``None`` if there is no such attempt."""
     step = next((step for step in steps if step.attempt == attempt), None)
     if step is None:
         return None
-    lines = [DialogueLine(ms=ms, side=_SIDES[mark], text=text) for ms, mark, text in step.dialogue]
+    deciding = _find_deciding_line(step)
+    lines = [
+        DialogueLine(ms=ms, side=_SIDES[mark], text=text, is_deciding=position == deciding)
+        for position, (ms, mark, text) in enumerate(step.dialogue)
+    ]
     note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."
     return Dialogue(id=id, attempt=attempt, lines=lines, note=note)

@@ -6,7 +6,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from fastapi import APIRouter, Request
-from fastapi.responses import Response
+from fastapi.responses import Response, StreamingResponse
 
 from mtaq.console import formatting
 from mtaq.console.pages.view import link, redirect_to, render_page
@@ -22,10 +22,9 @@ OUTCOMES = (
     ("waiting", "Queued", "later"),
     ("failed", "Failed", "lost"),
     ("refused", "Rejected", "lost"),
+    ("consumed", "Consumed", "plain"),
+    ("unknown", "Unknown", "plain"),
 )
-
-#: The minimum width of a time span, so that it stays visible.
-_LEAST_SPAN = 0.8
 
 
 class TokenLink(NamedTuple):
@@ -61,7 +60,16 @@ async def messages(
         answer=answer, days=days, chosen=first, outcome=outcome, outcomes=OUTCOMES, link_to=link_to,
         is_one_recipient=len({row.recipient for row in answer.rows}) == 1,
         query=query, tokens=build_token_links(request, query), is_first=not cursor, is_chosen=bool(chosen),
+        actions={action for row in answer.rows for action in row.actions},
     )  # fmt: skip
+
+
+@router.get("/messages.csv", name="page:messages_csv")
+async def export_messages(request: Request, query: str = "", outcome: str = "all") -> Response:
+    """Download all results of a search."""
+    chunks = request.app.state.console.message_queries.export_csv(query, outcome)
+    headers = {"Content-Disposition": 'attachment; filename="messages.csv"'}
+    return StreamingResponse(chunks, media_type="text/csv", headers=headers)
 
 
 def render_query_error(request: Request, frame: Frame, menu_key: str, query: str, error: QueryError) -> Response:

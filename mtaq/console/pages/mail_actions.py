@@ -1,4 +1,4 @@
-"""Confirmation pages for resending messages and suppressing their recipients."""
+"""Confirmation pages for cancelling or resending messages, and for suppressing their recipients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mtaq.console.schemas import Effect, Headline
 
 router = APIRouter()
 
-Id = Annotated[str, Query(max_length=200)]
+Id = Annotated[str, Query(max_length=1000)]
 
 
 def _return_url(request: Request, selection: MessageSelection) -> str:
@@ -30,7 +30,7 @@ def _return_url(request: Request, selection: MessageSelection) -> str:
 
 async def _render_confirmation(
     request: Request, selection: MessageSelection, effect: Effect | None, error: FieldError | None, button: str,
-    texts: Mapping[str, str] | None = None,
+    texts: Mapping[str, str] | None = None, *, offers_bounce: bool = False,
 ) -> Response:  # fmt: skip
     """Show a preview of the action, or the error that prevents it."""
     headline, rest = Headline(text=""), []
@@ -42,9 +42,31 @@ async def _render_confirmation(
     return render_page(
         request, "act.html", await request.app.state.console.frame(), "messages",
         200 if error is None else error.status, headline=headline, sentences=rest, effect=effect,
-        button=button, back=_return_url(request, selection), action=f"{request.url.path}?{request.url.query}",
-        texts=texts, mistake=field_error,
+        button=button, back=_return_url(request, selection), action=f"?{request.url.query}",
+        texts=texts, errors={} if field_error is None else {field_error.field: str(field_error)},
+        offers_bounce=offers_bounce,
     )  # fmt: skip
+
+
+@router.get("/messages/act/cancel", name="page:cancel_messages")
+async def preview_cancel(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
+    """Show how many messages would be cancelled."""
+    selection = MessageSelection((id,) if id else (), query, outcome)
+    try:
+        effect = await request.app.state.console.cancel(selection, bounce=False, dry_run=True)
+    except FieldError as error:
+        return await _render_confirmation(request, selection, None, error, "")
+    has_effect = any(each.result != "not_queued" for each in effect.results)
+    button = ("Cancel message" if id else "Cancel messages") if has_effect else ""
+    return await _render_confirmation(request, selection, effect, None, button, offers_bounce=True)
+
+
+@router.post("/messages/act/cancel", name="page:confirm_cancel")
+async def cancel(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
+    """Cancel the selected messages."""
+    selection, bounce = MessageSelection((id,) if id else (), query, outcome), "bounce" in await request.form()
+    effect = await request.app.state.console.cancel(selection, bounce=bounce, dry_run=False)
+    return redirect_with_flash(request, join_sentences(effect), None, _return_url(request, selection))
 
 
 @router.get("/messages/act/again", name="page:again")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple
+from urllib.parse import quote
 
 from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, Response
@@ -11,7 +12,10 @@ from fastapi.responses import HTMLResponse, Response
 from mtaq.console.pages.traffic import join_sentences
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
+from mtaq.console.problems import FieldError
+from mtaq.console.proxy import public_path
 from mtaq.console.schemas import TimeSpan
+from mtaq.model.errors import BrokerError
 
 router = APIRouter()
 
@@ -39,9 +43,9 @@ def lay_out_spans(spans: Sequence[TimeSpan]) -> list[SpanSegment]:
     ]
 
 
-@router.get("/messages/{id}", name="page:message")
-async def message(request: Request, id: str, attempt: int | None = None) -> HTMLResponse:
-    """Show a message's trace and the SMTP transcript of one attempt."""
+@router.get("/messages/{id:path}", name="page:message")
+async def message(request: Request, id: str, attempt: int | None = None, headers: bool = False) -> HTMLResponse:
+    """Show a message's trace and the SMTP transcript of one attempt, or on request its headers."""
     console = request.app.state.console
     trace, frame = await console.message(id), await console.frame()
     if trace is None:
@@ -50,15 +54,22 @@ async def message(request: Request, id: str, attempt: int | None = None) -> HTML
     last = attempts[-1] if attempts else None
     selected = attempt if attempt in attempts else last
     transcript = None if selected is None else await console.transcript(id, selected)
+    header_list, header_error = None, ""
+    if headers:
+        try:
+            header_list = await console.message_headers(trace.message.id)
+        except (FieldError, BrokerError) as error:
+            header_error = str(error)
     return render_page(
         request, "message.html", frame, "messages",
         answer=trace, spans=lay_out_spans(trace.spans), attempt=selected, last_attempt=last,
-        dialogue=transcript, json_href=f"/api/v1/messages/{id}",
+        dialogue=transcript, headers=header_list, header_error=header_error,
+        json_href=public_path(request, f"/api/v1/messages/{quote(id, safe='')}"),
     )  # fmt: skip
 
 
-@router.post("/messages/{id}/flush", name="page:flush_message")
+@router.post("/messages/{id:path}/flush", name="page:flush_message")
 async def flush_message(request: Request, id: str) -> Response:
     """Retry a deferred message now."""
-    effect = await request.app.state.console.flush(ids=[id])
+    effect = await request.app.state.console.mail.retry(id)
     return redirect_with_flash(request, join_sentences(effect), None, link(request, "message", id=id))

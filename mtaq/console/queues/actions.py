@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import orjson
 
 from mtaq.admin.dead_letters import requeue_dead
@@ -11,6 +13,7 @@ from mtaq.console.auth.send_scope import check_send_scope
 from mtaq.console.auth.sender_permissions import enforce_sender_permissions
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.formatting import spell_count
+from mtaq.console.mail.visibility import owner_of
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip, Effect
 from mtaq.console.snapshot import ConsoleState
@@ -43,12 +46,12 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     # A trusted caller's key in the JSON stays global, as it is for scripts that publish to the outbox.
     is_private_key = is_restricted if "idempotency-key" in message else bool(key)
     if is_private_key and caller.name:
-        message = message | {"idempotency-scope": f"{'token' if caller.is_api_client else 'user'}:{caller.name}"}
+        message = message | {"idempotency-scope": owner_of(caller)}
     if key:
         message = {"idempotency-key": key} | message
     outbox = state.settings.queues.rabbitmq_outbox
     try:
-        injection = prepare_injection(orjson.dumps(message), state.settings)
+        injection = await asyncio.to_thread(prepare_injection, orjson.dumps(message), state.settings)
     except InvalidEnvelope as error:
         name, _, problem = str(error).partition(": ")
         raise FieldError(name, problem) from error
@@ -58,7 +61,7 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     async with enforce_sender_permissions(state, injection, dry_run=dry_run) as injection:
         if not dry_run:
             require_broker(state)
-            await inject_message(state.queues.broker, state.settings, injection)
+            await inject_message(state.queues.broker, state.settings, injection, owner=owner_of(caller))
     text = f"A message to {injection.recipient} {'would be' if dry_run else 'was'} queued in {outbox}."
     return Effect(sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run, ids=[injection.message_id])
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict
 
 Tone = Literal["gone", "later", "held", "lost", "plain"]
 """Display styles, in order: delivered, deferred by the remote server, held by mtaq, failed, and neutral."""
+
+DEPRECATED: dict[str, Any] = {"deprecated": True}
+"""Marks a field in the OpenAPI document, without the warning that pydantic's own option gives on each access."""
 
 
 class ResponseModel(BaseModel):

@@ -5,7 +5,14 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Literal
 
-from mtaq.console.schemas.common import Chip, Headline, ResponseModel
+from pydantic import Field, computed_field
+
+from mtaq.console.schemas.common import DEPRECATED, Chip, Headline, ResponseModel
+
+ReverseDns = Literal["ok", "ehlo_mismatch", "invalid", "private", "unknown"]
+_REVERSE_DNS: dict[str, ReverseDns] = {
+    "right": "ok", "differs": "ehlo_mismatch", "wrong": "invalid", "private": "private", "unknown": "unknown",
+}  # fmt: skip
 
 
 class KeyRow(ResponseModel):
@@ -50,8 +57,8 @@ class AddressRow(ResponseModel):
     ip: str
     ehlo_name: str
     """The EHLO name; empty if the system hostname is used."""
-    state: Literal["right", "differs", "wrong", "private", "unknown"]
-    """Reverse DNS status: `right` is forward-confirmed and matches EHLO; `differs` is only forward-confirmed."""
+    state: Literal["right", "differs", "wrong", "private", "unknown"] = Field(json_schema_extra=DEPRECATED)
+    """Deprecated; use `reverse_dns`."""
     chip: Chip
     text: str
     name: str
@@ -61,6 +68,12 @@ class AddressRow(ResponseModel):
     first_try: float | None
     """The fraction of first attempts that succeeded in the last hour."""
     warm_ups: list[Chip]
+
+    @computed_field  # type: ignore[prop-decorator]  # mypy does not support decorated properties
+    @property
+    def reverse_dns(self) -> ReverseDns:
+        """`ok` is forward-confirmed and matches the EHLO name; `ehlo_mismatch` is only forward-confirmed."""
+        return _REVERSE_DNS[self.state]
 
 
 class AddressList(ResponseModel):

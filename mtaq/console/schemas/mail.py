@@ -5,13 +5,22 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, Literal
 
-from mtaq.console.schemas.common import Headline, ResponseModel, Tone
+from pydantic import Field
+
+from mtaq.console.schemas.common import DEPRECATED, Headline, ResponseModel, Tone
+from mtaq.console.schemas.rules import Effect
+
+Status = Literal[
+    "awaiting_script", "queued", "scheduled", "held", "deferred", "cancelling", "delivered", "failed", "suppressed",
+    "duplicate", "dropped", "dead_letter", "cancelled", "purged", "rejected", "consumed", "unknown",
+]  # fmt: skip
+MessageAction = Literal["retry", "cancel", "resend", "suppress"]
 
 
 class Token(ResponseModel):
     """A parsed search term."""
 
-    word: Literal["to", "from", "site", "tag", "event", "code", "since", "id", "subject", "text"]
+    word: Literal["to", "from", "site", "tag", "event", "code", "since", "until", "id", "message-id", "subject", "text"]
     value: str
     hides: bool = False
 
@@ -27,7 +36,25 @@ class MessageRow(ResponseModel):
     subject: str | None
     sender: str
     site: str
-    outcome: Literal["delivered", "waiting", "failed", "refused"]
+    outcome: Literal["delivered", "waiting", "failed", "refused", "consumed", "unknown"]
+    """The group that `status` belongs to."""
+    status: Status
+    hold_reason: str | None
+    """Why a `held` message is waiting: `pause`, `throttle`, `full`, `warm-up` or `storage`."""
+    updated_at: datetime
+    """When the status last changed."""
+    next_attempt_at: datetime | None
+    """`None` if no attempt is planned, as during a pause."""
+    reply_code: int | None
+    """The SMTP code of the latest attempt or rejection."""
+    enhanced_code: str | None
+    reply_text: str | None
+    mx_host: str | None
+    source_ip: str | None
+    header_message_id: str | None
+    """The `Message-ID` header, without angle brackets."""
+    actions: list[MessageAction]
+    """The actions that apply to the message now."""
     answer: str
     """A short status, such as “Accepted by mx1.example.com” or “Rejected: mailbox full”."""
     tone: Tone
@@ -37,8 +64,10 @@ class MessageRow(ResponseModel):
     tags: list[str]
     size_bytes: int | None
     client_ip: str
-    for_whoever_asks: str
+    customer_reply: str
     """A non-technical explanation to send to the customer."""
+    for_whoever_asks: str = Field(json_schema_extra=DEPRECATED)
+    """Deprecated; use `customer_reply`."""
 
 
 class MessageList(ResponseModel):
@@ -48,9 +77,12 @@ class MessageList(ResponseModel):
     query: str
     tokens: list[Token]
     counts: dict[str, int]
-    """Message counts for `all`, `delivered`, `waiting`, `failed` and `refused`."""
+    """Message counts for `all`, `delivered`, `waiting`, `failed`, `refused` and, if any, `consumed` and `unknown`."""
+    truncated_counts: list[str]
+    """The keys of `counts` that are lower bounds, because counting stopped early."""
     rows: list[MessageRow]
     next: str | None
+    """The `cursor` of the next page. Follow it until it is `None`, even if a page is empty."""
     took_s: float
     kept_since: datetime | None
     """The time of the oldest message in the history; `None` if it is empty."""
@@ -95,6 +127,8 @@ class DialogueLine(ResponseModel):
     """Milliseconds since the attempt began."""
     side: Literal["theirs", "ours", "note"]
     text: str
+    is_deciding: bool = False
+    """Whether this line decided the attempt."""
 
 
 class Dialogue(ResponseModel):
@@ -105,3 +139,35 @@ class Dialogue(ResponseModel):
     lines: list[DialogueLine]
     """Empty if the transcript was not retained; `note` explains why."""
     note: str = ""
+
+
+class MessageHeader(ResponseModel):
+    """A header field, unfolded and decoded."""
+
+    name: str
+    value: str
+
+
+class MessageHeaders(ResponseModel):
+    """The headers of a queued message."""
+
+    id: str
+    queue: str
+    headers: list[MessageHeader]
+
+
+class CancelResult(ResponseModel):
+    """What a cancel request did, or would do, to one message."""
+
+    id: str
+    recipient: str
+    result: Literal["cancelled", "deleted", "consumed", "not_queued"]
+    """`deleted`: a dead letter. `consumed`: a script has it, and it is cancelled if it reaches the outbox."""
+
+
+class CancelEffect(Effect):
+    """The result of a cancel request, or its preview in a dry run."""
+
+    count: int
+    """The number of messages cancelled or deleted."""
+    results: list[CancelResult]

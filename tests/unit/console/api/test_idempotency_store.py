@@ -85,3 +85,12 @@ def test_a_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> N
     once.begin(b"old name", b"body")
     once.finish(b"old name", answer)
     assert once.begin(b"new name", b"normalised body", b"old name") == answer
+
+
+def test_expired_responses_are_deleted(tmp_path: Path) -> None:
+    """They may contain addresses, so they must not wait for their key to be used again."""
+    store = IdempotencyStore(tmp_path / "requests.db", ttl_s=0)
+    store.begin(b"a", b"{}")
+    store.finish(b"a", StoredResponse(200, b'{"to": "ann@example.com"}'))
+    store.delete_expired()
+    assert not any(b"ann@example.com" in path.read_bytes() for path in tmp_path.iterdir())

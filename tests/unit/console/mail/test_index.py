@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -10,11 +11,15 @@ from typing import Any
 
 import pytest
 
+from mtaq.console.mail import chunks, scan
 from mtaq.console.mail.digest import build_digest
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.search import PAGE_SIZE, find_messages
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import MessageList
+from mtaq.telemetry.events import format_json_line
+from mtaq.telemetry.lookup import find_traces
+from mtaq.telemetry.query import parse_query
 
 AT = datetime(2026, 5, 1, 12, tzinfo=UTC)
 ACCEPTED = {
@@ -129,6 +134,16 @@ def test_messages_without_an_id_are_told_apart(index: MailIndex) -> None:
         (f"id:{ACCEPTED['message_id']}", 2),
         ("invoice", 2),
         ("100%", 0),
+        ("your invoice", 2),
+        ("your parcel", 0),
+        ("subject:INVOICE subject:1187", 2),
+        ("subject:billing", 0),
+        ("event:bounced", 0),
+        ("event:rejected", 1),
+        ("until:2h", 0),
+        ("until:10m", 3),
+        ("until:2026-05-01", 3),
+        ("until:2026-04-30", 0),
         ("198.51.100.7", 2),
         ("since:2h", 3),
         ("since:10m", 0),
@@ -192,7 +207,7 @@ def test_a_cursor_that_is_none_does_not_begin_anew(index: MailIndex, cursor: str
     ("typed", "meant"),
     [
         ("too:ann@example.com", "to:ann@example.com"),
-        ("subject:invoice code:450", "invoice code:450"),
+        ("subjct:invoice code:450", "subject:invoice code:450"),
         ("sender:billing@shop.example", "billing@shop.example"),
     ],
 )
@@ -241,3 +256,86 @@ def test_a_reused_id_does_not_overwrite_a_finished_message(index: MailIndex) -> 
     index.add([attempt("delivered", 60, subject="new")])
     rows = find(index, f"id:{ID}").rows
     assert [(row.subject, row.outcome) for row in rows] == [("new", "delivered"), ("old", "failed")]
+
+
+@pytest.mark.parametrize(
+    "query",
+    ["überweisung", "U\u0308BERWEISUNG", "subject:strasse", "tag:ÉTÉ", "<Abc@shop.example>",
+     "Message-ID: <abc@shop.example>", "id:abc@shop.example", "Order-4711", "id:Order-4711"],
+)  # fmt: skip
+def test_the_console_and_mtaq_trace_find_the_same(index: MailIndex, tmp_path: Path, query: str) -> None:
+    """Case is folded beyond ASCII, and applications can search by the IDs that they know."""
+    details = {"subject": "Überweisung Straße", "header_id": "Abc@shop.example", "tags": "Été", "outcome": "delivered"}
+    events = [attempt("delivered", 1, message_id="Order-4711", **details), attempt("delivered", 2, subject="other")]
+    index.add(events)
+    (tmp_path / "mail.20260501T120000.test.jsonl").write_bytes(b"".join(map(format_json_line, events)))
+    assert [row.id for row in find(index, query).rows] == ["Order-4711"]
+    assert [each.message_id for each in find_traces(tmp_path, parse_query(query, now=AT)).traces] == ["Order-4711"]
+
+
+@pytest.mark.parametrize("query", ["code:450", "since:2h", "-site:google", "event:waiting"])
+def test_mtaq_trace_needs_no_search_text(tmp_path: Path, query: str) -> None:
+    """These terms name nothing to look for in a raw line."""
+    (tmp_path / "mail.20260501T120000.test.jsonl").write_bytes(format_json_line(DEFERRED))
+    assert len(find_traces(tmp_path, parse_query(query, now=AT)).traces) == 1
+
+
+@pytest.mark.parametrize("query", ["", "from:billing@shop.example", "from:billing"])
+def test_failures_do_not_hide_behind_newer_mail(index: MailIndex, monkeypatch: pytest.MonkeyPatch, query: str) -> None:
+    """The outcome applies before the limit, and incomplete counts say so."""
+    monkeypatch.setattr(scan, "MAX_COUNT", 100)
+    monkeypatch.setattr(scan, "SCAN_BATCH_SIZE", 20)
+    index.add([attempt("failed" if n < 6 else "delivered", n, message_id=f"m{n}") for n in range(300)])
+    assert len(find(index, query, outcome="failed").rows) == 6
+    for found in (find(index, query), find(index, query, outcome="failed")):
+        assert (found.counts["failed"], found.truncated_counts) == (6, ["all", "delivered"])
+
+
+def note(name: str, seconds: float) -> dict[str, Any]:
+    """Return an event that an operator or the console causes."""
+    at = (AT + timedelta(seconds=seconds)).isoformat()
+    return {"event": f"message.{name}", "at": at, "message_id": ID, "forward_path": "ann@example.com", "queue": "q"}
+
+
+@pytest.mark.parametrize(
+    ("events", "status"),
+    [
+        ([ACCEPTED, DEFERRED, note("purged", 5)], "purged"),
+        ([ACCEPTED, DELIVERED, note("purged", 300)], "delivered"),
+        ([ACCEPTED, DEFERRED, note("cancelled", 5)], "cancelling"),
+        ([ACCEPTED, note("cancelled", 5), attempt("failed", 6, reason="cancelled")], "cancelled"),
+        ([ACCEPTED, note("cancelled", 5), DELIVERED], "delivered"),
+        ([ACCEPTED, note("consumed", 5), DELIVERED], "delivered"),
+        ([note("injected", 0), DEFERRED], "deferred"),
+    ],
+)
+def test_the_status_does_not_depend_on_the_reading_order(
+    index: MailIndex, events: list[dict[str, Any]], status: str
+) -> None:
+    """Commands and workers write different files."""
+    for order in itertools.permutations(events):
+        index.query("DELETE FROM messages")
+        for event in order:
+            index.add([event])
+        assert [row.status for row in find(index, "to:ann@example.com").rows] == [status], order
+
+
+def test_a_quoted_local_part_is_one_recipient(index: MailIndex) -> None:
+    """Otherwise the next recipient gets the wrong ID, and a row that never finishes."""
+    index.add([ACCEPTED | {"forward_path": '"two words"@example.com bob@example.net'}])
+    rows = [(row.id[-1], row.recipient) for row in find(index).rows]
+    assert rows == [("2", "bob@example.net"), ("1", '"two words"@example.com')]
+
+
+def test_files_are_read_in_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rebuilt index is in time order, although one process wrote far more than the other."""
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 2000)
+    paths = [tmp_path / "busy", tmp_path / "quiet"]
+    for path, step in zip(paths, (1, 25), strict=True):
+        path.write_bytes(b"".join(format_json_line(attempt("delivered", n)) for n in range(0, 100, step)))
+    positions, times, is_behind = dict.fromkeys(("busy", "quiet"), 0), [], True
+    while is_behind:
+        read, is_behind = chunks.read_oldest_chunks(paths, positions)
+        positions |= {name: positions[name] + len(chunk) for name, chunk in read.items()}
+        times += sorted(json.loads(line)["at"] for chunk in read.values() for line in chunk.splitlines())
+    assert (len(times), times) == (104, sorted(times))

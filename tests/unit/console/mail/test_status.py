@@ -40,6 +40,11 @@ REFUSED = {
         [ACCEPTED, DEAD],
         [ACCEPTED, DELIVERED, DEAD | {"at": "2026-12-15T14:05:00Z"}],
         [REFUSED],
+        [ACCEPTED, DEFERRED | {"event": "delivery.parked", "outcome": None, "reason": "scheduled"}],
+        [ACCEPTED, FAILED | {"reason": "cancelled", "mx_host": None}],
+        [ACCEPTED, FAILED | {"state": "suppression", "mx_host": None}],
+        [ACCEPTED, DEAD | {"event": "message.consumed"}],
+        *([ACCEPTED, DEFERRED, DEAD | {"event": f"message.{name}"}] for name in ("cancelled", "purged", "missing")),
     ],
 )
 def test_all_say_the_same(tmp_path: Path, events: list[dict[str, Any]]) -> None:
@@ -50,4 +55,4 @@ def test_all_say_the_same(tmp_path: Path, events: list[dict[str, Any]]) -> None:
         now = datetime(2026, 12, 15, 15, tzinfo=UTC)
         [row] = find_messages(index, "", outcome="all", cursor=None, domains=None, now=now).rows
     [story] = build_traces(events)
-    assert row.for_whoever_asks == story.answer
+    assert row.customer_reply == row.for_whoever_asks == story.answer

@@ -1,0 +1,105 @@
+"""Cancel the messages selected in the console or the API; see ``mtaq.admin.cancel``."""
+
+from __future__ import annotations
+
+import time
+
+from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
+from mtaq.console.auth.domain_filter import filter_event
+from mtaq.console.auth.viewer import current_author, viewer
+from mtaq.console.formatting import pluralize
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.indexing import CONSUMED, FAILED, STATES, WAITING
+from mtaq.console.mail.queries import CATCH_UP_TIMEOUT_S, SELECTION_TIMEOUT_S, MessageQueries, select_rows
+from mtaq.console.mail.selection import MessageSelection
+from mtaq.console.schemas import Chip
+from mtaq.console.schemas.mail import CancelEffect, CancelResult
+from mtaq.console.snapshot import ConsoleState
+from mtaq.model.times import utc_now
+from mtaq.telemetry.pending import IN_FLIGHT_PERIOD, PendingMessage
+
+_COLUMNS = ("id", "recipient", "sender", "tags", "cause", "noted", "queue")
+#: The wait for the index after the first messages have been cancelled, when there is no hurry.
+_FINAL_CATCH_UP_TIMEOUT_S = 30.0
+
+
+async def cancel_selected(
+    state: ConsoleState, queries: MessageQueries, selection: MessageSelection, *, bounce: bool, dry_run: bool
+) -> CancelEffect:
+    """Cancel the selected messages that are still queued, or preview that.
+
+    Raises:
+        FieldError: The selection has both IDs and search terms, or neither.
+        QueryError: The query is invalid.
+        StateUnavailable: The database is unreachable.
+        BrokerError: The queues cannot be read, and nothing was cancelled.
+    """
+    query, domains = selection.parse(utc_now()), viewer.get().domains
+    request = CancelRequest(
+        ids=selection.ids,
+        query=query,
+        bounce=bounce,
+        outcome=selection.outcome,
+        is_allowed=lambda record: filter_event(record, domains) is not None,
+    )
+    is_current: list[bool] = []
+
+    async def find_pending() -> list[PendingMessage]:
+        timeout_s = _FINAL_CATCH_UP_TIMEOUT_S if is_current else CATCH_UP_TIMEOUT_S / 2
+        is_current.append(await state.history.catch_up(timeout_s))
+        return await queries.run(lambda index: _find_pending(index, selection, state), SELECTION_TIMEOUT_S)
+
+    report = await cancel_messages(
+        state.queues.broker, state.settings, request, find_pending, author=current_author(), dry_run=dry_run
+    )
+    if not is_current[-1]:
+        report.warnings.append("The search index is still catching up, so more messages may match.")
+    affected = [each for each in report.messages if each.result in ("cancelled", "deleted")]
+    return CancelEffect(
+        sentences=_describe(report, bounce=bounce, dry_run=dry_run),
+        command=request.command,
+        done=not dry_run,
+        ids=[each.id for each in affected],
+        count=len(affected),
+        results=[CancelResult(id=id, recipient=recipient, result=result) for id, recipient, result in report.messages],
+    )
+
+
+def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleState) -> list[PendingMessage]:
+    inbox, in_flight_since = state.settings.queues.rabbitmq_inbox, time.time() - IN_FLIGHT_PERIOD.total_seconds()
+    pending: list[PendingMessage] = []
+    for row_state in (WAITING, CONSUMED, FAILED):
+        if selection.outcome not in ("all", STATES[row_state]):
+            continue
+        for id, recipient, sender, tags, cause, noted, queue in (
+            [row[name] for name in _COLUMNS] for row in select_rows(index, selection, row_state, ", ".join(_COLUMNS))
+        ):
+            is_in_flight = row_state == CONSUMED and noted > in_flight_since and inbox in queue.split()
+            if row_state == WAITING or is_in_flight or cause == "dead":
+                flags = cause == "script", is_in_flight, cause == "dead"
+                pending.append(PendingMessage(id, recipient, sender, tags or "", *flags))
+    return pending
+
+
+def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip]:
+    def count_text(number: int, noun: str, action: str) -> str:
+        return f"{pluralize(number, noun)} {'will be' if dry_run else 'was' if number == 1 else 'were'} {action}."
+
+    cancelled, deleted, consumed = report.count("cancelled"), report.count("deleted"), report.count("consumed")
+    sentences = []
+    if cancelled:
+        sentences.append(Chip(text=count_text(cancelled, "queued message", "cancelled")))
+    if deleted:
+        sentences.append(Chip(text=count_text(deleted, "dead letter", "deleted")))
+    if not sentences:
+        sentences.append(Chip(text="No matching message is queued."))
+    elif not_queued := report.count("not_queued"):
+        sentences.append(Chip(text=f"Not queued: {pluralize(not_queued, 'message')}.", tone="later"))
+    if consumed:
+        text = f"Your script has consumed {pluralize(consumed, 'message')}. Any that it passes on will be cancelled."
+        sentences.append(Chip(text=text))
+    if cancelled and bounce:
+        sentences.append(Chip(text="Senders get a bounce, unless they opted out or may be forged."))
+    if dry_run and (cancelled or deleted):
+        sentences.append(Chip(text="This cannot be undone. A message that is being transmitted may still arrive."))
+    return sentences + [Chip(text=warning, tone="lost") for warning in report.warnings]

@@ -1,0 +1,60 @@
+"""Read the history files of several processes in step, so that the index stays in time order while it catches up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from mtaq.telemetry.history_files import read_timestamp
+
+CHUNK_BYTES = 1 << 18
+#: Enough of a line to contain its timestamp.
+_LINE_START_BYTES = 200
+
+
+def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> tuple[dict[str, bytes], bool]:
+    """Return unread lines by file name, and whether more remain.
+
+    No file is read beyond the second at which another file's chunk ends.
+    """
+    unread = [(path, positions.get(path.name, 0)) for path in paths]
+    starts = [
+        (start, path, position) for path, position in unread if (start := _read(path, position, _LINE_START_BYTES))
+    ]
+    chunks: dict[str, bytes] = {}
+    horizon: bytes | None = None
+    for start, path, position in sorted(starts, key=lambda each: read_timestamp(each[0])):
+        if horizon is not None and read_timestamp(start) > horizon:
+            break
+        data = _read(path, position, CHUNK_BYTES)
+        chunk = data[: data.rfind(b"\n") + 1]
+        if len(data) == CHUNK_BYTES:
+            chunk = chunk or data  # skip it; mtaq never writes lines this long
+            ends_at = max(read_timestamp(chunk[chunk.rfind(b"\n", 0, -1) + 1 :]), read_timestamp(start))
+            horizon = ends_at if horizon is None else min(horizon, ends_at)
+        chunks[path.name] = chunk
+    if horizon is not None:
+        chunks = {name: _cut_after(chunk, horizon) for name, chunk in chunks.items()}
+    return {name: chunk for name, chunk in chunks.items() if chunk}, horizon is not None
+
+
+def _read(path: Path, position: int, size_bytes: int) -> bytes:
+    try:
+        if path.stat().st_size <= position:
+            return b""
+        with path.open("rb") as file:
+            file.seek(position)
+            return file.read(size_bytes)
+    except OSError:  # deleted since it was listed
+        return b""
+
+
+def _cut_after(chunk: bytes, horizon: bytes) -> bytes:
+    """Remove the lines at the end of *chunk* that are later than *horizon*."""
+    end = len(chunk)
+    while end:
+        start = chunk.rfind(b"\n", 0, end - 1) + 1
+        if read_timestamp(chunk[start : min(end, start + _LINE_START_BYTES)]) <= horizon:
+            break
+        end = start
+    return chunk[:end]

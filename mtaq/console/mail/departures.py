@@ -1,0 +1,121 @@
+"""Record the messages that leave a queue without a delivery event.
+
+A consumer script can be any AMQP client on any host, so it reports nothing. But once its queue has been seen empty,
+every earlier message has been consumed. A later delivery event overrides what is recorded here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sqlite3
+import time
+from collections.abc import Sequence
+
+from mtaq.admin.history import describe_envelope, record_events, script_queues
+from mtaq.console.mail.queries import MessageQueries
+from mtaq.console.queues.monitor import total_depth
+from mtaq.console.snapshot import ConsoleState
+from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.errors import BrokerError
+from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
+from mtaq.model.times import utc_now
+from mtaq.telemetry.event_types import MESSAGE_CONSUMED, MESSAGE_MISSING, OUTBOX_DEAD, Event
+from mtaq.telemetry.events import EventLog, Record
+
+CHECK_INTERVAL_S = 3.0
+#: Time for a script to pass a message on, and for delivery to log it.
+SETTLE_S = 6.0
+#: How many messages are recorded, and how many dead letters are read, in one check.
+BATCH_SIZE, MAX_DEAD_LETTERS = 10_000, 1000
+
+_WITH_SCRIPT = (
+    "SELECT id, recipient, sender, queue FROM messages INDEXED BY waiting"
+    " WHERE state = 0 AND site IS NULL AND cause = 'script' AND next_at IS NULL AND at < ? AND queue = ? LIMIT ?"
+)
+_SCRIPT_QUEUES = (
+    "SELECT DISTINCT queue FROM messages INDEXED BY waiting"
+    " WHERE state = 0 AND site IS NULL AND cause = 'script' AND next_at IS NULL AND at < ? AND queue IS NOT NULL"
+)
+_IN_OUTBOX = (
+    "SELECT id, recipient, sender FROM messages INDEXED BY waiting"
+    " WHERE state = 0 AND cause <> 'script' AND at < ?1 AND last < ?1 LIMIT ?2"
+)
+_IS_WITH_SCRIPT = "SELECT 1 FROM messages WHERE id = ? AND cause = 'script'"
+
+
+class DepartureWatcher:
+    """Compares the waiting messages in the index with the depths of their queues."""
+
+    def __init__(self, state: ConsoleState, queries: MessageQueries, events: EventLog) -> None:
+        self._state = state
+        self._queries = queries
+        self._events = events
+        self._drained_at: dict[str, float] = {}
+        self._outbox_empty_since: float | None = None
+        self._dead_letters = 0
+
+    async def run(self) -> None:
+        """Check until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            try:
+                with contextlib.suppress(BrokerError, TimeoutError, sqlite3.Error):  # reported as health problems
+                    await self.check(time.time())
+            except Exception as error:  # keep the task alive; the next check may succeed
+                self._events.bug(error)
+
+    async def check(self, now: float) -> None:
+        """Record the messages that had left their queues before *now*."""
+        settings, monitor = self._state.settings, self._state.queues
+        if monitor.unavailable_since is not None or not monitor.depths or not await self._state.history.catch_up(1.0):
+            return
+        outbox, dead = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
+        watched = script_queues(settings)
+        depths = await monitor.broker.depths([outbox, dead, *watched])
+        if total_depth(depths[dead]) != self._dead_letters:
+            await self._record_rejected_by_script()
+            self._dead_letters = total_depth(depths[dead])
+        is_drained = {name for name, depth in depths.items() if depth is not None and not depth.ready}
+        self._drained_at |= dict.fromkeys(is_drained & watched, now)
+        if drained_at := max(self._drained_at.values(), default=0.0):
+            for (queue,) in await self._query(_SCRIPT_QUEUES, min(drained_at, now - SETTLE_S)):
+                names = watched.intersection(queue.split())
+                # Mail that a script passed on gets its first event only when it leaves the outbox.
+                is_final = settings.queues.rabbitmq_inbox not in names
+                if names and (is_final or outbox in is_drained):
+                    before = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names))
+                    rows = await self._query(_WITH_SCRIPT, before, queue, BATCH_SIZE)
+                    await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(names))})
+        is_empty = depths[outbox] is not None and not total_depth(depths[outbox])
+        self._outbox_empty_since = (self._outbox_empty_since or now) if is_empty else None
+        if self._outbox_empty_since is not None:
+            # A message that is being delivered is in no queue's count.
+            before = now - settings.deliver.delivery_attempt_timeout - SETTLE_S
+            if self._outbox_empty_since < before:
+                await self._record(MESSAGE_MISSING, await self._query(_IN_OUTBOX, before, BATCH_SIZE), {})
+
+    async def _record_rejected_by_script(self) -> None:
+        """Record the dead letters that ``mtaq.client`` made of messages on which a script failed."""
+        dead, records = self._state.settings.queues.rabbitmq_dead, []
+
+        def collect(queued: ScannedMessage) -> None:
+            if "queue" in queued.headers and queued.type != RESULT_TYPE:
+                reason = str(queued.headers.get("reason", ""))
+                records.append(describe_envelope(QueuedMail(queued).properties) | {"queue": dead, "reason": reason})
+
+        await self._state.queues.broker.scan(dead, collect, limit=MAX_DEAD_LETTERS)
+        new = await self._queries.run(
+            lambda index: [record for record in records if index.query(_IS_WITH_SCRIPT, (record["message_id"],))]
+        )
+        await asyncio.to_thread(record_events, self._state.settings, OUTBOX_DEAD, new, at=utc_now())
+
+    async def _query(self, statement: str, *values: object) -> list[sqlite3.Row]:
+        return await self._queries.run(lambda index: index.query(statement, values))
+
+    async def _record(self, event: Event, rows: Sequence[sqlite3.Row], fields: Record) -> None:
+        records = (
+            {"message_id": row["id"], "reverse_path": row["sender"], "forward_path": row["recipient"], **fields}
+            for row in rows
+        )
+        await asyncio.to_thread(record_events, self._state.settings, event, records, at=utc_now())

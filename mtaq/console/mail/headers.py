@@ -1,0 +1,80 @@
+"""Read the headers of a message that is still in a queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from email.parser import HeaderParser
+from typing import Any
+
+from mtaq.admin.history import read_header_section, script_queues
+from mtaq.console.auth.viewer import viewer
+from mtaq.console.mail.queries import MessageQueries
+from mtaq.console.mail.selection import MessageSelection
+from mtaq.console.problems import FieldError
+from mtaq.console.queues.actions import require_broker
+from mtaq.console.schemas.mail import MessageHeader, MessageHeaders
+from mtaq.console.snapshot import ConsoleState
+from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
+from mtaq.mime.words import decode_words
+from mtaq.model.queue_message import ScannedMessage
+
+#: How many messages of a queue are searched.
+MAX_SCANNED = 20_000
+SCAN_TIMEOUT_S = 20.0
+MAX_HEADERS, MAX_VALUE_CHARS = 200, 2000
+
+#: The properties of a message object that become headers.
+_OBJECT_HEADERS = ("from", "to", "cc", "reply-to", "subject")
+
+
+async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) -> MessageHeaders:
+    """Return the headers of the queued message or dead letter *id*.
+
+    Raises:
+        FieldError: The viewer may not read content, or the message was not found.
+        BrokerError: The queues cannot be read.
+    """
+    if "operate" not in viewer.get().scopes:
+        raise FieldError("", "Reading headers requires the role or scope operate.", 403)
+    rows = [row for row in await queries.select(MessageSelection([id]), limit=1) if "cancel" in row.actions]
+    if not rows:
+        raise FieldError("id", f"Message {id} is not queued.", 404)
+    require_broker(state)
+    queues, status, recipient = state.settings.queues, rows[0].status, rows[0].recipient
+    places = [(queues.rabbitmq_outbox, True), (queues.rabbitmq_outbox, False)]
+    if status == "dead_letter":
+        places = [(queues.rabbitmq_dead, False)]
+    elif status == "awaiting_script":
+        places = [*((name, False) for name in sorted(script_queues(state.settings))), places[1]]
+    found: list[Mapping[str, Any]] = []
+
+    def collect(queued: ScannedMessage) -> None:
+        mail = QueuedMail(queued)
+        if not found and queued.correlation_id in (id, "") and (mail.id, mail.recipient.lower()) == (id, recipient):
+            found.append(mail.properties)
+
+    async with asyncio.timeout(SCAN_TIMEOUT_S):
+        for queue, delayed in places:
+            await state.queues.broker.scan(
+                queue, collect, delayed=delayed, limit=MAX_SCANNED, republish_headers=REPUBLISH_HEADERS
+            )
+            if found:
+                return MessageHeaders(id=id, queue=queue, headers=_parse_headers(found[0]))
+    raise FieldError("id", f"The message is being processed, or is behind more than {MAX_SCANNED:,} others.", 404)
+
+
+def _parse_headers(properties: Mapping[str, Any]) -> list[MessageHeader]:
+    mime = properties.get("mime")
+    if isinstance(mime, dict):
+        fields = [(name.title(), str(mime[name])) for name in _OBJECT_HEADERS if mime.get(name)]
+    else:
+        section = read_header_section(properties).decode(errors="replace")
+        fields = [
+            (name, decode_words(" ".join(value.split()))) for name, value in HeaderParser().parsestr(section).items()
+        ]
+    return [
+        # x-mq-* headers can set credentials.
+        MessageHeader(name=name, value="(hidden)" if name.lower().startswith("x-mq-") else value[:MAX_VALUE_CHARS])
+        for name, value in fields[:MAX_HEADERS]
+    ]

@@ -1,0 +1,268 @@
+"""Turn history events into the rows of the message index.
+
+Events may arrive in any order: newer values win and missing ones are filled in. A row's *state* is its API ``outcome``,
+and its *cause* refines that to a status.
+"""
+
+# ruff: noqa: S608 - statements are built from constants, and all values are bound
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any
+
+from mtaq.console.stats import report_counts, site_hours
+from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
+from mtaq.telemetry.query import fold_case, split_recipients
+from mtaq.telemetry.status_text import failure_cause
+
+WAITING, DELIVERED, FAILED, REFUSED, CONSUMED, UNKNOWN = range(6)
+STATES = ("waiting", "delivered", "failed", "refused", "consumed", "unknown")
+
+# Rows are in time order to within a few seconds, so the time needs no index. ``last`` is the time of a worker's latest
+# event, and ``noted`` that of an operator's or the console's. ``owner`` is NULL unless the message was injected.
+SCHEMA = """
+CREATE TABLE sites (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
+CREATE TABLE files (name TEXT PRIMARY KEY, position INTEGER NOT NULL) WITHOUT ROWID;
+CREATE TABLE messages (
+  number INTEGER PRIMARY KEY, id TEXT NOT NULL COLLATE NOCASE, recipient TEXT NOT NULL, at REAL NOT NULL,
+  last REAL NOT NULL, state INTEGER NOT NULL, cause TEXT, sender TEXT, size INTEGER, subject TEXT, folded_subject TEXT,
+  tags TEXT, client TEXT, header_id TEXT, queue TEXT, owner TEXT, keeps_content INTEGER, next_at REAL, site INTEGER,
+  host TEXT, source TEXT, attempts INTEGER, code INTEGER, enhanced TEXT, answer TEXT, noted REAL, is_cancelled INTEGER
+);
+CREATE UNIQUE INDEX by_id ON messages (id, recipient);
+CREATE INDEX by_recipient ON messages (recipient);
+CREATE INDEX by_sender ON messages (sender);
+CREATE INDEX by_header_id ON messages (header_id) WHERE header_id IS NOT NULL;
+CREATE INDEX by_site ON messages (site) WHERE site IS NOT NULL;
+CREATE INDEX waiting ON messages (site, cause, next_at, at) WHERE state = 0;
+CREATE INDEX undelivered ON messages (state) WHERE state <> 1;
+"""
+
+Record = Mapping[str, Any]
+Row = dict[str, Any]
+
+#: The columns that describe the message itself, and those that each delivery event replaces.
+_DETAILS = ("size", "subject", "folded_subject", "client", "header_id", "queue", "owner", "keeps_content")
+_ATTEMPT = ("last", "state", "cause", "next_at", "site", "host", "source", "code", "enhanced", "answer")
+_COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAILS, *_ATTEMPT)
+_EMPTY_ROW = dict.fromkeys(_COLUMNS)
+
+_KEY = "id = :id AND recipient = :recipient"
+_INSERT = f"INSERT OR IGNORE INTO messages ({', '.join(_COLUMNS)}) SELECT :{', :'.join(_COLUMNS)}"
+#: An attempt that was read first may have another recipient, which the script chose.
+_INSERT_RECEIVED = f"{_INSERT} WHERE :state = {REFUSED} OR NOT EXISTS (SELECT 1 FROM messages WHERE id = :id)"
+_FILL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags, :tags), " + ", ".join(
+    f"{name} = coalesce({name}, :{name})" for name in _DETAILS
+)
+_LACKS_DETAILS = " OR ".join(f"({name} IS NULL AND :{name} IS NOT NULL)" for name in ("subject", "header_id", "size"))
+_UPDATE = (
+    f"UPDATE messages SET {', '.join(f'{name} = :{name}' for name in _ATTEMPT)}, tags = coalesce(:tags, tags),"
+    " attempts = coalesce(:attempts, attempts), keeps_content = coalesce(:keeps_content, keeps_content)"
+    f" WHERE {_KEY} AND last <= :last"
+)
+_IS_OPEN = f"state IN ({WAITING}, {CONSUMED}, {UNKNOWN})"
+#: A hold or deferral from before a purge must not revive the message.
+_IS_NOT_PURGED_SINCE = f"(cause IS NOT 'purged' OR noted < :last OR :state <> {WAITING})"
+#: A first event after the final outcome belongs to a new message that reuses the ID. The old row gets a suffix.
+_ARCHIVE = (
+    f"UPDATE OR IGNORE messages SET id = id || '.0' || number WHERE {_KEY} AND state IN ({DELIVERED}, {FAILED})"
+    " AND max(last, coalesce(noted, 0)) < :last AND cause IS NOT 'dead'"
+)
+#: A consumer script may change the recipient.
+_CHANGE_RECIPIENT = (
+    "UPDATE OR IGNORE messages SET recipient = :recipient WHERE id = :id AND recipient <> :recipient"
+    " AND cause = 'script'"
+)
+_FIND_WITHOUT_ID = (
+    f"SELECT id FROM messages WHERE recipient = :recipient AND +sender = :sender AND +state = {WAITING}"
+    f" AND id LIKE '{SYNTHETIC_ID_PREFIX}%' AND (:attempts IS NULL OR coalesce(attempts, 0) < :attempts)"
+    " ORDER BY last LIMIT 1"
+)
+#: What each note changes, and which messages it applies to.
+_NOTES = {
+    "message.cancelled": ("is_cancelled = 1", f"state = {WAITING}"),
+    "message.purged": (f"state = {FAILED}, cause = 'purged'", f"({_IS_OPEN} OR cause = 'dead') AND last <= :last"),
+    "message.consumed": (f"state = {CONSUMED}", f"state = {WAITING} AND cause = 'script'"),
+    "message.missing": (f"state = {UNKNOWN}", f"state = {WAITING} AND last <= :last"),
+}
+#: The status of a message of which only a note is known.
+_NOTE_STATES = {"message.cancelled": (WAITING, "queued"), "message.purged": (FAILED, "purged")}
+_INBOUND_EVENTS = {
+    "message.accepted": (WAITING, "script"),
+    "message.refused": (REFUSED, ""),
+    "message.dropped": (FAILED, "dropped"),
+}
+_DELIVERY_EVENTS = {
+    "delivery.delivered": (DELIVERED, ""),
+    "delivery.deferred": (WAITING, "retry"),
+    "delivery.failed": (FAILED, ""),
+    "delivery.parked": (WAITING, ""),
+}
+_MAX_TEXT_CHARS = 300
+_MAX_CACHED_SITES = 10_000
+
+
+class Indexer:
+    """Writes events to the index. The caller provides the transaction."""
+
+    def __init__(self, db: sqlite3.Connection, outbox: str) -> None:
+        self._db = db
+        self._outbox = outbox
+        self._sites: dict[str, int] = {}
+
+    def apply(self, records: Iterable[Record]) -> None:
+        """Index *records*, which are in chronological order."""
+        received: dict[tuple[str, str], Row] = {}
+        merged: list[tuple[Record, Row]] = []  # events that were applied to a received row before its insertion
+        changes: list[tuple[Record, Row]] = []
+        attempts: list[site_hours.CountedAttempt] = []
+        reported: list[tuple[object, ...]] = []
+        for record in records:
+            event = record.get("event", "")
+            if event in _INBOUND_EVENTS:
+                received |= {(row["id"], row["recipient"]): row for row in self._parse_inbound(record)}
+            elif event in _DELIVERY_EVENTS:
+                row = self._parse_event(record, *_DELIVERY_EVENTS[event])
+                if event != "delivery.parked":
+                    counted = (row["site"], row["code"], row["enhanced"], row["answer"])
+                    attempts.append(site_hours.CountedAttempt(row["last"], event[9:], *counted))
+                if (new_row := received.get((row["id"], row["recipient"]))) is not None:
+                    _merge_event(new_row, row)
+                    merged.append((record, row))
+                else:
+                    changes.append((record, row))
+            elif event in report_counts.EVENTS:
+                reported += report_counts.rows_from_event(record)
+            elif event == "outbox.dead":
+                changes.append(
+                    (record, self._parse_event({**record, "reply_text": record.get("reason")}, FAILED, "dead"))
+                )
+            elif event in _NOTES or event == "message.injected":
+                changes.append((record, self._parse_event(record, *_NOTE_STATES.get(event, (WAITING, "queued")))))
+        if self._db.executemany(_INSERT_RECEIVED, received.values()).rowcount < len(received):
+            self._db.executemany(f"{_FILL} WHERE id = :id AND state <> {REFUSED}", received.values())
+            changes = sorted([*merged, *changes], key=lambda change: change[1]["last"])
+        for record, row in changes:
+            self._apply_change(record, row)
+        site_hours.count_attempts(self._db, attempts)
+        report_counts.insert_rows(self._db, reported)
+
+    def _apply_change(self, record: Record, row: Row) -> None:
+        event = record["event"]
+        if not row["id"]:
+            row["id"] = self._find_synthetic_id(record, row)
+        if event == "message.injected":
+            self._db.execute(_ARCHIVE, row)
+            self._insert_or_fill(row | {"owner": record.get("user", "")})
+        elif event in _NOTES:
+            self._apply_note(event, row)
+        elif event == "outbox.dead":  # for a finished message, the dead letter is only its result
+            if not self._update(f"{_UPDATE} AND {_IS_OPEN}", row):
+                self._insert_or_fill(row)
+        elif self._update(f"{_UPDATE} AND {_IS_OPEN}", row):
+            if "shape" in record:  # an injected template has its subject only now
+                self._db.execute(f"{_FILL} WHERE {_KEY} AND ({_LACKS_DETAILS})", row)
+        else:
+            if row["attempts"] in (None, 1):
+                self._db.execute(_ARCHIVE, row)
+            if not self._db.execute(f"{_UPDATE} AND {_IS_NOT_PURGED_SINCE}", row).rowcount:
+                self._insert_or_fill(row)
+
+    def _apply_note(self, event: str, row: Row) -> None:
+        assignments, condition = _NOTES[event]
+        statement = f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY} AND {condition}"
+        if self._update(statement, row) or event not in _NOTE_STATES:
+            return
+        if self._db.execute(_INSERT, row | {"last": 0}).rowcount:  # its earlier events are yet to be read
+            self._db.execute(f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY}", row)
+
+    def _update(self, statement: str, row: Row) -> bool:
+        """Run *statement* for a message, following a script's change of recipient. Return whether it applied."""
+        db = self._db
+        if db.execute(statement, row).rowcount:
+            return True
+        return bool(db.execute(_CHANGE_RECIPIENT, row).rowcount and db.execute(statement, row).rowcount)
+
+    def _insert_or_fill(self, row: Row) -> None:
+        if not self._db.execute(_INSERT, row).rowcount:
+            self._db.execute(f"{_FILL} WHERE {_KEY}", row)
+
+    def _find_synthetic_id(self, record: Record, row: Row) -> str:
+        """Return an ID for a message without one. Unless it is new, that of a waiting message with its envelope."""
+        found = None if "shape" in record else self._db.execute(_FIND_WITHOUT_ID, row).fetchone()
+        return str(found[0]) if found is not None else f"{SYNTHETIC_ID_PREFIX}{int(row['last'] * 1e6)}"
+
+    def _parse_inbound(self, record: Record) -> list[Row]:
+        """Return one row per recipient of an inbound transaction.
+
+        Row IDs are the transaction ID plus a recipient number. Rejected messages use the session ID.
+        """
+        state, cause = _INBOUND_EVENTS[record["event"]]
+        if cause == "script" and str(record.get("queue")).split()[:1] == [self._outbox]:
+            cause = "queued"
+        row = self._parse_event(record, state, cause)
+        recipients = [address.lower() for address in split_recipients(record)] or [""]
+        if state == REFUSED:
+            row |= {"id": record.get("session_id"), "answer": _truncate(record.get("reason")) or row["answer"]}
+            return [row | {"recipient": recipient} for recipient in recipients]
+        return [row | {"id": f"{row['id']}.{n}", "recipient": recipient} for n, recipient in enumerate(recipients, 1)]
+
+    def _parse_event(self, record: Record, state: int, cause: str) -> Row:
+        get, at = record.get, to_unix_time(record["at"])
+        subject, next_at, site, shape = _truncate(get("subject")), get("next_attempt_at"), get("site"), get("shape")
+        return _EMPTY_ROW | {
+            "id": str(get("message_id") or ""),
+            "recipient": str(get("forward_path") or "").lower(),
+            "sender": str(get("reverse_path") or "").lower(),
+            "at": at,
+            "last": at,
+            "state": state,
+            "cause": cause or (failure_cause(record) if state == FAILED else get("reason")),
+            "size": get("size_bytes"),
+            "subject": subject,
+            "folded_subject": None if subject is None or subject.isascii() else fold_case(subject),
+            "tags": get("tags"),
+            "client": get("peer_ip"),
+            "header_id": str(get("header_id") or "").lower() or None,
+            "queue": get("queue"),
+            "keeps_content": None if shape is None else bool(shape["properties"].get("keepmime")),
+            "next_at": None if next_at is None else to_unix_time(next_at),
+            "site": None if site is None else self._site_id(site),
+            "host": get("mx_host"),
+            "source": get("egress_source"),
+            "attempts": get("attempt"),
+            "code": get("reply_code"),
+            "enhanced": get("enhanced_code"),
+            "answer": _truncate(get("reply_text")),
+        }
+
+    def _site_id(self, name: str) -> int:
+        site_id = self._sites.get(name)
+        if site_id is None:
+            self._db.execute("INSERT OR IGNORE INTO sites (name) VALUES (?)", (name,))
+            site_id = int(self._db.execute("SELECT id FROM sites WHERE name = ?", (name,)).fetchone()[0])
+            if len(self._sites) > _MAX_CACHED_SITES:
+                self._sites.clear()
+            self._sites[name] = site_id
+        return site_id
+
+
+def _merge_event(row: Row, event: Row) -> None:
+    """Do what ``_UPDATE`` does to a row that has not been inserted yet."""
+    for name in _ATTEMPT:
+        row[name] = event[name]
+    for name in ("attempts", "tags", "keeps_content"):
+        if event[name] is not None:
+            row[name] = event[name]
+
+
+def to_unix_time(at: str | datetime) -> float:
+    """Convert a history timestamp to Unix time."""
+    return (datetime.fromisoformat(at) if isinstance(at, str) else at).timestamp()
+
+
+def _truncate(text: Any) -> str | None:
+    return None if text is None else str(text)[:_MAX_TEXT_CHARS]

@@ -1,0 +1,156 @@
+"""Run search conditions against the message index, within a time budget or to the end."""
+
+# ruff: noqa: S608 - statements are built from constants and row numbers, and all values are bound
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.indexing import DELIVERED, REFUSED, STATES
+from mtaq.console.mail.query import Condition, build_conditions, state_sql
+from mtaq.telemetry.query import Query
+
+PAGE_SIZE = 50
+#: Unindexed searches scan in batches until the time budget is used up; the next page continues from there.
+SCAN_BATCH_SIZE, BUDGET_S = 4000, 0.11
+#: The time for completing the other outcomes' counts.
+COUNT_BUDGET_S = 0.03
+#: Counting stops at this many matches. A condition with fewer is answered from its index.
+MAX_COUNT = 10_000
+#: These batches run however slow the machine is, so that results from a small history never depend on timing.
+_MIN_BATCHES = 5
+#: How far rows may be out of time order.
+_TIME_MARGIN_S = 120.0
+
+ROW_COLUMNS = "messages.*, (SELECT name FROM sites WHERE sites.id = site) AS site_name"
+
+
+class Page(NamedTuple):
+    """One page of search results.
+
+    Attributes:
+        counts: The matches by outcome, from this page on.
+        truncated_counts: The counts that are lower bounds.
+        next_cursor: The row number below which the search continues, or ``None`` at the end.
+    """
+
+    rows: list[sqlite3.Row]
+    counts: dict[str, int]
+    truncated_counts: list[str]
+    next_cursor: int | None
+
+
+class _ScanResult(NamedTuple):
+    numbers: list[int]
+    counts: Counter[int]
+    stopped_at: int | None
+
+
+class Scanner:
+    """Scans the rows that match a query, newest first."""
+
+    def __init__(
+        self, index: MailIndex, query: Query, domains: Sequence[str] | None, cursor: int | None = None
+    ) -> None:
+        self._index = index
+        conditions = build_conditions(query, domains)
+        self._where = " AND ".join(condition.sql for condition in conditions) or "1"
+        self._values = [value for condition in conditions for value in condition.values]
+        self._selective = next((each for each in conditions if each.is_selective or self._is_selective(each)), None)
+        self._lowest = 0 if query.since is None else index.first_since(query.since.timestamp() - _TIME_MARGIN_S)
+        bounds = [index.query("SELECT coalesce(max(number), 0) + 1 FROM messages")[0][0]]
+        if query.until is not None:
+            bounds.append(index.first_since(query.until.timestamp() + _TIME_MARGIN_S))
+        self._highest: int = min(bounds if cursor is None else [*bounds, cursor])
+
+    def _is_selective(self, condition: Condition) -> bool:
+        """Probe the index to see whether *condition* matches few rows."""
+        if not condition.may_be_selective:
+            return False
+        probe = f"SELECT count(*) FROM (SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MAX_COUNT})"
+        return bool(self._index.query(probe, condition.values)[0][0] < MAX_COUNT)
+
+    def _batches(self, state: int | None) -> Iterator[tuple[str, list[str | float], int | None]]:
+        """Yield the FROM and WHERE clauses of each batch, their values, and the row at which the rest begins."""
+        upper, lowest = self._highest, self._lowest
+        in_state = "1" if state is None else state_sql(state)
+        if self._selective is not None:
+            source = f"(SELECT number FROM messages WHERE {self._selective.sql}) CROSS JOIN messages USING (number)"
+            where = f"+number < ? AND +number >= ? AND {in_state.replace('state', '+state')} AND {self._where}"
+            yield f"FROM {source} WHERE {where}", [*self._selective.values, upper, lowest, *self._values], None
+            return
+        is_rare = state not in (None, DELIVERED)
+        table = "messages INDEXED BY undelivered" if is_rare else "messages NOT INDEXED"
+        clauses = f"FROM {table} WHERE {in_state} AND number < ? AND number >= ?"
+        while upper > lowest:
+            lower = upper - SCAN_BATCH_SIZE
+            if is_rare:
+                statement = f"SELECT number {clauses} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE}"
+                lower = next((row[0] for row in self._index.query(statement, (upper, lowest))), lowest)
+            lower = max(lower, lowest)
+            yield f"{clauses} AND {self._where}", [upper, lower, *self._values], lower if lower > lowest else None
+            upper = lower
+
+    def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
+        """Count the matches in *state*, or in any if it is ``None``, and find a page plus one of them."""
+        numbers: list[int] = []
+        counts: Counter[int] = Counter()
+        for batch, (clauses, values, rest) in enumerate(self._batches(state), 1):
+            # One statement, because sqlite3 reacquires the GIL for every row that it returns.
+            statement = (
+                f"WITH found AS MATERIALIZED (SELECT number, state {clauses})"
+                " SELECT state, count(*) FROM found GROUP BY state UNION ALL SELECT NULL, group_concat(number)"
+                f" FROM (SELECT number FROM found ORDER BY number DESC LIMIT {max(0, PAGE_SIZE + 1 - len(numbers))})"
+            )
+            for found_state, value in self._index.query(statement, values):
+                if found_state is not None:
+                    counts[found_state] += value
+                elif value is not None:
+                    numbers += sorted(map(int, value.split(",")), reverse=True)
+            is_late = batch >= min_batches and time.perf_counter() > deadline
+            if is_late or counts.total() >= MAX_COUNT:
+                return _ScanResult(numbers, counts, rest)
+        return _ScanResult(numbers, counts, None)
+
+    def rows(self, state: int | None, columns: str = ROW_COLUMNS) -> Iterator[list[sqlite3.Row]]:
+        """Yield all matches in *state* in batches, newest first."""
+        for clauses, values, _ in self._batches(state):
+            yield self._index.query(f"SELECT {columns} {clauses} ORDER BY number DESC", values)
+
+
+def state_of(outcome: str) -> int | None:
+    """Return the state for an ``outcome`` filter, or ``None`` for ``all``."""
+    return STATES.index(outcome) if outcome in STATES else None
+
+
+def find_page(index: MailIndex, query: Query, domains: Sequence[str] | None, outcome: str, cursor: int | None) -> Page:
+    """Return a page of the matches with *outcome*, and the counts of all outcomes.
+
+    Each outcome is counted on its own if need be, so that a few failures never hide behind many deliveries.
+    """
+    scanner, wanted = Scanner(index, query, domains, cursor), state_of(outcome)
+    page = scanner.scan(wanted, time.perf_counter() + BUDGET_S, min_batches=_MIN_BATCHES)
+    results = {state: page for state in range(len(STATES)) if state == wanted or wanted is None}
+    deadline = time.perf_counter() + COUNT_BUDGET_S
+    for state in range(len(STATES)):
+        if state not in results or (wanted is None and state != DELIVERED and page.stopped_at is not None):
+            result = scanner.scan(state, deadline, min_batches=_MIN_BATCHES if state == DELIVERED else 1)
+            if result.counts[state] >= page.counts[state]:
+                results[state] = result
+    counts = {STATES[state]: result.counts[state] for state, result in sorted(results.items())}
+    truncated = [STATES[state] for state, result in sorted(results.items()) if result.stopped_at is not None]
+    counts = {name: count for name, count in counts.items() if count or STATES.index(name) <= REFUSED}
+    numbers = page.numbers[:PAGE_SIZE]
+    return Page(
+        index.query(
+            f"SELECT {ROW_COLUMNS} FROM messages WHERE number IN ({','.join(map(str, numbers))}) ORDER BY 1 DESC"
+        ),
+        {"all": sum(counts.values()), **counts},
+        ["all", *truncated] if truncated else [],
+        numbers[-1] if len(page.numbers) > PAGE_SIZE else page.stopped_at,
+    )

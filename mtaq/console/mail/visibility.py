@@ -1,0 +1,45 @@
+"""Which messages a console user or API token may see."""
+
+from __future__ import annotations
+
+import sqlite3
+
+from mtaq.console.auth.viewer import Viewer
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.query import build_conditions
+from mtaq.console.mail.scan import ROW_COLUMNS
+from mtaq.telemetry.query import Query, Term
+
+
+def owner_of(caller: Viewer) -> str:
+    """Return the name under which *caller*'s injected messages are recorded; empty without authentication."""
+    return caller.name and f"{'token' if caller.is_api_client else 'user'}:{caller.name}"
+
+
+def is_limited_to_own_mail(caller: Viewer) -> bool:
+    """Return whether *caller* may see only the messages that it injected."""
+    return "view" not in caller.scopes
+
+
+def find_visible_message(index: MailIndex, id: str, caller: Viewer) -> sqlite3.Row | None:
+    """Return the newest message with this ID, or else with this transaction ID, that *caller* may see."""
+    return next(iter(find_by_id(index, id, caller) or _find(index, id, caller, is_exact=False)), None)
+
+
+def find_by_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
+    """Return the messages with exactly this ID that *caller* may see, newest first."""
+    return _find(index, id, caller, is_exact=True)
+
+
+def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool) -> list[sqlite3.Row]:
+    if not is_exact and not id.isascii():  # that search has no index
+        return []
+    conditions = build_conditions(Query(() if is_exact else (Term("id", id.lower()),)), caller.domains)
+    clauses = [(each.sql, each.values) for each in conditions]
+    if is_exact:
+        clauses.append(("id = ? AND id = ? COLLATE BINARY", (id, id)))
+    if is_limited_to_own_mail(caller):
+        clauses.append(("owner = ?", (owner_of(caller),)))
+    where = " AND ".join(sql for sql, _ in clauses)
+    statement = f"SELECT {ROW_COLUMNS} FROM messages WHERE {where} ORDER BY +number DESC"  # noqa: S608 - values are bound
+    return index.query(statement if is_exact else f"{statement} LIMIT 1", [v for _, values in clauses for v in values])
