@@ -59,6 +59,7 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         "store": CliCommand("mtaq.cli.store", "check, clean up and read the message store"),
         "inject": CliCommand("mtaq.cli.queue.command", "submit JSON messages to the outbox"),
         "flush": CliCommand("mtaq.cli.queue.flush", "retry deferred messages now; throttles and pauses still apply"),
+        "cancel": CliCommand("mtaq.cli.queue.cancel", "cancel queued messages, by ID or by search"),
         "requeue": CliCommand(
             "mtaq.cli.queue.requeue", "move dead letters back to the outbox, or to the script that rejected them"
         ),

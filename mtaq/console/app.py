@@ -10,6 +10,7 @@ from starlette.types import ASGIApp
 
 from mtaq.console import api, pages
 from mtaq.console.api.idempotency_store import IdempotencyStore
+from mtaq.console.api.openapi import install_openapi
 from mtaq.console.auth.access import AccessMiddleware
 from mtaq.console.auth.credentials import Credentials
 from mtaq.console.auth.login import build_login_router
@@ -37,6 +38,7 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.state.once = IdempotencyStore(
         data_directory / "requests.db", ttl_s=console.settings_now.deliver.idempotency_ttl
     )
+    console.cleanups.append(app.state.once.delete_expired)
     options = console.settings_now.console
     if options.www_url is not None:
         app.servers = [{"url": options.www_url}]
@@ -46,6 +48,7 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.include_router(build_login_router(options, sessions, events), include_in_schema=False)
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
+    install_openapi(app)
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
     limited = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
     return ProxyMiddleware(AccessMiddleware(limited, options, sessions, console.tokens), options)

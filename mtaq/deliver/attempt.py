@@ -21,6 +21,7 @@ from typing import Final, get_args
 from mtaq.config import DeliverOptions
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
+from mtaq.deliver.cancellation import check_cancelled
 from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
 from mtaq.deliver.connector import is_source_unusable
 from mtaq.deliver.delays.parking import ParkingState, Postponed
@@ -166,6 +167,8 @@ class AttemptRunner:
             has_rules = bool(delivery_rules.rules.tables)  # skip rule lookups when no rules exist
             try:
                 if has_rules:
+                    if (cancelled := check_cancelled(delivery_rules.rules, message)) is not None:
+                        return cancelled, message
                     rewritten = delivery_rules.apply_rewrites(message, options)
                 sender, recipient = parse_envelope(rewritten, options)
                 domain = recipient.domain

@@ -19,6 +19,7 @@ import orjson
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.cancellation import CANCELLED_DESCRIPTION
 from mtaq.deliver.classify import LAST_ERROR_SEPARATOR, id_seed
 from mtaq.deliver.delays.schedule import Schedule
 from mtaq.deliver.names import DeliveryNames
@@ -31,6 +32,7 @@ from mtaq.model.times import format_time, parse_time
 from mtaq.reports.dsn_compose import MAX_RETURN_BYTES, compose_dsn, needs_smtputf8
 from mtaq.reports.dsn_input import DsnAction, DsnType, OriginalMessage, RecipientStatus
 from mtaq.smtp.grammar import parse_mailbox
+from mtaq.telemetry.event_types import CANCELLED
 
 _ACTIONS: Mapping[DsnType, DsnAction] = {"failure": "failed", "delay": "delayed", "success": "relayed"}
 #: Defaults for attempts without a status code of the matching class.
@@ -76,7 +78,10 @@ class DsnPlanner:
             key: The message's journal key.
         """
         dsn_type = self._select_type(outcome, result, message, now - schedule.seen_at)
-        queue = message.queues.get("dsn", self._names.dsn)
+        # An operator who asks for a bounce gets one, even if failures normally go only to a result queue.
+        queue = message.queues.get(
+            "dsn", self._names.dsn or (self._names.outbox if result.reason == CANCELLED else None)
+        )
         if queue is None or dsn_type is None or not _is_address(message.envelope):
             return None
         if "dsn" not in message.queues and not self._names.may_bounce(message.properties):
@@ -112,7 +117,7 @@ class DsnPlanner:
 
 def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
     """Return whether *message* is a DSN that failed permanently. It has no sender to notify."""
-    if outcome["outcome"] != "failed" or message.envelope:
+    if outcome["outcome"] != "failed" or message.envelope or outcome["result"]["description"] == CANCELLED_DESCRIPTION:
         return False
     return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None
 

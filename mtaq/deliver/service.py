@@ -23,6 +23,7 @@ from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.bounces import DsnPlanner
+from mtaq.deliver.cancellation import check_cancelled, complete_cancellation
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.combine import count_copies
 from mtaq.deliver.connector import Connector
@@ -284,7 +285,9 @@ class DeliveryService:
                 seen_at=None if parked is None else parked.seen_at,
                 flushed=bool(headers.get(REQUEUE_HEADER)),
             )
-            if schedule.until is not None:
+            rules = self._resources.rules
+            if schedule.until is not None and check_cancelled(rules, message) is None:
+                self._logger.log_scheduled(claimed, schedule.until)
                 return await publisher.park(claimed, schedule.until)
             while self._resources.journal.state is BrokerState.DOWN:
                 # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
@@ -300,6 +303,8 @@ class DeliveryService:
                     await self._content_loader.offload(claimed.message, outcome)
                 await publisher.record(claimed, outcome)  # journal first, so that a crash cannot cause a resend
                 claims.clear_sending(key)
+                if rules.tables and outcome["outcome"] != "deferred":
+                    complete_cancellation(rules, message)
                 self._logger.log_outcome(claimed, result, outcome)
                 await publisher.publish_outcome(claimed, outcome)
                 return delivery.ack()
@@ -315,12 +320,16 @@ class DeliveryService:
     async def _attempt(
         self, claimed: ClaimedMessage, started_at: float, schedule: Schedule, parked: ParkingState | None
     ) -> tuple[AttemptResult, OutboxMessage]:
-        """Attempt delivery, unless the message has expired or is a duplicate; return as ``AttemptRunner.run`` does.
+        """Attempt delivery, unless the message is cancelled, expired or a duplicate; see ``AttemptRunner.run``.
 
         Raises:
             Postponed: No attempt was made; the message must be parked.
         """
         message = claimed.message
+        if self._resources.rules.tables:
+            cancelled = check_cancelled(self._resources.rules, message)
+            if cancelled is not None:
+                return cancelled, message
         if schedule.action == "expire":
             return _EXPIRED, message
         if message.idempotency_key is not None:

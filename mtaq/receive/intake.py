@@ -326,6 +326,7 @@ class Intake:
         if isinstance(extracted := message.properties.pop("extracted", None), dict):  # too large for the history buffer
             names = extracted.get("headers")
             detail.fields, detail.subject = list(names) if isinstance(names, dict) else None, extracted.get("subject")
+            detail.header_id = extracted.get("message-id")
         self._events.write(MESSAGE_ACCEPTED, detail, **fields)
 
     def _log_dropped(self, drop: MessageDropped, message: ReceivedMessage, context: SessionContext) -> None:

@@ -24,6 +24,7 @@ from mtaq.model.errors import BrokerError
 from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import start_in_thread
+from mtaq.state.cancellations import CANCELLATIONS, CancellationSync
 from mtaq.state.database import Database, StateUnavailable, Versions
 from mtaq.state.engine import sqlite_path
 from mtaq.state.rule_set import LiveRules, RuleIndex, build_index
@@ -95,6 +96,7 @@ class State:
         self._wake = asyncio.Event()
         self.rules = LiveRules(clock, self._wake.set)
         self._suppressions = SuppressionReader(self.rules)
+        self._cancellations = CancellationSync(self.rules)
         self._task: asyncio.Task[None] | None = None
         self._pending_call: asyncio.Future[Any] | None = None
 
@@ -165,6 +167,7 @@ class State:
                 if self._pending_call is not None:
                     await asyncio.wait([self._pending_call])
                 await self._save_pending()
+                await self._sync_cancellations()
                 await self._call(self._database.close)
 
     async def _run(self) -> None:
@@ -224,7 +227,8 @@ class State:
         for rule_type, index in indexes.items():
             self.rules.replace(rule_type, index)
         if self._for_delivery:
-            self.rules.notify_changed(changed - {"suppressions"})
+            self.rules.notify_changed(changed - {"suppressions", CANCELLATIONS})
+            await self._sync_cancellations(has_changed=is_stale or CANCELLATIONS in changed)
             await self._read_suppressions(is_stale=is_stale)
             self.rules.notify_changed(changed & {"suppressions"})
 
@@ -232,6 +236,12 @@ class State:
         """Load and index the changed rule types. This call blocks."""
         versions, rules_by_type = self._database.read(self._rule_types, known_versions=known_versions)
         return versions, {rule_type: build_index(rule_type, rules) for rule_type, rules in rules_by_type.items()}
+
+    async def _sync_cancellations(self, *, has_changed: bool = False) -> None:
+        completed, now = self._cancellations.unsaved(), self._clock()
+        if completed or (has_changed and CANCELLATIONS in self._versions):
+            table = await self._call(lambda: self._cancellations.exchange(self._database, completed, now))
+            self._cancellations.install(table, completed)
 
     async def _read_suppressions(self, *, is_stale: bool) -> None:
         reader = self._suppressions

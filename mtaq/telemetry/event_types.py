@@ -169,6 +169,42 @@ MESSAGE_DROPPED = Event(
     f"{_MESSAGE} message_id hook point",
     share="mail",
 )
+_NOTE = "message_id reverse_path forward_path"
+MESSAGE_INJECTED = Event(
+    "message.injected",
+    INFO,
+    "History only: a message was submitted by the API, the console, `mtaq inject` or `mtaq resend`.",
+    f"{_NOTE} tags queue user",
+    share="mail",
+)
+MESSAGE_CANCELLED = Event(
+    "message.cancelled",
+    INFO,
+    "History only: an operator cancelled a message; `delivery.failed` follows.",
+    f"{_NOTE} user",
+    share="mail",
+)
+MESSAGE_PURGED = Event(
+    "message.purged",
+    INFO,
+    "History only: an operator deleted a message from a queue.",
+    f"{_NOTE} tags queue user",
+    share="mail",
+)
+MESSAGE_CONSUMED = Event(
+    "message.consumed",
+    INFO,
+    "History only: the console saw that a script took a message and did not pass it on to delivery.",
+    f"{_NOTE} queue",
+    share="mail",
+)
+MESSAGE_MISSING = Event(
+    "message.missing",
+    INFO,
+    "History only: the console saw that a message left the outbox without a result on this host.",
+    _NOTE,
+    share="mail",
+)
 REPORT_RECOGNIZED = Event(
     "report.recognised",
     INFO,
@@ -209,6 +245,8 @@ DELIVERY_DEFERRED = Event(
 )
 #: The ``reason`` for a message suppressed by its ``idempotency-key``.
 REPEATED = "repeated"
+#: The ``reason`` for a message that an operator cancelled.
+CANCELLED = "cancelled"
 DELIVERY_FAILED = Event("delivery.failed", INFO, "Delivery failed permanently.", f"{_DELIVERY} reason", share="mail")
 MESSAGE_RETURNED = Event(
     "message.returned",
@@ -284,7 +322,7 @@ DELIVERY_PARKED = Event(
     "delivery.parked",
     DEBUG,
     "A message was parked in the delay queues; this does not count as a delivery attempt.",
-    "message_id reverse_path forward_path site egress_source reason next_attempt_at",
+    "message_id reverse_path forward_path tags site egress_source reason next_attempt_at",
     share="mail",
 )
 DELIVERY_THROTTLED = Event(

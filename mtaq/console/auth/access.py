@@ -17,7 +17,13 @@ from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from mtaq.config.console import ConsoleOptions
-from mtaq.console.auth.permissions import SAFE_METHODS, allows_domain_users, is_public, required_scope_for
+from mtaq.console.auth.permissions import (
+    SAFE_METHODS,
+    allows_domain_users,
+    allows_senders,
+    is_public,
+    required_scope_for,
+)
 from mtaq.console.auth.sessions import SESSION_COOKIE, Sessions
 from mtaq.console.auth.viewer import ANONYMOUS, ROLE_SCOPES, Viewer, expand_scopes, viewer
 from mtaq.console.problems import problem_response
@@ -102,6 +108,8 @@ class AccessMiddleware:
                 return RedirectResponse(public_path(request, "/messages"), status_code=303)
             return problem_response(403, f"{caller.name} can only access mail for {', '.join(caller.domains)}.")
         required_scope = required_scope_for(method, path)
+        if "send" in caller.scopes and allows_senders(method, path):
+            return None
         if required_scope not in caller.scopes and not is_public(path):
             if caller.is_api_client:
                 return problem_response(403, f"Requires the scope {required_scope}.")

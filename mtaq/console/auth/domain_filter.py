@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from mtaq.telemetry.query import split_recipients
+
 Record = Mapping[str, Any]
 
 
@@ -46,7 +48,7 @@ def _attempt_key(record: Record) -> tuple[Any, Any]:
 
 
 def _recipients(record: Record) -> list[str]:
-    return str(record.get("forward_path") or "").split()
+    return split_recipients(record)
 
 
 def _is_visible(address: str, domains: Sequence[str]) -> bool:

@@ -17,6 +17,8 @@ _SELF_SERVICE_PATHS = re.compile(r"/(logout|preferences)")
 """Paths that any logged-in user may post to."""
 
 _INJECT_PATHS = re.compile(r"(/api/v1)?/inject")
+_STATUS_PATHS = re.compile(r"/api/v1/messages/.+")
+"""Paths that a token with only ``send`` may read. Each must limit it to the messages that it injected."""
 _ADMIN_PATHS = re.compile(r"(/api/v1)?/(tokens|dkim-keys|signing/keys|routes|sender-permissions)(/.*)?")
 """Credentials, and the limits on what their holders may send."""
 _DOMAIN_USER_PATHS = re.compile(
@@ -37,6 +39,11 @@ def required_scope_for(method: str, path: str) -> Scope:
     if _INJECT_PATHS.fullmatch(path):
         return "send"
     return "admin" if _ADMIN_PATHS.fullmatch(path) else "operate"
+
+
+def allows_senders(method: str, path: str) -> bool:
+    """Return whether the scope ``send`` is enough for a request that otherwise requires ``view``."""
+    return method in SAFE_METHODS and _STATUS_PATHS.fullmatch(path) is not None
 
 
 def allows_domain_users(path: str) -> bool:
