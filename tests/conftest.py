@@ -22,8 +22,10 @@ pytest_plugins = ["tests.support.workers"]
 
 LONG = bool(os.environ.get("LONG"))
 
-#: Leaves time for a wait to fail with its own message. Tests outside the default run get pyproject.toml's timeout.
+#: Leaves time for a wait to fail with its own message.
 TIMEOUT_S = PATIENCE_S + 10
+#: For tests outside the default run that generate load or boot their own servers.
+SLOW_TIMEOUT_S = 300
 LONG_TIMEOUT_S = 7200
 
 # Every run tries the same examples, whatever the machine's speed. --long tries more, and new ones.
@@ -47,6 +49,7 @@ COMPILED = (
 #: Prefixes of tests that need only Python, but are too expensive for the default run.
 EXTENDED = (
     "integration/test_aiosmtpd_handlers",
+    "integration/test_caps.py::test_the_sum_never",
     "integration/test_compose_topology.py::test_upgrade",
     "integration/test_console_api",
     "integration/test_console_watching.py::test_charts",
@@ -130,10 +133,18 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker("extended")
     if source_matches(item.path, USES_AMQP):
         item.add_marker("both_brokers")
+    limit_duration(item)
+
+
+def limit_duration(item: pytest.Item) -> None:
+    """Set the test's timeout, unless pyproject.toml's applies."""
+    markers = {marker.name for marker in item.iter_markers()}
     if LONG:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
-    elif not any(map(item.get_closest_marker, ("timeout", "rabbitmq", "peers", "extended"))):
+    elif markers.isdisjoint({"rabbitmq", "peers", "extended"}):
         item.add_marker(pytest.mark.timeout(TIMEOUT_S))
+    elif markers & {"slow", "faults", "extended"}:
+        item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -41,7 +41,6 @@ RECOVERY_S = 300
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.slow,
-    pytest.mark.timeout(300),
     pytest.mark.rabbitmq,
 ]
 

@@ -19,7 +19,6 @@ pytestmark = [
     pytest.mark.skipif(
         SERVER is None or not SERVER.is_at_least(4, 0), reason="needs RabbitMQ 4, which ./scripts/test fetches"
     ),
-    pytest.mark.timeout(300),
 ]
 
 
