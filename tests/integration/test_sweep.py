@@ -268,7 +268,7 @@ async def test_two_sweep_at_once(connect: Connect) -> None:
 @pytest.mark.rabbitmq
 async def test_more_than_can_be_held(rabbitmq: RabbitNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond what consumers can hold, messages that nobody chose go back with the rest of their delay, marked."""
-    for name, value in (("MOST_CHANNELS", 2), ("MAX_PREFETCH", 30), ("MAX_READ_ONLY_PREFETCH", 30)):
+    for name, value in (("MAX_CHANNELS", 2), ("MAX_PREFETCH", 30), ("MAX_READ_ONLY_PREFETCH", 30)):
         monkeypatch.setattr(scan, name, value)
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
