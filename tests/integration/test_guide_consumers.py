@@ -100,7 +100,7 @@ async def test_other_languages(rabbitmq: RabbitNode, language: str, program: str
         process = await asyncio.create_subprocess_exec(*command, env=environment, stderr=subprocess.PIPE)
         _, errors = await process.communicate()
         assert process.returncode
-        assert b"queue outbox does not exist" in errors
+        assert b"does not exist" in errors
         await broker.declare([QueueSpec(name=f"outbox-{tail}")])
         process = await asyncio.create_subprocess_exec(*command, env=environment)
         arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()

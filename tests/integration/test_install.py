@@ -158,6 +158,7 @@ patiently python3 -c "import socket; assert socket.create_connection(('127.0.0.1
 
 
 @pytest.mark.peers("unshare", "man")
+@pytest.mark.slow
 def test_page_from_the_first_command_to_the_last(tmp_path: Path) -> None:
     """The commands of the page do what it says, as root, on a copy of this system and a network that nobody else sees.
 
