@@ -71,7 +71,7 @@ class _LoopThread:
     """An event loop in a thread."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+        self._loop = _new_event_loop()
         self._calls: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._is_wakeup_pending = False
         self._thread = threading.Thread(target=self._loop.run_forever, name="mtaq.client", daemon=True)
@@ -110,6 +110,16 @@ class _LoopThread:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
+
+
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return uvloop's event loop if it is installed, since that takes less CPU time per message."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
+    return loop
 
 
 async def _cancel_other_tasks() -> None:
