@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import email
 import http.server
 import os
 import re
@@ -15,12 +17,17 @@ from typing import Any
 
 import pytest
 
+from mtaq.config import load
+from mtaq.diagnostics.finding import ERROR, OK
+from mtaq.diagnostics.routes import check_routes
 from tests.support import compose
 from tests.support.instance import Program, Sink, wait_until
 from tests.support.ports import free_port
+from tests.support.providers import ProviderSink, TokenServer
 from tests.support.rabbitmq import RabbitNode
 
 ROOT = Path(__file__).resolve().parents[2]
+LONG = bool(os.environ.get("LONG"))
 TEXT = (ROOT / "docs" / "guide" / "recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## (.+?)\n(.*?)(?=^## |\Z)", TEXT, re.MULTILINE | re.DOTALL))
 
@@ -199,3 +206,113 @@ def test_why(tmp_path: Path, sink: Sink) -> None:
         kitchen.run("printf 'Subject: hello\\n\\nhello\\n' | mtaq send you@example.org")
         wait_until(lambda: "delivery.delivered" in kitchen.log.read_text(), "the delivery to be in the log")
         assert "Delivered on the first attempt" in kitchen.run(blocks("Finding a missing message", "sh")[0])
+
+
+@pytest.fixture
+def provider(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProviderSink]:
+    """A local submission service, whose CA the relay trusts."""
+    with TokenServer() as tokens, ProviderSink(tokens) as sink:
+        sink.ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        yield sink
+
+
+def submit(port: int, sender: str, *recipients: str) -> None:
+    """Submit a different message for each recipient."""
+    for start in range(0, len(recipients), 50):
+        with smtplib.SMTP("127.0.0.1", port, timeout=60) as client:
+            for recipient in recipients[start : start + 50]:
+                client.sendmail(sender, recipient, f"From: Ada <{sender}>\r\nTo: {recipient}\r\n\r\nhello\r\n")
+
+
+async def diagnose(kitchen: Kitchen) -> list[Any]:
+    settings = load(path=str(kitchen.configuration), environ={}, overrides=())
+    return [finding async for finding in check_routes(settings, {})]
+
+
+def test_microsoft_365(tmp_path: Path, provider: ProviderSink) -> None:
+    """No message bounces under Microsoft's limits, with time running 200 times faster, across an exhausted quota."""
+    count, speedup = 500 if LONG else 60, 200
+    provider.sender, provider.max_concurrent, provider.quota = "office@example.com", 3, count // 2
+    provider.max_per_minute, provider.minute_s = 30, 60 / speedup
+    changes = {"smarthost": provider.address, "smarthost_oauth2_token_url": provider.tokens.url, "retry_interval": 2}
+    recipients = [f"user{number}@example.org" for number in range(count)]
+    with Kitchen(tmp_path, "Microsoft 365", **changes) as kitchen:
+        kitchen.run(f"mtaq throttle add --site 127.0.0.1 --messages {30 * speedup}")
+        submit(kitchen.port, "scanner@lan.example", *recipients)
+        wait_until(lambda: "delivery.route_paused" in kitchen.log.read_text(), "the quota to pause the route")
+        assert len(provider.mail) == count // 2
+        provider.quota = count
+        wait_until(lambda: len(provider.mail) >= count, "all messages to arrive")
+        assert [finding.severity for finding in asyncio.run(diagnose(kitchen))] == [OK]
+        provider.tokens.client_secret = "rotated"
+        assert [finding.severity for finding in asyncio.run(diagnose(kitchen))] == [ERROR]
+    assert sorted(recipient for mail in provider.mail for recipient in mail.recipients) == sorted(recipients)
+    assert provider.rejections["concurrency"] == provider.rejections["sender"] == 0
+    assert email.message_from_bytes(provider.mail[0].content)["Reply-To"] == "Ada <scanner@lan.example>"
+    assert provider.tokens.requests[0]["scope"] == "https://outlook.office365.com/.default"
+    log = kitchen.log.read_text()
+    assert "delivery.failed" not in log
+    assert not any(secret in log for secret in ("my-client-secret", *provider.tokens.issued))
+
+
+def test_gmail(tmp_path: Path, provider: ProviderSink) -> None:
+    """The refresh token buys an access token."""
+    changes = {"smarthost": provider.address, "smarthost_oauth2_token_url": provider.tokens.url}
+    with Kitchen(tmp_path, "Gmail", **changes) as kitchen:
+        submit(kitchen.port, "scanner@lan.example", "you@example.org")
+        (mail,) = wait_until(lambda: provider.mail, "the message to arrive")
+    assert (mail.user, mail.sender) == ("office@example.com", "office@example.com")
+    assert [request["grant_type"] for request in provider.tokens.requests] == ["refresh_token"]
+
+
+def test_ses(tmp_path: Path, provider: ProviderSink) -> None:
+    """Mail keeps its sender, and a bounce gets a verified one."""
+    provider.passwords["my-smtp-user"] = "my-smtp-password"
+    kitchen = Kitchen(tmp_path, "Amazon SES", smarthost=provider.address)
+    kitchen.run(blocks("Amazon SES", "sh")[0].replace("email-smtp.eu-west-1.amazonaws.com", provider.address))
+    with kitchen:
+        submit(kitchen.port, "ada@example.com", "you@example.org", "unknown@example.org")
+        wait_until(lambda: len(provider.mail) == 2, "the message and the bounce to arrive")
+    assert {(mail.sender, *mail.recipients) for mail in provider.mail} == {
+        ("ada@example.com", "you@example.org"),
+        ("postmaster@example.com", "ada@example.com"),
+    }
+
+
+def test_smarthost_per_sender(tmp_path: Path, provider: ProviderSink) -> None:
+    """Two logins share a host. Correcting a password releases the mail that its route's pause held."""
+    title = "A smarthost per sender"
+    provider.passwords |= {"shop": "shop-password", "billing": "billing-password"}
+    script = blocks(title, "sh")[0].replace("smtp.example.net:587", provider.address)
+    kitchen = Kitchen(tmp_path, title, dns_nameserver=f"127.0.0.1:{free_port()}")
+    kitchen.run(script.replace("billing-password", "expired"))
+    with kitchen:
+        submit(kitchen.port, "billing@shop.example", "first@example.org")
+        wait_until(lambda: "535" in kitchen.run("mtaq pause list"), "the route to be paused")
+        submit(kitchen.port, "billing@shop.example", "second@example.org")
+        submit(kitchen.port, "orders@shop.example", "third@example.org")
+        wait_until(lambda: provider.mail, "the other route to deliver")
+        kitchen.run(script)
+        wait_until(lambda: len(provider.mail) == 2, "the held message to arrive")
+    assert [(mail.user, *mail.recipients) for mail in provider.mail] == [
+        ("shop", "third@example.org"),
+        ("billing", "second@example.org"),
+    ]
+    assert provider.rejections["login"] == 1
+
+
+def test_ipv4_only(tmp_path: Path) -> None:
+    """A destination that prefers IPv6 is reached over IPv4."""
+    port = free_port()
+    sink = Sink(tmp_path, "--listen", f"[::1]:{port}")
+    sink.start()
+    try:
+        kitchen = Kitchen(tmp_path, "IPv4-only delivery")
+        kitchen.run(f"mtaq dns-override add example.org '[::1]:{port}' 127.0.0.1:{sink.port}")
+        with kitchen:
+            submit(kitchen.port, "ada@example.com", "you@example.org")
+            wait_until(sink.notes, "the message to arrive")
+    finally:
+        sink.cleanup()
+    assert sink.notes()[0]["local-ip"] == "127.0.0.1"

@@ -14,7 +14,7 @@ from mtaq.state.replies import ReplyPattern, ReplyRule, ReplyRules, build_reply_
 from mtaq.state.rule import Row, RuleType, cli_field, expiry_field, hash_rule_id, nested_field
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Limits, Throttle, find_mailbox_provider
+from mtaq.state.rules.throttle import Limits, Throttle, Throttles, find_mailbox_provider
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.state.values import expiry_after
 
@@ -72,7 +72,8 @@ def flood_pattern_for(
 
 
 def _has_own_throttle(rules: LiveRules, path: DeliveryPath) -> bool:
-    throttles = rules.find_matching("throttles", path) if "throttles" in rules.tables else ()
+    table: Throttles | None = rules.tables.get("throttles")
+    throttles = [] if table is None else table.find_matching(rules.with_pools(path), rules.now())
     return any(not each.automatic and (each.scope.site or each.scope.domain) for each in throttles)
 
 

@@ -1,0 +1,266 @@
+"""Named routes, failover, OAuth2 and automatic pauses, with the delivery service in process and real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import trustme
+
+from mtaq.config import load
+from mtaq.config.smarthost import OAuth2Login
+from mtaq.deliver.routing.oauth2 import RETRY_S, TokenError, TokenSource
+from mtaq.deliver.tls.contexts import smtp_client_context
+from mtaq.diagnostics.finding import ERROR, WARNING
+from mtaq.diagnostics.routes import check_routes
+from mtaq.model.times import utc_now
+from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
+from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.route import RouteRule
+from mtaq.state.scopes import Scope
+from tests.support.delivery import START, World, options, outbox_json, set_entries, surroundings
+from tests.support.fake_mx import FakeMx, Script
+from tests.support.ports import free_port
+from tests.support.providers import USER, ProviderSink, TokenServer
+
+
+@pytest.fixture
+def tokens() -> Iterator[TokenServer]:
+    with TokenServer() as server:
+        yield server
+
+
+@pytest.fixture
+def provider(tokens: TokenServer) -> Iterator[ProviderSink]:
+    with ProviderSink(tokens) as sink:
+        sink.passwords[USER] = "right-password"
+        yield sink
+
+
+def world_for(provider: ProviderSink, **changes: Any) -> World:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    provider.ca.configure_trust(context)
+    settings = {"smarthost": provider.address, "smarthost_username": USER, "delivery_messages_per_connection": 1}
+    return World(options=options(**settings | changes), network=surroundings(verified_tls=context))
+
+
+def oauth2(tokens: TokenServer) -> dict[str, str]:
+    values = {"client_id": "id", "client_secret": tokens.client_secret, "token_url": tokens.url}
+    return {f"smarthost_oauth2_{name}": value for name, value in values.items()}
+
+
+def route(name: str, *ports: int, **fields: Any) -> RouteRule:
+    return RouteRule(name=name, hosts=tuple(f"127.0.0.1:{port}" for port in ports), created_at=START, **fields)
+
+
+def count(world: World, queue: str) -> int:
+    return len(world.queues.stored[queue])
+
+
+async def test_precedence_of_routes_and_overrides() -> None:
+    async with FakeMx() as default, FakeMx() as named, FakeMx() as office:
+        settings = options(smarthost=f"[127.0.0.1]:{default.port}")
+        async with World(options=settings) as world:
+            set_entries(world.control, "routes", route("news", named.port, tags=("news",)))
+            hosts = (OverrideHost("127.0.0.1", office.port),)
+            set_entries(world.control, "dns_overrides", DnsOverride(domain="a.test", hosts=hosts, created_at=START))
+            for message, server in (
+                (outbox_json(), default),
+                (outbox_json(tags=["news"]), named),
+                (outbox_json(tags=["news"], route="default"), default),
+                (outbox_json("bob@a.test", tags=["news"]), office),
+                (outbox_json("bob@a.test", route="news"), named),
+            ):
+                before = len(server.mail)
+                await world.deliver(message)
+                assert len(server.mail) == before + 1, message
+            await world.deliver(outbox_json(route="typo"))
+            assert world.result("retry")["status"] == "4.3.5"
+
+
+async def test_every_host_and_then_the_fallback_gets_a_turn() -> None:
+    busy = Script(replies={"banner": b"421 4.7.0 too many connections from your IP\r\n"})
+    async with FakeMx(busy) as one, FakeMx(busy) as two, FakeMx(busy) as three, FakeMx() as backup, World() as world:
+        main = route("main", free_port(), one.port, two.port, three.port, fallback="backup", replace_sender="x@a.test")
+        set_entries(world.control, "routes", main, route("backup", backup.port, fallback="main"))
+        await world.deliver(outbox_json(route="main"))
+        assert [len(server.dialogs) for server in (one, two, three)] == [1, 1, 1]
+        assert backup.mail[0].commands[0].startswith("MAIL FROM:<ada@example.org>")
+
+
+async def test_no_failover_after_an_unanswered_final_dot() -> None:
+    async with FakeMx(Script(drop=frozenset({"content"}))) as first, FakeMx() as second, World() as world:
+        main = route("main", first.port, second.port, fallback="backup")
+        set_entries(world.control, "routes", main, route("backup", second.port))
+        await world.deliver(outbox_json(route="main"))
+        assert (count(world, "retry"), second.dialogs) == (1, [])
+
+
+async def test_an_operators_pause_does_not_fail_over() -> None:
+    async with FakeMx() as mx, World() as world:
+        set_entries(world.control, "routes", route("main", mx.port, fallback="backup"), route("backup", mx.port))
+        set_entries(world.control, "pauses", Pause(scope=Scope(), route="main", created_at=START))
+        await world.deliver(outbox_json(route="main"))
+        assert (count(world, "outbox"), mx.dialogs) == (1, [])
+        await world.deliver(outbox_json(route="backup"))
+        assert len(mx.mail) == 1
+
+
+async def test_rejected_password_pauses_until_a_probe_resume_or_reload(provider: ProviderSink) -> None:
+    async with world_for(provider, smarthost_password="old-password") as world:
+        await asyncio.gather(*(world.deliver(outbox_json(security=level)) for level in ("required", "verified") * 5))
+        await world.deliver(outbox_json())
+        assert (provider.logins, len(world.lines.of("delivery.route_paused"))) == (1, 1)
+        assert world.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
+        world.clock.forward(601)
+        await world.deliver(outbox_json())
+        await world.deliver(outbox_json())
+        assert provider.logins == 2
+        world.control.unsaved.clear()  # the pause is saved, and then removed by `mtaq resume`
+        set_entries(world.control, "pauses")
+        await world.deliver(outbox_json())
+        assert provider.logins == 3
+        world.service.reload(replace(world.options, smarthost_password="right-password"))
+        await world.deliver(outbox_json())
+        assert (len(provider.mail), count(world, "failure")) == (1, 0)
+
+
+async def test_a_messages_bad_password_is_tried_once_and_pauses_nothing(provider: ProviderSink) -> None:
+    async with world_for(provider, smarthost_password="right-password") as world:
+        own = {"hostname": "127.0.0.1", "port": provider.server_address[1], "username": USER, "password": "wrong"}
+        for message in (outbox_json(smarthost=own), outbox_json(smarthost=own), outbox_json()):
+            await world.deliver(message)
+        assert (provider.rejections["login"], count(world, "retry"), len(provider.mail)) == (1, 2, 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "reply"),
+    [
+        ("microsoft365", "554 5.2.2 mailbox full; STOREDRV.Submission.Exception:QuotaExceededException.Mapi"),
+        ("gmail", "550 5.4.5 Daily user sending limit exceeded."),
+        ("ses", "454 Throttling failure: Daily message quota exceeded"),
+    ],
+)
+async def test_exhausted_quota_moves_mail_to_the_fallback(provider: ProviderSink, name: str, reply: str) -> None:
+    provider.quota, provider.quota_reply = 0, reply
+    changes = {"smarthost_provider": name, "smarthost_password": "right-password", "smarthost_fallback": "backup"}
+    async with FakeMx() as backup, world_for(provider, **changes) as world:
+        set_entries(world.control, "routes", route("backup", backup.port))
+        await world.deliver(outbox_json())
+        await world.deliver(outbox_json())
+        assert (provider.rejections["quota"], count(world, "retry"), len(backup.mail)) == (1, 1, 1)
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+async def test_plaintext_auth_is_opt_in(is_allowed: bool) -> None:
+    script = Script(replies={"EHLO": b"250-mx.test\r\n250 AUTH PLAIN\r\n", "AUTH": b"235 ok\r\n"})
+    async with FakeMx(script) as mx, World() as world:
+        set_entries(
+            world.control, "routes", route("lan", mx.port, username="a", password="b", allow_plaintext_auth=is_allowed)
+        )
+        await world.deliver(outbox_json(route="lan"))
+        assert any(line.startswith("AUTH") for line in mx.dialogs[0]) == bool(mx.mail) == is_allowed
+        assert bool(world.lines.of("delivery.plaintext_auth")) == is_allowed
+
+
+async def test_verified_tls_with_only_rsa_key_exchange() -> None:
+
+    ca, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("127.0.0.1", key_type=trustme.KeyType.RSA).configure_cert(server)
+    server.maximum_version = ssl.TLSVersion.TLSv1_2
+    server.set_ciphers("AES128-SHA")
+    client = smtp_client_context(verified=True)
+    ca.configure_trust(client)
+    async with FakeMx(Script(tls=server)) as mx, World(network=surroundings(verified_tls=client)) as world:
+        set_entries(world.control, "routes", route("old", mx.port, security="verified"))
+        await world.deliver(outbox_json(route="old"))
+        assert world.result("success")["cipher"]["name"] == "AES128-SHA"
+
+
+async def test_a_token_is_never_sent_to_an_unverified_server(provider: ProviderSink) -> None:
+    world = world_for(provider, smarthost_security="optional", **oauth2(provider.tokens))
+    untrusting = surroundings(verified_tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    async with World(options=world.options, network=untrusting) as world:
+        await world.deliver(outbox_json())
+        assert (world.result("retry")["state"], provider.logins) == ("starttls", 0)
+
+
+async def test_a_rejected_token_is_refreshed_once(provider: ProviderSink, tokens: TokenServer) -> None:
+    async with world_for(provider, **oauth2(tokens)) as world:
+        await world.deliver(outbox_json())
+        tokens.revoke()
+        await world.deliver(outbox_json())
+        assert (len(provider.mail), len(tokens.requests)) == (2, 2)
+        tokens.revoke()
+        tokens.response = 200, b'{"access_token": "lacks-the-permission"}'
+        await world.deliver(outbox_json())
+        await world.deliver(outbox_json())
+        assert (world.result("retry")["code"], len(tokens.requests)) == (535, 3)
+        assert world.lines.of("delivery.route_paused")
+
+
+@pytest.mark.parametrize(
+    ("response", "is_paused"),
+    [((503, b"down"), False), ((200, b"[]"), False), ((200, b'{"access_token": "a\\r\\nb"}'), False), (None, True)],
+)
+async def test_mail_waits_for_the_token_endpoint(provider: ProviderSink, response: Any, is_paused: bool) -> None:
+    tokens = provider.tokens
+    async with world_for(provider, **oauth2(tokens)) as world:
+        tokens.response, tokens.client_secret = response, "rotated"
+        await world.deliver(outbox_json())
+        assert (world.result("retry")["state"], provider.logins) == ("auth", 0)
+        assert world.lines.of("delivery.token_failed")
+        assert bool(world.lines.of("delivery.route_paused")) == is_paused
+        assert "my-client-secret" not in repr((world.lines.records, world.queues.stored, world.control.unsaved))
+
+
+async def test_the_token_file_is_reread(provider: ProviderSink, tokens: TokenServer, tmp_path: Any) -> None:
+    path = tmp_path / "token"
+    async with world_for(provider, smarthost_oauth2_token_file=str(path)) as world:
+        await world.deliver(outbox_json())
+        assert world.result("retry")["state"] == "auth"
+        for template in ("%s\n", '{"access_token": "%s"}', '{"token": "%s"}'):
+            tokens.revoke()
+            path.write_text(template % tokens.issue())
+            await world.deliver(outbox_json())
+        assert (len(provider.mail), tokens.rejected) == (3, 0)
+
+
+async def test_tokens_are_refreshed_early_and_outlast_an_outage(tokens: TokenServer) -> None:
+    now, changes = 0.0, list[TokenError | None]()
+    login = OAuth2Login(
+        user=USER, token_url=tokens.url, client_secret=tokens.client_secret, refresh_token=tokens.refresh_token
+    )
+    source = TokenSource(login, now=lambda: now, on_change=changes.append)
+    (first,) = set(await asyncio.gather(*(source.get() for _ in range(5))))
+    now, tokens.response = 3500, (500, b"")
+    assert await source.get() == await source.get() == first
+    assert len(tokens.requests) == 2
+    now = 3600
+    with pytest.raises(TokenError):
+        await source.get()
+    now += RETRY_S
+    tokens.response = 200, json.dumps({"access_token": "new", "expires_in": "10", "refresh_token": "next"}).encode()
+    assert await source.get() == "new"
+    now += 6
+    await source.get()
+    assert tokens.requests[-1]["refresh_token"] == "next"
+    assert [error is None for error in changes] == [False, True]
+
+
+async def test_doctor_reports_paused_and_broken_routes(provider: ProviderSink) -> None:
+    broken = route("shop", provider.server_address[1], username=USER, password="old-password", fallback="gone")
+    pause = Pause(
+        scope=Scope(), route="shop", automatic=True, created_at=START, expires_at=utc_now() + timedelta(hours=1)
+    )
+    settings = load(path="/dev/null", environ={}, overrides=())
+    findings = [each async for each in check_routes(settings, {"routes": [broken], "pauses": [pause]})]
+    assert [each.severity for each in findings] == [ERROR, WARNING, ERROR]
+    assert "resume --route shop" in findings[0].fix
+    assert "535" in findings[2].text
