@@ -25,6 +25,7 @@ from tests.support.instance import Program, Sink, wait_until
 from tests.support.ports import free_port
 from tests.support.providers import ProviderSink, TokenServer
 from tests.support.rabbitmq import RabbitNode
+from tests.support.verbs import run_verb
 
 ROOT = Path(__file__).resolve().parents[2]
 LONG = bool(os.environ.get("LONG"))
@@ -287,19 +288,24 @@ def test_smarthost_per_sender(tmp_path: Path, provider: ProviderSink) -> None:
     script = blocks(title, "sh")[0].replace("smtp.example.net:587", provider.address)
     kitchen = Kitchen(tmp_path, title, dns_nameserver=f"127.0.0.1:{free_port()}")
     kitchen.run(script.replace("billing-password", "expired"))
+    config = f"--config={kitchen.configuration}"
     with kitchen:
         submit(kitchen.port, "billing@shop.example", "first@example.org")
-        wait_until(lambda: "535" in kitchen.run("mtaq pause list"), "the route to be paused")
+        wait_until(lambda: "535" in run_verb("pause", "list", config).stdout, "the route to be paused")
         submit(kitchen.port, "billing@shop.example", "second@example.org")
         submit(kitchen.port, "orders@shop.example", "third@example.org")
         wait_until(lambda: provider.mail, "the other route to deliver")
+        assert run_verb("resume", "--route=billing", config).returncode == 0
+        wait_until(lambda: kitchen.log.read_text().count("delivery.route_paused") == 2, "the probe to be rejected")
+        wait_until(lambda: "535" in run_verb("pause", "list", config).stdout, "the route to be paused again")
+        submit(kitchen.port, "billing@shop.example", "fourth@example.org")
         kitchen.run(script)
         wait_until(lambda: len(provider.mail) == 2, "the held message to arrive")
     assert [(mail.user, *mail.recipients) for mail in provider.mail] == [
         ("shop", "third@example.org"),
-        ("billing", "second@example.org"),
+        ("billing", "fourth@example.org"),
     ]
-    assert provider.rejections["login"] == 1
+    assert provider.rejections["login"] == 2
 
 
 def test_ipv4_only(tmp_path: Path) -> None:
