@@ -15,6 +15,7 @@ import logging
 import os
 import pwd
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _DATABASE_TIMEOUT_S = 60.0
+_PRIVILEGE_LOCK = threading.Lock()
 _NOTIFY_TIMEOUT_S = 1.5
 _AUDIT_TIMEOUT_S = 10.0
 
@@ -85,8 +87,9 @@ def read_database_if_available(settings: Settings, work: Callable[[Database], T]
     from mtaq.state.database import StateUnavailable
 
     try:
-        if os.geteuid() == 0:
-            become_user(settings.process.user)
+        with _PRIVILEGE_LOCK:  # `mtaq doctor` calls this from several threads
+            if os.geteuid() == 0:
+                become_user(settings.process.user)
         return asyncio.run(_run_in_database(settings, work, notify=False, timeout_s=_DATABASE_TIMEOUT_S))
     except (ConfigError, StateUnavailable, OSError):
         return None
