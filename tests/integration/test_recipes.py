@@ -286,7 +286,7 @@ def test_smarthost_per_sender(tmp_path: Path, provider: ProviderSink) -> None:
     title = "A smarthost per sender"
     provider.passwords |= {"shop": "shop-password", "billing": "billing-password"}
     script = blocks(title, "sh")[0].replace("smtp.example.net:587", provider.address)
-    kitchen = Kitchen(tmp_path, title, dns_nameserver=f"127.0.0.1:{free_port()}")
+    kitchen = Kitchen(tmp_path, title, smtp_hostname="relay.test")
     kitchen.run(script.replace("billing-password", "expired"))
     config = f"--config={kitchen.configuration}"
     with kitchen:

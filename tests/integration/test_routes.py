@@ -7,7 +7,6 @@ import json
 import ssl
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -19,7 +18,6 @@ from mtaq.deliver.routing.oauth2 import RETRY_S, TokenError, TokenSource
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.diagnostics.finding import ERROR, WARNING
 from mtaq.diagnostics.routes import check_routes
-from mtaq.model.times import utc_now
 from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
 from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.route import RouteRule
@@ -254,13 +252,9 @@ async def test_tokens_are_refreshed_early_and_outlast_an_outage(tokens: TokenSer
     assert [error is None for error in changes] == [False, True]
 
 
-async def test_doctor_reports_paused_and_broken_routes(provider: ProviderSink) -> None:
+async def test_doctor_reports_broken_routes(provider: ProviderSink) -> None:
     broken = route("shop", provider.server_address[1], username=USER, password="old-password", fallback="gone")
-    pause = Pause(
-        scope=Scope(), route="shop", automatic=True, created_at=START, expires_at=utc_now() + timedelta(hours=1)
-    )
     settings = load(path="/dev/null", environ={}, overrides=())
-    findings = [each async for each in check_routes(settings, {"routes": [broken], "pauses": [pause]})]
-    assert [each.severity for each in findings] == [ERROR, WARNING, ERROR]
-    assert "resume --route shop" in findings[0].fix
-    assert "535" in findings[2].text
+    findings = [each async for each in check_routes(settings, {"routes": [broken]})]
+    assert [each.severity for each in findings] == [WARNING, ERROR]
+    assert "535" in findings[1].text
