@@ -54,7 +54,8 @@ def connection_rows(dispatcher: Dispatcher, now: float) -> list[Row]:
 
 def _site_row(queue: ReadyQueue, rules: LiveRules, options: DeliverOptions) -> Row:
     limits = queue.limiter.limits
-    pause = pause_for(rules, DeliveryPath("", queue.route.site, queue.source), tags=(), sender_domain="")
+    path = DeliveryPath("", queue.route.site, queue.source, route=queue.route.name)
+    pause = pause_for(rules, path, tags=(), sender_domain="")
     active_limits = {field.name: getattr(limits, field.name) for field in fields(limits)}
     is_backing_off = queue.backoff_limit < queue.group.configured_connections(options)
     return {
