@@ -103,7 +103,10 @@ def test_long_subjects_are_truncated(relay: Town, page: Page) -> None:
     relay.send("endless@example.com", subject="again and " * 300)
     wait_until(lambda: relay.ask("messages?query=to:endless@example.com%20event:delivered")["rows"], "the delivery")
     [row] = relay.ask("messages?query=to:endless@example.com")["rows"]
-    for path, place in (("/messages?query=to:endless@example.com", ".subject b"), (f"/messages/{row['id']}", ".trail")):
+    for path, place in (
+        ("/messages?query=to:endless@example.com", ".subject b"),
+        (f"/messages/{row['id']}", ".breadcrumbs"),
+    ):
         page.goto(path)
         box = page.locator(place).bounding_box()
         assert box is not None

@@ -84,6 +84,7 @@ def test_a_session_through_nginx(browser: Browser, proxied: Proxied, configurati
         page.get_by_text(recipient).click()
         page.get_by_role("link", name="View trace").click()
         expect(page.get_by_role("region", name="Message trace")).to_be_visible()
+        assert page.locator("[href^='/']:not([href^='/mtaq/']), [action^='/']:not([action^='/mtaq/'])").count() == 0
 
         page.get_by_role("link", name="Pauses").click()
         page.get_by_role("link", name="New pause").click()

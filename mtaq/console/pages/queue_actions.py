@@ -33,7 +33,7 @@ async def show_queue(request: Request, name: str, delayed: bool = False) -> Resp
     answer = await console.queue(name, delayed=delayed)
     if answer is None:
         error_text = f"Queue {name} is not configured."
-        return render_page(request, "nothing.html", await console.frame(), "queues", 404, what=error_text)
+        return render_page(request, "not_found.html", await console.frame(), "queues", 404, what=error_text)
     return render_page(request, "queue.html", await console.frame(), "queues", answer=answer)
 
 

@@ -117,7 +117,8 @@ async def render_rule_page(
     group, rule_type, listing, edited, base_query = selection
     console, query = request.app.state.console, request.query_params
     if texts is None and (edited is not None or "new" in query):
-        texts = dict(query) if edited is None else form_values(rule_type, edited)
+        prefilled = {name: text for name, text in query.items() if name != "kind"}  # that one selects the tab
+        texts = prefilled if edited is None else form_values(rule_type, edited)
     columns = _columns(listing)
     tabs = [
         {"name": name, "href": link(request, group, {"kind": each}), "is_current": each == rule_type.name}
@@ -158,8 +159,9 @@ def _columns(listing: EntryList) -> list[str]:
     """Return the non-empty columns, with the destination first."""
     names = [name for name in (listing.rows[0].cells if listing.rows else ()) if name not in _COMMON_COLUMNS]
     columns = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in listing.rows)]
-    if listing.kind == "routes":  # the ID of a route is its name
-        return ["name", *columns]
+    id_name = RULE_TYPES[listing.kind].id_metavar.lower()
+    if id_name != "id" and id_name not in columns:  # the ID is a name, domain or IP address without a cell
+        return [id_name, *columns]
     return sorted(columns, key=lambda name: name != "to")
 
 

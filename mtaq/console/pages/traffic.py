@@ -108,7 +108,7 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
     frame = await console.frame()
     if answer is None:
         return render_page(
-            request, "nothing.html", frame, "sites", 404, what=f"No mail went to {site} in the last hour."
+            request, "not_found.html", frame, "sites", 404, what=f"No mail went to {site} in the last hour."
         )
     limit = {"new": "1", "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
     throttle_id = next(

@@ -229,7 +229,6 @@ def render_page(
         "exists": lambda route, **parts: _route_exists(request, route, **parts),
         "public_path": partial(public_path, request),
         "static": lambda name: public_path(request, static_path(name)),
-        "csrf": lambda: "",
         "draw_spark": build_sparkline,
         "tokens": (),
         "query": "",

@@ -12,9 +12,9 @@ function initChart(chart) {
   const line = document.createElementNS("http://www.w3.org/2000/svg", "line");
   const tooltip = document.createElement("div");
   let at = rows.length - 1;
-  line.setAttribute("class", "reading");
+  line.setAttribute("class", "cursor");
   line.setAttribute("y2", "100%");
-  tooltip.className = "reader";
+  tooltip.className = "tooltip";
   tooltip.setAttribute("role", "status");
   tooltip.hidden = true;
   chart.append(tooltip);

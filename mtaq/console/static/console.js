@@ -24,7 +24,7 @@ async function copy(button) {
     field.remove();
     button.focus();
   }
-  const label = button.firstChild, before = label.data;
+  const label = button.primaryChild, before = label.data;
   label.data = "Copied ";
   announcer.textContent = "Copied";
   setTimeout(() => { label.data = before; }, 1500);
@@ -33,7 +33,7 @@ async function copy(button) {
 document.addEventListener("click", (event) => {
   const button = event.target.closest("[data-copy]");
   if (button) copy(button);
-  const open = document.querySelector("details.floats[open]");
+  const open = document.querySelector("details.popover[open]");
   if (open && !open.contains(event.target)) open.open = false;
 });
 
@@ -56,11 +56,11 @@ for (const form of document.querySelectorAll("[data-editor]")) {
 // Keep the submit button's label in sync with the selected option.
 document.addEventListener("change", (event) => {
   const names = event.target.dataset?.names;
-  if (names) event.target.form.querySelector("button.first").textContent = names.replace("{}", event.target.selectedOptions[0].text);
+  if (names) event.target.form.querySelector("button.primary").textContent = names.replace("{}", event.target.selectedOptions[0].text);
 });
 
 // Hide the flash message and its undo button after ten seconds.
-setTimeout(() => document.querySelector(".done")?.remove(), 10_000);
+setTimeout(() => document.querySelector(".flash")?.remove(), 10_000);
 
 // Times are shown in UTC, with the local time in a tooltip.
 document.addEventListener("pointerover", (event) => {

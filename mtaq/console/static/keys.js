@@ -34,7 +34,7 @@ export function bindShortcuts() {
 
 // Esc closes a popover, leaves a field, or returns to the parent page.
 function handleEscape() {
-  const open = document.querySelector("details.floats[open]");
+  const open = document.querySelector("details.popover[open]");
   if (open) {
     open.open = false;
     open.querySelector("summary").focus();

@@ -22,7 +22,7 @@ export async function refresh(url = location.href, body = undefined) {
 // Keep a fragment in which the user is reading, typing or selecting text.
 function isInUse(part) {
   const selection = getSelection();
-  return part.contains(document.activeElement) || part.querySelector("details[open], .reader:not([hidden])") !== null
+  return part.contains(document.activeElement) || part.querySelector("details[open], .tooltip:not([hidden])") !== null
     || (!selection.isCollapsed && part.contains(selection.anchorNode));
 }
 

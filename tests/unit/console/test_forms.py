@@ -110,6 +110,16 @@ def test_former_urls_reach_the_same_rules(client: TestClient, url: str, name: st
     assert len(client.get(f"/api/v1/{name.replace('_', '-')}").json()["rows"]) == 1
 
 
+@pytest.mark.parametrize(
+    ("path", "name", "identity"),
+    [("dns-overrides", "dns_overrides", "example.com"), ("sources", "pools", "bulk"), ("routes", "routes", "bulk")],
+)
+def test_lists_show_the_name_of_a_rule(client: TestClient, path: str, name: str, identity: str) -> None:
+    """For these types it is the ID, which has no cell of its own."""
+    page = client.post(f"/{path}?kind={name}", data=TYPED[name][0] | {"do": "save"}).text
+    assert f"data-row>{identity}</a>" in page
+
+
 def test_plurals() -> None:
     """Not every noun just takes an s."""
     nouns = ("message", "local address", "entry", "key", "mailbox")
