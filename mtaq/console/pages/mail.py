@@ -75,7 +75,7 @@ async def export_messages(request: Request, query: str = "", outcome: str = "all
 def render_query_error(request: Request, frame: Frame, menu_key: str, query: str, error: QueryError) -> Response:
     """Show a query error, keeping the query in the search field."""
     return render_page(
-        request, "meaningless.html", frame, menu_key, 422,
+        request, "query_error.html", frame, menu_key, 422,
         headline=headline_from_error(error), searched=query, search_at=link(request, menu_key),
     )  # fmt: skip
 

@@ -40,7 +40,7 @@ async def _render_confirmation(
         headline = headline_from_error(error)
     field_error = error if texts is not None and error is not None and error.field in texts else None
     return render_page(
-        request, "act.html", await request.app.state.console.frame(), "messages",
+        request, "confirm.html", await request.app.state.console.frame(), "messages",
         200 if error is None else error.status, headline=headline, sentences=rest, effect=effect,
         button=button, back=_return_url(request, selection), action=f"?{request.url.query}",
         texts=texts, errors={} if field_error is None else {field_error.field: str(field_error)},

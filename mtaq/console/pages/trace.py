@@ -49,7 +49,7 @@ async def message(request: Request, id: str, attempt: int | None = None, headers
     console = request.app.state.console
     trace, frame = await console.message(id), await console.frame()
     if trace is None:
-        return render_page(request, "nothing.html", frame, "messages", 404, what=f"Message {id} was not found.")
+        return render_page(request, "not_found.html", frame, "messages", 404, what=f"Message {id} was not found.")
     attempts = [step.attempt for step in trace.steps if step.attempt is not None]
     last = attempts[-1] if attempts else None
     selected = attempt if attempt in attempts else last
