@@ -20,7 +20,7 @@ KNOWN_PROPERTIES = frozenset((
     "body", "checks", "connection", "data", "delayed", "dkim", "dsn", "envelope", "extracted", "headers", "hostname",
     "idempotency-key", "inlinecss", "ips", "keepmime", "key", "maxattempts", "maxdelivertime", "message-id", "mime",
     "mime-base64", "nextattempt", "pool", "priority", "queues", "received", "recipient", "refused", "requiretls",
-    "results", "retries", "route", "security", "seen", "size", "smarthost", "smtputf8", "spool", "tags",
+    "results", "retries", "security", "seen", "size", "smarthost", "smtputf8", "spool", "tags",
     "mime-header", "mime-header-base64", "idempotency-scope",
 ))  # fmt: skip
 

@@ -262,7 +262,6 @@ _COERCERS: dict[str, _Coercer] = {
     "message-id": _coerce_string,
     "ips": _array_of(lambda item: item, r"[\s,;]+"),
     "pool": _coerce_nonempty_string,
-    "route": _coerce_nonempty_string,
     "tags": _coerce_tags,
     "nextattempt": _coerce_next_attempt,
     "delayed": _coerce_timestamp,

@@ -343,7 +343,7 @@ _FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]]
     "retries": ("retries_s", list, _parse_retries),
     "ips": ("ips", list, _parse_strings),
     "pool": ("pool", str, lambda _, name: name or None),
-    "route": ("route", str, lambda _, name: name or None),
+    "route": ("route", object, lambda _, name: name if name and isinstance(name, str) else None),
     "tags": ("tags", list, _parse_strings),
     "connection": ("local_ip", dict, _parse_local_ip),
     "body": ("body", object, _one_of(get_args(Body))),

@@ -82,6 +82,13 @@ async def test_precedence_of_routes_and_overrides() -> None:
             assert world.result("retry")["status"] == "4.3.5"
 
 
+async def test_route_is_a_custom_property_on_a_relay_without_named_routes() -> None:
+    async with FakeMx() as server, World(options=options(smarthost="127.0.0.1", smarthost_port=server.port)) as world:
+        for value in ("billing", {"team": "billing"}, 7):
+            await world.deliver(outbox_json(route=value))
+        assert len(server.mail) == 3
+
+
 async def test_every_host_and_then_the_fallback_gets_a_turn() -> None:
     busy = Script(replies={"banner": b"421 4.7.0 too many connections from your IP\r\n"})
     async with FakeMx(busy) as one, FakeMx(busy) as two, FakeMx(busy) as three, FakeMx() as backup, World() as world:

@@ -142,7 +142,8 @@ class Router:
         if message.smarthost is not None:
             return (None,)
         rules, rule = self._rules, None
-        if message.route is not None:
+        # Without named routes, `route` may be a script's own property, as it could be in earlier releases.
+        if message.route is not None and ("routes" in rules.tables or message.route == DEFAULT_ROUTE):
             if (rule := self._find_rule(message.route)) is None:
                 text = f"there is no route named {message.route}"
                 raise HostFailure(
