@@ -78,7 +78,10 @@ def test_our_fields_count_only_when_they_may() -> None:
         (FROM_TO + BODY + b"\0\r\n", "NUL"),
         (FROM_TO + b"X: " + b"y" * 70 + b"\r\n" + (b" " + b"z" * 900 + b"\r\n") * 300 + BODY, "longer than 262144"),
         (FROM_TO + b"X: y\r\n" * 998 + BODY, "1000 or more headers"),
-        (FROM_TO + b"Cc: " + b",\r\n ".join(b"u%d@example.net" % n for n in range(1000)) + b"\r\n" + BODY, "1000 rec"),
+        (
+            FROM_TO + b"Cc: " + b",\r\n ".join(b"u%d@example.net" % n for n in range(1000)) + b"\r\n" + BODY,
+            "1000 or more recipients",
+        ),
     ],
     ids=range(12),
 )
