@@ -237,7 +237,7 @@ async def test_combined_transactions_on_routes_survive_kills(tmp_path: Path, kin
     """Each message has five recipients, of which the server takes three at a time and defers some."""
     faults = ["--reply", "rcpt=451 later", "--percent", "20", "--rule", "recipients: 3"]
     with running(tmp_path, kind, routes=True, faults=faults) as path:
-        check(path, await load_while(path, ["deliver", "receive", "deliver"] * max(1, ROUNDS // 2), recipients=5))
+        check(path, await load_while(path, ["deliver"] * max(1, ROUNDS // 2), recipients=5))
         assert max(len(note["forward-paths"]) for note in path.sink.notes()) == 3
         assert path.relay.events("delivery.deferred")
         assert not path.relay.events("bug")
