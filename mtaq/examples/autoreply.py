@@ -19,6 +19,7 @@ AUTOMATED = re.compile(
     r"|list-|precedence: .*(bulk|list|junk|auto)|x-auto-response-suppress: .*(all|oof|auto)"
     r"|<>|<(mailer-daemon|owner-|no-?reply)|<.*(-owner|-request|bounces?)(\+.*)?@"
 )
+PROGRAMS = AUTOMATED  # former name
 
 
 def answer(message: Message, text: str) -> dict[str, Any] | None:

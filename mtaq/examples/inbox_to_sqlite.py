@@ -18,6 +18,7 @@ CREATE TABLE IF NOT EXISTS mtaq_mail (id, received, envelope, recipient, subject
 CREATE INDEX IF NOT EXISTS mtaq_done ON mtaq_mail (done);"""
 INSERT = "INSERT INTO mtaq_mail VALUES (:id, :received, :envelope, :recipient, :subject, :text, :content, 0)"
 PRUNE_SEEN = "DELETE FROM mtaq_seen WHERE rowid < (SELECT max(rowid) - 100000 FROM mtaq_seen)"
+FORGET = PRUNE_SEEN  # former name
 
 
 def values(message: Message) -> dict[str, object]:

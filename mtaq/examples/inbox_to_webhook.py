@@ -12,6 +12,7 @@ from typing import Any
 import orjson
 
 from mtaq.client import BadMessage, Consumption, Message, StoreError, address_from_environment, connect
+from mtaq.client.renamed import renamed_arguments
 from mtaq.examples.webhook import as_posted, post, read_key
 
 BATCH_WAIT_S = 0.2
@@ -35,6 +36,7 @@ async def collect(messages: Consumption, first: Message, size: int) -> list[tupl
         message = following
 
 
+@renamed_arguments(most="max_size")
 async def run(address: str, queue: str, url: str, key: bytes, max_size: int) -> None:
     """Post messages until stopped. After a failure they are posted singly, so that a bad one blocks no others."""
     async with connect(address) as queues:

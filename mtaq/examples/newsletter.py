@@ -118,7 +118,7 @@ def read_template(file: Path) -> dict[str, Any]:
     return template
 
 
-async def send(template: dict[str, Any], parts: Iterator[dict[str, Any]], address: str, outbox: str) -> None:
+async def queue_all(template: dict[str, Any], parts: Iterator[dict[str, Any]], address: str, outbox: str) -> None:
     """Queue the template once with each of *parts*; delivery renders it."""
     count, batch_size = 0, min(MAX_UNCONFIRMED, 1 + MAX_UNCONFIRMED_BYTES // len(orjson.dumps(template)))
     async with connect(address) as queues:
@@ -126,6 +126,16 @@ async def send(template: dict[str, Any], parts: Iterator[dict[str, Any]], addres
             await asyncio.gather(*(queues.publish(outbox, template | part) for part in batch))
             count += len(batch)
             print(f"{count} in the outbox", flush=True)
+
+
+async def send(
+    template: dict[str, Any], campaign: str, people: Iterator[dict[str, Any]], address: str, outbox: str
+) -> None:
+    """Queue the template for each of *people*, once per *campaign*, without checking the list first."""
+    parts = (
+        {"recipient": row["email"], "data": row, "idempotency-key": f"{campaign} {row['email']}"} for row in people
+    )
+    await queue_all(template, parts, address, outbox)
 
 
 def encoding_name(text: str) -> str:
@@ -160,7 +170,9 @@ def main() -> None:
         for warning in (*warnings, *(f"rows skipped {reason}: {count}" for reason, count in mailing.skipped.items())):
             print(f"{args.people}: {warning}", file=sys.stderr)
         checked.seek(0)
-        asyncio.run(send(template, map(orjson.loads, checked), args.address or address_from_environment(), args.outbox))
+        asyncio.run(
+            queue_all(template, map(orjson.loads, checked), args.address or address_from_environment(), args.outbox)
+        )
     print("Messages that repeat an earlier run within idempotency-ttl are not delivered again.")
 
 

@@ -1,11 +1,12 @@
 """Read a mailing list from a CSV file, with the reader that ``mtaq suppress import`` uses."""
 
+import codecs
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mtaq.model.table import Column, Table, TableError
+from mtaq.model.table import Column, Table, TableError, encoding_of
 
 EMAIL = Column(
     "email", ("emails", "mail", "email address", "mail address", "email adresse", "mail adresse", "courriel", "correo")
@@ -18,6 +19,20 @@ class Person(NamedTuple):
 
     line: int
     data: dict[str, Any]
+
+
+def find_encoding(file: Path) -> str:
+    """Return the file's Unicode encoding, or else Windows-1252, which Excel writes by default."""
+    with file.open("rb") as stream:
+        if (encoding := encoding_of(stream.read(64))) is not None:
+            return encoding
+        stream.seek(0)
+        try:
+            for _ in codecs.iterdecode(stream, "utf-8"):
+                pass
+        except UnicodeDecodeError:
+            return "cp1252"
+    return "utf-8"
 
 
 def read_rows(file: Path, encoding: str | None = None, warnings: list[str] | None = None) -> Iterator[Person]:
