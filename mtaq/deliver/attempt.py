@@ -43,7 +43,7 @@ from mtaq.model.message import OutboxMessage
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.data import has_long_line
 from mtaq.state.rules.pool import find_pool
-from mtaq.state.rules.route import RouteRule
+from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
 from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity, tls_level
 from mtaq.state.rules.warm_up import daily_cap
 from mtaq.state.scopes import DeliveryPath
@@ -73,6 +73,8 @@ def required_tls_level(
     security: TlsRuleSecurity = route.security or message.security or level or options.delivery_security
     if level is not None and route.security is not None and message.smarthost is None:
         security = _stricter_level(security, level)  # the smarthost's own level applies to all mail
+    if message.security is not None and (not route.is_smarthost or route.name not in ("", DEFAULT_ROUTE)):
+        security = _stricter_level(security, message.security)  # the sender may not know that a route matches
     if isinstance(route.credentials, OAuth2Login):
         security = _stricter_level(security, "verified")  # RFC 6750 §5.3: whoever gets a token can use it
     elif route.credentials is not None and not route.allow_plaintext_auth:
@@ -186,7 +188,7 @@ class AttemptRunner:
                 rules = self._router.select(rewritten, sender, domain)
                 transaction = build_transaction(rewritten, sender, recipient, on_content)
                 for rule in rules[:-1]:
-                    if rule is not None and not self._accounts.is_paused(rule.name):
+                    if rule is not None and not self._accounts.should_fail_over(rule.name):
                         result = await self._try_route(rewritten, transaction, rule, context)
                         if not _failed_before_mail(result):
                             return result, rewritten

@@ -136,6 +136,17 @@ async def test_rejected_password_pauses_until_a_probe_resume_or_reload(provider:
         assert (len(provider.mail), count(world, "failure")) == (1, 0)
 
 
+async def test_an_operators_pause_holds_mail_that_would_fail_over(provider: ProviderSink) -> None:
+    async with FakeMx() as backup, world_for(provider, smarthost_password="old", smarthost_fallback="backup") as world:
+        set_entries(world.control, "routes", route("backup", backup.port))
+        await world.deliver(outbox_json())
+        assert (len(backup.mail), len(world.lines.of("delivery.route_paused"))) == (1, 1)
+        world.control.add(Pause(scope=Scope(), route="default", created_at=START))
+        await world.deliver(outbox_json())
+        assert len(backup.mail) == 1
+        assert world.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
+
+
 async def test_a_messages_bad_password_is_tried_once_and_pauses_nothing(provider: ProviderSink) -> None:
     async with world_for(provider, smarthost_password="right-password") as world:
         own = {"hostname": "127.0.0.1", "port": provider.server_address[1], "username": USER, "password": "wrong"}

@@ -196,6 +196,13 @@ class SmarthostAccounts:
             pause.route == name for pause in self._rules.filter_active(self._list_route_pauses())
         )
 
+    def should_fail_over(self, name: str) -> bool:
+        """Return whether mail should skip the route called *name*. An operator's pause holds the mail instead."""
+        return self.is_paused(name) and not any(
+            isinstance(pause, Pause) and pause.route == name and not pause.automatic
+            for pause in self._rules.filter_active(self._rules.list_rules("pauses"))
+        )
+
     def _list_route_pauses(self) -> list[Pause]:
         pauses = self._rules.list_rules("pauses")
         return [pause for pause in pauses if isinstance(pause, Pause) and pause.automatic and pause.route is not None]

@@ -74,3 +74,11 @@ def test_no_password_goes_in_clear():
 def test_requiretls_is_verified_at_least(level, expected):
     """An entry cannot take from what the sender was promised (RFC 8689 §4.2.1)."""
     assert demanded(level, requiretls=True) == expected
+
+
+@pytest.mark.parametrize("is_smarthost", [False, True])
+def test_a_named_route_does_not_lower_the_messages_level(is_smarthost: bool) -> None:
+    name = "news" if is_smarthost else ""
+    route = Route("a.test", (), 25, is_smarthost=is_smarthost, security="opportunistic", name=name)
+    message = decode_outbox(orjson.dumps(outbox_json(security="verified")))
+    assert required_tls_level(message, route, DeliverOptions()) == "verified"
