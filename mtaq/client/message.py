@@ -281,7 +281,7 @@ class Message(MutableMapping[str, Any]):
     def next_message_id(self, queue: str) -> str | None:
         """Return the AMQP message_id for the next publish of this message, or ``None`` to generate one.
 
-        The ID depends on the consumed message, the queue, the envelope and the number of such copies so far. A script
+        The ID depends on the consumed message, both queues, the envelope and the number of such copies so far. A script
         that processes the message again therefore repeats the ID, whatever else it changes, and delivery sends only one
         of the copies.
         """
@@ -290,7 +290,7 @@ class Message(MutableMapping[str, Any]):
             return None
         destination = (queue, self.envelope, self.recipient)
         number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
-        digest = hashlib.sha256(repr((origin, destination, number)).encode())
+        digest = hashlib.sha256(repr((origin, self.consumed.queue, destination, number)).encode())
         if not origin.startswith(STABLE_ID_PREFIX):  # other publishers may give different messages the same ID
             digest.update(self.consumed.body)
         return STABLE_ID_PREFIX + digest.hexdigest()[:32]
