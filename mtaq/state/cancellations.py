@@ -38,7 +38,7 @@ _CREATE = (
     " PRIMARY KEY (message, recipient))"
 )
 _INSERT = (
-    "INSERT INTO mtaq_cancellations VALUES (:message, :recipient, :bounce, :copies, :request, :expires_at)"
+    "INSERT INTO mtaq_cancellations VALUES (?, ?, ?, ?, ?, ?)"
     " ON CONFLICT (message, recipient) DO UPDATE SET bounce = excluded.bounce, copies = excluded.copies,"
     " request = excluded.request, expires_at = excluded.expires_at"
 )
@@ -85,11 +85,12 @@ def add_cancellations(database: Database, keys: Iterable[CancellationKey], *, bo
     """
     with database.versioned_transaction(CANCELLATIONS) as connection:
         version = connection.execute(select(changes.c.version).where(changes.c.name == CANCELLATIONS)).scalar_one()
-        common = {"bounce": bounce, "request": version, "expires_at": format_time(now + LIFETIME)}
-        rows = [{"message": key[0], "recipient": key[1], "copies": n, **common} for key, n in Counter(keys).items()]
+        expires_at = format_time(now + LIFETIME)
+        rows = [(*key, bounce, copies, version, expires_at) for key, copies in sorted(Counter(keys).items())]
         _create_table(connection)
         connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
-        connection.execute(text(_INSERT), rows)
+        # Bypass SQLAlchemy's parameter processing, which takes seconds for a large campaign.
+        connection.exec_driver_sql(_INSERT if connection.dialect.name == "sqlite" else _INSERT.replace("?", "%s"), rows)
 
 
 def _create_table(connection: Connection) -> None:
@@ -125,7 +126,7 @@ class CancellationSync:
         with database.transaction() as connection:
             exists = inspect(connection).has_table(_TABLE)
             rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if exists else []
-        bounces = {(row[0], row[1]): bool(row[2]) for row in rows}
+        bounces = {(message, recipient): bool(bounce) for message, recipient, bounce, _ in rows}
         return CancellationTable(bounces, max((row[3] for row in rows), default=0), self._completed)
 
     def install(self, table: CancellationTable, saved: Counter[CancellationKey]) -> None:

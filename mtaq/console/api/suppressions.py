@@ -29,7 +29,9 @@ router = APIRouter()
 idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempotent anyway and need no key
 
 _CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
-_BODY = {"requestBody": {"required": True, "content": {"text/csv": {"schema": {"type": "string"}}}}}
+#: Any content type is accepted. Client generators understand this one, and the file may be in any encoding.
+_FILE = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_BODY = {"requestBody": {"required": True, "content": _FILE}}
 _ARGUMENTS = declared_arguments(Suppression)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from operator import itemgetter
 
 from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
 from mtaq.console.auth.domain_filter import filter_event
@@ -71,9 +72,8 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
     for row_state in (WAITING, CONSUMED, FAILED):
         if selection.outcome not in ("all", STATES[row_state]):
             continue
-        for id, recipient, sender, tags, cause, noted, queue in (
-            [row[name] for name in _COLUMNS] for row in select_rows(index, selection, row_state, ", ".join(_COLUMNS))
-        ):
+        rows = select_rows(index, selection, row_state, ", ".join(_COLUMNS))
+        for id, recipient, sender, tags, cause, noted, queue in map(itemgetter(*_COLUMNS), rows):
             is_in_flight = row_state == CONSUMED and noted > in_flight_since and inbox in queue.split()
             if row_state == WAITING or is_in_flight or cause == "dead":
                 flags = cause == "script", is_in_flight, cause == "dead"

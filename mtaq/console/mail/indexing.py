@@ -11,6 +11,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from operator import itemgetter
 from typing import Any
 
 from mtaq.console.stats import report_counts, site_hours
@@ -51,9 +52,15 @@ _COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAILS, *_
 _EMPTY_ROW = dict.fromkeys(_COLUMNS)
 
 _KEY = "id = :id AND recipient = :recipient"
-_INSERT = f"INSERT OR IGNORE INTO messages ({', '.join(_COLUMNS)}) SELECT :{', :'.join(_COLUMNS)}"
-#: An attempt that was read first may have another recipient, which the script chose.
-_INSERT_RECEIVED = f"{_INSERT} WHERE :state = {REFUSED} OR NOT EXISTS (SELECT 1 FROM messages WHERE id = :id)"
+_INSERT_INTO = f"INSERT OR IGNORE INTO messages ({', '.join(_COLUMNS)})"
+_INSERT = f"{_INSERT_INTO} VALUES (:{', :'.join(_COLUMNS)})"
+#: Skips a message, by making its ID NULL, if an attempt was read first; a script may have changed its recipient.
+#: Positional parameters are much faster than named ones.
+_INSERT_RECEIVED = (
+    f"{_INSERT_INTO} VALUES (iif(?{_COLUMNS.index('state') + 1} <> {REFUSED}"
+    " AND EXISTS (SELECT 1 FROM messages WHERE id = ?1), NULL, ?1),"
+    f" {', '.join(f'?{number}' for number in range(2, len(_COLUMNS) + 1))})"
+)
 _FILL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags, :tags), " + ", ".join(
     f"{name} = coalesce({name}, :{name})" for name in _DETAILS
 )
@@ -142,7 +149,9 @@ class Indexer:
                 )
             elif event in _NOTES or event == "message.injected":
                 changes.append((record, self._parse_event(record, *_NOTE_STATES.get(event, (WAITING, "queued")))))
-        if self._db.executemany(_INSERT_RECEIVED, received.values()).rowcount < len(received):
+        if self._db.executemany(_INSERT_RECEIVED, map(itemgetter(*_COLUMNS), received.values())).rowcount < len(
+            received
+        ):
             self._db.executemany(f"{_FILL} WHERE id = :id AND state <> {REFUSED}", received.values())
             changes = sorted([*merged, *changes], key=lambda change: change[1]["last"])
         for record, row in changes:
