@@ -360,7 +360,7 @@ async def test_what_an_older_program_wrote(address, build):
 
     before = rows()
     _, contents = database.read()
-    assert {kind for kind, entries in contents.items() if not entries} == {"tokens", "sender_permissions"}
+    assert {kind for kind, entries in contents.items() if not entries} == {"tokens", "sender_permissions", "routes"}
     entries = [entry for found in contents.values() for entry in found]
     assert len(entries) == len(before) + 6
     assert database.put(entries, now=START) == []
