@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,6 +31,10 @@ def running_spamd(folder: Path) -> Iterator[int]:
     if os.geteuid() == 0:
         options.append("--username=nobody")
     with _running([SPAMD, *options, "--listen=127.0.0.1", f"--port={port}"], port):
+        # spamd listens before it has loaded its rules, which can take longer than mtaq waits for a verdict.
+        with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as client:
+            client.sendall(b"PING SPAMC/1.5\r\n\r\n")
+            assert b"PONG" in client.recv(100)
         yield port
 
 
