@@ -33,19 +33,19 @@ class DraftSettings:
             if self.settings.receive(port).smtp_enabled:
                 yield port, self.settings.receive(port)
 
-    def report_error(self, findings: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
+    def report_error(self, problems: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
         """Report an error against the first of *keys* that is set, preferring its ``@port`` override."""
         assignment = self._find_assignment(keys, port)
         if assignment is None:
-            findings.error(problem, source="default", key=keys[0])
-        elif not any(error.key == assignment.name and error.problem == problem for error in findings.errors):
-            findings.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.error(problem, source="default", key=keys[0])
+        elif not any(error.key == assignment.name and error.problem == problem for error in problems.errors):
+            problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
-    def report_warning(self, findings: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
+    def report_warning(self, problems: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
         """Report a warning against the first of *keys* that is set. Defaults never cause warnings."""
         assignment = self._find_assignment(keys, port)
         if assignment is not None:
-            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
     def _find_assignment(self, keys: tuple[str, ...], port: int | None) -> Assignment | None:
         names = [name for key in keys for name in (f"{key}@{port}", key)]

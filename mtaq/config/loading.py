@@ -31,17 +31,17 @@ def load(*, path: str | None, environ: Mapping[str, str], overrides: Sequence[st
     Raises:
         ConfigErrors: The configuration is invalid.
     """
-    findings = ConfigProblems()
-    assignments = _read_assignments(path, environ, overrides, findings)
-    invalid_keys = {assignment.key for assignment in assignments if not _validate_value(assignment, findings)}
+    problems = ConfigProblems()
+    assignments = _read_assignments(path, environ, overrides, problems)
+    invalid_keys = {assignment.key for assignment in assignments if not _validate_value(assignment, problems)}
     effective = {assignment.name: assignment for assignment in assignments if assignment.key not in invalid_keys}
-    _cap_processes(effective, findings)
+    _cap_processes(effective, problems)
     settings = build_settings(
         {name: RawValue(assignment.text, assignment.origin) for name, assignment in effective.items()}
     )
-    _run_checks(DraftSettings(settings, effective), invalid_keys, findings)
-    _raise_if_errors(findings)
-    return replace(settings, warnings=tuple(findings.warnings))
+    _run_checks(DraftSettings(settings, effective), invalid_keys, problems)
+    _raise_if_errors(problems)
+    return replace(settings, warnings=tuple(problems.warnings))
 
 
 def load_keys(
@@ -54,33 +54,33 @@ def load_keys(
     Raises:
         ConfigErrors: One of *keys* has an invalid value, or a key is unknown (it may be a typo for one of them).
     """
-    findings = ConfigProblems()
+    problems = ConfigProblems()
     assignments = [
-        assignment for assignment in _read_assignments(path, environ, overrides, findings) if assignment.key in keys
+        assignment for assignment in _read_assignments(path, environ, overrides, problems) if assignment.key in keys
     ]
     raw_values = {
         assignment.name: RawValue(assignment.text, assignment.origin)
         for assignment in assignments
-        if _validate_value(assignment, findings)
+        if _validate_value(assignment, problems)
     }
-    _raise_if_errors(findings)
+    _raise_if_errors(problems)
     return build_settings(raw_values)
 
 
 def _read_assignments(
-    path: str | None, environ: Mapping[str, str], overrides: Sequence[str], findings: ConfigProblems
+    path: str | None, environ: Mapping[str, str], overrides: Sequence[str], problems: ConfigProblems
 ) -> list[Assignment]:
     return [
-        *read_file(path or DEFAULT_PATH, findings, missing_ok=path is None),
-        *read_environment(environ, findings),
-        *read_command_line(overrides, findings),
+        *read_file(path or DEFAULT_PATH, problems, missing_ok=path is None),
+        *read_environment(environ, problems),
+        *read_command_line(overrides, problems),
     ]
 
 
-def _raise_if_errors(findings: ConfigProblems) -> None:
-    if findings.errors:
-        errors = sorted(findings.errors, key=lambda error: (_source_order(error.source), error.line or 0))
-        raise ConfigErrors(errors, findings.warnings)
+def _raise_if_errors(problems: ConfigProblems) -> None:
+    if problems.errors:
+        errors = sorted(problems.errors, key=lambda error: (_source_order(error.source), error.line or 0))
+        raise ConfigErrors(errors, problems.warnings)
 
 
 def check_merged(settings: Settings) -> None:
@@ -92,15 +92,15 @@ def check_merged(settings: Settings) -> None:
     Raises:
         ConfigErrors: The merged settings are an open relay.
     """
-    findings = ConfigProblems()
+    problems = ConfigProblems()
     check_open_relay(
         DraftSettings(
             settings, {name: _to_assignment(name, raw_value) for name, raw_value in settings.raw_values.items()}
         ),
-        findings,
+        problems,
     )
-    if findings.errors:
-        raise ConfigErrors(findings.errors)
+    if problems.errors:
+        raise ConfigErrors(problems.errors)
 
 
 def _to_assignment(name: str, raw_value: RawValue) -> Assignment:
@@ -108,27 +108,27 @@ def _to_assignment(name: str, raw_value: RawValue) -> Assignment:
     return Assignment(key, int(port) if port else None, raw_value.text, raw_value.origin)
 
 
-def _validate_value(assignment: Assignment, findings: ConfigProblems) -> bool:
+def _validate_value(assignment: Assignment, problems: ConfigProblems) -> bool:
     try:
         OPTIONS[assignment.key].parser(assignment.text)
     except ValueError as error:
-        findings.error(str(error), source=assignment.source, line=assignment.line, key=assignment.name)
+        problems.error(str(error), source=assignment.source, line=assignment.line, key=assignment.name)
         return False
     return True
 
 
-def _cap_processes(effective: dict[str, Assignment], findings: ConfigProblems) -> None:
+def _cap_processes(effective: dict[str, Assignment], problems: ConfigProblems) -> None:
     assignment, available = effective.get("smtp-threads"), cpu_count()
     if assignment is not None and int(assignment.text) > available:
         problem = f"{assignment.text} is more than the {available} CPUs available; using {available}"
-        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.key)
+        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.key)
         effective["smtp-threads"] = replace(assignment, text=str(available))
 
 
-def _run_checks(draft: DraftSettings, invalid_keys: set[str], findings: ConfigProblems) -> None:
+def _run_checks(draft: DraftSettings, invalid_keys: set[str], problems: ConfigProblems) -> None:
     for keys, check in CHECKS:
         if invalid_keys.isdisjoint(keys):
-            check(draft, findings)
+            check(draft, problems)
 
 
 def _source_order(source: str) -> int:

@@ -1,6 +1,6 @@
 """Read raw option values from the configuration file, the environment and the command line.
 
-Unknown keys, malformed lines and missing files are recorded as findings rather than raised. Values are never echoed,
+Unknown keys, malformed lines and missing files are recorded as problems rather than raised. Values are never echoed,
 since a malformed line may contain a password.
 """
 
@@ -59,20 +59,20 @@ class Assignment:
         return self.source if self.line is None else f"{self.source}:{self.line}"
 
 
-def read_file(path: str, findings: ConfigProblems, *, missing_ok: bool = False) -> list[Assignment]:
+def read_file(path: str, problems: ConfigProblems, *, missing_ok: bool = False) -> list[Assignment]:
     """Read ``key: value`` lines. An unquoted ``#`` at the start of a line or after whitespace starts a comment."""
     try:
         text = to_utf8(Path(path).read_bytes())
         lines = text.split(b"\n" if b"\n" in text else b"\r")
     except FileNotFoundError:
         if not missing_ok:
-            findings.error("no such file; expected a configuration file", source=path)
+            problems.error("no such file; expected a configuration file", source=path)
         return []
     except OSError as error:
-        findings.error(f"cannot be read: {error.strerror}", source=path)
+        problems.error(f"cannot be read: {error.strerror}", source=path)
         return []
     numbered = ((number, _decode_line(line)) for number, line in enumerate(lines, start=1))
-    return _reject_duplicates(_read_lines(numbered, path, findings), findings)
+    return _reject_duplicates(_read_lines(numbered, path, problems), problems)
 
 
 def _decode_line(line: bytes) -> str | None:
@@ -82,31 +82,31 @@ def _decode_line(line: bytes) -> str | None:
         return None
 
 
-def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, findings: ConfigProblems) -> Iterator[Assignment]:
+def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, problems: ConfigProblems) -> Iterator[Assignment]:
     for number, line in lines:
         if line == "" or (line or "").startswith("#"):
             continue
         name, colon, text = _COMMENT.sub("", line or "").partition(":")
         if line is None:
-            findings.error("invalid encoding; expected UTF-8", source=path, line=number)
+            problems.error("invalid encoding; expected UTF-8", source=path, line=number)
         elif not colon:
-            findings.error("no colon on this line; expected `key: value`", source=path, line=number)
+            problems.error("no colon on this line; expected `key: value`", source=path, line=number)
         else:
-            for assignment in _parse_assignment(name.strip(), text.strip(), path, number, findings):
-                yield _unquote(assignment, (line or "").partition(":")[2].strip(), findings)
+            for assignment in _parse_assignment(name.strip(), text.strip(), path, number, problems):
+                yield _unquote(assignment, (line or "").partition(":")[2].strip(), problems)
 
 
-def _unquote(assignment: Assignment, raw_value: str, findings: ConfigProblems) -> Assignment:
+def _unquote(assignment: Assignment, raw_value: str, problems: ConfigProblems) -> Assignment:
     """Strip the quotes from *assignment*'s value, if any. *raw_value* is everything after the colon."""
     quoted = _QUOTED.fullmatch(raw_value)
     if quoted is None:
         if _comment_may_be_value(assignment, raw_value):
             problem = "the text after # is treated as a comment; quote the whole value to include it"
-            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
         return assignment
     if OPTIONS[assignment.key].secret is not None and "#" not in quoted[2] and quoted[2].strip() == quoted[2]:
         problem = "the quotes are not part of the value; to include them, wrap the value in the other kind of quotes"
-        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     return replace(assignment, text=quoted[2])
 
 
@@ -121,18 +121,18 @@ def _comment_may_be_value(assignment: Assignment, raw_value: str) -> bool:
     return True
 
 
-def _reject_duplicates(assignments: Iterable[Assignment], findings: ConfigProblems) -> list[Assignment]:
+def _reject_duplicates(assignments: Iterable[Assignment], problems: ConfigProblems) -> list[Assignment]:
     by_name: dict[str, Assignment] = {}
     for assignment in assignments:
         first = by_name.setdefault(assignment.name, assignment)
         if first is not assignment:
             location = "under two names" if first.line is None else f"first on line {first.line}"
             problem = f"given twice, {location}; expected once"
-            findings.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     return list(by_name.values())
 
 
-def read_environment(environ: Mapping[str, str], findings: ConfigProblems) -> list[Assignment]:
+def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> list[Assignment]:
     """Read ``MTAQ_KEY``, ``MTAQ_KEY__port``, and ``MTAQ_KEY_FILE`` that names a file holding the value."""
     assignments: list[Assignment] = []
     values = {name: text.strip() for name, text in environ.items() if name.startswith(_PREFIX)}
@@ -141,19 +141,19 @@ def read_environment(environ: Mapping[str, str], findings: ConfigProblems) -> li
     for variable, text in sorted(values.items()):
         if not text or _is_known(_option_name(variable)) or not variable.endswith("_FILE"):
             assignments.extend(
-                _parse_assignment(_option_name(variable), text, ENVIRONMENT, None, findings, display_name=variable)
+                _parse_assignment(_option_name(variable), text, ENVIRONMENT, None, problems, display_name=variable)
             )
         elif (base_variable := variable.removesuffix("_FILE")) in values:
-            findings.error(
+            problems.error(
                 f"conflicts with {base_variable}; expected only one of them", source=ENVIRONMENT, key=variable
             )
-        elif (content := _read_value_file(variable, text, findings)) is not None:
+        elif (content := _read_value_file(variable, text, problems)) is not None:
             assignments.extend(
                 _parse_assignment(
-                    _option_name(base_variable), content, ENVIRONMENT, None, findings, display_name=variable
+                    _option_name(base_variable), content, ENVIRONMENT, None, problems, display_name=variable
                 )
             )
-    return _reject_duplicates(assignments, findings)
+    return _reject_duplicates(assignments, problems)
 
 
 def _is_service_link(variable: str, text: str) -> bool:
@@ -198,56 +198,56 @@ def _is_known(name: str) -> bool:
     return is_key(key)
 
 
-def _read_value_file(variable: str, path: str, findings: ConfigProblems) -> str | None:
+def _read_value_file(variable: str, path: str, problems: ConfigProblems) -> str | None:
     try:
         return to_utf8(Path(path).read_bytes()).decode().strip()
     except OSError as error:
-        findings.error(f"the file cannot be read: {error.strerror}", source=ENVIRONMENT, key=variable)
+        problems.error(f"the file cannot be read: {error.strerror}", source=ENVIRONMENT, key=variable)
     except ValueError:
-        findings.error("the file is not valid UTF-8", source=ENVIRONMENT, key=variable)
+        problems.error("the file is not valid UTF-8", source=ENVIRONMENT, key=variable)
     return None
 
 
-def read_command_line(overrides: Sequence[str], findings: ConfigProblems) -> list[Assignment]:
+def read_command_line(overrides: Sequence[str], problems: ConfigProblems) -> list[Assignment]:
     """Read ``--key=value`` arguments. A bare ``--key`` sets a boolean to true. The last occurrence wins."""
     assignments: dict[str, Assignment] = {}
     for argument in overrides:
         name, equals, text = argument.removeprefix("--").partition("=")
         option = OPTIONS.get(ALIASES.get(name.partition("@")[0], name.partition("@")[0]))
         if not equals and option is not None and option.parser is not boolean:
-            findings.error(f"no value; expected --{name}=value", source=COMMAND_LINE, key=name)
+            problems.error(f"no value; expected --{name}=value", source=COMMAND_LINE, key=name)
             continue
         for assignment in _parse_assignment(
-            name, text.strip() if equals else "true", COMMAND_LINE, None, findings, display_name=name
+            name, text.strip() if equals else "true", COMMAND_LINE, None, problems, display_name=name
         ):
             assignments[assignment.name] = assignment
     return list(assignments.values())
 
 
 def _parse_assignment(
-    name: str, text: str, source: str, line: int | None, findings: ConfigProblems, *, display_name: str | None = None
+    name: str, text: str, source: str, line: int | None, problems: ConfigProblems, *, display_name: str | None = None
 ) -> Iterator[Assignment]:
     """Yield the assignment for *name*, or record a finding. *display_name* is the operator's spelling."""
     match = _NAME.fullmatch(name)
     if match is None:
-        findings.error("invalid option name; expected `key: value`", source=source, line=line, key=display_name)
+        problems.error("invalid option name; expected `key: value`", source=source, line=line, key=display_name)
         return
     raw_key, port_text = match[1], match[2]
     key = ALIASES.get(raw_key, raw_key)
     display_name = display_name or name
     port = _parse_port(port_text)
     if key not in OPTIONS:
-        _report_unknown_key(key, display_name, source, line, findings)
+        _report_unknown_key(key, display_name, source, line, problems)
     elif port_text is not None and not OPTIONS[key].per_port:
-        findings.error(
+        problems.error(
             "cannot be set per port; expected the key without @port", source=source, line=line, key=display_name
         )
     elif port_text is not None and port is None:
-        findings.error("expected a port from 1 to 65535 after @", source=source, line=line, key=display_name)
+        problems.error("expected a port from 1 to 65535 after @", source=source, line=line, key=display_name)
     elif not text.isprintable():
-        findings.error("contains control characters; expected plain text", source=source, line=line, key=display_name)
+        problems.error("contains control characters; expected plain text", source=source, line=line, key=display_name)
     else:
-        _warn_if_deprecated(key, raw_key, display_name, source, line, findings)
+        _warn_if_deprecated(key, raw_key, display_name, source, line, problems)
         yield Assignment(key, port, text, source, line)
 
 
@@ -256,24 +256,24 @@ def _parse_port(text: str | None) -> int | None:
 
 
 def _warn_if_deprecated(
-    key: str, raw_key: str, display_name: str, source: str, line: int | None, findings: ConfigProblems
+    key: str, raw_key: str, display_name: str, source: str, line: int | None, problems: ConfigProblems
 ) -> None:
     if raw_key != key:
-        findings.warn(f"deprecated spelling; use {key}", source=source, line=line, key=display_name)
+        problems.warn(f"deprecated spelling; use {key}", source=source, line=line, key=display_name)
     if OPTIONS[key].obsolete:
-        findings.warn(f"has no effect. {OPTIONS[key].obsolete}", source=source, line=line, key=display_name)
+        problems.warn(f"has no effect. {OPTIONS[key].obsolete}", source=source, line=line, key=display_name)
 
 
-def _report_unknown_key(key: str, display_name: str, source: str, line: int | None, findings: ConfigProblems) -> None:
+def _report_unknown_key(key: str, display_name: str, source: str, line: int | None, problems: ConfigProblems) -> None:
     if key in REJECTED_KEYS:
-        findings.error(
+        problems.error(
             f"not supported by mtaq; expected {REJECTED_KEYS[key]}", source=source, line=line, key=display_name
         )
         return
     alternative = find_replacement(key)
     if alternative is not None:
-        findings.warn(f"has no effect in mtaq; replacement: {alternative}", source=source, line=line, key=display_name)
+        problems.warn(f"has no effect in mtaq; replacement: {alternative}", source=source, line=line, key=display_name)
         return
-    suggestion = suggest_key(key) if len(findings.errors) < MAX_ERRORS_SHOWN else None  # fuzzy matching is slow
+    suggestion = suggest_key(key) if len(problems.errors) < MAX_ERRORS_SHOWN else None  # fuzzy matching is slow
     hint = f"did you mean {suggestion}?" if suggestion else "see `mtaq config docs`"
-    findings.error(f"unknown key; {hint}", source=source, line=line, key=display_name)
+    problems.error(f"unknown key; {hint}", source=source, line=line, key=display_name)

@@ -139,22 +139,24 @@ class LoginSettings:
         Raises:
             LoginError: The settings are invalid.
         """
-        given = [name.replace("_", "-") for name in self.__slots__ if name.startswith("oauth2") and getattr(self, name)]
-        if not given:
+        oauth2_keys = [
+            name.replace("_", "-") for name in self.__slots__ if name.startswith("oauth2") and getattr(self, name)
+        ]
+        if not oauth2_keys:
             if (self.username is None) != (self.password is None):
                 problem = f"incomplete credentials; expected {prefix}username with a password or OAuth2, or neither"
                 raise LoginError("username" if self.password is None else "password", problem)
             return None
         if self.username is None:
-            raise LoginError(given[0], f"OAuth2 needs the mailbox address; expected {prefix}username as well")
+            raise LoginError(oauth2_keys[0], f"OAuth2 needs the mailbox address; expected {prefix}username as well")
         if self.password is not None:
             raise LoginError("password", "both a password and OAuth2 are set; expected only one of them")
         if self.allow_plaintext_auth:
             raise LoginError("allow-plaintext-auth", "OAuth2 requires verified TLS; expected no plaintext AUTH")
         if self.oauth2_token_file is None:
-            return self._resolve_grant(self.username, given[0], prefix)
-        if len(given) > 1:
-            raise LoginError(given[0], f"a token file is set; expected no {prefix}{given[0]}")
+            return self._resolve_grant(self.username, oauth2_keys[0], prefix)
+        if len(oauth2_keys) > 1:
+            raise LoginError(oauth2_keys[0], f"a token file is set; expected no {prefix}{oauth2_keys[0]}")
         return OAuth2Login(user=self.username, token_file=self.oauth2_token_file)
 
     def _resolve_grant(self, user: str, setting: str, prefix: str) -> OAuth2Login:

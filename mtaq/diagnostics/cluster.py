@@ -23,15 +23,15 @@ async def check_peers(settings: Settings) -> AsyncIterator[Finding]:
         return  # the broker check reports this
     if not announced:
         return
-    own = await describe_self(settings, "doctor")
-    peers = sorted(filter(own.shares_queues, announced))
-    mismatches = [(peer, key) for peer in peers for key in own.mismatched_keys(peer)]
+    own_info = await describe_self(settings, "doctor")
+    peers = sorted(filter(own_info.shares_queues, announced))
+    mismatches = [(peer, key) for peer in peers for key in own_info.mismatched_keys(peer)]
     for peer, key in mismatches:
         text = f"{peer.role} on {peer.node} uses the same queues but a different {_CONSEQUENCES[key]}"
         yield Finding(ERROR, text, f"use the same {key} everywhere; in containers, mount the same volume")
     if mismatches or not peers:
         return
-    if all(peer.is_complete for peer in (own, *peers)):
+    if all(peer.is_complete for peer in (own_info, *peers)):
         yield Finding(OK, "all running processes share one rule database and message store")
     else:
         yield Finding(WARNING, "cannot compare the rule databases and message stores, because one is not accessible")

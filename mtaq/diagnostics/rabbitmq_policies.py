@@ -55,8 +55,8 @@ def find_unsafe_policies(queues: Sequence[QueueInfo], vhost: str) -> Iterator[Fi
                 fix = f"drain the queue, then recreate it with x-delivery-limit={DELIVERY_LIMIT}"
             affected[f"{source} removes messages after {limit} redeliveries", fix].append(queue["name"])
     for (problem, fix), names in affected.items():
-        more = f" and {len(names) - _MAX_LISTED_QUEUES} more" if len(names) > _MAX_LISTED_QUEUES else ""
-        yield Finding(ERROR, f"{problem}: {', '.join(sorted(names)[:_MAX_LISTED_QUEUES])}{more}", fix)
+        suffix = f" and {len(names) - _MAX_LISTED_QUEUES} more" if len(names) > _MAX_LISTED_QUEUES else ""
+        yield Finding(ERROR, f"{problem}: {', '.join(sorted(names)[:_MAX_LISTED_QUEUES])}{suffix}", fix)
 
 
 def _describe_policies(queue: QueueInfo, vhost: str) -> tuple[str, str]:

@@ -55,11 +55,13 @@ async def check_spf_coverage(
         return [Finding(WARNING, text, records=() if delegates else suggest_record(()))]
     findings, unauthorized = [], []
     for ip, ehlo_name in sources.items():
-        ours, pyspf = await _evaluate(domain, ip, ehlo_name, lookup)
-        if ours == pyspf == "pass":
+        mtaq_result, pyspf = await _evaluate(domain, ip, ehlo_name, lookup)
+        if mtaq_result == pyspf == "pass":
             continue
-        text = f"the result for {ip} is {ours}" + ("" if ours == pyspf else f" ({pyspf} according to pyspf)")
-        is_definite = ours not in ("pass", "temperror")
+        text = f"the result for {ip} is {mtaq_result}" + (
+            "" if mtaq_result == pyspf else f" ({pyspf} according to pyspf)"
+        )
+        is_definite = mtaq_result not in ("pass", "temperror")
         findings.append(Finding(ERROR if is_definite else WARNING, text))
         if is_definite:
             unauthorized.append(ip)
@@ -73,9 +75,9 @@ async def check_spf_coverage(
 async def _evaluate(domain: str, ip: str, ehlo_name: str, lookup: DnsLookup) -> tuple[str, str]:
     """Return the SPF results of our verifier and of pyspf."""
     check = check_spf(client_ip=ip, helo=ehlo_name, envelope=Address("postmaster", domain), receiver=ehlo_name)
-    ours = (await run_dns_steps(check, lookup)).to_json()[0]["spf"]
+    mtaq_result = (await run_dns_steps(check, lookup)).to_json()[0]["spf"]
     pyspf, _, _ = await asyncio.to_thread(_PyspfQuery(domain, ip, ehlo_name, lookup).check)
-    return str(ours), pyspf
+    return str(mtaq_result), pyspf
 
 
 class _PyspfQuery(spf.query):  # type: ignore[misc]  # pyspf is untyped

@@ -1,4 +1,4 @@
-"""Draws bars as an SVG file, without a library. Labels are untrusted, so they are always escaped."""
+"""Draw SVG bar charts without a library. Labels are untrusted, so they are always escaped."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -10,14 +10,14 @@ COLOURS = ("#2a78b5", "#d1495b", "#edae49")
 STYLE = 'font-family="sans-serif" font-size="14"'
 
 
-def _text(x: int, y: int, words: str, more: str = "") -> str:
-    """Return a line of text; what XML cannot hold, or nobody can see, is replaced."""
+def _text(x: int, y: int, words: str, attributes: str = "") -> str:
+    """Return an SVG text element, replacing characters that are unprintable or invalid in XML."""
     clean = "".join(each if each.isprintable() else "\ufffd" for each in words[:60])
-    return f'<text x="{x}" y="{y}" {more}>{escape(clean)}</text>'
+    return f'<text x="{x}" y="{y}" {attributes}>{escape(clean)}</text>'
 
 
 def draw(charts: Mapping[str, Sequence[tuple[Any, ...]]], names: Sequence[str]) -> str:
-    """Return a picture: for each title its rows, of a label and numbers, whose colours are called *names*."""
+    """Return an SVG image with one chart per title. Rows have a label and values; *names* is the legend."""
     parts, y = [_text(20 + 180 * place, 30, name, f'fill="{COLOURS[place]}"') for place, name in enumerate(names)], 50
     for title, rows in charts.items():
         parts.append(_text(20, y + 20, title if rows else f"{title}: none", 'font-weight="bold"'))

@@ -1,6 +1,6 @@
-"""Put recipients that do not exist on the suppression list, for a while: hosts have refused good addresses by mistake.
+"""Suppress hard-bounced recipients. Entries expire, because servers sometimes reject valid addresses by mistake.
 
-Reads results of your own mail, which nobody can forge, not inbound bounces.
+The script reads delivery results rather than inbound bounces, which can be forged.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from mtaq.client.sync import Message, address_from_environment, connect
 
 
 def is_gone(message: Message) -> bool:
-    """Did the recipient's host say that there is no such mailbox? Wildcards in an address would suppress others too."""
+    """Return whether the mailbox does not exist. Skips addresses with wildcards, which would match others too."""
     last = message["results"][-1]
     is_rejected = last.get("state") in ("rcptto", "data", "message") and last.get("code", 0) >= 500
     is_unknown = is_rejected and last.get("category") == "bad-mailbox"
@@ -22,7 +22,7 @@ def is_gone(message: Message) -> bool:
 
 
 def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
-    """Run ``mtaq suppress import``, out of reach of Ctrl-C; if it cannot write, the script ends and messages wait."""
+    """Run ``mtaq suppress import``, shielded from Ctrl-C. If it fails, exit and leave the messages queued."""
     rows = [(message.recipient, f"bad-mailbox {message['results'][-1].get('status', '')}".strip()) for message in gone]
     table = io.StringIO()
     csv.writer(table).writerows([("pattern", "reason"), *rows])
@@ -38,9 +38,9 @@ def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
 
 def main() -> None:
     """Read failures until stopped."""
-    parser = argparse.ArgumentParser(description="Put recipients that do not exist on the suppression list.")
-    parser.add_argument("--expires", default="90d", help="send to them again after this time (default: %(default)s)")
-    parser.add_argument("--config", help="configuration file of mtaq, if it is not /etc/mtaq/mtaq.conf")
+    parser = argparse.ArgumentParser(description="Add hard-bounced recipients to the suppression list.")
+    parser.add_argument("--expires", default="90d", help="lifetime of each suppression (default: %(default)s)")
+    parser.add_argument("--config", help="mtaq's configuration file (default: /etc/mtaq/mtaq.conf)")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--queue", default="failure", help="the rabbitmq-failure queue (default: %(default)s)")
     args = parser.parse_args()

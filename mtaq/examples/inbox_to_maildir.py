@@ -1,6 +1,6 @@
-"""Write every received message into a Maildir; a message leaves the queue only when its file is on the disk.
+"""Save received messages in a Maildir, acknowledging each one after its file is synced to disk.
 
-A crash between the two writes it once more, under the same name. Runs until SIGINT or SIGTERM, then exits 0.
+A redelivered message is saved again under the same name. Runs until SIGINT or SIGTERM, then exits 0.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def write(maildir: Path, name: str, content: bytes) -> None:
 
 def main() -> None:
     """Write messages until stopped."""
-    parser = argparse.ArgumentParser(description="Write every message of the inbox queue into a Maildir.")
+    parser = argparse.ArgumentParser(description="Save messages from the inbox queue in a Maildir.")
     parser.add_argument("--maildir", type=Path, required=True, help="the directory; created if missing")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")

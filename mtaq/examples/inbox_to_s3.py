@@ -1,6 +1,6 @@
-"""Keep every received message in a bucket: its content as ``.eml``, then the rest of its JSON beside it.
+"""Archive received messages in S3: the content as ``.eml``, then the other properties as ``.json``.
 
-Repeated after a crash, it gets the same names. While the bucket cannot be written, messages wait.
+A redelivered message gets the same object names. Messages stay queued while the bucket is unavailable.
 """
 
 import argparse
@@ -29,7 +29,7 @@ async def keep(message: Message, store: S3Store) -> None:
 
 
 async def run(address: str, inbox: str, url: str) -> None:
-    """Archive messages, twenty messages at a time."""
+    """Archive messages, twenty at a time."""
     store = S3Store.from_url(url, client_options={"timeout": "1m", "allow_http": True}, retry_config={"max_retries": 2})
     async with connect(address) as queues:
         queues.stop_on_signals()
@@ -45,14 +45,14 @@ async def run(address: str, inbox: str, url: str) -> None:
 
 
 def main() -> None:
-    """Keep messages until stopped."""
-    parser = argparse.ArgumentParser(description="Keep every message of the inbox queue in a bucket.")
+    """Archive messages until stopped."""
+    parser = argparse.ArgumentParser(description="Archive messages from the inbox queue in an S3 bucket.")
     parser.add_argument("bucket", help="s3://bucket/directory")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")
     args = parser.parse_args()
     if not (os.environ.get("AWS_ACCESS_KEY_ID") and os.environ.get("AWS_SECRET_ACCESS_KEY")):
-        parser.error("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY are not set")  # nobody else is asked for keys
+        parser.error("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY are not set")  # no other credential source
     asyncio.run(run(args.address or address_from_environment(), args.inbox, args.bucket))
 
 

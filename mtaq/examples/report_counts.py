@@ -1,4 +1,4 @@
-"""What ``reports_summary`` counts of a report: messages by domain."""
+"""Extract per-domain message counts from a report, for ``reports_summary``."""
 
 import hashlib
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ CHARTS = BOUNCES, DMARC = "Notices about mail to", "DMARC reports about mail fro
 
 
 def counts(report: dict[str, Any]) -> Iterator[tuple[str, str, int, int, int]]:
-    """Yield chart, domain, and how many messages passed, failed and are late."""
+    """Yield chart, domain, and how many messages passed, failed and were delayed."""
     for one in report.get("recipients", []) if report["type"] == "dsn" else []:
         address, action = one.get("final-recipient") or report.get("verp", ""), one.get("action")
         yield BOUNCES, address.rpartition("@")[2].lower(), 0, int(action == "failed"), int(action == "delayed")
@@ -21,7 +21,7 @@ def counts(report: dict[str, Any]) -> Iterator[tuple[str, str, int, int, int]]:
 
 
 def rows(message: Message) -> list[tuple[object, ...]]:
-    """Return what is counted of a report: nothing if it is too odd."""
+    """Return a report's counts, or no rows if it is malformed."""
     identity = hashlib.sha256(message.consumed.body).digest()
     try:
         return [(identity, place, *each) for place, each in enumerate(counts(message["report"]))]

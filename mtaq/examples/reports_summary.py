@@ -1,6 +1,6 @@
-"""Count bounces and DMARC reports by domain, and draw the worst: an SVG file, and beside it a database for questions.
+"""Count bounces and DMARC reports by domain in SQLite, and chart the domains with the most failures as SVG.
 
-Each report counts once, even if it is redelivered. Anybody can write one, so the numbers are hints.
+Each report counts once, even if it is redelivered. Reports can be forged, so treat the counts with caution.
 """
 
 import argparse
@@ -20,7 +20,7 @@ WORST = """SELECT domain, sum(passed), sum(failed), sum(late) FROM counts WHERE 
 
 def main() -> None:
     """Count messages until stopped."""
-    parser = argparse.ArgumentParser(description="Draw bounces and DMARC reports by domain.")
+    parser = argparse.ArgumentParser(description="Chart bounces and DMARC reports by domain.")
     parser.add_argument("picture", type=Path, help="SVG file; the numbers are in the SQLite database PICTURE.db")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--queue", default="reports", help="the rabbitmq-reports queue (default: %(default)s)")

@@ -1,4 +1,4 @@
-"""Store delivery results in PostgreSQL: a row of the table ``mtaq_results`` for each result.
+"""Store delivery results in PostgreSQL, one row per result in the ``mtaq_results`` table.
 
 Duplicates are ignored. If the database fails, the script exits and the results stay queued.
 """
@@ -36,7 +36,7 @@ def row(message: Message) -> list[object]:
 
 def main() -> None:
     """Store messages until stopped."""
-    parser = argparse.ArgumentParser(description="Store every result in the table mtaq_results of PostgreSQL.")
+    parser = argparse.ArgumentParser(description="Store delivery results in PostgreSQL's mtaq_results table.")
     parser.add_argument("database", help="postgresql://user@host/name; its password is in PGPASSWORD or ~/.pgpass")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--queue", default="results", help="queue to consume (default: %(default)s)")

@@ -1,4 +1,4 @@
-"""Post delivery results to a webhook: as ``inbox_to_webhook``, for the queue of ``rabbitmq-results``."""
+"""Post delivery results to a webhook, like ``inbox_to_webhook`` but from the ``rabbitmq-results`` queue."""
 
 from mtaq.examples.inbox_to_webhook import main
 

@@ -14,7 +14,7 @@ from mtaq.client import ConfigError, Message
 
 
 class _NoRedirects(HTTPRedirectHandler):
-    """Follows no redirect: the POST would become a GET without the messages, and that may be responseed with 200."""
+    """Rejects redirects, which would turn the POST into a GET that could return 200 without the messages."""
 
     def redirect_request(self, *_: object) -> None:
         """Treat the redirect as an error."""
@@ -33,16 +33,16 @@ def read_key(file: str | Path) -> bytes:
 
 def as_posted(message: Message) -> dict[str, Any]:
     """Return the JSON of *message*, with content that is in the message store."""
-    posted = dict(message)
-    if "key" in posted and not posted.keys() & {"mime", "mime-base64", "results"}:
+    payload = dict(message)
+    if "key" in payload and not payload.keys() & {"mime", "mime-base64", "results"}:
         content = message.content
         for name in ("key", "mime-header", "mime-header-base64"):
-            posted.pop(name, None)
+            payload.pop(name, None)
         try:
-            posted["mime"] = content.decode()
+            payload["mime"] = content.decode()
         except UnicodeDecodeError:
-            posted["mime-base64"] = base64.b64encode(content).decode()
-    return posted
+            payload["mime-base64"] = base64.b64encode(content).decode()
+    return payload
 
 
 def post(url: str, key: bytes, body: bytes) -> int:

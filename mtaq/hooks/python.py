@@ -95,9 +95,9 @@ def find_hook_functions(hook_object: Any, *, pipeline: bool) -> dict[HookPoint, 
         function = getattr(hook_object, "message", hook_object)
         return {"pipeline": function} if callable(function) else {}
     methods = {point: getattr(hook_object, point, None) for point in HOOK_POINTS}
-    implemented = {point: method for point, method in methods.items() if callable(method)}
-    if implemented or not callable(hook_object):
-        return implemented
+    stage_methods = {point: method for point, method in methods.items() if callable(method)}
+    if stage_methods or not callable(hook_object):
+        return stage_methods
     return {point: partial(hook_object, point) for point in HOOK_POINTS}
 
 

@@ -151,7 +151,7 @@ def _is_legacy_charset(label: str) -> bool:
 def decode(data: bytes, charset: str | None = None, *, fallback: str | None = None) -> str:
     """Decode *data* with *charset*.
 
-    If that is missing, unknown or ASCII, which is often a wrong label, the data is recognized by a byte order mark, as
+    If the charset is missing, unknown or ASCII (often a wrong label), the data is recognized by a byte order mark, as
     ISO-2022-JP or as UTF-8. Otherwise it is decoded with *fallback*, or as Windows-1252.
     """
     codec = find_codec(charset) if charset else None

@@ -142,13 +142,13 @@ class _Converter:
 
     def _convert_header(self, entity: Entity, encoding: bytes | None) -> Iterator[bytes]:
         """Yield the headers and the blank line, replacing the transfer encoding if *encoding* is given."""
-        kept, position = [], entity.start
+        kept_chunks, position = [], entity.start
         if encoding is not None:
             for field in entity.fields:
                 if field.name == b"content-transfer-encoding":
-                    kept.append(self._content[position : field.start])
+                    kept_chunks.append(self._content[position : field.start])
                     position = field.end
-        section = _LINE_END.sub(CRLF, b"".join([*kept, self._content[position : entity.header_end]]))
+        section = _LINE_END.sub(CRLF, b"".join([*kept_chunks, self._content[position : entity.header_end]]))
         if section and not section.endswith(CRLF):
             section += CRLF
         if not _is_data_safe(section):

@@ -1,6 +1,6 @@
 """Find and remove ``x-mq-*`` headers; ``receive.properties`` interprets them.
 
-Every top-level header line that starts with ``x-mq-`` (in any case) is removed with its continuation lines, even if
+Every top-level header line that starts with ``x-mq-`` (ignoring case) is removed with its continuation lines, even if
 malformed, so that no other parser can find one. Everything else is unchanged. A message without such headers costs a
 single search.
 """
@@ -52,15 +52,15 @@ def split_mq_fields(content: bytes, max_fields: int | None = None) -> tuple[byte
     """
     if not has_mq_fields(content):
         return content, []
-    kept: list[bytes | memoryview] = []
+    kept_chunks: list[bytes | memoryview] = []
     removed: list[bytes] = []
     view, position = memoryview(content), 0
     for match in islice(_LINES.finditer(content, 0, header_end(content)), max_fields):
-        kept.append(view[position : match.start()])
+        kept_chunks.append(view[position : match.start()])
         removed.append(match[0])
         position = match.end()
-    kept.append(view[position:])
-    return b"".join(kept), removed
+    kept_chunks.append(view[position:])
+    return b"".join(kept_chunks), removed
 
 
 def strip_mq_fields(content: bytes) -> bytes:

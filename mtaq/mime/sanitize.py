@@ -268,8 +268,8 @@ class _Sanitizer:
         encodings = entity.values(_ENCODING)
         encoding = entity.encoding if len(encodings) <= 1 else "?"
         if encoding == "base64":
-            ending = newline if self._content.endswith(b"\n", entity.body_start, entity.end) else b""
-            self._edits.append((entity.body_start, entity.end, to_base64(data, newline) + ending))
+            line_ending = newline if self._content.endswith(b"\n", entity.body_start, entity.end) else b""
+            self._edits.append((entity.body_start, entity.end, to_base64(data, newline) + line_ending))
         elif encoding in IDENTITY_ENCODINGS and fits_unencoded(data, eight_bit=encoding in ("8bit", "binary")):
             self._edits.append((entity.body_start, entity.end, data))
         else:

@@ -405,8 +405,8 @@ class Table:
     def _find_column_index(self, column: Column, line: _Line) -> int | None:
         normalized = [_normalize_name(cell) for cell in self._header]
         for names in ((column.name, *column.synonyms), column.fallback_names):
-            wanted = {_normalize_name(name) for name in names}
-            positions = [position for position, name in enumerate(normalized) if name in wanted]
+            wanted_names = {_normalize_name(name) for name in names}
+            positions = [position for position, name in enumerate(normalized) if name in wanted_names]
             if len(positions) > 1:
                 candidates = " and ".join(repr(self._header[position]) for position in positions)
                 raise TableError(

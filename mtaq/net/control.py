@@ -26,8 +26,8 @@ class ControlChannel:
     @staticmethod
     def pair() -> tuple[int, int]:
         """Create a channel and return its two file descriptors."""
-        ours, theirs = socket.socketpair()
-        return ours.detach(), theirs.detach()
+        parent_socket, child_socket = socket.socketpair()
+        return parent_socket.detach(), child_socket.detach()
 
     @classmethod
     async def open(cls, fd: int) -> ControlChannel:

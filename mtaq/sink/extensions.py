@@ -37,9 +37,12 @@ def filter_ehlo_reply(ehlo_reply: bytes, disabled: frozenset[str]) -> bytes:
         return ehlo_reply
     unavailable = _with_dependents(disabled)
     lines = [line[4:] for line in ehlo_reply.splitlines()]
-    kept = [lines[0], *(line for line in lines[1:] if line.partition(b" ")[0].decode("latin-1") not in unavailable)]
-    last = len(kept) - 1
-    return b"".join(b"250%b%b\r\n" % (b" " if number == last else b"-", line) for number, line in enumerate(kept))
+    kept_lines = [
+        lines[0],
+        *(line for line in lines[1:] if line.partition(b" ")[0].decode("latin-1") not in unavailable),
+    ]
+    last = len(kept_lines) - 1
+    return b"".join(b"250%b%b\r\n" % (b" " if number == last else b"-", line) for number, line in enumerate(kept_lines))
 
 
 def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | None:

@@ -118,9 +118,11 @@ class SinkRecorder:
 
     def _print(self, transaction: MailTransaction, size_bytes: int) -> None:
         paths = ", ".join(f"<{path}>" for path in transaction.forward_paths[:10])
-        more = "" if len(transaction.forward_paths) <= 10 else f" and {len(transaction.forward_paths) - 10} more"
+        suffix = "" if len(transaction.forward_paths) <= 10 else f" and {len(transaction.forward_paths) - 10} more"
         try:
-            print(f"{size_bytes} bytes from <{format_address(transaction.reverse_path)}> to {paths}{more}", flush=True)
+            print(
+                f"{size_bytes} bytes from <{format_address(transaction.reverse_path)}> to {paths}{suffix}", flush=True
+            )
         except BrokenPipeError:
             # The reader closed the pipe. The message is already stored, so it must still be accepted.
             self._verbose = False

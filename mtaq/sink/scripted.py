@@ -83,23 +83,23 @@ class ScriptedConnection:
 
     async def run(self) -> None:
         """Run the session until it ends."""
-        ended = SessionEnded("client")
+        session_end = SessionEnded("client")
         self._sink.connections.add(self.shut_down)
         try:
             await self._open()
             while self._session.state != "finished":
                 await self._step()
             await self._wire.flush()
-            ended = SessionEnded("quit" if self._session.final_reply is codes.GOODBYE else "refused")
+            session_end = SessionEnded("quit" if self._session.final_reply is codes.GOODBYE else "refused")
         except SessionEnded as error:
-            ended = error
+            session_end = error
         except OSError:
             pass
         finally:
             self._sink.connections.discard(self.shut_down)
             self._sink.limits.on_disconnect(self._info.remote_ip)
-            self._log_event("closed", how=ended.reason, messages=self._context.message)
-        await self._wire.close(abort=ended.abort)
+            self._log_event("closed", how=session_end.reason, messages=self._context.message)
+        await self._wire.close(abort=session_end.abort)
 
     async def _open(self) -> None:
         rejection = self._sink.limits.on_connect(self._info.remote_ip)

@@ -162,11 +162,12 @@ class PeerWatch:
                 path.unlink()
 
     async def _build_announcement(self) -> bytes:
-        own = await describe_self(self._settings, self._role)
-        if self._own is not None and own != self._own:  # restored from a backup, say: the peers' IDs are outdated too
+        own_info = await describe_self(self._settings, self._role)
+        # After a change such as a restore from backup, the peers' IDs are outdated too.
+        if self._own is not None and own_info != self._own:
             self._peers.clear()
-        self._own = own
-        return _PREFIX + json.dumps(own._asdict()).encode()
+        self._own = own_info
+        return _PREFIX + json.dumps(own_info._asdict()).encode()
 
     async def _wait(self) -> None:
         is_complete = self._own is not None and self._own.is_complete

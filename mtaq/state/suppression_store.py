@@ -166,7 +166,7 @@ class SuppressionStore:
         remaining = iter(keys)
         while batch := list(itertools.islice(remaining, WRITE_BATCH_SIZE)):
             with self._write_transaction(now) as (connection, version):
-                wanted = {tuple(_key(key).values()): key for key in batch}
+                wanted_keys = {tuple(_key(key).values()): key for key in batch}
                 existing = {
                     tuple(_key(each).values()): each for each in _find(connection, batch, ~suppressions.c.removed)
                 }
@@ -181,7 +181,7 @@ class SuppressionStore:
                     names = [f"the_{column.name}" for column in suppressions.primary_key]
                     rows = [dict(zip(names, key, strict=True)) for key in existing]
                     connection.execute(update(suppressions).where(*key_conditions).values(tombstone), rows)
-                removed += [wanted[key] for key in existing]
+                removed += [wanted_keys[key] for key in existing]
                 changed = [RuleChange(suppression.pattern, suppression) for suppression in existing.values()]
                 self._database.audit_changes(connection, _COUNTER, changed, now)
         return removed
@@ -205,13 +205,13 @@ class SuppressionStore:
 
 def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any) -> list[Suppression]:
     """Return the suppressions identified by *keys* that satisfy *conditions*."""
-    wanted = {tuple(_key(key).values()) for key in keys}
-    patterns = sorted({pattern for pattern, _, _ in wanted})
+    wanted_keys = {tuple(_key(key).values()) for key in keys}
+    patterns = sorted({pattern for pattern, _, _ in wanted_keys})
     matches: list[Suppression] = []
     for offset in range(0, len(patterns), _QUERY_BATCH_SIZE):
         in_batch = suppressions.c.pattern.in_(patterns[offset : offset + _QUERY_BATCH_SIZE])
         matches += map(_from_row_with_date, connection.execute(select(suppressions).where(*conditions, in_batch)))
-    return [suppression for suppression in matches if tuple(_key(suppression).values()) in wanted]
+    return [suppression for suppression in matches if tuple(_key(suppression).values()) in wanted_keys]
 
 
 def _upsert(connection: Connection) -> Insert:

@@ -130,11 +130,11 @@ def _without_important(tag: re.Match[str]) -> str:
     return f'{tag[1]}{_IMPORTANT.sub("", ";".join(map(str.strip, declarations)))}"'
 
 
-def _restore_markup(source: str, styled: str) -> str:
+def _restore_markup(source: str, inlined_html: str) -> str:
     """Restore the doctype and Outlook conditionals, which the inliner rewrites."""
     if (doctype := _DOCTYPE.match(source)) is not None:
-        styled = _DOCTYPE.sub(lambda _: doctype[0], styled, count=1)
-    return _OUTLOOK_TAG.sub(r"<!\1>", styled) if "<![" in source else styled
+        inlined_html = _DOCTYPE.sub(lambda _: doctype[0], inlined_html, count=1)
+    return _OUTLOOK_TAG.sub(r"<!\1>", inlined_html) if "<![" in source else inlined_html
 
 
 def encode_body_text(text: str) -> tuple[str, bytes]:

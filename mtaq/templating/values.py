@@ -129,7 +129,7 @@ def to_int(value: Any) -> int:
 
 
 def is_true(value: Any) -> bool:
-    """Return the truth value for ``{if}``: missing, empty, zero and ``"false"`` in any case are false."""
+    """Return the truth value for ``{if}``: missing, empty, zero and ``"false"`` (ignoring case) are false."""
     return bool(value) and not (isinstance(value, str) and len(value) < 40 and _is_false(value))
 
 

@@ -1,6 +1,6 @@
 """RabbitMQ consumers with batched acks and automatic recovery.
 
-Each consumer has its own channel. If that is lost, the broker redelivers its unacknowledged messages and acking them
+Each consumer has its own channel. If it closes, the broker redelivers its unacknowledged messages and acking them
 does nothing. An exception in ``on_message`` goes to the event loop's exception handler and leaves the message
 unacknowledged.
 """
@@ -262,10 +262,10 @@ class RabbitMQConsumer:
             await self._wait(_BACKOFF_S[0])
         channel, wire = await self._link.channel_with_wire(confirms=False)
         acks = self._acks = AckBatcher(channel, wire, prefetch=self._prefetch, settle_within_s=self._settle_within_s)
-        ended = self._wakeup = asyncio.Event()
+        wakeup = self._wakeup = asyncio.Event()
 
-        channel.closing.add_done_callback(lambda _: ended.set())
-        channel.on_consumer_cancel_callbacks.add(lambda _: ended.set())
+        channel.closing.add_done_callback(lambda _: wakeup.set())
+        channel.on_consumer_cancel_callbacks.add(lambda _: wakeup.set())
         with translate_errors(f"cannot consume {self._queue}"):
             async with acks.rpc_timeout(RPC_TIMEOUT_S):
                 await channel.basic_qos(prefetch_count=self._prefetch)

@@ -166,10 +166,10 @@ class AmqpLink:
                     await connection.close()
 
     def _active_connection(self) -> AbstractConnection | None:
-        robust = self._connection
-        if robust is None or robust.transport is None or not robust.connected.is_set():
+        robust_connection = self._connection
+        if robust_connection is None or robust_connection.transport is None or not robust_connection.connected.is_set():
             return None
-        connection = robust.transport.connection
+        connection = robust_connection.transport.connection
         return connection if connection.is_opened else None
 
     async def _connect(self) -> RobustConnection:

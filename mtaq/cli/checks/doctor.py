@@ -71,7 +71,7 @@ def _doctor(args: argparse.Namespace) -> int:
 
 async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
     """Run the health assessment and all checks concurrently, and return the findings by topic, in display order."""
-    observing = asyncio.create_task(observe(settings))
+    observe_task = asyncio.create_task(observe(settings))
     checks = {
         "instance": check_instance(settings),
         "broker": check_broker(settings),
@@ -79,12 +79,12 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
         "dns": check_resolver(settings),
         "names": _check_reverse_dns(settings),
         "ports": check_ports(settings),
-        "way out": _check_delivery(settings, observing),
+        "way out": _check_delivery(settings, observe_task),
         "certificates": check_certificates(settings),
         "clock": check_clock(settings),
     }
     findings = dict(zip(checks, await asyncio.gather(*map(_collect_findings, checks.values())), strict=True))
-    return _add_assessment(findings, await observing)
+    return _add_assessment(findings, await observe_task)
 
 
 def _add_assessment(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
@@ -116,13 +116,13 @@ async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:
         yield finding
 
 
-async def _check_delivery(settings: Settings, observing: Awaitable[Observation]) -> AsyncIterator[Finding]:
+async def _check_delivery(settings: Settings, observe_task: Awaitable[Observation]) -> AsyncIterator[Finding]:
     rules = await asyncio.to_thread(
         lambda: read_database_if_available(settings, lambda database: database.read(ROUTE_RULE_TYPES)[1])
     )
     async for finding in check_routes(settings, rules or {}):
         yield finding
-    async for finding in check_outbound(settings, (await asyncio.shield(observing)).mail):
+    async for finding in check_outbound(settings, (await asyncio.shield(observe_task)).mail):
         yield finding
 
 

@@ -17,13 +17,13 @@ from mtaq.state.rules.token import ApiToken, hash_token, new_token
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
     """Register the ``token make`` subcommand."""
     summary = "generate an API token and print it once; replaces any token with the same name"
-    make_parser = add_command(commands, "make", lambda args: _make(args, rule_type), summary)
+    make_parser = add_command(commands, "make", lambda args: _make_token(args, rule_type), summary)
     add_arguments(
         make_parser, {name: argument for name, argument in declared_arguments(ApiToken).items() if name != "sha256"}
     )
 
 
-def _make(args: argparse.Namespace, rule_type: RuleType) -> int:
+def _make_token(args: argparse.Namespace, rule_type: RuleType) -> int:
     token = new_token()
     (rule,) = build_rules(argparse.Namespace(**{**vars(args), "sha256": hash_token(token)}), rule_type)
     update_database(args, lambda database: database.put([rule], now=utc_now()))

@@ -107,8 +107,8 @@ class ReplyStats:
 
     def _evict_least_active(self) -> None:
         """Evict the least active quarter of the sites at once, because finding them is slow."""
-        quietest = sorted(self._sites, key=lambda name: sum(map(sum, self._sites[name].values())))
-        for name in quietest[: MAX_SITES // 4]:
+        quietest_sites = sorted(self._sites, key=lambda name: sum(map(sum, self._sites[name].values())))
+        for name in quietest_sites[: MAX_SITES // 4]:
             del self._sites[name]
 
     def for_site(self, site: str, now: float = 0.0) -> dict[ReplyKey, int]:

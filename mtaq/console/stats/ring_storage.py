@@ -13,7 +13,7 @@ from typing import Any
 import orjson
 
 from mtaq.console.stats.rings import RingBuffer
-from mtaq.console.stats.traffic import ALL_COUNTERS, DAY_S, Coverage, TrafficStats
+from mtaq.console.stats.traffic import ALL_COUNTERS, DAY_S, CountedIntervals, TrafficStats
 
 #: If the console is killed, up to this much has to be restored from the history.
 SAVE_INTERVAL_S = 300.0
@@ -93,7 +93,7 @@ def restore(traffic: TrafficStats, path: Path, now: int) -> None:
             ring = traffic.add_source(site, source).rings[0]
             _load_ring(ring, newest, file.read(len(ring.values) * ring.values.itemsize))
         missing = [(process, since, until) for process, since, until in header.get("missing", ())]
-        traffic.coverage = Coverage(header.get("counted_until", {}), header["at"], missing)
+        traffic.coverage = CountedIntervals(header.get("counted_until", {}), header["at"], missing)
         gaps = [[since, min(until, header["at"])] for since, until in header["gaps"] if until > now - DAY_S]
         traffic.gaps = [*gaps, [header["at"], now]]
 

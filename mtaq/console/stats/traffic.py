@@ -84,7 +84,7 @@ class ProcessStatus:
 
 
 @dataclass
-class Coverage:
+class CountedIntervals:
     """Which events of the local processes have been counted; see ``backfill``. Times are Unix times.
 
     Attributes:
@@ -126,9 +126,11 @@ class _TopCounters(Generic[K]):
         candidates, self._candidates = self._candidates, Counter()
         if not candidates:
             return
-        quietest = sorted((self._recent_attempts(key, now), position, key) for position, key in enumerate(self.counts))
+        quietest_keys = sorted(
+            (self._recent_attempts(key, now), position, key) for position, key in enumerate(self.counts)
+        )
         for (number, _, key), (candidate, candidate_count) in zip(
-            quietest, candidates.most_common(self._capacity // 4), strict=False
+            quietest_keys, candidates.most_common(self._capacity // 4), strict=False
         ):
             if candidate_count <= number:
                 break
@@ -160,7 +162,7 @@ class TrafficStats:
         self.gaps: list[list[int]] = [[0, 1 << 60]]
         self.all = TimeSeriesCounters(ALL_COUNTERS, _TOTAL_RINGS)
         self.arrivals: dict[frozenset[str], TimeSeriesCounters] = {}
-        self.coverage = Coverage()
+        self.coverage = CountedIntervals()
         self.processes: dict[tuple[str, str], ProcessStatus] = {}
         self.events: deque[InstanceEvent] = deque(maxlen=500)
         self.timeline = Timeline()

@@ -93,7 +93,9 @@ class SmarthostAccounts:
         if isinstance(login, SmarthostCredentials):
             return login
         if login not in self._tokens:
-            self._tokens[login] = TokenSource(login, now=uptime_s, on_change=partial(self._log_token, route.name))
+            self._tokens[login] = TokenSource(
+                login, now=uptime_s, on_change=partial(self._log_token_status, route.name)
+            )
         try:
             token = await self._tokens[login].get(rejected=None if rejected is None else rejected.password)
         except TokenError as error:
@@ -146,7 +148,7 @@ class SmarthostAccounts:
         is_short = result.state == "auth" and (isinstance(route.credentials, OAuth2Login) or (result.code or 0) < 500)
         return min(SHORT_PROBE_INTERVAL_S if is_short else PROBE_INTERVAL_S, self._router.options.retry_interval[0])
 
-    def _log_token(self, route: str, error: TokenError | None) -> None:
+    def _log_token_status(self, route: str, error: TokenError | None) -> None:
         if error is None:
             self._events.write(DELIVERY_TOKEN_RESTORED, route=route)
         else:

@@ -144,14 +144,16 @@ class TokenSource:
         secrets = [secret for secret in (self._login.client_secret, self._refresh_token, self._token) if secret]
         words = "".join(char if char.isprintable() else " " for char in reason[:MAX_ERROR_CHARS]).split()
         text = " ".join(
-            "***" if any(contains_fragment(word, form) for each in secrets for form in _forms(each)) else word
+            "***"
+            if any(contains_fragment(word, form) for each in secrets for form in _encoded_variants(each))
+            else word
             for word in words
         )
         host = urlsplit(self._login.token_url).hostname
         return TokenError(f"cannot get an OAuth2 token from {host}: {text}", is_rejection=is_rejection)
 
 
-def _forms(secret: str) -> set[str]:
+def _encoded_variants(secret: str) -> set[str]:
     """Return the forms in which an endpoint may echo *secret* within one word."""
     return {*secret.split(), quote_plus(secret)}
 

@@ -75,19 +75,19 @@ def _is_smarthost(observation: Observation, site: str) -> bool:
 def _find_stuck(observation: Observation) -> list[Attempt]:
     """Return the last attempt of each stuck message, newest first."""
     stuck, seen = [], set()
-    furthest: dict[str, int] = {}  # the furthest stage that later attempts reached, by site and by @domain
+    furthest_stage: dict[str, int] = {}  # the furthest stage that later attempts reached, by site and by @domain
     for attempt in reversed(observation.mail.attempts):
         stage = len(_STAGES) if attempt.outcome == "delivered" else _STAGES.get(attempt.state, 0)
         destinations = [attempt.site] if attempt.site else []
         if attempt.state != "auth":  # another route may serve the same domain
             destinations.append(f"@{attempt.domain}")
-        is_resolved = any(furthest.get(each, 0) > stage for each in destinations)
+        is_resolved = any(furthest_stage.get(each, 0) > stage for each in destinations)
         is_latest = _identify(attempt) not in seen
         if attempt.outcome == "deferred" and is_latest and not is_resolved and _is_queued(attempt, observation):
             stuck.append(attempt)
         seen.add(_identify(attempt))
         for destination in (attempt.site, f"@{attempt.domain}"):
-            furthest[destination] = max(furthest.get(destination, 0), stage)
+            furthest_stage[destination] = max(furthest_stage.get(destination, 0), stage)
     return stuck
 
 

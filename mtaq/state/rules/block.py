@@ -57,12 +57,12 @@ class BlockList:
 
         Peers without an IP address (Unix sockets) are never blocked.
         """
-        covering = self._cache.get(ip)
-        if covering is None:
+        covering_blocks = self._cache.get(ip)
+        if covering_blocks is None:
             if len(self._cache) >= _CACHE_SIZE:
                 self._cache.clear()
-            covering = self._cache[ip] = self._find_covering(ip)
-        for block in covering:
+            covering_blocks = self._cache[ip] = self._find_covering(ip)
+        for block in covering_blocks:
             if not block.is_expired(now):
                 return block
         return None

@@ -297,8 +297,8 @@ def _explain_limit(rules: LiveRules, path: DeliveryPath, name: str, winner: Row)
         else:
             reason = f"{effective.id} is {'lower' if effective.automatic else 'more specific'}"
         amount = f"{getattr(throttle.limits, name):.12g}"
-        loser = {"limit": winner["limit"], "amount": amount, "throttle": throttle.id, "counts": False}
-        yield loser | {"because": reason, **throttle.scope.row()}
+        overridden_limit = {"limit": winner["limit"], "amount": amount, "throttle": throttle.id, "counts": False}
+        yield overridden_limit | {"because": reason, **throttle.scope.row()}
 
 
 def _row(throttle: Throttle) -> Row:
