@@ -7,7 +7,7 @@ as if it had been sent alone. ``scheduler.combiner`` collects them. See docs/dev
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ _TRACE_HEADER_BYTES = 4096
 _is_mtaq_id = re.compile(r".+\.[0-9a-v]{26}\.[0-9]+").fullmatch
 #: Amazon SES reports its limit only after the content: ``554 Transaction failed: Recipient count exceeds 50``.
 _RECIPIENT_COUNT = re.compile(r"too many recipients|recipient count", re.IGNORECASE)
-#: Failure categories of a reply to the content that may be the fault of a single recipient.
+#: Failure categories that blame a recipient, and those that may.
 _RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain", "quota")
 _AMBIGUOUS_CATEGORIES = ("policy", "other")
 
@@ -51,6 +51,17 @@ def count_copies(message: OutboxMessage, content: bytes) -> int | None:
     return 1 if start < 0 or content.startswith(b"\r\n\tfor <", start + len(id_clause)) else None
 
 
+def is_combinable(message: OutboxMessage) -> bool:
+    """Return false if the last attempt was deferred after the content, for a reason that may be one recipient's.
+
+    Otherwise a single broken mailbox would keep all of them deferred until they expire.
+    """
+    last = message.properties["results"][-1] if message.attempts else None
+    if not isinstance(last, Mapping) or last.get("state") not in ("data", "message"):
+        return True
+    return last.get("code") in (421, 432) or last.get("category") in ("rate", "greylist")
+
+
 def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable | None:
     """Return a cheap key that is equal for transactions that ``can_combine``, or ``None`` if this one must go alone.
 
@@ -61,7 +72,9 @@ def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable |
             only one per transaction.
     """
     recipient, content, stored = transaction.forward_paths[0], transaction.content, transaction.stored
-    if transaction.reverse_path is None or not recipient.is_ascii or (stored is not None and stored.key is None):
+    if not transaction.is_combinable or transaction.reverse_path is None or not recipient.is_ascii:
+        return None
+    if stored is not None and stored.key is None:
         return None
     return (
         transaction.reverse_path,
@@ -146,12 +159,10 @@ def plan_resend(results: Sequence[AttemptResult]) -> Resend:
     """
     total = len(results)
     failed = [index for index, result in enumerate(results) if result.result != "accepted"]
-    # The first recipient cannot be over the limit, so such a reply counts only after a different one.
-    first_other = next((index for index, result in enumerate(results) if not _is_over_limit(result)), total)
-    over_limit = [index for index in failed if index > first_other and _is_over_limit(results[index])]
+    over_limit = _find_over_limit(results)
     after_rcpt = [index for index in failed if results[index].state in ("data", "message")]
     if after_rcpt and (shared := results[after_rcpt[0]]).has_remote_reply:
-        if is_too_many_recipients(_as_reply(shared)) or _RECIPIENT_COUNT.search(shared.description):
+        if _reports_recipient_count(shared):
             return Resend(sorted(after_rcpt + over_limit), (total + 1) // 2, is_server_limit=True)
         names_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt)
         if len(after_rcpt) > 1 and (names_recipient or _may_concern_one_recipient(shared)):
@@ -160,7 +171,7 @@ def plan_resend(results: Sequence[AttemptResult]) -> Resend:
     cut_off = [index for index in failed if _is_cut_off(results[index])]
     if cut_off and len(cut_off) < total:
         return Resend(sorted(cut_off + over_limit), over_limit[0] if over_limit else total)
-    if over_limit and is_too_many_recipients(_as_reply(results[over_limit[0]])):
+    if over_limit and _reports_recipient_count(results[over_limit[0]]):
         # A server that accepts recipients after this reply objects to their domains rather than their number.
         is_count = len(over_limit) == total - over_limit[0]
         return Resend(over_limit, over_limit[0] if is_count else total, is_server_limit=is_count)
@@ -171,8 +182,29 @@ def _as_reply(result: AttemptResult) -> Reply:
     return Reply(result.code or 0, result.status, (result.description,))
 
 
-def _is_over_limit(result: AttemptResult) -> bool:
-    return result.state == "rcptto" and is_recipient_limit(_as_reply(result))
+def _reports_recipient_count(result: AttemptResult) -> bool:
+    return is_too_many_recipients(_as_reply(result)) or _RECIPIENT_COUNT.search(result.description) is not None
+
+
+def _find_over_limit(results: Sequence[AttemptResult]) -> list[int]:
+    """Return the positions of the recipients that may have been rejected at RCPT for their position.
+
+    The first recipient cannot be over a limit, so a limit reply counts only after a different one. Servers word their
+    limits freely, so after an accepted recipient, no rejection is final unless it blames the mailbox or domain.
+    """
+    indexes = []
+    follows_other = follows_accepted = False
+    for index, result in enumerate(results):
+        if result.state != "rcptto" or _is_cut_off(result):
+            follows_other = follows_accepted = True
+        elif is_recipient_limit(_as_reply(result)) or _reports_recipient_count(result):
+            if follows_other:
+                indexes.append(index)
+        else:
+            follows_other = True
+            if follows_accepted and result.final and failure_category(result) not in _RECIPIENT_CATEGORIES:
+                indexes.append(index)
+    return indexes
 
 
 def _is_cut_off(result: AttemptResult) -> bool:

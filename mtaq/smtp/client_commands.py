@@ -52,6 +52,7 @@ class Transaction:
         envid: The sender's decoded ENVID parameter, if any.
         dsn: NOTIFY and ORCPT per recipient; may be shorter than *forward_paths*.
         copies: How many recipients the message was submitted for; ``None`` for an unknown number of several.
+        is_combinable: Whether it may share a transaction with identical messages.
     """
 
     reverse_path: Address | None
@@ -71,6 +72,7 @@ class Transaction:
     envid: str | None = None
     dsn: tuple[RecipientDsn, ...] = ()
     copies: int | None = 1
+    is_combinable: bool = True
 
     @property
     def size_bytes(self) -> int:

@@ -142,7 +142,17 @@ async def test_a_smarthost_gets_all_domains_within_its_limits(limits: bytes, exp
         assert (sizes(mx), len(mx.dialogs)) == (expected, connections)
 
 
-@pytest.mark.parametrize("reply", [TOO_MANY, b"552 too many recipients\r\n", b"452 no more\r\n"])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        TOO_MANY,
+        b"552 too many recipients\r\n",
+        b"452 no more\r\n",
+        b"550 5.7.1 Too many recipients\r\n",
+        b"554 Recipient count exceeds 2\r\n",
+        b"550 5.7.1 That is enough\r\n",
+    ],
+)
 async def test_recipients_over_the_limit_follow_at_once(reply: bytes):
     async with relay(Script(replies={"RCPT": [ACCEPT, ACCEPT, reply, reply, ACCEPT]})) as (world, mx):
         assert codes(await deliver(world, copies(4))) == [250] * 4
@@ -154,6 +164,24 @@ async def test_a_persistent_452_defers(reply: bytes):
     async with relay(Script(replies={"RCPT": [ACCEPT, reply]})) as (world, mx):
         assert codes(await deliver(world, copies(3))) == [250, 452, 452]
         assert sum(bool(mail.content) for mail in mx.mail) == 1
+
+
+async def test_a_rejection_is_final_once_no_accepted_recipient_precedes_it():
+    async with relay(Script(replies={"RCPT": [ACCEPT, b"550 5.7.1 not allowed\r\n"]})) as (world, mx):
+        assert codes(await deliver(world, copies(3))) == [250, 550, 550]
+        assert sum(command.startswith("MAIL") for command in mx.dialogs[0]) == 2
+
+
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [(b"451 4.3.0 local delivery problem\r\n", [1, 1, 1]), (b"451 4.7.1 greylisted\r\n", [3])],
+)
+async def test_retries_go_alone_if_one_mailbox_may_have_deferred_all(reply: bytes, expected: list[int]):
+    async with relay(Script(replies={"content": [reply, OK["content"]]})) as (world, mx):
+        assert codes(await deliver(world, copies(3))) == [451] * 3
+        world.clock.forward(3600)
+        await asyncio.gather(*(world.deliver(stored.json) for stored in world.queues.stored["outbox"]))
+        assert sizes(mx) == expected
 
 
 async def test_hanging_up_after_unknown_users_does_not_delay_the_others():
@@ -193,7 +221,7 @@ async def test_an_unanswered_final_dot_is_not_resent():
 async def test_no_result_or_transcript_reveals_another_recipient(extensions: tuple[bytes, ...]):
     replies = {
         "EHLO": ehlo(*extensions),
-        "RCPT": [b"250 alias of zero\r\n", b"550-one has\r\n550 moved\r\n", ACCEPT],
+        "RCPT": [b"250 alias of zero\r\n", b"550-5.1.1 one has\r\n550 5.1.1 moved\r\n", ACCEPT],
         "content": b"250-1 for R0@example.com\r\n250 2 for r2@example.com\r\n",
     }
     async with relay(Script(replies=replies)) as (world, _):
