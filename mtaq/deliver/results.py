@@ -41,6 +41,7 @@ from mtaq.model.queue_message import (
     OUTCOME_HEADER,
     RESULT_TYPE,
     SCRIPT_HEADER,
+    STABLE_ID_PREFIX,
     TRACE_HEADER,
     QueueDelivery,
     QueueMessage,
@@ -184,9 +185,7 @@ class ResultPublisher:
         )
         queue_message = replace(queue_message, priority=claimed.priority)
         if not claimed.delivery.publish_id:
-            queue_message = replace(
-                queue_message, publish_id=_derive_publish_id(id_seed(claimed.key, outcome), b"parked")
-            )
+            queue_message = replace(queue_message, publish_id=_derive_publish_id(claimed, outcome, b"parked"))
         until = datetime.fromisoformat(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=until, max_rejections=MAX_REJECTIONS)
         if rejection is not None:
@@ -226,7 +225,7 @@ class ResultPublisher:
             "nextattempt": _next_attempt_property(claimed.message, outcome),
             "seen": outcome["seen"],
         }
-        publish_id = _derive_publish_id(id_seed(claimed.key, outcome), b"retry")
+        publish_id = _derive_publish_id(claimed, outcome, b"retry")
         message = _without_content(claimed.message, outcome["key"]) if "key" in outcome else claimed.message
         queue_message = _build_follow_up(claimed, encode_outbox(message, changes), OUTBOX_TYPE, publish_id)
         headers = {**queue_message.headers, **site_headers(outcome.get("site", ""))}
@@ -251,7 +250,7 @@ class ResultPublisher:
             body=dsn.body,
             type=DSN_TYPE,
             correlation_id=dsn.message_id,
-            publish_id=_derive_publish_id(id_seed(claimed.key, outcome), b"notice"),
+            publish_id=_derive_publish_id(claimed, outcome, b"notice"),
             headers={**_trace_headers(claimed.delivery), REDELIVERED_HEADER: True},
         )
         rejection = await self._publish(queue, queue_message)
@@ -451,6 +450,12 @@ def _truncate_id(message_id: str) -> str:
     return message_id.encode()[:MAX_CORRELATION_ID_BYTES].decode(errors="ignore")
 
 
-def _derive_publish_id(seed: bytes, purpose: bytes) -> str:
-    """Derive a deterministic AMQP ``message_id`` from an outcome's identity."""
-    return str(uuid.UUID(bytes=hashlib.sha256(seed + purpose).digest()[:16], version=4))
+def _derive_publish_id(claimed: ClaimedMessage, outcome: Outcome, purpose: bytes) -> str:
+    """Derive a deterministic AMQP ``message_id`` from an outcome's identity.
+
+    Copies with a stable ID may differ in their JSON, and so may their retries and DSNs, whose IDs must be stable too.
+    """
+    digest = hashlib.sha256(id_seed(claimed.key, outcome) + purpose).digest()[:16]
+    if claimed.delivery.publish_id.startswith(STABLE_ID_PREFIX):
+        return STABLE_ID_PREFIX + digest.hex()
+    return str(uuid.UUID(bytes=digest, version=4))
