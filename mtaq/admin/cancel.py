@@ -13,12 +13,14 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import describe_content, describe_envelope, record_events
 from mtaq.broker.port import REMOVE, Broker, Removal
 from mtaq.config import Settings
+from mtaq.deliver.delays.auto_requeue import SweepLock
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScannedMessage
@@ -198,7 +200,9 @@ class _Canceller:
         await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
         # Delayed mail is in the history, unless that is disabled or on another host.
         if missing_ids or not self.pending:
-            await self._broker.scan(outbox, collect, delayed=True, republish_headers=REPUBLISH_HEADERS)
+            # The lock keeps this scan from hiding messages from the workers' sweep.
+            async with SweepLock(Path(self._settings.process.run_directory)).acquire():
+                await self._broker.scan(outbox, collect, delayed=True, republish_headers=REPUBLISH_HEADERS)
         await self.cancel(found)
 
     async def _delete_dead_letters(self) -> None:

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from datetime import datetime
+
+from mtaq.broker.port import Broker
 from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.model.errors import BrokerError
 from mtaq.model.message import OutboxMessage
 from mtaq.state.cancellations import CANCELLATIONS, CancellationKey, CancellationTable, cancellation_key
 from mtaq.state.rule_set import LiveRules
@@ -10,12 +16,20 @@ from mtaq.telemetry.event_types import CANCELLED
 
 #: The ``description`` in the result of a cancelled message.
 CANCELLED_DESCRIPTION = "cancelled by the operator"
+#: Scans skip the shortest delay queues, whose messages reach the outbox within this time.
+SHORT_DELAY_S = 5.0
+#: Polling interval for the outbox depth, which is also the time allowed for workers to read what they prefetched.
+DRAIN_POLL_S = 2.0
 
 
-def check_cancelled(rules: LiveRules, message: OutboxMessage) -> AttemptResult | None:
-    """Return the final result of *message* if it was cancelled, otherwise ``None``."""
+def check_cancelled(rules: LiveRules, message: OutboxMessage, seen_at: datetime | None = None) -> AttemptResult | None:
+    """Return the final result of *message* if it was cancelled, otherwise ``None``.
+
+    Args:
+        seen_at: When delivery first saw the message, if its JSON does not say; by default, now.
+    """
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
-    if table is None or (key := table.find(_key_of(message))) is None:
+    if table is None or (key := _find(table, message, seen_at or rules.now())) is None:
         return None
     return AttemptResult(
         state="process",
@@ -29,12 +43,25 @@ def check_cancelled(rules: LiveRules, message: OutboxMessage) -> AttemptResult |
     )
 
 
-def complete_cancellation(rules: LiveRules, message: OutboxMessage) -> None:
+def complete_cancellation(rules: LiveRules, message: OutboxMessage, seen_at: datetime | None = None) -> None:
     """Drop any cancellation of *message*. Call this only after its final outcome is in the journal."""
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
-    if table is not None and (key := table.find(_key_of(message))) is not None:
-        table.completed[key] += 1
+    if table is not None and (key := _find(table, message, seen_at or rules.now())) is not None:
+        table.progress.completed[key] += 1
 
 
-def _key_of(message: OutboxMessage) -> CancellationKey:
-    return cancellation_key(message.message_id, message.recipient, message.envelope, message.tags)
+async def close_when_drained(table: CancellationTable, rules: LiveRules, broker: Broker, outbox: str) -> None:
+    """Exempt new mail from *table* once the outbox has been empty. Call this after a sweep that applied *table*."""
+    await asyncio.sleep(SHORT_DELAY_S)
+    is_drained = False
+    while not is_drained:
+        with contextlib.suppress(BrokerError):
+            depth = (await broker.depths([outbox]))[outbox]
+            is_drained = depth is not None and not depth.ready
+        await asyncio.sleep(DRAIN_POLL_S)
+    table.progress.drained[table.latest_request] = rules.now()
+
+
+def _find(table: CancellationTable, message: OutboxMessage, seen_at: datetime) -> CancellationKey | None:
+    key = cancellation_key(message.message_id, message.recipient, message.envelope, message.tags)
+    return table.find(key, message.seen_at or seen_at)

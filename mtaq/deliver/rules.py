@@ -104,7 +104,8 @@ class DeliveryRules:
         )
         if pause is None:
             return None
-        return Postponed(self._pause_delay_s(pause, now), "pause", site=path.site or path.domain, source=path.source)
+        wait_s = self._pause_delay_s(pause, now)
+        return Postponed(wait_s, "pause", site=path.site or path.domain, source=path.source, route=path.route)
 
     def _pause_delay_s(self, pause: Pause, now: datetime) -> float:
         if pause.expires_at is None or pause.expires_at - now > timedelta(days=1):

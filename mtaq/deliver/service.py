@@ -286,7 +286,7 @@ class DeliveryService:
                 flushed=bool(headers.get(REQUEUE_HEADER)),
             )
             rules = self._resources.rules
-            if schedule.until is not None and check_cancelled(rules, message) is None:
+            if schedule.until is not None and check_cancelled(rules, message, schedule.seen_at) is None:
                 self._logger.log_scheduled(claimed, schedule.until)
                 return await publisher.park(claimed, schedule.until)
             while self._resources.journal.state is BrokerState.DOWN:
@@ -304,7 +304,7 @@ class DeliveryService:
                 await publisher.record(claimed, outcome)  # journal first, so that a crash cannot cause a resend
                 claims.clear_sending(key)
                 if rules.tables and outcome["outcome"] != "deferred":
-                    complete_cancellation(rules, message)
+                    complete_cancellation(rules, message, schedule.seen_at)
                 self._logger.log_outcome(claimed, result, outcome)
                 await publisher.publish_outcome(claimed, outcome)
                 return delivery.ack()
@@ -327,7 +327,7 @@ class DeliveryService:
         """
         message = claimed.message
         if self._resources.rules.tables:
-            cancelled = check_cancelled(self._resources.rules, message)
+            cancelled = check_cancelled(self._resources.rules, message, schedule.seen_at)
             if cancelled is not None:
                 return cancelled, message
         if schedule.action == "expire":
@@ -418,6 +418,8 @@ class DeliveryService:
                     self._logger.log_duplicate(message, entry.data["outcome"])
                 if not entry.settled:  # even for an identical message, since its entry will be overwritten
                     await self._publisher.publish_outcome(claimed, entry.data)
+                    if entry.data["outcome"] in ("delivered", "failed"):
+                        complete_cancellation(self._resources.rules, message)
                 if is_done:
                     return True
                 claimed.copy_number = copy_count(entry.data)

@@ -4,6 +4,10 @@ Finding a message in a long queue takes time, so a cancellation is saved in the 
 worker loads it within two seconds and fails the message when it next sees it. The cancellation is then deleted, so a
 corrected message may reuse the ID.
 
+A message may finish before its cancellation arrives, which must not then hit later mail with the same key. Queued
+messages carry no publish time, so a worker waits until delivery has seen all mail that was queued at the time. From
+then on, the cancellation applies only to messages first seen earlier.
+
 The table is created on first use, so it needs no schema migration.
 """
 
@@ -11,6 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
@@ -35,19 +40,24 @@ _ADVISORY_LOCK = 0x6D746171  # the same advisory lock that migrations take
 _CREATE = (
     "CREATE TABLE IF NOT EXISTS mtaq_cancellations (message TEXT NOT NULL, recipient TEXT NOT NULL,"
     " bounce BOOLEAN NOT NULL, copies INTEGER NOT NULL, request BIGINT NOT NULL, expires_at VARCHAR(19) NOT NULL,"
-    " PRIMARY KEY (message, recipient))"
+    " seen_before VARCHAR(19), PRIMARY KEY (message, recipient))"
 )
 _INSERT = (
-    "INSERT INTO mtaq_cancellations VALUES (?, ?, ?, ?, ?, ?)"
+    "INSERT INTO mtaq_cancellations VALUES (?, ?, ?, ?, ?, ?, NULL)"
     " ON CONFLICT (message, recipient) DO UPDATE SET bounce = excluded.bounce, copies = excluded.copies,"
-    " request = excluded.request, expires_at = excluded.expires_at"
+    " request = excluded.request, expires_at = excluded.expires_at, seen_before = NULL"
 )
 _COUNT_DOWN = (
     "UPDATE mtaq_cancellations SET copies = copies - :copies, expires_at = coalesce(:expires_at, expires_at)"
     " WHERE message = :message AND recipient = :recipient"
 )
 _DELETE_FINISHED = "DELETE FROM mtaq_cancellations WHERE copies <= 0 OR expires_at <= :now"
-_SELECT = "SELECT message, recipient, bounce, request FROM mtaq_cancellations WHERE expires_at > :now"
+#: ``ANY_RECIPIENT`` is used only with unique IDs, and its messages may reach the outbox at any time.
+_CLOSE = (
+    "UPDATE mtaq_cancellations SET seen_before = :at"
+    " WHERE request <= :request AND recipient <> '' AND seen_before IS NULL"
+)
+_SELECT = "SELECT message, recipient, bounce, request, seen_before FROM mtaq_cancellations WHERE expires_at > :now"
 
 CancellationKey = tuple[str, str]
 """A message's identity and its lowercase recipient; see ``cancellation_key``."""
@@ -59,22 +69,42 @@ def cancellation_key(message_id: str, recipient: str, sender: str, tags: Iterabl
     return identity.replace("\0", ""), recipient.lower().replace("\0", "")  # PostgreSQL cannot store NUL
 
 
+@dataclass
+class Progress:
+    """What one process has done about cancellations since its last sync.
+
+    Attributes:
+        completed: The cancellations whose messages have a final outcome.
+        drained: By request, when delivery had seen all mail that was queued before it.
+    """
+
+    completed: Counter[CancellationKey] = field(default_factory=Counter)
+    drained: dict[int, datetime] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.completed or self.drained)
+
+
 class CancellationTable(NamedTuple):
     """The cancellations loaded in one process.
 
     Attributes:
         bounces: Whether to send a bounce, for each cancelled message.
+        seen_before: For cancellations that no longer apply to new mail, the formatted time at which that began.
         latest_request: Increases whenever cancellations are added.
-        completed: The cancellations carried out since the last sync.
+        progress: Saved at the next sync.
     """
 
     bounces: Mapping[CancellationKey, bool]
+    seen_before: Mapping[CancellationKey, str]
     latest_request: int
-    completed: Counter[CancellationKey]
+    progress: Progress
 
-    def find(self, key: CancellationKey) -> CancellationKey | None:
-        """Return the key of the cancellation that applies to a message, or ``None``."""
-        return next((each for each in (key, (key[0], ANY_RECIPIENT)) if each in self.bounces), None)
+    def find(self, key: CancellationKey, seen_at: datetime) -> CancellationKey | None:
+        """Return the key of the cancellation for a message that delivery first saw at *seen_at*, or ``None``."""
+        if key in self.bounces and (key not in self.seen_before or format_time(seen_at) < self.seen_before[key]):
+            return key
+        return (key[0], ANY_RECIPIENT) if (key[0], ANY_RECIPIENT) in self.bounces else None
 
 
 def add_cancellations(database: Database, keys: Iterable[CancellationKey], *, bounce: bool, now: datetime) -> None:
@@ -105,33 +135,42 @@ class CancellationSync:
 
     def __init__(self, rules: LiveRules) -> None:
         self._rules = rules
-        self._completed: Counter[CancellationKey] = Counter()
+        self._progress = Progress()
         self._latest_request = 0
 
-    def unsaved(self) -> Counter[CancellationKey]:
-        """Return a copy of the completed cancellations that are still in the database."""
-        return self._completed.copy()
+    def unsaved(self) -> Progress:
+        """Return a copy of the progress that is not in the database yet."""
+        return Progress(self._progress.completed.copy(), self._progress.drained.copy())
 
-    def exchange(self, database: Database, completed: Counter[CancellationKey], now: datetime) -> CancellationTable:
-        """Delete the *completed* cancellations and load the others. This call blocks.
+    def exchange(self, database: Database, progress: Progress, now: datetime) -> CancellationTable:
+        """Save *progress* and load the remaining cancellations. This call blocks.
 
         Raises:
             StateUnavailable: The database is unreachable.
         """
-        if completed:
+        if progress:
             with database.versioned_transaction(CANCELLATIONS) as connection:
                 _create_table(connection)
-                connection.execute(text(_COUNT_DOWN), [_count_down(key, n, now) for key, n in completed.items()])
+                if counts := [_count_down(key, copies, now) for key, copies in progress.completed.items()]:
+                    connection.execute(text(_COUNT_DOWN), counts)
                 connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
+                for request, at in progress.drained.items():
+                    connection.execute(text(_CLOSE), {"request": request, "at": format_time(at)})
         with database.transaction() as connection:
             exists = inspect(connection).has_table(_TABLE)
             rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if exists else []
-        bounces = {(message, recipient): bool(bounce) for message, recipient, bounce, _ in rows}
-        return CancellationTable(bounces, max((row[3] for row in rows), default=0), self._completed)
+        bounces, seen_before, latest_request = {}, {}, 0
+        for message, recipient, bounce, request, before in rows:
+            bounces[message, recipient], latest_request = bool(bounce), max(latest_request, request)
+            if before is not None:
+                seen_before[message, recipient] = before
+        return CancellationTable(bounces, seen_before, latest_request, self._progress)
 
-    def install(self, table: CancellationTable, saved: Counter[CancellationKey]) -> None:
+    def install(self, table: CancellationTable, saved: Progress) -> None:
         """Apply the result of ``exchange``, which was called with *saved*, and announce any new cancellations."""
-        self._completed -= saved
+        self._progress.completed -= saved.completed
+        for request in saved.drained:
+            del self._progress.drained[request]
         if table.bounces:
             self._rules.tables[CANCELLATIONS] = table
         else:

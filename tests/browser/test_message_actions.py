@@ -33,7 +33,7 @@ def test_resend_needs_confirmation(relay: Town, page: Page) -> None:
     assert relay.arrivals("again@example.com") == 1
     expect(page.get_by_role("button", name="Resend message")).to_contain_text("Ctrl")
     page.keyboard.press("Control+Enter")  # as the button says, wherever the focus is
-    expect(page.get_by_role("status").filter(has_text="went to again@example.com again")).to_be_visible()
+    expect(page.get_by_role("status").filter(has_text="was sent to again@example.com again")).to_be_visible()
     wait_until(lambda: relay.arrivals("again@example.com") == 2, "the second copy")
 
 

@@ -18,12 +18,13 @@ from pathlib import Path
 
 from mtaq.broker.file_locks import open_private
 from mtaq.broker.port import Broker
+from mtaq.deliver.cancellation import close_when_drained
 from mtaq.deliver.delays.release import RELEASING_RULE_TYPES, ReleasePolicy
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
 from mtaq.net.counters import uptime_s
-from mtaq.state.cancellations import CANCELLATIONS
+from mtaq.state.cancellations import CANCELLATIONS, CancellationTable
 from mtaq.telemetry.event_types import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 from mtaq.telemetry.events import EventLog
 
@@ -114,6 +115,7 @@ class AutoRequeuer:
         self._noticed_at = 0.0
         self._sweep_needed = True
         self._task: asyncio.Task[None] | None = None
+        self._closing: dict[int, asyncio.Task[None]] = {}  # by cancel request
 
     def start(self) -> None:
         """Start watching, with an initial sweep for mail released while mtaq was stopped."""
@@ -132,7 +134,9 @@ class AutoRequeuer:
         """Cancel any running sweep, leaving the remaining messages in place."""
         if self._task is not None:
             self._task.cancel()
-            await asyncio.wait([self._task])
+            for task in self._closing.values():
+                task.cancel()
+            await asyncio.wait([self._task, *self._closing.values()])
 
     async def _run(self) -> None:
         while True:
@@ -169,14 +173,23 @@ class AutoRequeuer:
             started_at = uptime_s()
             if record.read_start_time() >= noticed_at:
                 return MIN_COOLDOWN_S
+            cancellations = self._release_policy.rules.tables.get(CANCELLATIONS)
             result = await self._broker.scan(
                 self._outbox, self._release_policy.select, delayed=True, republish_headers=REPUBLISH_HEADERS
             )
             record.write_start_time(started_at)
+        if cancellations is not None and not result.rejected:
+            self._close_cancellations(cancellations)
         duration_s = uptime_s() - started_at
         if result.moved or result.rejected:
             self._log_sweep(result, duration_s)
         return max(COOLDOWN_FACTOR * duration_s, MIN_COOLDOWN_S)
+
+    def _close_cancellations(self, table: CancellationTable) -> None:
+        self._closing = {request: task for request, task in self._closing.items() if not task.done()}
+        if table.latest_request not in self._closing:
+            closing = close_when_drained(table, self._release_policy.rules, self._broker, self._outbox)
+            self._closing[table.latest_request] = asyncio.create_task(closing)
 
     def _log_sweep(self, result: ScanCounts, duration_s: float) -> None:
         self._events.write(

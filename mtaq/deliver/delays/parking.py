@@ -23,6 +23,7 @@ UNTIL_HEADER = "parked-until"
 REASON_HEADER = "parked-reason"
 SITE_HEADER = "parked-site"
 SOURCE_HEADER = "parked-source"
+ROUTE_HEADER = "parked-route"
 RESERVATION_HEADER = "parked-line"
 PARK_COUNT_HEADER = "parked-times"
 SEEN_HEADER = "parked-seen"
@@ -33,6 +34,7 @@ PARKING_HEADERS = (
     REASON_HEADER,
     SITE_HEADER,
     SOURCE_HEADER,
+    ROUTE_HEADER,
     RESERVATION_HEADER,
     PARK_COUNT_HEADER,
     SEEN_HEADER,
@@ -55,6 +57,7 @@ class Postponed(Exception):
         reservation_key: The schedule in which it reserved a send time; empty if none.
         site: The destination site, if known.
         source: The source IP, if known.
+        route: The name of the route on which the message is paused, if any.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class Postponed(Exception):
         reservation_key: bytes = b"",
         site: str = "",
         source: str | None = None,
+        route: str | None = None,
     ) -> None:
         super().__init__(f"{reason}, {wait_s:.1f} s")
         self.wait_s = wait_s
@@ -72,6 +76,7 @@ class Postponed(Exception):
         self.reservation_key = reservation_key
         self.site = site
         self.source = source
+        self.route = route
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,6 +127,8 @@ def build_parking_headers(
     }
     if postponed.source is not None:
         headers[SOURCE_HEADER] = postponed.source
+    if postponed.route is not None:
+        headers[ROUTE_HEADER] = postponed.route
     if postponed.reservation_key:
         headers[RESERVATION_HEADER] = postponed.reservation_key.hex()
     if postponed.reason == "full":

@@ -13,7 +13,7 @@ from typing import Any
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.cancellation import check_cancelled
-from mtaq.deliver.delays.parking import RESERVATION_HEADER
+from mtaq.deliver.delays.parking import RESERVATION_HEADER, ROUTE_HEADER, parse_parking_headers
 from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
 from mtaq.deliver.routing.limits import possible_limits
@@ -50,7 +50,7 @@ class ReleasePolicy:
         clock: Callable[[], datetime],
     ) -> None:
         self._options = options
-        self._rules = rules
+        self.rules = rules
         self._delivery_rules = delivery_rules
         self._counters = counters
         self._clock = clock
@@ -93,13 +93,15 @@ class ReleasePolicy:
         return {
             f"{rule_type}:{rule.id}": rule
             for rule_type in rule_types
-            for rule in self._rules.list_rules(rule_type)
+            for rule in self.rules.list_rules(rule_type)
             if not rule.is_expired(now)
         }
 
     def _can_release(self, mail: QueuedMail) -> bool:
-        if CANCELLATIONS in self._rules.tables and check_cancelled(self._rules, decode_outbox(mail.raw.body)):
-            return True  # delivery publishes its result
+        if CANCELLATIONS in self.rules.tables:
+            parked = parse_parking_headers(mail.headers)
+            if check_cancelled(self.rules, decode_outbox(mail.raw.body), None if parked is None else parked.seen_at):
+                return True  # delivery publishes its result
         if mail.cause == "throttle":
             return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._reservation_keys(mail)
         if mail.cause == "pause":
@@ -107,20 +109,21 @@ class ReleasePolicy:
         return mail.cause == "warm-up" and not self._is_daily_cap_reached(mail)
 
     def _reservation_keys(self, mail: QueuedMail) -> list[str]:
-        candidates = possible_limits(self._rules, self._delivery_path(mail), self._options)
+        candidates = possible_limits(self.rules, self._delivery_path(mail), self._options)
         return [PathLimiter(limits, None, self._counters).reservation_key.hex() for limits in candidates]
 
     def _is_paused(self, mail: QueuedMail) -> bool:
         message = self._delivery_rules.apply_rewrites(decode_outbox(mail.raw.body), self._options)
         sender, recipient = parse_envelope(message, self._options)
-        path = DeliveryPath(domain=recipient.domain, site=mail.site or None, source=mail.source)
+        route = str(mail.headers.get(ROUTE_HEADER, "")) or None
+        path = DeliveryPath(domain=recipient.domain, site=mail.site or None, source=mail.source, route=route)
         return (
             self._delivery_rules.check_pause(path, "" if sender is None else sender.domain, message, self._clock())
             is not None
         )
 
     def _is_daily_cap_reached(self, mail: QueuedMail) -> bool:
-        daily = daily_cap(self._rules, self._delivery_path(mail), today=self._clock().date())
+        daily = daily_cap(self.rules, self._delivery_path(mail), today=self._clock().date())
         return daily is not None and self._counters.daily_counts.count(daily.counter) >= daily.messages
 
     def _delivery_path(self, mail: QueuedMail) -> DeliveryPath:

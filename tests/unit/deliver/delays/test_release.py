@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from mtaq.deliver.delays.parking import build_parking_headers
 from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.limiter import PathLimiter
+from mtaq.model.outbox import decode_outbox
 from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.throttle import Limits, Throttle, limits_for
 from mtaq.state.scopes import DeliveryPath, Scope
@@ -120,3 +122,18 @@ def test_other_causes(world: World, reason: str) -> None:
 def test_what_cannot_be_understood(world: World, body: bytes) -> None:
     """A message that is none stays where it is."""
     assert world.freed.select(Waits(body, {"parked-reason": "pause"})) is None
+
+
+def test_mail_on_a_paused_route_stays_parked(world: World) -> None:
+    """The sweep cannot select the route again, so parking saves it."""
+    world.set("pauses", Pause(scope=Scope(), route="ses", **about()))
+    rules = DeliveryRules(
+        world.control, events=EventLog(Lines(), node="test", clock=world.clock), rng=random.Random(1), on_flood=print
+    )
+    message = decode_outbox(b'{"recipient": "bob@example.com", "mime": "x"}')
+    postponed = rules.check_pause(DeliveryPath("example.com", "mx.example.net", route="ses"), "", message, START)
+    assert postponed is not None
+    headers = {name: str(value) for name, value in build_parking_headers(postponed, START, START, None).items()}
+    assert not world.comes("pause", **headers)
+    world.set("pauses")
+    assert world.comes("pause", **headers)
