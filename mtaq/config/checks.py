@@ -27,7 +27,7 @@ from mtaq.model.queue_message import is_outbox_subqueue, urgent_queue
 SUBMISSION_PORTS = (587, 465)
 
 
-def check_ports(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_ports(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that every ``@port`` override names a configured port and that no port is used twice."""
     listen, metrics = draft.settings.listen, draft.settings.process.metrics_port
     for assignment in draft.assignments.values():
@@ -36,37 +36,37 @@ def check_ports(draft: DraftSettings, findings: ConfigProblems) -> None:
             problem = (
                 f"port {assignment.port} is neither in smtp-port nor in smtp-secure-port; expected one of: {configured}"
             )
-            findings.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     for port in sorted(set(listen.smtp_port) & set(listen.smtp_secure_port)):
         problem = f"port {port} is also in smtp-port; expected each port in one of the lists"
-        draft.report_error(findings, problem, "smtp-secure-port")
+        draft.report_error(problems, problem, "smtp-secure-port")
     if metrics is not None and metrics.port in draft.ports():
-        draft.report_error(findings, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")
+        draft.report_error(problems, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")
 
 
-def check_console(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_console(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the console has its own port and is exposed only with authentication."""
     settings = draft.settings
     console, metrics = settings.console, settings.process.metrics_port
     if console.www_url is not None and not console.requires_auth:
         problem = "www-auth is not set, so everyone whom the reverse proxy lets through has full access"
-        draft.report_warning(findings, problem, "www-url")
+        draft.report_warning(problems, problem, "www-url")
     if console.www_proxies.covers_internet:
         problem = "any client can forge its address and evade the login lockout; expected only your proxies"
-        draft.report_warning(findings, problem, "www-proxies")
+        draft.report_warning(problems, problem, "www-proxies")
     if console.www_port is None:
         return
     if console.www_port in draft.ports() or (metrics is not None and metrics.port == console.www_port):
         draft.report_error(
-            findings, f"port {console.www_port} is used by another option; expected another port", "www-port"
+            problems, f"port {console.www_port} is used by another option; expected another port", "www-port"
         )
     if console.listen_ip != console.www_ip:
         draft.report_warning(
-            findings, f"www-auth is not set, so the console listens only on {console.listen_ip}", "www-ip"
+            problems, f"www-auth is not set, so the console listens only on {console.listen_ip}", "www-ip"
         )
 
 
-def check_archive(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_archive(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the archive queue is not used for anything else."""
     queues = draft.settings.queues
     key_by_queue = {getattr(queues, key.replace("-", "_")): key for key in _QUEUES}
@@ -74,50 +74,50 @@ def check_archive(draft: DraftSettings, findings: ConfigProblems) -> None:
         name = options.smtp_archive.queue if options.smtp_archive else None
         if name is not None and (name in key_by_queue or is_outbox_subqueue(name, queues.rabbitmq_outbox)):
             problem = f"queue {name} is {key_by_queue.get(name, 'part of the outbox')}; expected a dedicated queue"
-            draft.report_error(findings, problem, "smtp-archive", port=port)
+            draft.report_error(problems, problem, "smtp-archive", port=port)
 
 
-def check_relay(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_relay(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that ports which relay only for authenticated clients offer authentication."""
     for port, options in draft.enabled_ports():
         if options.smtp_relay == "authenticated" and not options.smtp_auth and not options.smtp_tls_client_ca:
             problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
-            draft.report_error(findings, problem, "smtp-relay", port=port)
+            draft.report_error(problems, problem, "smtp-relay", port=port)
 
 
-def check_submission(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_submission(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that untrusted clients cannot use a submission port to bypass the MX port's checks (RFC 6409 §4.3)."""
     for port, options in draft.enabled_ports():
         offers_auth = bool(options.smtp_auth or options.smtp_tls_client_ca)
         if options.smtp_auth_required:
             if not offers_auth:
                 problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
-                draft.report_error(findings, problem, "smtp-auth-required", port=port)
+                draft.report_error(problems, problem, "smtp-auth-required", port=port)
         elif (port in SUBMISSION_PORTS or (offers_auth and port != 25)) and options.smtp_range.covers_internet:
             problem = (
                 f"port {port} accepts mail for local addresses without authentication; expected "
                 f"smtp-auth-required@{port}: true"
             )
-            draft.report_warning(findings, problem, "smtp-auth", "smtp-tls-client-ca", "smtp-range", port=port)
+            draft.report_warning(problems, problem, "smtp-auth", "smtp-tls-client-ca", "smtp-range", port=port)
 
 
-def check_legacy_clients(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_legacy_clients(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn about the settings that weaken security for legacy devices."""
     for port, options in draft.enabled_ports():
         networks = options.smtp_auth_plaintext_range
         if networks and options.smtp_auth:
             clients = "any client" if networks.covers_internet else "these networks"
             problem = f"port {port} accepts unencrypted passwords from {clients}; list only devices that cannot use TLS"
-            draft.report_warning(findings, problem, "smtp-auth-plaintext-range", port=port)
+            draft.report_warning(problems, problem, "smtp-auth-plaintext-range", port=port)
         if options.smtp_tls_min in ("1.0", "1.1") and options.smtp_certificate:
             problem = (
                 f"port {port} accepts TLS {options.smtp_tls_min} and weak ciphers, which are insecure; use this port "
                 "only for legacy devices"
             )
-            draft.report_warning(findings, problem, "smtp-tls-min", port=port)
+            draft.report_warning(problems, problem, "smtp-tls-min", port=port)
 
 
-def check_open_relay(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_open_relay(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Reject a configuration that would make mtaq an open relay."""
     if draft.settings.queues.rabbitmq_inbox != draft.settings.queues.rabbitmq_outbox:
         return
@@ -127,56 +127,56 @@ def check_open_relay(draft: DraftSettings, findings: ConfigProblems) -> None:
                 f"an open relay on port {port}: anyone may connect and the inbox is the outbox; expected a smaller "
                 "range, smtp-relay: none, or another rabbitmq-inbox"
             )
-            draft.report_error(findings, problem, "smtp-range", port=port)
+            draft.report_error(problems, problem, "smtp-range", port=port)
 
 
-def check_persistence(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_persistence(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn about non-persistent queues, which can lose accepted mail."""
     for name in ("rabbitmq-durable", "rabbitmq-persistent"):
         assignment = draft.assignments.get(name)
         if assignment is not None and not getattr(draft.settings.queues, name.replace("-", "_")):
             problem = "queued mail is lost when RabbitMQ restarts; set this to true unless that is acceptable"
-            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_proxies(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_proxies(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if anyone may send a PROXY header and so spoof their IP address."""
     assignment = draft.assignments.get("smtp-proxy")
     if assignment is not None and draft.settings.reception.smtp_proxy.covers_internet:
         problem = "any client can spoof its IP address and bypass smtp-range; list only your own proxies"
-        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_extract(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_extract(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if untrusted clients can choose queues, hosts and source IPs through x-mq headers."""
     for port, options in draft.enabled_ports():
         names = (f"smtp-range@{port}", "smtp-range")
         assignment = next((draft.assignments[name] for name in names if name in draft.assignments), None)
         if assignment is not None and options.smtp_extract == "true" and options.smtp_range.covers_internet:
             problem = f"port {port} trusts x-mq headers from any client; expected smtp-extract: trusted or false"
-            findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+            problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_rejects(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_rejects(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the checks used for rejections and result headers are enabled."""
     for port, options in draft.enabled_ports():
         for check in options.smtp_check_reject:
             if check not in options.smtp_check:
                 problem = f"{check} is not checked on port {port}; expected it in smtp-check as well"
-                draft.report_error(findings, problem, "smtp-check-reject", port=port)
+                draft.report_error(problems, problem, "smtp-check-reject", port=port)
         if options.smtp_auth_results and not options.smtp_check:
-            draft.report_warning(findings, f"no checks are enabled on port {port}; expected smtp-check as well",
+            draft.report_warning(problems, f"no checks are enabled on port {port}; expected smtp-check as well",
                          "smtp-auth-results", port=port)  # fmt: skip
         if options.smtp_received_spf and not (options.smtp_auth_results and "spf" in options.smtp_check):
             draft.report_warning(
-                findings,
+                problems,
                 f"no effect on port {port}; requires smtp-auth-results, and spf in smtp-check",
                 "smtp-received-spf",
                 port=port,
             )
 
 
-def check_greeting(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_greeting(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that clients cannot time out during the greeting delay."""
     for port, options in draft.enabled_ports():
         if options.smtp_greeting_delay >= options.smtp_timeout:
@@ -184,10 +184,10 @@ def check_greeting(draft: DraftSettings, findings: ConfigProblems) -> None:
                 f"sessions on port {port} time out after {options.smtp_timeout} s (smtp-timeout); expected a "
                 "shorter delay"
             )
-            draft.report_error(findings, problem, "smtp-greeting-delay", port=port)
+            draft.report_error(problems, problem, "smtp-greeting-delay", port=port)
 
 
-def check_connections(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_connections(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the inbound and outbound connection limits do not exceed the total."""
     listen = draft.settings.listen
     for key, limit in (
@@ -198,10 +198,10 @@ def check_connections(draft: DraftSettings, findings: ConfigProblems) -> None:
             problem = (
                 f"{limit} is more than smtp-connections, which is {listen.smtp_connections}; expected at most that"
             )
-            draft.report_error(findings, problem, key)
+            draft.report_error(problems, problem, key)
 
 
-def check_queues(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_queues(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check for queue name conflicts, such as results being published to the outbox."""
     queues = draft.settings.queues
     accepted = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
@@ -209,67 +209,67 @@ def check_queues(draft: DraftSettings, findings: ConfigProblems) -> None:
         name = getattr(queues, key.replace("-", "_")) or ""
         if name == queues.rabbitmq_outbox and key in _NEVER_OUTBOX:
             draft.report_error(
-                findings, "is the outbox, so messages would be delivered again; expected another queue", key
+                problems, "is the outbox, so messages would be delivered again; expected another queue", key
             )
         elif name and key == "rabbitmq-refused" and name in accepted:
             draft.report_error(
-                findings, "also receives accepted mail; expected a dedicated queue for rejected mail", key
+                problems, "also receives accepted mail; expected a dedicated queue for rejected mail", key
             )
         elif is_outbox_subqueue(name, queues.rabbitmq_outbox):
             reserved = f"{urgent_queue(queues.rabbitmq_outbox)} and {queues.rabbitmq_outbox}.delay.*"
             draft.report_error(
-                findings, f"{reserved} are the outbox's urgent and delay queues; expected another name", key
+                problems, f"{reserved} are the outbox's urgent and delay queues; expected another name", key
             )
 
 
-def check_queue_type(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_queue_type(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that quorum queues are durable."""
     queues = draft.settings.queues
     if queues.rabbitmq_type == "quorum" and not queues.rabbitmq_durable:
         problem = "quorum queues are always durable; expected true, or rabbitmq-type: classic"
-        draft.report_error(findings, problem, "rabbitmq-durable", "rabbitmq-type")
+        draft.report_error(problems, problem, "rabbitmq-durable", "rabbitmq-type")
 
 
-def check_smarthost(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_smarthost(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the smarthost login is complete and that a smarthost is set."""
     deliver = draft.settings.deliver
     try:
         LoginSettings.read_from(deliver, "smarthost_").resolve("smarthost-")
     except LoginError as error:
-        draft.report_error(findings, str(error), f"smarthost-{error.setting}")
+        draft.report_error(problems, str(error), f"smarthost-{error.setting}")
         return
     if deliver.smarthost is None:
         for name in ("smarthost_username", "smarthost_replace_sender", "smarthost_fallback"):
             if getattr(deliver, name) is not None:
                 problem = "there is no smarthost; expected smarthost or smarthost-provider as well"
-                draft.report_error(findings, problem, name.replace("_", "-"))
+                draft.report_error(problems, problem, name.replace("_", "-"))
     elif deliver.smarthost_allow_plaintext_auth:
         problem = "the smarthost password may be sent without TLS; use this only on a trusted network"
-        draft.report_warning(findings, problem, "smarthost-allow-plaintext-auth")
+        draft.report_warning(problems, problem, "smarthost-allow-plaintext-auth")
 
 
-def check_dane(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_dane(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if DANE is enabled without a trusted DNSSEC-validating resolver."""
     assignment, settings = draft.assignments.get("delivery-tls-policies"), draft.settings
     if assignment is not None and "dane" in settings.deliver.delivery_tls_policies and not settings.dns.dns_trust_ad:
         problem = "dane has no effect without DNSSEC validation; expected dns-trust-ad: true as well"
-        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-def check_failure_reporting(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_failure_reporting(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if delivery failures are not reported anywhere (RFC 5321 §6.1)."""
     settings = draft.settings
     if settings.dsn_queue is None and not (settings.queues.rabbitmq_failure or settings.queues.rabbitmq_results):
         problem = "delivery failures are not reported; set this to the outbox, or set rabbitmq-failure"
-        draft.report_warning(findings, problem, "rabbitmq-dsn")
+        draft.report_warning(problems, problem, "rabbitmq-dsn")
 
 
-def check_attempt_timeout(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_attempt_timeout(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Warn if an attempt can outlast RabbitMQ's default consumer timeout of 30 minutes."""
     assignment = draft.assignments.get("delivery-attempt-timeout")
     if assignment is not None and draft.settings.deliver.delivery_attempt_timeout > 1700:
         problem = "close to or above RabbitMQ's consumer_timeout of 1800 seconds; raise that first"
-        findings.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
+        problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
 _MAY_BE_OUTBOX = ("rabbitmq-inbox", "rabbitmq-local", "rabbitmq-dsn", "rabbitmq-tls-reports")

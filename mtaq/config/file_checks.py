@@ -21,30 +21,30 @@ SHADOW_FILE = "/etc/shadow"
 """The password file that PAM reads for system accounts."""
 
 
-def check_certificates(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_certificates(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that certificates and keys are readable and match, and that implicit TLS ports have them."""
     for port, options in draft.enabled_ports():
         certificate, key = options.smtp_certificate, options.smtp_key
         if certificate and not key:
-            draft.report_error(findings, "smtp-key is missing; expected both or neither", "smtp-certificate", port=port)
+            draft.report_error(problems, "smtp-key is missing; expected both or neither", "smtp-certificate", port=port)
         elif key and not certificate:
-            draft.report_error(findings, "smtp-certificate is missing; expected both or neither", "smtp-key", port=port)
+            draft.report_error(problems, "smtp-certificate is missing; expected both or neither", "smtp-key", port=port)
         elif not certificate and port in draft.settings.listen.smtp_secure_port:
             problem = f"port {port} has no certificate; expected smtp-certificate and smtp-key"
-            draft.report_error(findings, problem, "smtp-secure-port")
+            draft.report_error(problems, problem, "smtp-secure-port")
         elif certificate and key:
-            _check_key_pair(draft, findings, certificate, key, port)
+            _check_key_pair(draft, problems, certificate, key, port)
 
 
-def check_store_library(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_store_library(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the library for a message store in a bucket is installed."""
     address = draft.settings.storage.storage_address
     if address is not None and address.kind != "dir" and importlib.util.find_spec("obstore") is None:
-        draft.report_error(findings, describe_missing_extra("store"), "storage-address")
+        draft.report_error(problems, describe_missing_extra("store"), "storage-address")
 
 
-def _check_key_pair(draft: DraftSettings, findings: ConfigProblems, certificate: str, key: str, port: int) -> None:
-    readable = [_check_file(draft, findings, name, path, port) for name, path in
+def _check_key_pair(draft: DraftSettings, problems: ConfigProblems, certificate: str, key: str, port: int) -> None:
+    readable = [_check_file(draft, problems, name, path, port) for name, path in
                 (("smtp-certificate", certificate), ("smtp-key", key))]  # fmt: skip
     if all(readable):
         try:
@@ -52,19 +52,19 @@ def _check_key_pair(draft: DraftSettings, findings: ConfigProblems, certificate:
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
         except (ssl.SSLError, ValueError, OSError):
             problem = "invalid, or does not match smtp-key; expected a PEM certificate and its key without a passphrase"
-            draft.report_error(findings, problem, "smtp-certificate", port=port)
+            draft.report_error(problems, problem, "smtp-certificate", port=port)
 
 
-def _check_file(draft: DraftSettings, findings: ConfigProblems, key: str, path: str, port: int) -> bool:
+def _check_file(draft: DraftSettings, problems: ConfigProblems, key: str, path: str, port: int) -> bool:
     try:
         os.close(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
     except OSError as error:
-        draft.report_error(findings, f"{path} cannot be read: {error.strerror}; expected a PEM file", key, port=port)
+        draft.report_error(problems, f"{path} cannot be read: {error.strerror}; expected a PEM file", key, port=port)
         return False
     user = draft.settings.process.user
     if user and os.geteuid() == 0 and not _user_can_read(user, path):
         draft.report_error(
-            findings, f"{path} cannot be read by user {user}; expected a file that it can read", key, port=port
+            problems, f"{path} cannot be read by user {user}; expected a file that it can read", key, port=port
         )
         return False
     return True
@@ -92,7 +92,7 @@ def _has_access(user: str | None, flag: str, path: str) -> bool:
     return result.returncode == 0
 
 
-def check_client_cas(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_client_cas(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that client CA files are valid and that their ports have a server certificate."""
     for port, options in draft.enabled_ports():
         path = options.smtp_tls_client_ca
@@ -100,16 +100,16 @@ def check_client_cas(draft: DraftSettings, findings: ConfigProblems) -> None:
             continue
         if not options.smtp_certificate:
             problem = f"port {port} has no certificate, so TLS is disabled; expected smtp-certificate as well"
-            draft.report_error(findings, problem, "smtp-tls-client-ca", port=port)
-        if _check_file(draft, findings, "smtp-tls-client-ca", path, port):
+            draft.report_error(problems, problem, "smtp-tls-client-ca", port=port)
+        if _check_file(draft, problems, "smtp-tls-client-ca", path, port):
             try:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(path)
             except OSError:
                 problem = f"no certificate authority in {path}; expected certificates in PEM"
-                draft.report_error(findings, problem, "smtp-tls-client-ca", port=port)
+                draft.report_error(problems, problem, "smtp-tls-client-ca", port=port)
 
 
-def check_auth_backends(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_auth_backends(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that ports with SMTP AUTH have TLS and that the backends' files are accessible."""
     for port, options in draft.enabled_ports():
         if options.smtp_auth and not (
@@ -119,11 +119,11 @@ def check_auth_backends(draft: DraftSettings, findings: ConfigProblems) -> None:
                 f"port {port} has no certificate, and SMTP AUTH requires TLS; expected smtp-certificate too, or "
                 "smtp-auth-plaintext-range for legacy devices"
             )
-            draft.report_error(findings, problem, "smtp-auth", port=port)
+            draft.report_error(problems, problem, "smtp-auth", port=port)
         for backend in options.smtp_auth:
             problem = _describe_access_problem(backend, draft.settings.process.user)
             if problem:
-                draft.report_error(findings, problem, "smtp-auth", port=port)
+                draft.report_error(problems, problem, "smtp-auth", port=port)
 
 
 def _describe_access_problem(backend: AuthBackendConfig, user: str | None) -> str:
@@ -140,7 +140,7 @@ def _describe_access_problem(backend: AuthBackendConfig, user: str | None) -> st
             return ""
 
 
-def check_hooks(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_hooks(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that hook and pipeline programs exist and are executable."""
     user = draft.settings.process.user
     for port, options in draft.enabled_ports():
@@ -151,40 +151,40 @@ def check_hooks(draft: DraftSettings, findings: ConfigProblems) -> None:
             ):
                 by_user = f" by user {user}" if user else ""
                 draft.report_error(
-                    findings, f"{target.path} cannot be run{by_user}; expected a program", key, port=port
+                    problems, f"{target.path} cannot be run{by_user}; expected a program", key, port=port
                 )
 
 
-def check_spool(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_spool(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the spool and failure directories exist, are writable and are distinct."""
     spool = draft.settings.spool
     for key, path in (("spool-directory", spool.spool_directory), ("spool-fail-directory", spool.spool_fail_directory)):
         if path is None:
             continue
         if not os.path.isdir(path):
-            draft.report_error(findings, f"{path} is not a directory; expected one that exists", key)
+            draft.report_error(problems, f"{path} is not a directory; expected one that exists", key)
         elif not _has_access(draft.settings.process.user, "-w", path):
             draft.report_error(
-                findings, f"{path} is not writable; expected a directory owned by the user mtaq runs as", key
+                problems, f"{path} is not writable; expected a directory owned by the user mtaq runs as", key
             )
     directory, fail_directory = spool.spool_directory, spool.spool_fail_directory
     if fail_directory is not None and directory is None:
-        draft.report_error(findings, "spool-directory is missing; expected both or neither", "spool-fail-directory")
+        draft.report_error(problems, "spool-directory is missing; expected both or neither", "spool-fail-directory")
     elif (
         fail_directory is not None
         and directory is not None
         and os.path.realpath(fail_directory) == os.path.realpath(directory)
     ):
         draft.report_error(
-            findings, "is the same as spool-directory; expected another directory", "spool-fail-directory"
+            problems, "is the same as spool-directory; expected another directory", "spool-fail-directory"
         )
 
 
-def check_user(draft: DraftSettings, findings: ConfigProblems) -> None:
+def check_user(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the configured system user exists."""
     user = draft.settings.process.user
     if user is not None:
         try:
             pwd.getpwnam(user)
         except KeyError:
-            draft.report_error(findings, f"no user {user!r} on this system; expected one that exists", "user")
+            draft.report_error(problems, f"no user {user!r} on this system; expected one that exists", "user")

@@ -1,4 +1,4 @@
-"""Store every received message in an SQLite database: in the table ``mtaq_mail``, or in a table of your application.
+"""Store every received message in an SQLite database: in the ``mtaq_mail`` table, or in your application's table.
 
 Each is stored once, even if it is redelivered. If the database fails, the script exits and the message stays queued.
 """
@@ -37,9 +37,9 @@ def values(message: Message) -> dict[str, object]:
 
 def main() -> None:
     """Store messages until stopped."""
-    parser = argparse.ArgumentParser(description="Store every message of the inbox queue in an SQLite database.")
-    parser.add_argument("database", help="the file; created if missing")
-    parser.add_argument("--insert", default=INSERT, help="SQL for a table of yours (default: %(default)s)")
+    parser = argparse.ArgumentParser(description="Store messages from the inbox queue in an SQLite database.")
+    parser.add_argument("database", help="the database file; created if missing")
+    parser.add_argument("--insert", default=INSERT, help="SQL that inserts a message (default: %(default)s)")
     parser.add_argument("--delete", default="DELETE FROM mtaq_mail WHERE done", help="SQL to run after each message")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--inbox", default="inbox", help="queue to consume (default: %(default)s)")

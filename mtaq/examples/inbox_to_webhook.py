@@ -62,7 +62,7 @@ async def run(address: str, queue: str, url: str, key: bytes, max_size: int) -> 
 
 def main(queue: str = "inbox") -> None:
     """Post messages until stopped."""
-    parser = argparse.ArgumentParser(description=f"Post every message of the {queue} queue to a webhook.")
+    parser = argparse.ArgumentParser(description=f"Post messages from the {queue} queue to a webhook.")
     parser.add_argument("url", help="the endpoint, which returns 2xx once it has stored the messages")
     parser.add_argument("--key", type=Path, required=True, help="file with the secret: whsec_ and base64")
     parser.add_argument("--batch", type=int, default=100, help="maximum messages per request (default: %(default)s)")

@@ -54,7 +54,7 @@ class Mailing:
         self.skipped = Counter[str]()
 
     def personalise(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the variable part of the message for *row*. Column names match variables in any case."""
+        """Return the variable part of the message for *row*. Column names match variables case-insensitively."""
         columns = {_normalize(name): cell for name, cell in row.items()}
         used = {
             name: row.get(name, columns[_normalize(name)]) for name in self._variables if _normalize(name) in columns
@@ -152,7 +152,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Send a personalised message to everyone in a CSV file.")
     parser.add_argument("template", type=Path, help="an outbox message in JSON, without recipient")
     parser.add_argument("people", type=Path, help="a CSV file with a header and an email column")
-    parser.add_argument("--encoding", type=encoding_name, help="of a CSV file that is not Unicode, such as cp1250")
+    parser.add_argument("--encoding", type=encoding_name, help="encoding of a non-Unicode CSV file, such as cp1250")
     parser.add_argument("--campaign", help="deliver once per address under this name, even if the message changes")
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--outbox", default="outbox", help="queue to publish to (default: %(default)s)")

@@ -299,7 +299,9 @@ class SmtpServer:
     def check_connection(
         self, policy: PortPolicy, remote_ip: str, slot: int | None, *, is_proxy: bool = False
     ) -> Reply | None:
-        """Return a rejection if the client may not connect, otherwise ``None``. The order of checks is documented.
+        """Return a rejection if the client may not connect, otherwise ``None``.
+
+        docs/guide/access-control.md gives the order of the checks.
 
         Args:
             policy: The port's policy.
