@@ -26,7 +26,7 @@ def _any_of(description: str, *schemas: Schema) -> Schema:
 _STRING: Schema = {"type": "string"}
 _OBJECT: Schema = {"type": "object", "additionalProperties": True}
 _TIME = "YYYY-MM-DD HH:MM:SS, in UTC unless it has an offset"
-_TRUSTED = "Requires the scope `inject`."
+_TRUSTED = "Requires the `inject` scope."
 
 _PROBLEM = _field(
     "object",

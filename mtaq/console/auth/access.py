@@ -112,7 +112,7 @@ class AccessMiddleware:
             return None
         if required_scope not in caller.scopes and not is_public(path):
             if caller.is_api_client:
-                return problem_response(403, f"Requires the scope {required_scope}.")
+                return problem_response(403, f"Requires the {required_scope} scope.")
             return problem_response(
                 403, f"Requires the role {'operate' if required_scope == 'send' else required_scope}."
             )

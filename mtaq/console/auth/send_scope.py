@@ -19,7 +19,7 @@ def check_send_scope(message: Mapping[str, Any]) -> None:
     """Raise ``FieldError`` if *message* chooses its route, reads the message store or poses as another message."""
     for name in PRIVILEGED_PROPERTIES:
         if message.get(name) is not None:
-            raise FieldError(name, f"Setting {name} requires the scope inject.", 403)
+            raise FieldError(name, f"Setting {name} requires the inject scope.", 403)
     mime = message.get("mime")
     if isinstance(mime, Mapping) and attachment_keys(mime):
-        raise FieldError("mime.attachments", "Attaching from the message store requires the scope inject.", 403)
+        raise FieldError("mime.attachments", "Attaching from the message store requires the inject scope.", 403)

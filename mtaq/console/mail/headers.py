@@ -36,7 +36,7 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
         BrokerError: The queues cannot be read.
     """
     if "operate" not in viewer.get().scopes:
-        raise FieldError("", "Reading headers requires the role or scope operate.", 403)
+        raise FieldError("", "Reading headers requires the operate role or scope.", 403)
     rows = [row for row in await queries.select(MessageSelection([id]), limit=1) if "cancel" in row.actions]
     if not rows:
         raise FieldError("id", f"Message {id} is not queued.", 404)

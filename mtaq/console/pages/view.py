@@ -219,7 +219,7 @@ def render_page(
     def may(role: str) -> Markup:
         """Return HTML attributes that disable a button if the user lacks *role*."""
         allowed = _ROLES.index(frame.role) >= _ROLES.index(role)
-        return Markup("") if allowed else Markup(' disabled title="Requires the role {}"').format(role)
+        return Markup("") if allowed else Markup(' disabled title="Requires the {} role"').format(role)
 
     common = {
         "layout": layout_context(request, frame, menu_key),
