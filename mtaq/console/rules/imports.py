@@ -202,7 +202,7 @@ class _ImportStats:
         if invalid_count:
             verb = "is" if invalid_count == 1 else "are"
             sentences.append(
-                Chip(text=f"{spell_count(invalid_count, 'line')} cannot be read and {verb} skipped.", tone="lost")
+                Chip(text=f"{spell_count(invalid_count, 'line')} {verb} invalid and skipped.", tone="lost")
             )
         return sentences
 

@@ -103,14 +103,14 @@ def test_publish(
 
 
 @pytest.mark.parametrize("amqp_priority", [0, 4])
-def test_priority_aside(ordered_by: int) -> None:
+def test_priority_aside(amqp_priority: int) -> None:
     """What the broker shall not order by its priority keeps it all the same, and nobody sees where."""
     parcel = QueueMessage(body=b"", type=INBOX_TYPE, priority=9, headers={"a": "b"})
     header = content_header(
-        parcel, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None, amqp_priority=ordered_by
+        parcel, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None, amqp_priority=amqp_priority
     )
     found = read_properties(header)
-    assert (found.amqp_priority, found.priority, application_headers(found.headers)) == (ordered_by, 9, {"a": "b"})
+    assert (found.amqp_priority, found.priority, application_headers(found.headers)) == (amqp_priority, 9, {"a": "b"})
 
 
 @pytest.mark.parametrize(
