@@ -138,7 +138,7 @@ class _Canceller:
         self._dry_run = dry_run
         self._can_match_queued = _can_match_queued(request.query)
         self._copies: Counter[CancellationKey] = Counter()
-        self._dead_ids: set[str] = set()
+        self._known_dead: list[PendingMessage] = []
         self._deleted: list[Record] = []
         self.pending: list[PendingMessage] = []
         self.report = CancelReport()
@@ -154,7 +154,7 @@ class _Canceller:
         new: list[PendingMessage] = []
         for message in found:
             if message.is_dead:
-                self._dead_ids.add(message.id)
+                self._known_dead.append(message)
                 continue
             key = _key_of(message)
             copies[key] += 1
@@ -189,12 +189,13 @@ class _Canceller:
         if self._request.outcome in ("all", "failed"):
             await self._delete_dead_letters()
         missing_ids, outbox = self.missing_ids(), self._settings.queues.rabbitmq_outbox
+        missing_keys = {(id, ANY_RECIPIENT) for id in missing_ids}
         if self._request.outcome not in ("all", "waiting") or not (missing_ids or self._can_match_queued):
             return
         found: list[PendingMessage] = []
 
         def collect(queued: ScannedMessage) -> None:
-            if (record := self._select(queued, missing_ids)) is not None:
+            if (record := self._select(queued, missing_keys)) is not None:
                 found.append(PendingMessage.from_record(record))
 
         await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
@@ -207,10 +208,11 @@ class _Canceller:
 
     async def _delete_dead_letters(self) -> None:
         queue = self._settings.queues.rabbitmq_dead
-        ids = {*self._request.ids, *self._dead_ids, *(message.id for message in self.pending)}
+        # A script's copies may share an ID, so a search result selects only the dead letter for its own recipient.
+        keys = {(id, ANY_RECIPIENT) for id in self._request.ids} | {*map(_key_of, [*self._known_dead, *self.pending])}
 
         def choose(queued: ScannedMessage) -> Removal | None:
-            record = None if queued.type in NON_MAIL_TYPES else self._select(queued, ids, queued.correlation_id)
+            record = None if queued.type in NON_MAIL_TYPES else self._select(queued, keys, queued.correlation_id)
             if record is None:
                 return None
             self._deleted.append(record | {"queue": queue, "user": self._user})
@@ -220,12 +222,14 @@ class _Canceller:
         if not self._dry_run:
             await asyncio.to_thread(record_events, self._settings, MESSAGE_PURGED, self._deleted, at=utc_now())
 
-    def _select(self, queued: ScannedMessage, ids: Collection[str], fallback_id: str = "") -> Record | None:
-        """Return the history fields of a queued message if it has one of *ids* or matches the query."""
+    def _select(
+        self, queued: ScannedMessage, keys: Collection[CancellationKey], fallback_id: str = ""
+    ) -> Record | None:
+        """Return the history fields of a queued message if it has one of *keys* or matches the query."""
         mail, query = QueuedMail(queued), self._request.query
         record = describe_envelope(mail.properties)
         id = record["message_id"] = record["message_id"] or fallback_id
-        if not id or id not in ids:
+        if not id or not any(key in keys for key in _keys_matching(record)):
             if query is None or not self._can_match_queued:
                 return None
             needs_content = any(term.kind in _CONTENT_TERMS for term in query.terms)
@@ -236,11 +240,11 @@ class _Canceller:
     async def finish(self) -> None:
         """Complete the report and write the audit log."""
         report = self.report
-        deleted_ids = {record["message_id"] for record in self._deleted} - {""}
+        deleted_keys = {key for record in self._deleted if record["message_id"] for key in _keys_matching(record)}
         report.messages += [
             CancelledMessage(each.id, each.recipient, "consumed" if each.is_consumed else "cancelled")
             for each in self.pending
-            if each.id not in deleted_ids
+            if _key_of(each) not in deleted_keys
         ]
         report.messages += [CancelledMessage(r["message_id"], r["forward_path"], "deleted") for r in self._deleted]
         if report.messages and not self._dry_run:
@@ -266,6 +270,12 @@ def _key_of(message: PendingMessage) -> CancellationKey:
         return message.id, ANY_RECIPIENT
     id = "" if message.id.startswith(SYNTHETIC_ID_PREFIX) else message.id
     return cancellation_key(id, message.recipient, message.sender, [message.tags])
+
+
+def _keys_matching(record: Record) -> tuple[CancellationKey, CancellationKey]:
+    """Return the keys that select a queued message that has an ID."""
+    id = record["message_id"]
+    return cancellation_key(id, record["forward_path"], "", ()), (id, ANY_RECIPIENT)
 
 
 def _can_match_queued(query: Query | None) -> bool:

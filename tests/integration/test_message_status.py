@@ -198,6 +198,31 @@ def test_cancel_from_the_command_line_and_the_page(operator: Operator) -> None:
     assert operator.http.post("/api/v1/messages/cancel", json={"query": " "}).status_code == 422
 
 
+def test_cancel_keeps_the_dead_letter_of_another_recipient(operator: Operator) -> None:
+    """A script's copies of a message may share its ID."""
+    operator.inject("gil@example.com", delayed=TOMORROW, **{"message-id": "shared"})
+    operator.wait_for({"gil@example.com": "scheduled"}, "to:gil@example.com")
+
+    async def publish() -> None:
+        body = json.dumps({"message-id": "shared", "recipient": "hal@example.com"}).encode()
+        async with connection(load(path=operator.town.relay.configuration, environ={}, overrides=[])) as broker:
+            await broker.publish("dead", QueueMessage(body=body, type=OUTBOX_TYPE), timeout_s=60)
+
+    def results(path: str, **selection: Any) -> dict[str, str]:
+        return {each["recipient"]: each["result"] for each in operator.post(path, **selection)["results"]}
+
+    asyncio.run(publish())
+    assert results("messages/cancel?dry_run=true", query="to:gil@example.com") == {"gil@example.com": "cancelled"}
+    assert results("messages/cancel", ids=["shared"]) == {"gil@example.com": "cancelled", "hal@example.com": "deleted"}
+
+
+def test_the_view_scope_cannot_preview_a_cancellation(operator: Operator) -> None:
+    """The preview is a GET request, but it scans whole queues."""
+    headers = {"Authorization": f"Bearer {operator.post('tokens', name='reader', scopes=['view'])['token']}"}
+    wait_until(lambda: operator.http.get("/messages", headers=headers).status_code == 200, "the token")
+    assert operator.http.get("/messages/act/cancel?query=to:nobody", headers=headers).status_code == 403
+
+
 def test_a_send_token_reads_only_its_own_messages(operator: Operator) -> None:
     """It needs no delay after injecting."""
     token = operator.post("tokens", name="shop", scopes=["send"])["token"]

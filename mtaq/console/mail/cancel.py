@@ -13,6 +13,7 @@ from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import CONSUMED, FAILED, STATES, WAITING
 from mtaq.console.mail.queries import CATCH_UP_TIMEOUT_S, SELECTION_TIMEOUT_S, MessageQueries, select_rows
 from mtaq.console.mail.selection import MessageSelection
+from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip
 from mtaq.console.schemas.mail import CancelEffect, CancelResult
 from mtaq.console.snapshot import ConsoleState
@@ -30,11 +31,13 @@ async def cancel_selected(
     """Cancel the selected messages that are still queued, or preview that.
 
     Raises:
-        FieldError: The selection has both IDs and search terms, or neither.
+        FieldError: The viewer may not cancel mail, or the selection has both IDs and search terms, or neither.
         QueryError: The query is invalid.
         StateUnavailable: The database is unreachable.
         BrokerError: The queues cannot be read, and nothing was cancelled.
     """
+    if "operate" not in viewer.get().scopes:  # the page's preview is a GET request, but scans whole queues
+        raise FieldError("", "Cancelling requires the role or scope operate.", 403)
     query, domains = selection.parse(utc_now()), viewer.get().domains
     request = CancelRequest(
         ids=selection.ids,
