@@ -32,6 +32,7 @@ from mtaq.state.database import Database, StateUnavailable
 from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S
+from mtaq.telemetry.message_trace import transaction_id_of
 from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, PendingMessage
 from mtaq.telemetry.query import Query
 
@@ -42,6 +43,10 @@ _HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
 #: Search terms that can be checked against a queued message alone.
 _ENVELOPE_TERMS = frozenset({"to", "from", "address", "tag"})
 _CONTENT_TERMS = frozenset({"id", "address", "message-id", "subject", "text"})
+_INEXACT_CAUTION = (
+    "Some of these messages have no message-id, so other queued mail with the same sender, recipient and tags"
+    " may be cancelled as well or instead."
+)
 
 CancelResult = Literal["cancelled", "deleted", "consumed", "not_queued"]
 """``deleted`` is for dead letters. ``consumed``: a script has the message, which is cancelled if it is passed on."""
@@ -83,10 +88,12 @@ class CancelReport:
 
     Attributes:
         warnings: The steps that failed after some messages had been cancelled.
+        cautions: Possible side effects, to show before the user confirms.
     """
 
     messages: list[CancelledMessage] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    cautions: list[str] = field(default_factory=list)
 
     def count(self, result: CancelResult) -> int:
         """Return the number of messages with *result*."""
@@ -146,20 +153,21 @@ class _Canceller:
     def missing_ids(self) -> set[str]:
         """Return the requested IDs that have not been found."""
         found = {message.id for message in self.pending} | {record["message_id"] for record in self._deleted}
-        return set(self._request.ids) - found
+        requested = set(self._request.ids)
+        return requested - found - {transaction_id_of(id) for id in found - requested if id}
 
     async def cancel(self, found: Iterable[PendingMessage]) -> None:
-        """Cancel those of the messages *found* that this request has not cancelled yet."""
+        """Cancel those of the messages *found* that neither this request nor an earlier one has cancelled."""
         copies: Counter[CancellationKey] = Counter()
         new: list[PendingMessage] = []
-        for message in found:
+        for message in sorted(found, key=lambda message: not message.is_cancelled):
             if message.is_dead:
                 self._known_dead.append(message)
                 continue
             key = _key_of(message)
             copies[key] += 1
             is_known = key not in self._copies and (message.id, ANY_RECIPIENT) in self._copies
-            if copies[key] > self._copies[key] and not is_known:
+            if copies[key] > self._copies[key] and not is_known and not message.is_cancelled:
                 new.append(message)
         self._copies |= copies
         if new and not self._dry_run:
@@ -247,6 +255,8 @@ class _Canceller:
             if _key_of(each) not in deleted_keys
         ]
         report.messages += [CancelledMessage(r["message_id"], r["forward_path"], "deleted") for r in self._deleted]
+        if any(not each.id or each.id.startswith(SYNTHETIC_ID_PREFIX) for each in self.pending):
+            report.cautions.append(_INEXACT_CAUTION)
         if report.messages and not self._dry_run:
             entry = f"{len(report.messages):,} cancelled: {self._request.command}"
             try:

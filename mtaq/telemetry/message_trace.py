@@ -324,7 +324,7 @@ _NOTE_STEPS = {
     "message.cancelled": ("Cancelled", "Cancellation was requested{by}."),
     "message.purged": ("Purged", "Deleted from {queue}{by}."),
     "message.consumed": ("Consumed", "A script took it from {queue}."),
-    "message.missing": ("Missing", "It is no longer in the outbox, and this host recorded no result."),
+    "message.missing": ("Missing", "It is no longer in its queue, and this host recorded no result."),
 }
 _DSN_PHRASES = {"failure": "could not be delivered", "delay": "is delayed", "success": "was delivered"}
 

@@ -35,6 +35,7 @@ class PendingMessage(NamedTuple):
         is_with_script: Whether it has yet to pass the consumer script, which may change its recipient.
         is_consumed: Whether the script has already taken it from its queue.
         is_dead: Whether it is a dead letter.
+        is_cancelled: Whether it has been cancelled, and only its result is pending.
     """
 
     id: str
@@ -44,6 +45,7 @@ class PendingMessage(NamedTuple):
     is_with_script: bool = False
     is_consumed: bool = False
     is_dead: bool = False
+    is_cancelled: bool = False
 
     @classmethod
     def from_record(cls, record: Record) -> PendingMessage:
@@ -54,7 +56,8 @@ class PendingMessage(NamedTuple):
         event = record.get("event")
         is_consumed = event == "message.consumed"
         is_with_script = is_consumed or event == "message.accepted"
-        return cls(id, recipient, sender, tags, is_with_script, is_consumed, is_dead=event == "outbox.dead")
+        is_dead, is_cancelled = event == "outbox.dead", bool(record.get("is_cancelled"))
+        return cls(id, recipient, sender, tags, is_with_script, is_consumed, is_dead, is_cancelled)
 
 
 def read_history(directory: Path) -> Iterator[Record]:
@@ -70,16 +73,28 @@ def _read_file(path: Path) -> Iterator[Record]:
         return
 
 
-def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None) -> list[Record]:
-    """Return one record per unfinished message, with the time of its first event and the latest other fields."""
+def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, outbox: str) -> list[Record]:
+    """Return one record per unfinished message, with the time of its first event and the latest other fields.
+
+    Mail in the local or reports queue is left out, because a cancellation cannot keep it from its script.
+    """
     pending: dict[tuple[str, str], list[Record]] = {}  # several only if they have no ID
     with_script: dict[str, Record] = {}
+    local_ids: set[str] = set()
     for record in records:
         event, id = record.get("event"), str(record.get("message_id") or "")
         if event == "message.accepted":
+            is_local = {inbox, outbox}.isdisjoint(str(record.get("queue")).split())
             for number, recipient in enumerate(split_recipients(record), 1):
                 own = {"at": record["at"], "message_id": f"{id}.{number}", "forward_path": recipient}
                 with_script[own["message_id"]] = _kept_fields(record) | own
+                if is_local:
+                    local_ids.add(own["message_id"])
+        elif event == "message.cancelled" and id in with_script:
+            with_script[id]["is_cancelled"] = True
+        elif event == "message.cancelled" and id:
+            for copy in pending.get((id, str(record.get("forward_path") or "").lower()), ()):
+                copy["is_cancelled"] = True
         elif event == "message.consumed" and id in with_script:
             if inbox not in str(record.get("queue")).split() or now - event_time(record) > IN_FLIGHT_PERIOD:
                 del with_script[id]
@@ -90,11 +105,14 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None) ->
             copies = pending.pop(key, [])
             is_new = not copies or (not id and "shape" in record)
             earlier = with_script.pop(id, {"at": record["at"]}) if is_new else copies.pop(0)
+            if event == "message.injected":  # a new message that reuses the ID
+                earlier.pop("is_cancelled", None)
             if event in _UNFINISHED:
                 copies.append(earlier | _kept_fields(record))
             if copies:
                 pending[key] = copies
-    return [*with_script.values(), *(record for copies in pending.values() for record in copies)]
+    in_inbox = (record for id, record in with_script.items() if id not in local_ids)
+    return [*in_inbox, *(record for copies in pending.values() for record in copies)]
 
 
 def _kept_fields(record: Record) -> Record:

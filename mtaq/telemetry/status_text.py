@@ -26,7 +26,7 @@ _HEADLINES = {
     "dropped": "Accepted, then dropped by a hook.",
     "purged": "Deleted from the queue by an operator.",
     "consumed": "Consumed by your script, with no delivery attempt on this host.",
-    "unknown": "Unknown: the message left the outbox, but this host recorded no result.",
+    "unknown": "Unknown: the message left its queue, but this host recorded no result.",
     "cancelling": "Cancelled; the message will not be sent, and its result is pending.",
     "paused": "On hold: delivery is paused.",
     CANCELLED: "Cancelled by an operator.",

@@ -22,6 +22,7 @@ from mtaq.runtime.logs import history_directory
 from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.message_trace import transaction_id_of
 from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
+from mtaq.telemetry.query import split_recipients
 
 if TYPE_CHECKING:
     from mtaq.admin.cancel import CancelReport, CancelRequest
@@ -58,6 +59,8 @@ def _cancel(args: argparse.Namespace) -> int:
     try:
         report = _run(args, request, author, dry_run=args.dry_run or needs_confirmation)
         if needs_confirmation and report.messages:
+            for caution in report.cautions:
+                print(caution, file=sys.stderr)
             print(f"Cancel {len(report.messages)} messages permanently? [y/N] ", end="", file=sys.stderr, flush=True)
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 print("nothing was cancelled", file=sys.stderr)
@@ -82,15 +85,18 @@ def _run(args: argparse.Namespace, request: CancelRequest, author: Author, *, dr
 
 
 def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMessage]:
-    directory, query, inbox = history_directory(settings), request.query, settings.queues.rabbitmq_inbox
+    directory, query = history_directory(settings), request.query
+    inbox, outbox = settings.queues.rabbitmq_inbox, settings.queues.rabbitmq_outbox
     if query is None:
         needles = [transaction_id_of(id) for id in request.ids]
         events = HistorySearch(directory).find(needles, shares=("mail",), limit=_MAX_EVENTS_BY_ID)
-        records = [
-            record for record in fold_pending(events, utc_now(), inbox) if record.get("message_id") in request.ids
-        ]
+        ids = set(request.ids)
+        for event in events:
+            if event.get("event") == "message.accepted" and (id := event.get("message_id")) in request.ids:
+                ids.update(f"{id}.{number}" for number, _ in enumerate(split_recipients(event), 1))
+        records = [each for each in fold_pending(events, utc_now(), inbox, outbox) if each.get("message_id") in ids]
     else:
-        records = list(filter(query.matches, fold_pending(read_history(directory), utc_now(), inbox)))
+        records = list(filter(query.matches, fold_pending(read_history(directory), utc_now(), inbox, outbox)))
     return [PendingMessage.from_record(record) for record in records]
 
 
@@ -107,7 +113,7 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
         if consumed:
             print(f"a script has consumed {consumed} more; they are cancelled if they reach the outbox")
     problems = [f"{each.id} is not queued" for each in report.messages if each.result == "not_queued"]
-    for problem in [*problems, *report.warnings]:
+    for problem in [*problems, *report.cautions, *report.warnings]:
         print(sanitize_text(f"mtaq cancel: {problem}"), file=sys.stderr)
     if report.warnings:
         return exits.TEMPORARY

@@ -13,6 +13,7 @@ from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import CONSUMED, FAILED, STATES, WAITING
 from mtaq.console.mail.queries import CATCH_UP_TIMEOUT_S, SELECTION_TIMEOUT_S, MessageQueries, select_rows
 from mtaq.console.mail.selection import MessageSelection
+from mtaq.console.mail.status import is_in_inbox
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip
 from mtaq.console.schemas.mail import CancelEffect, CancelResult
@@ -20,7 +21,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.telemetry.pending import IN_FLIGHT_PERIOD, PendingMessage
 
-_COLUMNS = ("id", "recipient", "sender", "tags", "cause", "noted", "queue")
+_COLUMNS = ("id", "recipient", "sender", "tags", "cause", "noted", "queue", "is_cancelled")
 #: The wait for the index after the first messages have been cancelled, when there is no hurry.
 _FINAL_CATCH_UP_TIMEOUT_S = 30.0
 
@@ -76,10 +77,12 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
         if selection.outcome not in ("all", STATES[row_state]):
             continue
         rows = select_rows(index, selection, row_state, ", ".join(_COLUMNS))
-        for id, recipient, sender, tags, cause, noted, queue in map(itemgetter(*_COLUMNS), rows):
-            is_in_flight = row_state == CONSUMED and noted > in_flight_since and inbox in queue.split()
+        for id, recipient, sender, tags, cause, noted, queue, is_cancelled in map(itemgetter(*_COLUMNS), rows):
+            if cause == "script" and not is_in_inbox(queue, inbox):
+                continue
+            is_in_flight = row_state == CONSUMED and noted > in_flight_since
             if row_state == WAITING or is_in_flight or cause == "dead":
-                flags = cause == "script", is_in_flight, cause == "dead"
+                flags = cause == "script", is_in_flight, cause == "dead", bool(is_cancelled)
                 pending.append(PendingMessage(id, recipient, sender, tags or "", *flags))
     return pending
 
@@ -102,7 +105,9 @@ def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip
         text = f"Your script has consumed {pluralize(consumed, 'message')}. Any that it passes on will be cancelled."
         sentences.append(Chip(text=text))
     if cancelled and bounce:
-        sentences.append(Chip(text="Senders get a bounce, unless they opted out or may be forged."))
+        text = "Senders get a bounce, unless they opted out of bounces or the sender address may be forged."
+        sentences.append(Chip(text=text))
+    sentences += [Chip(text=caution, tone="later") for caution in report.cautions]
     if dry_run and (cancelled or deleted):
         sentences.append(Chip(text="This cannot be undone. A message that is being transmitted may still arrive."))
     return sentences + [Chip(text=warning, tone="lost") for warning in report.warnings]

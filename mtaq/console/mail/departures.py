@@ -86,7 +86,10 @@ class DepartureWatcher:
                 if names and (is_final or outbox in is_drained):
                     before = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names))
                     rows = await self._query(_WITH_SCRIPT, before, queue, BATCH_SIZE)
-                    await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(names))})
+                    if self._dead_letters > MAX_DEAD_LETTERS:  # they may be among the unread dead letters
+                        await self._record(MESSAGE_MISSING, rows, {})
+                    else:
+                        await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(names))})
         is_empty = depths[outbox] is not None and not total_depth(depths[outbox])
         self._outbox_empty_since = (self._outbox_empty_since or now) if is_empty else None
         if self._outbox_empty_since is not None:

@@ -20,7 +20,7 @@ from mtaq.console.mail.search import find_messages
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.status import build_message_row
 from mtaq.console.mail.traces import find_trace
-from mtaq.console.mail.visibility import find_by_id
+from mtaq.console.mail.visibility import find_by_id, find_by_transaction_id
 from mtaq.console.schemas import MessageList, MessageRow, MessageStory
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
@@ -49,6 +49,7 @@ class MessageQueries:
         self._history = history
         self._history_directory = Path(settings.process.data_directory) / "history"
         self._has_archive = bool(archive_queues(settings))
+        self._inbox = settings.queues.rabbitmq_inbox
 
     async def run(self, query: Callable[[MailIndex], T], timeout_s: float = QUERY_TIMEOUT_S) -> T:
         """Call *query* in a thread, with its own connection."""
@@ -64,7 +65,14 @@ class MessageQueries:
         domains, now = viewer.get().domains, utc_now()
         return await self.run(
             lambda index: find_messages(
-                index, query, outcome=outcome, cursor=cursor, domains=domains, now=now, has_archive=self._has_archive
+                index,
+                query,
+                outcome=outcome,
+                cursor=cursor,
+                domains=domains,
+                now=now,
+                has_archive=self._has_archive,
+                inbox=self._inbox,
             )
         )
 
@@ -73,7 +81,9 @@ class MessageQueries:
 
         def query(index: MailIndex) -> tuple[MessageStory, list[TraceStep]] | None:
             directory = self._history_directory
-            return find_trace(index, directory, id, viewer.get(), utc_now(), has_archive=self._has_archive)
+            return find_trace(
+                index, directory, id, viewer.get(), utc_now(), has_archive=self._has_archive, inbox=self._inbox
+            )
 
         result = await self.run(query)
         if result is None:
@@ -86,7 +96,10 @@ class MessageQueries:
 
         def query(index: MailIndex) -> list[MessageRow]:
             rows, now = select_rows(index, selection, state_of(selection.outcome)), utc_now()
-            return [build_message_row(row, now, has_archive=self._has_archive) for row in islice(rows, limit)]
+            return [
+                build_message_row(row, now, has_archive=self._has_archive, inbox=self._inbox)
+                for row in islice(rows, limit)
+            ]
 
         return await self.run(query, SELECTION_TIMEOUT_S)
 
@@ -120,8 +133,12 @@ def select_rows(
     caller, query = viewer.get(), selection.parse(utc_now())
     if query is not None:
         return chain.from_iterable(Scanner(index, query, caller.domains).rows(state, columns))
-    rows = chain.from_iterable(find_by_id(index, id, caller) for id in dict.fromkeys(selection.ids))
-    return (row for row in rows if state in (None, row["state"]))
+    rows = {
+        row["number"]: row
+        for id in dict.fromkeys(selection.ids)
+        for row in find_by_id(index, id, caller) or find_by_transaction_id(index, id, caller)
+    }
+    return (row for row in rows.values() if state in (None, row["state"]))
 
 
 def _format_csv_row(message: MessageRow) -> list[str]:

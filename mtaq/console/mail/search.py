@@ -31,6 +31,7 @@ def find_messages(
     domains: Sequence[str] | None,
     now: datetime,
     has_archive: bool = False,
+    inbox: str | None = None,
 ) -> MessageList:
     """Return the messages that match the query *text*, newest first.
 
@@ -39,6 +40,7 @@ def find_messages(
         cursor: The previous page's ``next``.
         domains: The domains that the user is restricted to, or ``None``.
         has_archive: Whether an archive queue keeps a copy of received mail.
+        inbox: The inbox's name.
 
     Raises:
         QueryError: The query is invalid.
@@ -47,7 +49,7 @@ def find_messages(
     started = time.perf_counter()
     query = parse_query(text, now=now)
     page = find_page(index, query, domains, outcome, parse_cursor(cursor))
-    messages = [build_message_row(row, now, has_archive=has_archive) for row in page.rows]
+    messages = [build_message_row(row, now, has_archive=has_archive, inbox=inbox) for row in page.rows]
     oldest = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
     return MessageList(
         headline=_headline(messages, page, query, is_first_page=not cursor),

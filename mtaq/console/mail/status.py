@@ -40,7 +40,7 @@ _DISPLAYS: dict[Status, _Display] = {
     "purged": _Display("Purged from the queue", "lost", "purged"),
     "rejected": _Display("Rejected by mtaq", "lost", "refused"),
     "consumed": _Display("Consumed by your script", "plain", "consumed"),
-    "unknown": _Display("Unknown: left the outbox without a result on this host", "plain", "unknown"),
+    "unknown": _Display("Unknown: left its queue without a result on this host", "plain", "unknown"),
 }
 _STATUS_BY_STATE: dict[int, Status] = {
     WAITING: "held", DELIVERED: "delivered", FAILED: "failed", REFUSED: "rejected", CONSUMED: "consumed",
@@ -73,11 +73,19 @@ def last_change_of(row: sqlite3.Row) -> float:
     return float(max(row["last"], row["noted"] or 0))
 
 
-def build_message_row(row: sqlite3.Row, now: datetime, *, has_archive: bool = False) -> MessageRow:
+def is_in_inbox(queue: str | None, inbox: str | None) -> bool:
+    """Return whether a row's *queue* names the inbox. A cancellation cannot keep other mail from its script."""
+    return inbox in (queue or "").split()
+
+
+def build_message_row(
+    row: sqlite3.Row, now: datetime, *, has_archive: bool = False, inbox: str | None = None
+) -> MessageRow:
     """Convert a row of the message index to its response model.
 
     Args:
         has_archive: Whether an archive queue keeps a copy of received mail.
+        inbox: The inbox's name.
     """
     state, cause = row["state"], row["cause"]
     status = _STATUS_BY_CAUSE.get((state, cause), _STATUS_BY_STATE[state])
@@ -99,7 +107,8 @@ def build_message_row(row: sqlite3.Row, now: datetime, *, has_archive: bool = Fa
         sender=row["sender"] or "", site=row["site_name"] or "", outcome=_OUTCOMES[state], status=status,
         hold_reason=cause if status == "held" else None, updated_at=updated_at, next_attempt_at=next_at,
         reply_code=row["code"], enhanced_code=row["enhanced"], reply_text=row["answer"], mx_host=row["host"],
-        source_ip=row["source"], header_message_id=row["header_id"], actions=_list_actions(row, status, has_archive),
+        source_ip=row["source"], header_message_id=row["header_id"],
+        actions=_list_actions(row, status, has_archive, inbox),
         answer=_describe_status(row, status, next_at, now), tone=_DISPLAYS[status].tone,
         duration_s=round(row["last"] - row["at"], 3) if row["attempts"] else None, attempts=row["attempts"] or 0,
         tags=[tag for tag in (row["tags"] or "").split(",") if tag], size_bytes=row["size"],
@@ -125,13 +134,15 @@ def _describe_status(row: sqlite3.Row, status: Status, next_at: datetime | None,
     return label
 
 
-def _list_actions(row: sqlite3.Row, status: Status, has_archive: bool) -> list[MessageAction]:
+def _list_actions(row: sqlite3.Row, status: Status, has_archive: bool, inbox: str | None) -> list[MessageAction]:
     has_id = not row["id"].startswith(SYNTHETIC_ID_PREFIX)
     has_result = status in ("delivered", "failed", "suppressed", "cancelled")
     is_archived = has_archive and row["client"] and (has_result or status == "purged")
+    is_local = status == "awaiting_script" and not is_in_inbox(row["queue"], inbox)
+    is_cancellable = row["state"] == WAITING and status != "cancelling" and not is_local
     applies: dict[MessageAction, object] = {
         "retry": has_id and (status == "deferred" or (status == "held" and row["cause"] in ("full", "storage"))),
-        "cancel": (row["state"] == WAITING and status != "cancelling") or (has_id and status == "dead_letter"),
+        "cancel": is_cancellable or (has_id and status == "dead_letter"),
         "resend": has_id and (status == "dead_letter" or is_archived or (has_result and row["keeps_content"])),
         "suppress": "@" in row["recipient"] and status != "suppressed",
     }

@@ -35,7 +35,14 @@ _SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
 
 
 def find_trace(
-    index: MailIndex, directory: Path, id: str, caller: Viewer, now: datetime, *, has_archive: bool = False
+    index: MailIndex,
+    directory: Path,
+    id: str,
+    caller: Viewer,
+    now: datetime,
+    *,
+    has_archive: bool = False,
+    inbox: str | None = None,
 ) -> tuple[MessageStory, list[TraceStep]] | None:
     """Return the trace of message *id* and its raw steps, or ``None`` if *caller* can see no such message."""
     row, domains = find_visible_message(index, id, caller), caller.domains
@@ -51,7 +58,7 @@ def find_trace(
     match = next((trace for id in ids for trace in traces if trace.message_id == id), None)
     if match is None and row["state"] == REFUSED and traces:
         match = traces[-1]
-    message = build_message_row(row, now, has_archive=has_archive)
+    message = build_message_row(row, now, has_archive=has_archive, inbox=inbox)
     if match is None:
         note = Headline(
             text=f"{message.answer}.",

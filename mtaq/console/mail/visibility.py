@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 
 from mtaq.console.auth.viewer import Viewer
@@ -23,7 +24,7 @@ def is_limited_to_own_mail(caller: Viewer) -> bool:
 
 def find_visible_message(index: MailIndex, id: str, caller: Viewer) -> sqlite3.Row | None:
     """Return the newest message with this ID, or else with this transaction ID, that *caller* may see."""
-    return next(iter(find_by_id(index, id, caller) or _find(index, id, caller, is_exact=False)), None)
+    return next(iter(find_by_id(index, id, caller) or _find(index, id, caller, is_exact=False, limit=1)), None)
 
 
 def find_by_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
@@ -31,7 +32,16 @@ def find_by_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
     return _find(index, id, caller, is_exact=True)
 
 
-def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool) -> list[sqlite3.Row]:
+def find_by_transaction_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
+    """Return the messages of this SMTP transaction, one per recipient, that *caller* may see.
+
+    Other mail is left out, because an application's ``order.1`` need not be related to its ``order``.
+    """
+    pattern = re.compile(rf"{re.escape(id)}\.[1-9][0-9]*")
+    return [row for row in _find(index, id, caller, is_exact=False) if row["client"] and pattern.fullmatch(row["id"])]
+
+
+def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool, limit: int = -1) -> list[sqlite3.Row]:
     if not is_exact and not id.isascii():  # that search has no index
         return []
     conditions = build_conditions(Query(() if is_exact else (Term("id", id.lower()),)), caller.domains)
@@ -42,4 +52,4 @@ def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool) -> list[
         clauses.append(("owner = ?", (owner_of(caller),)))
     where = " AND ".join(sql for sql, _ in clauses)
     statement = f"SELECT {ROW_COLUMNS} FROM messages WHERE {where} ORDER BY +number DESC"  # noqa: S608 - values are bound
-    return index.query(statement if is_exact else f"{statement} LIMIT 1", [v for _, values in clauses for v in values])
+    return index.query(f"{statement} LIMIT {limit}", [v for _, values in clauses for v in values])

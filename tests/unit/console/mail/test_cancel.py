@@ -1,0 +1,167 @@
+"""Which messages a cancellation selects, in the console and on the command line, over an embedded queue."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
+from mtaq.admin.history import record_events
+from mtaq.broker.connect import connection
+from mtaq.broker.port import Broker
+from mtaq.broker.setup import required_queues
+from mtaq.cli.queue.cancel import _find_pending
+from mtaq.config import Settings, load
+from mtaq.console.auth.viewer import Viewer, viewer
+from mtaq.console.health.expiry import ResourceMonitor
+from mtaq.console.mail import departures
+from mtaq.console.mail.cancel import cancel_selected
+from mtaq.console.mail.history_reader import HistoryReader
+from mtaq.console.mail.queries import MessageQueries
+from mtaq.console.mail.selection import MessageSelection
+from mtaq.console.queues.monitor import QueueMonitor
+from mtaq.console.schemas.mail import CancelEffect
+from mtaq.console.snapshot import ConsoleState
+from mtaq.console.stats.traffic import TrafficStats
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
+from mtaq.model.times import utc_now
+from mtaq.runtime.logs import history_directory
+from mtaq.state.audit_log import Author
+from mtaq.telemetry.event_types import MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
+from mtaq.telemetry.pending import PendingMessage
+
+
+class Relay:
+    """A history, its index and the queues, without any workers."""
+
+    def __init__(self, settings: Settings, broker: Broker, index: Path) -> None:
+        self.settings, self.broker = settings, broker
+        self.history = HistoryReader(
+            history_directory(settings), index, size_bytes=1 << 20, age=timedelta(days=1), on_events=lambda _: None
+        )
+        monitor = QueueMonitor(settings)
+        monitor.broker, monitor.depths = broker, {"outbox": None}
+        self.state = ConsoleState(settings, TrafficStats(), monitor, self.history, ResourceMonitor(settings))
+        self.queries = MessageQueries(settings, index, self.history)
+
+    async def record(self, event: Event, id: str | None, recipients: str, **fields: Any) -> None:
+        record = {"message_id": id, "reverse_path": "ada@shop.example", "forward_path": recipients, **fields}
+        record_events(self.settings, event, [record], at=utc_now() - timedelta(minutes=1))
+        assert await self.history.catch_up(60)
+
+    async def receive(self, id: str, recipients: str = "ann@example.com", queue: str = "inbox") -> None:
+        await self.record(MESSAGE_ACCEPTED, id, recipients, queue=queue, peer_ip="192.0.2.1")
+
+    async def publish(self, queue: str, id: str, recipient: str) -> None:
+        body = json.dumps({"message-id": id, "envelope": "ada@shop.example", "recipient": recipient}).encode()
+        await self.broker.publish(queue, QueueMessage(body=body, type=OUTBOX_TYPE), timeout_s=60)
+
+    async def cancel(self, *ids: str, query: str = "", dry_run: bool = True) -> CancelEffect:
+        selection = MessageSelection(ids, query)
+        return await cancel_selected(self.state, self.queries, selection, bounce=False, dry_run=dry_run)
+
+    async def preview_in_cli(self, *ids: str) -> CancelReport:
+        request = CancelRequest(ids=ids)
+
+        async def find() -> list[PendingMessage]:
+            return _find_pending(self.settings, request)
+
+        return await cancel_messages(self.broker, self.settings, request, find, author=Author("", "CLI"), dry_run=True)
+
+    async def preview(self, *ids: str) -> dict[str, str]:
+        """Return the result for each ID, on which the console and the command line must agree."""
+        results = {each.id: each.result for each in (await self.cancel(*ids)).results}
+        assert {each.id: each.result for each in (await self.preview_in_cli(*ids)).messages} == results
+        return dict(results)
+
+
+@pytest.fixture
+async def relay(tmp_path: Path) -> AsyncIterator[Relay]:
+    overrides = [
+        f"--rabbitmq-address=embedded://{tmp_path}/queue", f"--data-directory={tmp_path}",
+        f"--run-directory={tmp_path}", "--rabbitmq-inbox=inbox", "--rabbitmq-local=local",
+    ]  # fmt: skip
+    settings = load(path=None, environ={}, overrides=overrides)
+    async with connection(settings) as broker:
+        await broker.declare(required_queues(settings))
+        result = Relay(settings, broker, tmp_path / "console.db")
+        result.history.start()
+        with contextlib.closing(result.history):
+            assert await result.history.catch_up(60)
+            yield result
+
+
+async def test_the_preview_warns_about_mail_without_an_id(relay: Relay) -> None:
+    """Delivery cannot tell it from other mail with the same envelope."""
+    await relay.record(MESSAGE_INJECTED, None, "ann@example.com", subject="anonymous")
+    await relay.record(MESSAGE_INJECTED, "order", "ann@example.com", subject="named")
+    for subject, has_caution in (("anonymous", True), ("named", False)):
+        effect = await relay.cancel(query=f"subject:{subject}")
+        assert (effect.count, any("message-id" in each.text for each in effect.sentences)) == (1, has_caution)
+
+
+async def test_local_mail_cannot_be_cancelled(relay: Relay) -> None:
+    """Its script would get it anyway."""
+    await relay.receive("a")
+    await relay.receive("b", queue="local")
+    assert await relay.preview("a.1", "b.1") == {"a.1": "cancelled", "b.1": "not_queued"}
+    rows = (await relay.queries.search("")).rows
+    assert {row.id: "cancel" in row.actions for row in rows} == {"a.1": True, "b.1": False}
+
+
+async def test_a_transaction_id_selects_all_its_recipients(relay: Relay) -> None:
+    """An application's ID that only looks like one of a transaction is not selected."""
+    await relay.receive("a", "ann@example.com bob@example.com")
+    await relay.record(MESSAGE_INJECTED, "order.1", "ann@example.com")
+    assert await relay.preview("a", "order") == {"a.1": "cancelled", "a.2": "cancelled", "order": "not_queued"}
+    assert await relay.preview("a.2") == {"a.2": "cancelled"}
+
+
+async def test_a_second_cancellation_counts_nothing(relay: Relay) -> None:
+    """Not even a message that the scan still finds in the outbox."""
+    await relay.receive("a")
+    await relay.record(MESSAGE_INJECTED, "order", "bob@example.com")
+    await relay.publish("outbox", "order", "bob@example.com")
+    assert (await relay.cancel("a.1", "order", dry_run=False)).count == 2
+    assert await relay.preview("a.1", "order") == {"a.1": "not_queued", "order": "not_queued"}
+    assert (await relay.cancel(query="from:ada@shop.example")).count == 0
+
+
+@pytest.mark.parametrize(("dead_letters", "status"), [(1, "consumed"), (2, "unknown")])
+async def test_unread_dead_letters_make_the_status_unknown(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch, dead_letters: int, status: str
+) -> None:
+    """The script may have failed on the message."""
+    monkeypatch.setattr(departures, "MAX_DEAD_LETTERS", 1)
+    await relay.receive("a", queue="local")
+    for number in range(dead_letters):
+        await relay.publish("dead", f"dead-{number}", "bob@example.com")
+    unused_log: Any = None
+    await departures.DepartureWatcher(relay.state, relay.queries, unused_log).check(time.time())
+    assert await relay.history.catch_up(60)
+    assert [row.status for row in (await relay.queries.search("")).rows] == [status]
+
+
+async def test_a_restricted_user_cannot_cancel_or_export_other_mail(relay: Relay) -> None:
+    """Whether it is in the history, in the outbox or a dead letter."""
+    await relay.receive("a", "ann@mine.example bob@other.example")
+    await relay.publish("outbox", "unseen", "bob@other.example")
+    await relay.publish("dead", "dead", "bob@other.example")
+    assert (await relay.cancel(query="from:ada@shop.example")).count == 4
+    token = viewer.set(Viewer("ann", domains=("mine.example",)))
+    try:
+        exported = "".join(relay.queries.export_csv("", "all"))
+        assert (await relay.cancel(query="from:ada@shop.example")).ids == ["a.1"]
+        assert (await relay.cancel("a", "a.2", "unseen", "dead", dry_run=False)).ids == ["a.1"]
+    finally:
+        viewer.reset(token)
+    assert "ann@mine.example" in exported
+    assert "other.example" not in exported
+    assert sorted((await relay.cancel(query="from:ada@shop.example")).ids) == ["a.2", "dead", "unseen"]
