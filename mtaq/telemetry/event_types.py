@@ -201,7 +201,7 @@ MESSAGE_CONSUMED = Event(
 MESSAGE_MISSING = Event(
     "message.missing",
     INFO,
-    "History only: the console saw that a message left the outbox without a result on this host.",
+    "History only: the console saw that a message left its queue without a result on this host.",
     _NOTE,
     share="mail",
 )

@@ -37,10 +37,12 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
     """
     if "operate" not in viewer.get().scopes:
         raise FieldError("", "Reading headers requires the operate role or scope.", 403)
-    rows = [row for row in await queries.select(MessageSelection([id]), limit=1) if "cancel" in row.actions]
+    rows = await queries.select(MessageSelection([id]), limit=1)
+    rows = [row for row in rows if "cancel" in row.actions or row.status == "awaiting_script"]
     if not rows:
         raise FieldError("id", f"Message {id} is not queued.", 404)
     require_broker(state)
+    id = rows[0].id  # a transaction ID lacks the recipient number
     queues, status, recipient = state.settings.queues, rows[0].status, rows[0].recipient
     places = [(queues.rabbitmq_outbox, True), (queues.rabbitmq_outbox, False)]
     if status == "dead_letter":
