@@ -160,6 +160,8 @@ def _explain_failure(dsn_type: DsnType, outcome: Outcome, result: AttemptResult,
         return give_up_reason if result.has_remote_reply else f"{give_up_reason}; {result.description}"
     if result.has_remote_reply:
         return None
+    if result.state == "suppression":  # the description is the operator's private note
+        return "the recipient is on the suppression list"
     last_result = (message.properties.get("results") or [None])[-1]
     if result.state == "process" and result.result == "timeout" and isinstance(last_result, Mapping):
         return f"{result.description}; last error: {last_result.get('description') or last_result.get('result')}"

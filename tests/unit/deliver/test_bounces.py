@@ -111,6 +111,12 @@ def test_the_status_is_of_the_class_that_is_told(ending: AttemptResult, status: 
     assert outcome_of(asked(), ending)["notice"]["status"] == status
 
 
+def test_a_bounce_omits_the_reason_for_a_suppression() -> None:
+    result = AttemptResult(state="suppression", result="error", code=550, description="owes us money", final=True)
+    message = asked()
+    assert b"money" not in build_dsn(decode_outbox(orjson.dumps(message)), outcome_of(message, result)).body
+
+
 def test_a_long_text_is_told_shorter() -> None:
     """The journal's entry is no place for it."""
     before = [{"description": "x" * 10_000_0}]
