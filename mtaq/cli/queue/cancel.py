@@ -107,7 +107,7 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
         messages = [message._asdict() for message in report.messages]
         print(json.dumps({"cancelled": cancelled, "deleted": deleted, "dry-run": dry_run, "messages": messages}))
     else:
-        print(f"{'would cancel' if dry_run else 'cancelled'} {cancelled} messages")
+        print(f"{'would cancel' if dry_run else 'cancelled'} {cancelled} message{'' if cancelled == 1 else 's'}")
         if deleted:
             print(f"{'would delete' if dry_run else 'deleted'} {deleted} dead letters")
         if consumed:

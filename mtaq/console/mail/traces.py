@@ -74,7 +74,11 @@ def find_trace(
 
 
 def _convert_step(step: TraceStep) -> StoryStep:
-    changes = {change.name: change.after for change in step.changed} or None
+    # None means removed, but the history also omits the values of headers and structured properties.
+    changes = {
+        change.name: f"({change.what})" if change.after is None and change.what != "removed" else change.after
+        for change in step.changed
+    } or None
     return StoryStep(
         at=step.at, title=step.title, text=step.text, tone=step.tone or "plain", attempt=step.attempt, changes=changes
     )
