@@ -32,14 +32,19 @@ def record_events(settings: Settings, event: Event, records: Iterable[Record], *
         options.history_size, timedelta(seconds=options.history_age), timedelta(seconds=options.history_dialogues)
     )
     writer = _get_writer(Path(settings.process.data_directory) / "history", limits)
-    common = {"at": at, "event": event.name, "level": LEVEL_NAMES[event.level], "node": settings.process.server_id}
+    common_fields = {
+        "at": at,
+        "event": event.name,
+        "level": LEVEL_NAMES[event.level],
+        "node": settings.process.server_id,
+    }
     hidden = () if options.history_subjects else ("subject",)
     remaining = iter(records)
     while batch := list(islice(remaining, MAX_PENDING)):
         with _write_lock:
             for record in batch:
                 fields = {name: value for name, value in record.items() if value is not None and name not in hidden}
-                writer.pending.append(("mail", common | fields, None))
+                writer.pending.append(("mail", common_fields | fields, None))
             writer.write()
 
 

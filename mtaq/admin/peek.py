@@ -55,8 +55,8 @@ def preview_message(queued: ScannedMessage) -> MessagePreview:
         if mail.properties
         else ("", "", mask_invalid_json(queued.body.decode(errors="replace")))
     )
-    facts = {name: str(value) for name, value in _collect_facts(mail, author) if value not in ("", None)}
-    return MessagePreview(subject, facts, text)
+    details = {name: str(value) for name, value in _collect_facts(mail, author) if value not in ("", None)}
+    return MessagePreview(subject, details, text)
 
 
 def redact_properties(properties: Mapping[str, Any]) -> dict[str, Any]:

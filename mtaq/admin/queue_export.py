@@ -116,7 +116,7 @@ def read_stored_content(queued: ScannedMessage, store: MessageStore | None) -> d
         StoreError: An object is missing or damaged, or the store is unavailable.
     """
     contents = {}
-    for key in _referenced_keys(queued.body, queued.type):
+    for key in _list_referenced_keys(queued.body, queued.type):
         if store is None:
             raise ContentLost(_NO_STORE)
         contents[key.name] = b"".join(store.iter_blocks(key))
@@ -129,7 +129,7 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
     Raises:
         StoreError: An object cannot be restored, so the message must not be published.
     """
-    for key in _referenced_keys(message.queue_message.body, message.queue_message.type):
+    for key in _list_referenced_keys(message.queue_message.body, message.queue_message.type):
         if store is None:
             raise ContentLost(_NO_STORE)
         content = message.stored.get(key.name)
@@ -154,7 +154,7 @@ def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) 
         raise ContentLost(f"the message store already has a different object named {key.name}")
 
 
-def _referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
+def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
     """Return the valid keys of a message's content and attachments, each covering its whole object."""
     try:
         properties = json.loads(body) if b'"key"' in body or b"\0" in body else None  # NUL: UTF-16

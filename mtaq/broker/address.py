@@ -69,8 +69,8 @@ def parse_addresses(text: str) -> BrokerAddress:
     addresses = [_parse_node(part, position) for position, part in enumerate(parts, 1)]
     first = addresses[0]
     for position, other in enumerate(addresses[1:], 2):
-        if _shared_settings(other) != _shared_settings(first):
-            raise _address_error("cluster nodes may differ only in host and port", position)
+        if _get_shared_settings(other) != _get_shared_settings(first):
+            raise _make_address_error("cluster nodes may differ only in host and port", position)
     return RabbitMQAddress(
         nodes=tuple(node for address in addresses for node in address.nodes),
         tls=first.tls,
@@ -83,19 +83,19 @@ def parse_addresses(text: str) -> BrokerAddress:
 
 def _parse_embedded(parts: list[str]) -> EmbeddedAddress:
     if len(parts) > 1:
-        raise _address_error("the embedded queue cannot be combined with other addresses", 2)
+        raise _make_address_error("the embedded queue cannot be combined with other addresses", 2)
     url = _split_url(parts[0], 1)
     if url.netloc or not url.path.startswith("/") or url.query or url.fragment:
-        raise _address_error("expected embedded:///path/to/directory, with three slashes", 1)
+        raise _make_address_error("expected embedded:///path/to/directory, with three slashes", 1)
     return EmbeddedAddress(Path(unquote(url.path)))
 
 
 def _parse_node(text: str, position: int) -> RabbitMQAddress:
     url = _split_url(text, position)
     if url.scheme not in _DEFAULT_PORTS or not url.hostname or url.fragment:
-        raise _address_error(_EXPECTED, position)
+        raise _make_address_error(_EXPECTED, position)
     if "/" in url.path[1:]:
-        raise _address_error("a slash in a virtual host name must be written as %2F", position)
+        raise _make_address_error("a slash in a virtual host name must be written as %2F", position)
     return RabbitMQAddress(
         nodes=((url.hostname, _parse_port(url, position)),),
         tls=url.scheme == "amqps",
@@ -110,23 +110,23 @@ def _split_url(text: str, position: int) -> SplitResult:
     try:
         return urlsplit(text)
     except ValueError:
-        raise _address_error(_EXPECTED, position) from None
+        raise _make_address_error(_EXPECTED, position) from None
 
 
 def _parse_port(url: SplitResult, position: int) -> int:
     try:
         port = url.port
     except ValueError:
-        raise _address_error("the port must be a number from 1 to 65535", position) from None
+        raise _make_address_error("the port must be a number from 1 to 65535", position) from None
     if port == 0:
-        raise _address_error("the port must be a number from 1 to 65535", position)
+        raise _make_address_error("the port must be a number from 1 to 65535", position)
     return port if port is not None else _DEFAULT_PORTS[url.scheme]
 
 
-def _shared_settings(address: RabbitMQAddress) -> tuple[object, ...]:
+def _get_shared_settings(address: RabbitMQAddress) -> tuple[object, ...]:
     return (address.tls, address.user, address.password, address.vhost, address.parameters)
 
 
-def _address_error(problem: str, position: int) -> ConfigError:
+def _make_address_error(problem: str, position: int) -> ConfigError:
     prefix = f"address {position}: " if position > 1 else ""
     return ConfigError(prefix + problem, key=_KEY)

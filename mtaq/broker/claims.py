@@ -101,12 +101,12 @@ class Claims:
     def increment_count(self, key: bytes) -> None:
         """Count one more message under *key*."""
         _COUNTER_SLOT.pack_into(
-            self._counters, _counter_offset(key), key[24:28], (self.get_count(key) + 1) & 0xFFFFFFFF
+            self._counters, _get_counter_offset(key), key[24:28], (self.get_count(key) + 1) & 0xFFFFFFFF
         )
 
     def get_count(self, key: bytes) -> int:
         """Return the number of messages counted under *key*, or 0 if its slot was reused."""
-        fingerprint, count = _COUNTER_SLOT.unpack_from(self._counters, _counter_offset(key))
+        fingerprint, count = _COUNTER_SLOT.unpack_from(self._counters, _get_counter_offset(key))
         return int(count) if fingerprint == key[24:28] else 0
 
     def close(self) -> None:
@@ -119,7 +119,7 @@ class Claims:
         self._locks.close()
 
 
-def _counter_offset(key: bytes) -> int:
+def _get_counter_offset(key: bytes) -> int:
     return int.from_bytes(key[28:32], "big") % _COUNTER_SLOTS * _COUNTER_SLOT.size
 
 

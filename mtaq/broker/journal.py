@@ -42,7 +42,7 @@ CREATE TABLE probe (content BLOB);
 INSERT INTO probe VALUES (zeroblob(65536));
 """
 _INSERT = "INSERT OR REPLACE INTO entries VALUES {}"
-_SETTLE = "UPDATE entries SET settled = 1 WHERE key IN ({})"
+_SETTLE_SQL = "UPDATE entries SET settled = 1 WHERE key IN ({})"
 #: Rows per statement. Each row count needs its own entry in Python's cache of 128 prepared statements.
 _MAX_ROWS = 50
 _PRUNE = """
@@ -175,7 +175,7 @@ class _JournalStore:
                     )
                 else:
                     connection.execute(
-                        _SETTLE.format(",".join("?" * len(chunk))), [operation.key for operation in chunk]
+                        _SETTLE_SQL.format(",".join("?" * len(chunk))), [operation.key for operation in chunk]
                     )
                 results += [None] * len(chunk)
         return results

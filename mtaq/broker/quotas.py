@@ -35,7 +35,7 @@ CREATE TABLE usage (
     PRIMARY KEY (account, minute)
 ) WITHOUT ROWID
 """
-_SUM = "SELECT account, sum(recipients * (minute >= :hour)), sum(recipients) FROM usage WHERE minute >= :day"
+_SUM_USAGE_SQL = "SELECT account, sum(recipients * (minute >= :hour)), sum(recipients) FROM usage WHERE minute >= :day"
 _ADD = (
     "INSERT INTO usage VALUES (?, ?, ?)"
     " ON CONFLICT (account, minute) DO UPDATE SET recipients = recipients + excluded.recipients"
@@ -95,20 +95,22 @@ class QuotaStore:
         self._directory = data_directory / "quotas"
         self._clock = clock
         self._committer: GroupCommit[_Operation, Any] = GroupCommit(
-            _UsageTable(self._directory, self._current_minute), name=f"sender quotas {self._directory}"
+            _UsageTable(self._directory, self._get_current_minute), name=f"sender quotas {self._directory}"
         )
         self._start_task: asyncio.Task[None] | None = None
 
     async def usage(self, quota: Quota) -> QuotaUsage:
         """Return the usage of one account."""
-        usage: dict[str, QuotaUsage] = await self._execute(_Operation("read", quota, self._current_minute()))
+        usage: dict[str, QuotaUsage] = await self._execute(_Operation("read", quota, self._get_current_minute()))
         return usage.get(quota.account, QuotaUsage())
 
     async def all_usage(self) -> dict[str, QuotaUsage]:
         """Return the usage of every account that was charged in the last 24 hours."""
         if not (self._directory / _FILE).exists():
             return {}
-        usage: dict[str, QuotaUsage] = await self._execute(_Operation("read", Quota("", 0, 0), self._current_minute()))
+        usage: dict[str, QuotaUsage] = await self._execute(
+            _Operation("read", Quota("", 0, 0), self._get_current_minute())
+        )
         return usage
 
     async def charge(self, quota: Quota, recipients: int) -> QuotaCharge:
@@ -117,7 +119,7 @@ class QuotaStore:
         Raises:
             QuotaExceeded: They do not fit.
         """
-        minute = self._current_minute()
+        minute = self._get_current_minute()
         await self._execute(_Operation("charge", quota, minute, recipients))
         return QuotaCharge(quota.account, minute, recipients)
 
@@ -131,7 +133,7 @@ class QuotaStore:
             await asyncio.wait([self._start_task])
         await self._committer.close()
 
-    def _current_minute(self) -> int:
+    def _get_current_minute(self) -> int:
         return int(self._clock() // 60)
 
     async def _execute(self, operation: _Operation) -> Any:
@@ -148,7 +150,7 @@ class _UsageTable:
 
     def __init__(self, directory: Path, current_minute: Callable[[], int]) -> None:
         self._directory = directory
-        self._current_minute = current_minute
+        self._get_current_minute = current_minute
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
         self._prune_at = 0.0
@@ -175,7 +177,7 @@ class _UsageTable:
 
     def _prune(self, connection: sqlite3.Connection) -> None:
         if (now := time.monotonic()) >= self._prune_at:
-            connection.execute("DELETE FROM usage WHERE minute < ?", (self._current_minute() - _DAY_MINUTES,))
+            connection.execute("DELETE FROM usage WHERE minute < ?", (self._get_current_minute() - _DAY_MINUTES,))
             self._prune_at = now + _PRUNE_EVERY_S
 
     def close(self) -> None:
@@ -209,6 +211,6 @@ def _apply(connection: sqlite3.Connection, operation: _Operation) -> object:
 def _read_usage(connection: sqlite3.Connection, operation: _Operation) -> dict[str, QuotaUsage]:
     """Return the usage of the operation's account, or of all accounts if it names none."""
     account, minute = operation.quota.account, operation.minute
-    query = f"{_SUM} {'AND account = :account' if account else ''} GROUP BY account"
+    query = f"{_SUM_USAGE_SQL} {'AND account = :account' if account else ''} GROUP BY account"
     rows = connection.execute(query, {"account": account, "hour": minute - _HOUR_MINUTES, "day": minute - _DAY_MINUTES})
     return {name: QuotaUsage(hour, day) for name, hour, day in rows}

@@ -91,7 +91,7 @@ class SqliteFile:
                 os.close(open_private(self._path))
             connection = sqlite3.connect(self._path, timeout=_BUSY_TIMEOUT_MS / 1000, isolation_level=None)
             try:
-                for pragma in (*_PRAGMAS, *_wal_limit_pragmas(self._path.parent)):
+                for pragma in (*_PRAGMAS, *_build_wal_limit_pragmas(self._path.parent)):
                     connection.execute(f"PRAGMA {pragma}").fetchall()
                 self._check_format(connection)
                 self._guard = SqliteGuard(self._path)
@@ -176,7 +176,7 @@ class SqliteFile:
                 guard.close()
 
 
-def _wal_limit_pragmas(directory: Path) -> tuple[str, str]:
+def _build_wal_limit_pragmas(directory: Path) -> tuple[str, str]:
     reserve_bytes = measure_disk_space(directory).reserve_bytes
     pages = min(_MAX_WAL_PAGES, max(1, reserve_bytes // 16 // _PAGE_BYTES))
     return f"wal_autocheckpoint = {pages}", f"journal_size_limit = {min(_MAX_WAL_BYTES, reserve_bytes // 4)}"

@@ -60,7 +60,7 @@ def _collect_candidates(
 
 def render_bash() -> str:
     """Return the script for bash."""
-    return _BASH.replace("CASES\n", _render_cases(lambda candidate: candidate.text, "found='{}'"))
+    return _BASH_SCRIPT.replace("CASES\n", _render_cases(lambda candidate: candidate.text, "found='{}'"))
 
 
 def render_zsh() -> str:
@@ -73,7 +73,7 @@ def render_zsh() -> str:
             else candidate.text
         )
 
-    return _ZSH.replace("CASES\n", _render_cases(format_candidate, "found=({})"))
+    return _ZSH_SCRIPT.replace("CASES\n", _render_cases(format_candidate, "found=({})"))
 
 
 def render_fish() -> str:
@@ -85,7 +85,7 @@ def render_fish() -> str:
             for candidate in candidates
         )
         lines.append(f"        case '{prefix}'\n            printf '%s\\n' {joined}\n")
-    return _FISH.replace("CASES\n", "".join(lines))
+    return _FISH_SCRIPT.replace("CASES\n", "".join(lines))
 
 
 def _render_cases(format_candidate: Callable[[CompletionCandidate], str], assignment_template: str) -> str:
@@ -99,7 +99,7 @@ def _shell_quote(text: str) -> str:
     return "'" + text.replace("'", "’") + "'"
 
 
-_BASH = """\
+_BASH_SCRIPT = """\
 # Completion for bash: source this file, or put it in /etc/bash_completion.d/.
 
 _mtaq_words() {
@@ -129,7 +129,7 @@ _mtaq() {
 complete -o default -F _mtaq mtaq
 """
 
-_ZSH = """\
+_ZSH_SCRIPT = """\
 #compdef mtaq
 # Completion for zsh: put this file as _mtaq into a directory in $fpath, or source it after compinit.
 
@@ -166,7 +166,7 @@ else
 fi
 """
 
-_FISH = """\
+_FISH_SCRIPT = """\
 # Completion for fish: put this file as mtaq.fish into ~/.config/fish/completions/.
 
 function __mtaq_words

@@ -26,7 +26,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         commands, "show", _show, "print the effective values and where each came from; passwords are masked"
     )
     _add_static_command(commands, "example", _example, "print a configuration file with every key")
-    _add_static_command(commands, "docs", _docs, "print the reference of all keys")
+    _add_static_command(commands, "docs", _print_docs, "print the reference of all keys")
 
 
 CommandHandler = Callable[[argparse.Namespace], int]
@@ -87,6 +87,6 @@ def _example(_args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _docs(_args: argparse.Namespace) -> int:
+def _print_docs(_args: argparse.Namespace) -> int:
     sys.stdout.write(render_reference())
     return exits.OK

@@ -31,7 +31,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = COMMANDS["completion"].summary
     parser = subparsers.add_parser("completion", help=summary, description=summary)
     parser.add_argument("shell", metavar="SHELL", choices=SHELLS, help=", ".join(SHELLS))
-    parser.set_defaults(func=_completion)
+    parser.set_defaults(func=_print_completion_script)
 
 
 def format_overview() -> str:
@@ -57,6 +57,6 @@ def _help(args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _completion(args: argparse.Namespace) -> int:
+def _print_completion_script(args: argparse.Namespace) -> int:
     sys.stdout.write(files("mtaq").joinpath("share", f"completion.{args.shell}").read_text(encoding="utf-8"))
     return exits.OK

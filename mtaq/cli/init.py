@@ -55,10 +55,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         default=Path("/"),
         help=("install under this root directory, e.g. for an image"),
     )
-    parser.set_defaults(func=_init)
+    parser.set_defaults(func=_run_init)
 
 
-def _init(args: argparse.Namespace) -> int:
+def _run_init(args: argparse.Namespace) -> int:
     try:
         return (
             _init_local(args.folder.absolute(), script=args.script)
@@ -84,7 +84,7 @@ def _init_system(root: Path, script: bool) -> int:
             file=sys.stderr,
         )
         return exits.CONFIG
-    etc, program = root / "etc", _executable_path()
+    etc, program = root / "etc", _find_executable_path()
     for name in ("var/lib/mtaq", "var/log/mtaq"):
         _create_directory(root / name, 0o750, owner)
     _create_directory(etc / "mtaq", 0o755)
@@ -120,7 +120,7 @@ def _init_local(directory: Path, *, script: bool) -> int:
     for system_path, name in _LOCAL_PATHS.items():
         text = text.replace(system_path, f"{directory}{name}")
     _create_directory(directory, 0o700)
-    configuration, program = directory / "mtaq.conf", _executable_path()
+    configuration, program = directory / "mtaq.conf", _find_executable_path()
     _write_if_missing(configuration, text, 0o600)
     if script:
         _write_if_missing(directory / "inbox_to_outbox.py", _read_example_script())
@@ -151,7 +151,7 @@ def _scan_passwd(path: Path) -> Iterator[tuple[int, int]]:
             yield int(fields[2]), int(fields[3])
 
 
-def _executable_path() -> Path:
+def _find_executable_path() -> Path:
     """Return the path of mtaq in its environment, without resolving directory symlinks to a specific version."""
     invoked_path = Path(sys.argv[0]).absolute()
     # Follow a link such as /usr/local/bin/mtaq: the units also need the environment's python.

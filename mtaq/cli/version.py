@@ -20,7 +20,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _version(_args: argparse.Namespace) -> int:
     python = f"{platform.python_implementation()} {platform.python_version()}"
-    print(f"mtaq {__version__} ({python}, {_event_loop()}{', compiled' if is_compiled() else ''})")
+    print(f"mtaq {__version__} ({python}, {_describe_event_loop()}{', compiled' if is_compiled() else ''})")
     return exits.OK
 
 
@@ -29,7 +29,7 @@ def is_compiled() -> bool:
     return find_spec("mtaq.hot_path__mypyc") is not None
 
 
-def _event_loop() -> str:
+def _describe_event_loop() -> str:
     try:
         return f"uvloop {version('uvloop')}"
     except PackageNotFoundError:

@@ -14,7 +14,7 @@ import orjson
 from mtaq.model.codec import encode_content
 from mtaq.model.coercion import coerce_properties
 
-_BYTES = (bytes, bytearray, memoryview)
+_BYTES_TYPES = (bytes, bytearray, memoryview)
 
 
 def encode_json(properties: Mapping[str, Any]) -> bytes:
@@ -25,7 +25,7 @@ def encode_json(properties: Mapping[str, Any]) -> bytes:
     """
     document = dict(properties)
     mime = document.get("mime")
-    if isinstance(mime, _BYTES):
+    if isinstance(mime, _BYTES_TYPES):
         del document["mime"]
         document.pop("mime-base64", None)
         document.update([encode_content(bytes(mime))])
@@ -35,7 +35,7 @@ def encode_json(properties: Mapping[str, Any]) -> bytes:
 
 
 def _encode_attachment(attachment: Any) -> Any:
-    if isinstance(attachment, Mapping) and isinstance(data := attachment.get("data"), _BYTES):
+    if isinstance(attachment, Mapping) and isinstance(data := attachment.get("data"), _BYTES_TYPES):
         return {**attachment, "data": base64.b64encode(data).decode("ascii")}
     return attachment
 
@@ -43,7 +43,7 @@ def _encode_attachment(attachment: Any) -> Any:
 def _to_json_value(value: object) -> object:
     if isinstance(value, Decimal):
         return format(value, "f")
-    if isinstance(value, _BYTES):
+    if isinstance(value, _BYTES_TYPES):
         return bytes(value).decode()
     if isinstance(value, Mapping):
         return dict(value)

@@ -46,7 +46,7 @@ REDELIVERED_HEADER = "redelivered"  #: an earlier copy may have been acted on
 DUE_HEADER = "due"  #: retry time, in Unix milliseconds
 RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
 
-_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
+_UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
 #: Called with the exception raised in a message's block; returns whether to suppress it.
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
@@ -135,7 +135,7 @@ class Message(MutableMapping[str, Any]):
 
         Corrupt content raises an error instead of yielding the last chunk.
         """
-        stored = self._stored_content()
+        stored = self._get_stored_content()
         if stored is None:
             yield decode_content(self._properties)
         else:
@@ -146,7 +146,7 @@ class Message(MutableMapping[str, Any]):
 
     async def stream(self) -> AsyncIterator[bytes]:
         """Yield the content in chunks; the async version of ``blocks``."""
-        stored = self._stored_content()
+        stored = self._get_stored_content()
         if stored is None:
             yield decode_content(self._properties)
             return
@@ -156,7 +156,7 @@ class Message(MutableMapping[str, Any]):
         async for block in store.stream(key):
             yield block
 
-    def _stored_content(self) -> tuple[bytes, MessageStore, StoredKey] | None:
+    def _get_stored_content(self) -> tuple[bytes, MessageStore, StoredKey] | None:
         """Return the headers, store and key of stored content, or ``None`` if the content is inline."""
         properties = self._properties
         if not is_stored(properties):
@@ -297,7 +297,7 @@ class Message(MutableMapping[str, Any]):
 
     def derived_id(self, queue: str, purpose: str) -> str | None:
         """Return an AMQP message_id derived from ``origin``, or ``None`` if the origin is unknown."""
-        return str(uuid.uuid5(_NAMESPACE, f"{self.origin}\n{queue}\n{purpose}")) if self.origin else None
+        return str(uuid.uuid5(_UUID_NAMESPACE, f"{self.origin}\n{queue}\n{purpose}")) if self.origin else None
 
     def enter_block(self) -> None:
         """Allow ``forward``; called at the start of the message's or its batch's ``with`` block."""

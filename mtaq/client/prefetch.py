@@ -75,28 +75,28 @@ class PrefetchBuffer:
         if not self._is_adaptive or len(delivery.body) * DEFAULT_PREFETCH <= MAX_BUFFERED_BYTES:
             return
         self._saw_large_message = True
-        if self._reduced_count() < self._count:
+        if self._compute_reduced_count() < self._count:
             self._wakeup.set()
             if self._adapter is None or self._adapter.done():
-                self._adapter = asyncio.create_task(self._adapt())
+                self._adapter = asyncio.create_task(self._adapt_prefetch_count())
 
-    def _reduced_count(self) -> int:
+    def _compute_reduced_count(self) -> int:
         """Return the count that fits the limit. A restart redelivers messages, so it must at least halve the count."""
         if self._size_bytes <= MAX_BUFFERED_BYTES:
             return self._count
         count = max(2, self._deliveries.qsize() * MAX_BUFFERED_BYTES // self._size_bytes)
         return count if count <= self._count // 2 else self._count
 
-    async def _adapt(self) -> None:
+    async def _adapt_prefetch_count(self) -> None:
         """Lower the count while messages are large, and return once it is restored."""
         while not self._stopping:
             self._wakeup.clear()
-            if (count := self._reduced_count()) < self._count:
-                await self._restart(count)
+            if (count := self._compute_reduced_count()) < self._count:
+                await self._restart_consumer(count)
             elif self._count == DEFAULT_PREFETCH:
                 return
             elif not self._saw_large_message and self._size_bytes < MAX_BUFFERED_BYTES // 2:
-                await self._restart(DEFAULT_PREFETCH)
+                await self._restart_consumer(DEFAULT_PREFETCH)
             else:
                 self._saw_large_message = False
                 with contextlib.suppress(TimeoutError):
@@ -108,7 +108,7 @@ class PrefetchBuffer:
                 await self._consumer.stop()
                 self._consumer = None
 
-    async def _restart(self, count: int) -> None:
+    async def _restart_consumer(self, count: int) -> None:
         self._count = count
         await self._stop_consumer()
         if not self._stopping:

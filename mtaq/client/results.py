@@ -66,7 +66,7 @@ class DeliveryResult:
             last = message["results"][-1]
             return cls(
                 recipient=message.recipient,
-                state=_delivery_state(message, last),
+                state=_get_delivery_state(message, last),
                 code=last.get("code") or 0,
                 text=last.get("description") or "",
                 category=last.get("category") or "",
@@ -92,7 +92,7 @@ class DeliveryResult:
         return await self.message.__aexit__(exc_type, error, traceback)
 
 
-def _delivery_state(message: Message, last: Mapping[str, Any]) -> State:
+def _get_delivery_state(message: Message, last: Mapping[str, Any]) -> State:
     outcome = message.consumed.headers.get(OUTCOME_HEADER)
     for state in get_args(State):
         if state == outcome:

@@ -54,13 +54,13 @@ def make_message(source: MessageSource, **properties: Any) -> Message:
         ValueError: The email names no recipient, and ``recipient`` is not given.
     """
     overrides = {name.replace("_", "-"): value for name, value in properties.items()}
-    document = dict(source) if isinstance(source, Mapping) else _email_properties(source, overrides)
+    document = dict(source) if isinstance(source, Mapping) else _build_email_properties(source, overrides)
     document = {"message-id": f"test.{uuid.uuid4().hex}-1", **document, **overrides}
     delivery = _Delivery("inbox", _encode_inbox_message(document))
-    return Message(delivery, orjson.loads(delivery.body), _propagate)
+    return Message(delivery, orjson.loads(delivery.body), _propagate_error)
 
 
-def _email_properties(source: str | os.PathLike[str] | bytes, overrides: Mapping[str, Any]) -> dict[str, Any]:
+def _build_email_properties(source: str | os.PathLike[str] | bytes, overrides: Mapping[str, Any]) -> dict[str, Any]:
     raw = source if isinstance(source, bytes) else Path(source).read_bytes()
     raw = raw.removeprefix(b"\xef\xbb\xbf").lstrip(b"\r\n")
     content = normalize_line_endings(raw.partition(b"\n")[2] if raw.startswith(b"From ") else raw)  # mbox separator
@@ -155,7 +155,7 @@ def _encode_inbox_message(properties: Mapping[str, Any]) -> QueueMessage:
     return QueueMessage(body=encode_json(properties), type=INBOX_TYPE, correlation_id=correlation_id(properties))
 
 
-async def _propagate(message: Message, error: Exception) -> bool:
+async def _propagate_error(message: Message, error: Exception) -> bool:
     return False
 
 
@@ -213,7 +213,7 @@ class _MemoryBroker:
     async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         if queue not in self._queues:
             raise UnconfirmedPublish(f"queue {queue} does not exist; declare it, or pass queues=[{queue!r}]")
-        published = PublishedMessage(self.add(queue, message), orjson.loads(message.body), _propagate)
+        published = PublishedMessage(self.add(queue, message), orjson.loads(message.body), _propagate_error)
         published.delay = timedelta(seconds=delay_s)
         self.published[queue].append(published)
 

@@ -175,14 +175,14 @@ def broker_addresses(text: str) -> tuple[str, ...]:
             "the embedded queue cannot be combined with other addresses; expected one embedded:/// "
             "URL, or only amqp URLs"
         )
-    if len({_shared_url_parts(address) for address in urls}) > 1:
+    if len({_get_shared_url_parts(address) for address in urls}) > 1:
         raise ValueError(
             "cluster node URLs may differ only in host and port; expected the same credentials, vhost and parameters"
         )
     return tuple(urls)
 
 
-def _shared_url_parts(address: str) -> tuple[str, str, str, str]:
+def _get_shared_url_parts(address: str) -> tuple[str, str, str, str]:
     parts = urlsplit(address)
     return parts.scheme, parts.netloc.rpartition("@")[0], parts.path.strip("/"), parts.query
 

@@ -38,7 +38,7 @@ def check_ports(draft: DraftSettings, problems: ConfigProblems) -> None:
             )
             problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     for port in sorted(set(listen.smtp_port) & set(listen.smtp_secure_port)):
-        problem = f"port {port} is also in smtp-port; expected each port in one of the lists"
+        problem = f"port {port} is also in smtp-port; expected each port in only one of the two lists"
         draft.report_error(problems, problem, "smtp-secure-port")
     if metrics is not None and metrics.port in draft.ports():
         draft.report_error(problems, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")

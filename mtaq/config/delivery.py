@@ -36,7 +36,7 @@ TlsPolicyName = Literal["dane", "mta-sts"]
 _tls_policy: Callable[[str], TlsPolicyName] = choice("dane", "mta-sts")
 
 
-def _tls_policies(text: str) -> tuple[TlsPolicyName, ...]:
+def _parse_tls_policies(text: str) -> tuple[TlsPolicyName, ...]:
     """Parse comma-separated TLS policy names, dropping duplicates."""
     return tuple(dict.fromkeys(map(_tls_policy, split_list(text, ","))))
 
@@ -128,7 +128,8 @@ class DeliverOptions:
             "verifying the certificate, and falls back to plaintext if the handshake fails. `required` never "
             "sends in plaintext. `verified` also verifies the certificate against the hostname.")
     delivery_tls_policies: tuple[TlsPolicyName, ...] = option(
-        _tls_policies, "dane,mta-sts", unit="keywords, `,`", reload=True, rfc="RFC 7672, RFC 8461", example="mta-sts",
+        _parse_tls_policies, "dane,mta-sts", unit="keywords, `,`", reload=True, rfc="RFC 7672, RFC 8461",
+        example="mta-sts",
         doc="Recipient domain TLS policies to enforce: `dane` (requires `dns-trust-ad`) and `mta-sts`. They can "
             "raise the level set by `delivery-security`, unless that is `optional`. Empty disables both.")
     tls_report_from: str | None = option(

@@ -74,13 +74,13 @@ def _user_can_read(user: str, path: str) -> bool:
     return _has_access(user, "-r", path)
 
 
-_ACCESS = {"-r": os.R_OK, "-w": os.W_OK, "-x": os.X_OK}
+_ACCESS_MODES = {"-r": os.R_OK, "-w": os.W_OK, "-x": os.X_OK}
 
 
 def _has_access(user: str | None, flag: str, path: str) -> bool:
     """Test access as *user*, so that parent directory permissions and ACLs are taken into account."""
     if not user or os.geteuid() != 0:
-        return os.access(path, _ACCESS[flag])
+        return os.access(path, _ACCESS_MODES[flag])
     try:
         account = pwd.getpwnam(user)
     except KeyError:

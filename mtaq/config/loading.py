@@ -79,7 +79,7 @@ def _read_assignments(
 
 def _raise_if_errors(problems: ConfigProblems) -> None:
     if problems.errors:
-        errors = sorted(problems.errors, key=lambda error: (_source_order(error.source), error.line or 0))
+        errors = sorted(problems.errors, key=lambda error: (_rank_source(error.source), error.line or 0))
         raise ConfigErrors(errors, problems.warnings)
 
 
@@ -131,5 +131,5 @@ def _run_checks(draft: DraftSettings, invalid_keys: set[str], problems: ConfigPr
             check(draft, problems)
 
 
-def _source_order(source: str) -> int:
+def _rank_source(source: str) -> int:
     return {ENVIRONMENT: 1, COMMAND_LINE: 2}.get(source, 0)

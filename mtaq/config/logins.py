@@ -107,7 +107,9 @@ AuthBackendConfig = (
 )
 """The configuration of one authentication backend."""
 
-_SCHEMES = "hardcoded://, ldap://, ldaps://, radius://, users://, http://, https://, file:/// or exec:///"
+_SUPPORTED_SCHEMES_TEXT = (
+    "hardcoded://, ldap://, ldaps://, radius://, users://, http://, https://, file:/// or exec:///"
+)
 _find_bad_escape = re.compile("%(?![0-9A-Fa-f]{2})").search
 _find_control = re.compile("[\\x00-\\x1f\\x7f-\\x9f]").search
 _DEFAULT_PORTS = {"ldap": 389, "ldaps": 636, "radius": 1812}
@@ -135,7 +137,7 @@ def _parse_backend(url: str) -> AuthBackendConfig:
     scheme, slashes, rest = url.partition("://")
     parse = _PARSERS.get(scheme)
     if not slashes or parse is None:
-        raise ValueError(f"unknown scheme; expected {_SCHEMES} (encode a space as %20)")
+        raise ValueError(f"unknown scheme; expected {_SUPPORTED_SCHEMES_TEXT} (encode a space as %20)")
     return parse(scheme, rest)
 
 
@@ -146,7 +148,7 @@ def _parse_hardcoded(_scheme: str, rest: str) -> HardcodedAuthConfig:
         if not user or not colon or not password or ":" in password:
             raise ValueError("expected hardcoded://user:password,user2:password2 (encode , as %2C and : as %3A)")
         if _percent_decode(user) in passwords:
-            raise ValueError("a user is given twice; expected one password for each")
+            raise ValueError("a user is given twice; expected one password per user")
         passwords[_percent_decode(user)] = _percent_decode(password)
     return HardcodedAuthConfig(tuple(passwords.items()))
 
@@ -155,7 +157,9 @@ def _parse_ldap(scheme: str, rest: str) -> LdapAuthConfig:
     parts = _split_url(scheme, rest)
     base_dn = _percent_decode(parts.path.removeprefix("/")) if len(parts.path) > 1 else ""
     if not parts.hostname or "@" in parts.netloc or "=" not in base_dn or parts.query or parts.fragment:
-        raise ValueError(f"expected {scheme}://host:{_DEFAULT_PORTS[scheme]}/ou=people,dc=example,dc=com")
+        raise ValueError(
+            f"invalid LDAP URL; expected {scheme}://host:{_DEFAULT_PORTS[scheme]}/ou=people,dc=example,dc=com"
+        )
     return LdapAuthConfig(parts.hostname, parts.port or _DEFAULT_PORTS[scheme], scheme == "ldaps", base_dn)
 
 
@@ -163,10 +167,12 @@ def _parse_radius(scheme: str, rest: str) -> RadiusAuthConfig:
     parts = _split_url(scheme, rest)
     has_extra_parts = parts.path not in ("", "/") or parts.query or parts.fragment
     if not parts.hostname or not parts.username or not parts.password or parts.netloc.count("@") > 1 or has_extra_parts:
-        raise ValueError("expected radius://identifier:secret@host:1812 (encode @ as %40, / as %2F, # as %23)")
+        raise ValueError(
+            "invalid RADIUS URL; expected radius://identifier:secret@host:1812 (encode @ as %40, / as %2F, # as %23)"
+        )
     identifier = _percent_decode(parts.username)
     if len(identifier.encode()) > 253:
-        raise ValueError("expected an identifier of at most 253 bytes")
+        raise ValueError("the RADIUS identifier is too long; expected an identifier of at most 253 bytes")
     return RadiusAuthConfig(
         identifier, _percent_decode(parts.password), parts.hostname, parts.port or _DEFAULT_PORTS[scheme]
     )
@@ -175,14 +181,17 @@ def _parse_radius(scheme: str, rest: str) -> RadiusAuthConfig:
 def _parse_users(_scheme: str, rest: str) -> SystemAuthConfig:
     patterns = tuple(_percent_decode(item) for item in rest.split(",") if item)
     if not patterns:
-        raise ValueError("expected users://user1,user2,client*")
+        raise ValueError("invalid user list; expected names or patterns, as in users://user1,user2,client*")
     return SystemAuthConfig(patterns)
 
 
 def _parse_http(scheme: str, rest: str) -> HttpAuthConfig:
     parts = _split_url(scheme, rest)
     if not parts.hostname or "@" in parts.netloc or parts.fragment or not f"{scheme}://{rest}".isascii():
-        raise ValueError(f"expected {scheme}://host/path without credentials; the client's credentials are sent")
+        raise ValueError(
+            f"invalid URL; expected {scheme}://host/path in ASCII, without a fragment or credentials "
+            "(mtaq sends the SMTP client's username and password to this URL)"
+        )
     return HttpAuthConfig(f"{scheme}://{rest}")
 
 
@@ -196,7 +205,7 @@ def _parse_exec(_scheme: str, rest: str) -> ExecAuthConfig:
 
 def _parse_path(scheme: str, rest: str) -> str:
     if not rest.startswith("/") or rest.endswith("/"):
-        raise ValueError(f"expected {scheme}:/// and an absolute path: {scheme}:///etc/mtaq/users")
+        raise ValueError(f"invalid path; expected an absolute path to a file, as in {scheme}:///etc/mtaq/users")
     return _percent_decode(rest)
 
 
@@ -220,7 +229,7 @@ def _split_url(scheme: str, rest: str) -> SplitResult:
             return parts
     except ValueError:
         pass
-    raise ValueError(f"expected {scheme}:// with a host and an optional port from 1 to 65535")
+    raise ValueError(f"invalid host or port; expected {scheme}:// with a host and an optional port from 1 to 65535")
 
 
 def _percent_decode(text: str) -> str:

@@ -15,9 +15,9 @@ import idna
 from mtaq.config.values import queue_name, split_list
 from mtaq.model.address import Address
 
-_ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
+_ATOM_PATTERN = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+"
 _LABEL = r"(?![^.]{64})[A-Za-z0-9]+(?:-+[A-Za-z0-9]+)*"
-_MAILBOX = re.compile(rf"({_ATOM}(?:\.{_ATOM})*)@({_LABEL}(?:\.{_LABEL})*)")
+_MAILBOX = re.compile(rf"({_ATOM_PATTERN}(?:\.{_ATOM_PATTERN})*)@({_LABEL}(?:\.{_LABEL})*)")
 _MAX_TAG_LENGTH = 255
 
 

@@ -27,7 +27,7 @@ CHECKS: tuple[Check, ...] = get_args(Check)
 Keyword = TypeVar("Keyword", bound=str)
 
 
-def _subset_of(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...]]:
+def _make_subset_parser(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...]]:
     """Return a parser for a comma-separated subset of *choices*. The result keeps the order of *choices*."""
     parse_choice = choice(*choices)
 
@@ -38,10 +38,10 @@ def _subset_of(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...]]:
     return parse
 
 
-checks: Callable[[str], tuple[Check, ...]] = _subset_of(*CHECKS)
-rejects: Callable[[str], tuple[RejectingCheck, ...]] = _subset_of(*get_args(RejectingCheck))
-auth_results: Callable[[str], tuple[RecipientClass, ...]] = _subset_of(*get_args(RecipientClass))
-_parse_repair_list: Callable[[str], tuple[Repair, ...]] = _subset_of(*REPAIRS)
+checks: Callable[[str], tuple[Check, ...]] = _make_subset_parser(*CHECKS)
+rejects: Callable[[str], tuple[RejectingCheck, ...]] = _make_subset_parser(*get_args(RejectingCheck))
+auth_results: Callable[[str], tuple[RecipientClass, ...]] = _make_subset_parser(*get_args(RecipientClass))
+_parse_repair_list: Callable[[str], tuple[Repair, ...]] = _make_subset_parser(*REPAIRS)
 
 
 def repairs(text: str) -> tuple[Repair, ...]:

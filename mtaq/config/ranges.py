@@ -74,7 +74,7 @@ class IpRanges:
         v6 = collapse_addresses(network for network in self.networks if isinstance(network, IPv6Network))
         return (
             sum(network.num_addresses for network in v4) >= 2**31
-            or sum(_global_unicast_size(network) for network in v6) >= _GLOBAL_UNICAST.num_addresses // 2
+            or sum(_count_global_unicast_addresses(network) for network in v6) >= _GLOBAL_UNICAST.num_addresses // 2
         )
 
     def __bool__(self) -> bool:
@@ -89,15 +89,15 @@ class IpRanges:
         return hash((self.networks, self.excluding))
 
     def __repr__(self) -> str:
-        without = f" without {';'.join(map(str, self.excluding))}" if self.excluding else ""
-        return f"Ranges({';'.join(map(str, self.networks))}{without})"
+        exclusion_suffix = f" without {';'.join(map(str, self.excluding))}" if self.excluding else ""
+        return f"Ranges({';'.join(map(str, self.networks))}{exclusion_suffix})"
 
 
 def _in_any_network(networks: tuple[Network, ...], address: IPv4Address | IPv6Address) -> bool:
     return any(address in network for network in networks)
 
 
-def _global_unicast_size(network: IPv6Network) -> int:
+def _count_global_unicast_addresses(network: IPv6Network) -> int:
     if _GLOBAL_UNICAST.subnet_of(network):
         return _GLOBAL_UNICAST.num_addresses
     return network.num_addresses if network.subnet_of(_GLOBAL_UNICAST) else 0

@@ -59,7 +59,7 @@ An override always takes precedence over the plain key, regardless of where each
 - Sizes are in bytes, or have the suffix `KB`, `MB` or `GB` (powers of 1024).
 - Durations are in seconds, or have the suffix `m`, `h` or `d`.
 - Booleans are `true` or `false`, `yes` or `no`, `1` or `0`.
-- Lists are separated by `;` or `,`, as shown for each key.
+- Lists are separated by commas or semicolons, as stated for each key.
 - Networks use CIDR notation; an IPv4-mapped IPv6 address is treated as IPv4.
 - Paths must be absolute.
 
@@ -96,15 +96,15 @@ _TITLES = {
 
 def render_example() -> str:
     """Return the example file: every key that has an effect, commented out."""
-    return _EXAMPLE_HEAD + "".join(_example_section(name) for name in SECTIONS)
+    return _EXAMPLE_HEAD + "".join(_render_example_section(name) for name in SECTIONS)
 
 
-def _example_section(name: str) -> str:
+def _render_example_section(name: str) -> str:
     options = [option for option in SECTION_OPTIONS[name] if not option.obsolete]
-    return f"\n\n# ---- {_TITLES[name]} ----\n" + "".join(_example_option(option) for option in options)
+    return f"\n\n# ---- {_TITLES[name]} ----\n" + "".join(_render_example_option(option) for option in options)
 
 
-def _example_option(option: Option) -> str:
+def _render_example_option(option: Option) -> str:
     mark = "@ " if option.per_port else ""
     comment = textwrap.fill(mark + option.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# ")
     default = (
@@ -116,36 +116,45 @@ def _example_option(option: Option) -> str:
 
 def render_reference() -> str:
     """Return docs/reference/configuration.md."""
-    sections = "".join(_reference_section(name) for name in SECTIONS)
+    sections = "".join(_render_reference_section(name) for name in SECTIONS)
     return _REFERENCE_HEAD + sections + _render_unsupported_keys()
 
 
-def _reference_section(name: str) -> str:
+def _render_reference_section(name: str) -> str:
     summary = (SECTIONS[name].__doc__ or "").strip().splitlines()[0]
     table = "| Key | Default | Reload | Description |\n|---|---|---|---|\n"
-    return f"\n## {_TITLES[name]}\n\n{summary}\n\n{table}" + "".join(map(_reference_row, SECTION_OPTIONS[name]))
+    return f"\n## {_TITLES[name]}\n\n{summary}\n\n{table}" + "".join(map(_render_reference_row, SECTION_OPTIONS[name]))
 
 
-def _reference_row(option: Option) -> str:
+def _render_reference_row(option: Option) -> str:
     mark = "@ " if option.per_port else ""
     default = option.default_doc or (f"`{option.default}`" if option.default else "none")
     cells = (
         f"{mark}`{option.key}`",
         default,
         "live" if option.reload else "restart",
-        " ".join(_description_parts(option)),
+        " ".join(_iter_description_parts(option)),
     )
     if option.obsolete:
         cells = (cells[0], "", "", cells[3])
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n"
 
 
-def _description_parts(option: Option) -> Iterator[str]:
+def _describe_format(unit: str) -> str:
+    """Spell out the list separator that may end *unit*, as in "comma-separated list of tags"."""
+    for suffix, separator_name in (("`,`", "comma"), ("`;`", "semicolon")):
+        if unit.endswith(suffix):
+            item_format = unit.removesuffix(suffix).removesuffix(", ")
+            return f"{separator_name}-separated list" + (f" of {item_format}" if item_format else "")
+    return unit
+
+
+def _iter_description_parts(option: Option) -> Iterator[str]:
     yield option.doc
     if option.obsolete:
         yield f"No effect: {option.obsolete}"
     if option.unit:
-        yield f"Format: {option.unit}."
+        yield f"Format: {_describe_format(option.unit)}."
     if option.example:
         yield f"Example: `{option.mask(option.example)}`."
     if option.aliases:
@@ -176,11 +185,11 @@ def render_effective(settings: Settings) -> str:
     origins = settings.origins
     names = [name for name, option in OPTIONS.items() if not option.obsolete]
     names += sorted(name for name in settings.raw_values if name not in names)
-    lines = [(f"{name}: {_masked_value(settings, name)}", origins[name]) for name in names]
+    lines = [(f"{name}: {_format_masked_value(settings, name)}", origins[name]) for name in names]
     width = min(44, max(len(text) for text, _ in lines))
     return "".join(f"{text:<{width}}  # {origin}\n" for text, origin in lines)
 
 
-def _masked_value(settings: Settings, name: str) -> str:
+def _format_masked_value(settings: Settings, name: str) -> str:
     option = OPTIONS[name.partition("@")[0]]
     return option.mask(settings.raw_values[name].text if name in settings.raw_values else option.default_text)

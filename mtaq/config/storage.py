@@ -21,13 +21,15 @@ StoragePolicy = Literal["all", "in", "out", "none"]
 _policy: Callable[[str], StoragePolicy] = choice("all", "in", "out", "none")
 #: Levels of subdirectories, each named after two digits of the key. One level (256) handles millions of messages.
 DEFAULT_DEPTH = 1
-_BUCKET = r"[^/?#@]+"
-_S3 = re.compile(
-    rf"s3://(?:(?P<user>[^:@/]*):(?P<secret>[^@]*)@)?(?P<region>{_BUCKET})/(?P<bucket>{_BUCKET})(?P<rest>.*)"
+_BUCKET_PATTERN = r"[^/?#@]+"
+_S3_URL_PATTERN = re.compile(
+    rf"s3://(?:(?P<user>[^:@/]*):(?P<secret>[^@]*)@)?(?P<region>{_BUCKET_PATTERN})/(?P<bucket>{_BUCKET_PATTERN})(?P<rest>.*)"
 )
-_AZURE = re.compile(rf"(?:azure|az)://(?:(?P<user>[^:@/]*):(?P<secret>[^@]*)@)?(?P<bucket>{_BUCKET})(?P<rest>.*)")
-_GCS = re.compile(rf"gs://(?P<bucket>{_BUCKET})(?P<rest>.*)")
-_DATABASES = ("couchbase", "mongodb", "sqlite", "mysql", "postgresql", "postgres")
+_AZURE_URL_PATTERN = re.compile(
+    rf"(?:azure|az)://(?:(?P<user>[^:@/]*):(?P<secret>[^@]*)@)?(?P<bucket>{_BUCKET_PATTERN})(?P<rest>.*)"
+)
+_GCS_URL_PATTERN = re.compile(rf"gs://(?P<bucket>{_BUCKET_PATTERN})(?P<rest>.*)")
+_DATABASE_SCHEMES = ("couchbase", "mongodb", "sqlite", "mysql", "postgresql", "postgres")
 _EXPECTED = "expected a directory (dir:///var/lib/mtaq/store) or a bucket (s3://access:secret@region/bucket)"
 
 
@@ -68,7 +70,7 @@ def storage_address(text: str) -> StorageAddress:
     parse = _PARSERS.get(scheme.lower()) if slashes else None
     if parse is not None:
         return parse(text)
-    if scheme.lower() in _DATABASES:
+    if scheme.lower() in _DATABASE_SCHEMES:
         raise ValueError(f"a database cannot be used as the message store; {_EXPECTED}")
     raise ValueError(f"unknown scheme; {_EXPECTED}")
 
@@ -83,9 +85,9 @@ def _parse_directory(text: str) -> StorageAddress:
 
 
 def _parse_s3(text: str) -> StorageAddress:
-    match = _S3.fullmatch(text)
+    match = _S3_URL_PATTERN.fullmatch(text)
     if match is None or not match["user"] or not match["secret"]:
-        raise ValueError("expected s3://access:secret@region/bucket (encode @ in the secret as %40)")
+        raise ValueError("invalid S3 URL; expected s3://access:secret@region/bucket (encode @ in the secret as %40)")
     prefix, endpoint = _parse_prefix_and_endpoint(match["rest"])
     return StorageAddress(
         kind="s3", location=match["bucket"], prefix=prefix, region=match["region"], endpoint=endpoint,
@@ -94,9 +96,9 @@ def _parse_s3(text: str) -> StorageAddress:
 
 
 def _parse_azure(text: str) -> StorageAddress:
-    match = _AZURE.fullmatch(text)
+    match = _AZURE_URL_PATTERN.fullmatch(text)
     if match is None or not match["user"] or not match["secret"]:
-        raise ValueError("expected azure://account:key@container")
+        raise ValueError("invalid Azure URL; expected azure://account:key@container")
     prefix, endpoint = _parse_prefix_and_endpoint(match["rest"])
     return StorageAddress(
         kind="azure", location=match["bucket"], prefix=prefix, endpoint=endpoint,
@@ -105,11 +107,11 @@ def _parse_azure(text: str) -> StorageAddress:
 
 
 def _parse_gcs(text: str) -> StorageAddress:
-    match = _GCS.fullmatch(text)
+    match = _GCS_URL_PATTERN.fullmatch(text)
     parts = urlsplit(match["rest"]) if match is not None else None
     parameters = {} if parts is None else _parse_query(parts, "account")
     if match is None or parts is None or not parameters.get("account", "").startswith("/"):
-        raise ValueError("expected gs://bucket?account=/path/to/service-account.json")
+        raise ValueError("invalid Google Cloud Storage URL; expected gs://bucket?account=/path/to/service-account.json")
     return StorageAddress(
         kind="gs", location=match["bucket"], prefix=parts.path.strip("/"), secret=parameters["account"]
     )
@@ -118,7 +120,7 @@ def _parse_gcs(text: str) -> StorageAddress:
 def _parse_http(text: str) -> StorageAddress:
     parts = urlsplit(text)
     if not parts.hostname or parts.query or parts.fragment:
-        raise ValueError("expected http://user:password@host/path")
+        raise ValueError("invalid HTTP storage URL; expected http://user:password@host/path")
     location = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl().rstrip("/")
     return StorageAddress(
         kind="http", location=location, user=unquote(parts.username or ""), secret=unquote(parts.password or "")
@@ -153,7 +155,7 @@ _PARSERS: dict[str, Callable[[str], StorageAddress]] = {
 }
 
 
-def _queue_names(text: str) -> tuple[str, ...]:
+def _parse_queue_names(text: str) -> tuple[str, ...]:
     return tuple(queue_name(name) for name in split_list(text, ","))
 
 
@@ -187,7 +189,7 @@ class StorageOptions:
         doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "
             "regardless.")
     storage_queues: tuple[str, ...] = option(
-        _queue_names, "", unit="queue names, `,`", example="review",
+        _parse_queue_names, "", unit="queue names, `,`", example="review",
         doc="Your own RabbitMQ queues that hold messages with stored content. The sweep reads them as well as mtaq's "
             "queues.")
     storage_timeout: int = option(

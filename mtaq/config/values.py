@@ -14,9 +14,9 @@ T = TypeVar("T")
 Keyword = TypeVar("Keyword", bound=str)
 
 _BOOLEANS = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
-_SIZE = re.compile(r"([0-9]{1,15})\s*(KB|MB|GB)?", re.IGNORECASE | re.ASCII)
+_SIZE_PATTERN = re.compile(r"([0-9]{1,15})\s*(KB|MB|GB)?", re.IGNORECASE | re.ASCII)
 _SIZE_UNITS = {"": 1, "KB": 1024, "MB": 1024**2, "GB": 1024**3}
-_DURATION = re.compile(r"([0-9]{1,10}(?:\.[0-9]{1,6})?)\s*([smhd])?", re.ASCII)
+_DURATION_PATTERN = re.compile(r"([0-9]{1,10}(?:\.[0-9]{1,6})?)\s*([smhd])?", re.ASCII)
 _DURATION_UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _TEN_YEARS_S = 10 * 365 * 86400
 _NUMBER = re.compile(r"[0-9]{1,15}", re.ASCII)
@@ -43,7 +43,7 @@ def integer(minimum: int, maximum: int) -> Callable[[str], int]:
 
 def byte_count(text: str) -> int:
     """Parse a positive size in bytes, with an optional ``KB``, ``MB`` or ``GB`` suffix (powers of 1024)."""
-    match = _SIZE.fullmatch(text)
+    match = _SIZE_PATTERN.fullmatch(text)
     size = int(match[1]) * _SIZE_UNITS[(match[2] or "").upper()] if match else 0
     if size < 1:
         raise ValueError(f"{text!r} is not a size; expected bytes, or a number with KB, MB or GB, at least 1 byte")
@@ -57,7 +57,7 @@ def byte_count_or_zero(text: str) -> int:
 
 def fractional_seconds(text: str) -> float:
     """Parse a positive duration of up to ten years, such as ``1.5``, ``10m``, ``2h`` or ``1d``."""
-    match = _DURATION.fullmatch(text)
+    match = _DURATION_PATTERN.fullmatch(text)
     duration_s = float(match[1]) * _DURATION_UNITS[match[2] or ""] if match else -1.0
     if not 0 < duration_s <= _TEN_YEARS_S:
         raise ValueError(
@@ -141,7 +141,7 @@ def http_url(text: str) -> str:
 def queue_name(text: str) -> str:
     """Validate a queue or exchange name: 1-255 bytes and not reserved (AMQP 0-9-1 §1.4.2.1)."""
     if not 1 <= len(text.encode()) <= 255:
-        raise ValueError("expected a name of 1 to 255 bytes")
+        raise ValueError("invalid name length; expected a name of 1 to 255 bytes")
     if text.startswith("amq."):
         raise ValueError(f"{text!r} is reserved by the broker; expected a name that does not start with amq.")
     return text
@@ -198,10 +198,11 @@ def delivery_timeouts(text: str) -> DeliveryTimeouts:
         name, equals, value = (part.strip() for part in item.partition("="))
         if not equals or name not in DeliveryTimeouts._fields:
             raise ValueError(
-                f"{item!r} is not a timeout; expected phase=seconds with {format_choices(DeliveryTimeouts._fields)}"
+                f"{item!r} is not a timeout; expected phase=seconds, such as connect=10, "
+                f"where the phase is {format_choices(DeliveryTimeouts._fields)}"
             )
         if name in timeouts:
-            raise ValueError(f"{name!r} is given twice; expected each phase once")
+            raise ValueError(f"{name!r} is given twice; expected only one timeout per phase")
         timeouts[name] = seconds(value)
     return DeliveryTimeouts(**timeouts)
 

@@ -94,7 +94,7 @@ class WebConsole:
             uvicorn.Config(
                 app, http="h11", ws="none", lifespan="off", log_config=None, access_log=False, server_header=False,
                 proxy_headers=False, timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
-                ssl_context_factory=None if tls is None else lambda config, default: _reloading_tls_context(tls),
+                ssl_context_factory=None if tls is None else lambda config, default: _make_reloading_tls_context(tls),
             )
         )  # fmt: skip
 
@@ -108,7 +108,7 @@ class WebConsole:
         return ServerTls(files, events=self._events)
 
 
-def _reloading_tls_context(tls: ServerTls) -> ssl.SSLContext:
+def _make_reloading_tls_context(tls: ServerTls) -> ssl.SSLContext:
     """Return a TLS context that uses the latest certificate for each handshake."""
 
     def use_latest_context(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, context: ssl.SSLContext) -> None:

@@ -32,12 +32,12 @@ def public_path(request: HTTPConnection, path: str) -> str:
 def referring_path(request: HTTPConnection) -> str:
     """Return the console page that a request came from, without the sub-path, or ``/``."""
     referrer, base_path = request.headers.get("referer", ""), public_path(request, "")
-    path = _path_and_query(referrer)
+    path = _get_path_and_query(referrer)
     is_console_page = is_own_url(request, referrer) and path.startswith(f"{base_path}/")
     return safe_redirect_path(path.removeprefix(base_path)) if is_console_page else "/"
 
 
-def _path_and_query(url: str) -> str:
+def _get_path_and_query(url: str) -> str:
     return "/" + url.partition("://")[2].partition("/")[2]
 
 
@@ -101,7 +101,7 @@ class ProxyMiddleware:
             headers["X-Accel-Buffering"] = "no"  # or nginx holds events back until its buffer is full
         # Only the router's trailing-slash redirect is absolute, and it names the back end's address.
         if (location := headers.get("location", "")).startswith(("http://", "https://")):
-            headers["location"] = self._base_path + safe_redirect_path(_path_and_query(location))
+            headers["location"] = self._base_path + safe_redirect_path(_get_path_and_query(location))
 
 
 def apply_forwarded_headers(scope: Scope, options: ConsoleOptions) -> Scope:

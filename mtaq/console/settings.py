@@ -34,7 +34,7 @@ def list_settings(settings: Settings) -> SettingList:
     origins = settings.origins
     names = [name for name, row in OPTIONS.items() if not row.obsolete]
     names += sorted(name for name in settings.raw_values if name not in OPTIONS)
-    rows = [_row(settings, name, origins[name]) for name in names]
+    rows = [_build_setting_row(settings, name, origins[name]) for name in names]
     changed = sum(row.origin != "default" for row in rows)
     text = (
         ("All settings have their default values.")
@@ -45,7 +45,7 @@ def list_settings(settings: Settings) -> SettingList:
     return SettingList(headline=Headline(text=text, more=warnings), rows=rows)
 
 
-def _row(settings: Settings, name: str, origin: str) -> SettingRow:
+def _build_setting_row(settings: Settings, name: str, origin: str) -> SettingRow:
     option = OPTIONS[name.partition("@")[0]]
     text = settings.raw_values[name].text if name in settings.raw_values else option.default_text
     return SettingRow(key=name, value=option.mask(text), origin=origin, live=option.reload, help=option.doc)

@@ -96,7 +96,7 @@ class DsnPlanner:
             "from": self.options.dsn_from or f"MAILER-DAEMON@{hostname}",
             "ret": message.dsn.ret or self.options.dsn_ret,
             "until": format_time(schedule.expires_at),
-            **_status_fields(dsn_type, outcome, result, message),
+            **_build_status_fields(dsn_type, outcome, result, message),
         }
         return {name: value[:MAX_TEXT_CHARS] for name, value in dsn_fields.items() if value is not None}
 
@@ -136,7 +136,7 @@ def _is_address(envelope: str) -> bool:
     return True
 
 
-def _status_fields(
+def _build_status_fields(
     dsn_type: DsnType, outcome: Outcome, result: AttemptResult, message: OutboxMessage
 ) -> dict[str, str | None]:
     """Return the DSN's status and diagnostic fields, quoting the remote reply if there was one."""

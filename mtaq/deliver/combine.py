@@ -178,12 +178,12 @@ def plan_resend(results: Sequence[AttemptResult]) -> Resend:
     return Resend(over_limit, total)
 
 
-def _as_reply(result: AttemptResult) -> Reply:
+def _to_reply(result: AttemptResult) -> Reply:
     return Reply(result.code or 0, result.status, (result.description,))
 
 
 def _reports_recipient_count(result: AttemptResult) -> bool:
-    return is_too_many_recipients(_as_reply(result)) or _RECIPIENT_COUNT.search(result.description) is not None
+    return is_too_many_recipients(_to_reply(result)) or _RECIPIENT_COUNT.search(result.description) is not None
 
 
 def _find_over_limit(results: Sequence[AttemptResult]) -> list[int]:
@@ -197,7 +197,7 @@ def _find_over_limit(results: Sequence[AttemptResult]) -> list[int]:
     for index, result in enumerate(results):
         if result.state != "rcptto" or _is_cut_off(result):
             follows_other = follows_accepted = True
-        elif is_recipient_limit(_as_reply(result)) or _reports_recipient_count(result):
+        elif is_recipient_limit(_to_reply(result)) or _reports_recipient_count(result):
             if follows_other:
                 indexes.append(index)
         else:

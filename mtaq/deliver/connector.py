@@ -107,16 +107,16 @@ class Connector:
             OutOfFiles: No file descriptor is available for a connection or lookup.
         """
         if source is not None and not is_ip(source):
-            raise HostFailure(_bind_failure_result(f"{source} is not an IP address"))
+            raise HostFailure(_make_bind_failure_result(f"{source} is not an IP address"))
         targets = await self._router.resolve_targets(route)
         usable_targets = [
-            target for target in targets if source is None or _ip_version(target.address) == _ip_version(source)
+            target for target in targets if source is None or _get_ip_version(target.address) == _get_ip_version(source)
         ]
         if not usable_targets:
-            raise HostFailure(_wrong_family_result(route, source))
+            raise HostFailure(_make_wrong_family_result(route, source))
         usable_targets = self._offline.filter_online(usable_targets, source)
         if not usable_targets:
-            raise HostFailure(_all_offline_result(route))
+            raise HostFailure(_make_all_offline_result(route))
         deadline = self._now() + self.options.delivery_attempt_timeout
         failures: list[AttemptResult] = []
         sessions: list[TlsSession] = []
@@ -190,10 +190,10 @@ class Connector:
         connection = await self._connect_with_tls(candidate, sessions)
         async with _close_on_failure(connection):
             if tls.requiretls and not connection.offers_requiretls:
-                raise HostFailure(_requiretls_unsupported_result(connection.peer_info))
+                raise HostFailure(_make_requiretls_unsupported_result(connection.peer_info))
             if credentials is not None:
                 if not connection.is_secure and not route.allow_plaintext_auth:
-                    raise HostFailure(_tls_unavailable_result(candidate))
+                    raise HostFailure(_make_tls_unavailable_result(candidate))
                 authenticate = partial(connection.authenticate, credentials, candidate.deadline)
                 await self._accounts.log_in(route, candidate.target, authenticate, will_refresh=will_refresh)
         return connection
@@ -223,7 +223,7 @@ class Connector:
                 if tls_started or candidate.tls_plan.allow_plaintext:
                     return connection
                 await connection.close()
-                raise HostFailure(_tls_unavailable_result(candidate))
+                raise HostFailure(_make_tls_unavailable_result(candidate))
         if failure is None or candidate.tls_plan.allow_plaintext:
             return await self._connect(candidate)
         raise failure
@@ -247,7 +247,7 @@ class Connector:
         candidate.budget.used += 1
         while candidate.budget.used > 1 and (wait_s := candidate.budget.try_acquire()) > 0:
             if self._now() + wait_s >= candidate.deadline:
-                raise HostFailure(_rate_limit_timeout_result(target))
+                raise HostFailure(_make_rate_limit_timeout_result(target))
             await asyncio.sleep(min(wait_s, RATE_LIMIT_POLL_S))
         peer_info = PeerInfo(
             host=target.host,
@@ -261,7 +261,7 @@ class Connector:
             async with asyncio.timeout_at(min(candidate.deadline, self._now() + timeouts.connect)):
                 stream = await connect(target.address, target.port, source=source)
         except SourceUnusable as error:
-            raise HostFailure(_bind_failure_result(str(error))) from error
+            raise HostFailure(_make_bind_failure_result(str(error))) from error
         except OSError as error:
             if is_out_of_files(error):
                 raise OutOfFiles(f"cannot connect to {target.host}: {error.strerror}") from error
@@ -338,7 +338,7 @@ def _attach_tls_sessions(sessions: list[TlsSession], result: AttemptResult) -> A
     return replace(result, peer=peer._replace(sessions=tuple(sessions)))
 
 
-def _ip_version(ip: str) -> int:
+def _get_ip_version(ip: str) -> int:
     return 6 if ":" in ip else 4
 
 
@@ -360,7 +360,7 @@ def _is_unreachable(result: AttemptResult) -> bool:
     )
 
 
-def _all_offline_result(route: Route) -> AttemptResult:
+def _make_all_offline_result(route: Route) -> AttemptResult:
     text = f"all MX hosts of {route.site} are temporarily marked offline after repeated connection failures"
     return AttemptResult(state="connect", result="error", status="4.4.1", description=text)
 
@@ -377,12 +377,12 @@ def _connect_failure_result(error: OSError, peer_info: PeerInfo) -> AttemptResul
     )
 
 
-def _rate_limit_timeout_result(target: Target) -> AttemptResult:
+def _make_rate_limit_timeout_result(target: Target) -> AttemptResult:
     text = f"timed out waiting for the connection rate limit to allow {target.host} [{target.address}]"
     return AttemptResult(state="process", result="timeout", status="4.4.5", description=text)
 
 
-def _tls_unavailable_result(candidate: _Candidate) -> AttemptResult:
+def _make_tls_unavailable_result(candidate: _Candidate) -> AttemptResult:
     text = f"TLS is required, but {candidate.target.host} does not offer it"
     peer = PeerInfo(
         host=candidate.target.host,
@@ -394,18 +394,18 @@ def _tls_unavailable_result(candidate: _Candidate) -> AttemptResult:
     return _make_permanent(result) if candidate.tls_plan.final else result
 
 
-def _requiretls_unsupported_result(peer_info: PeerInfo) -> AttemptResult:
+def _make_requiretls_unsupported_result(peer_info: PeerInfo) -> AttemptResult:
     """Return the failure for a host without REQUIRETLS; the next host may support it (RFC 8689 §4.2.1)."""
     return replace(result_from_reply("mailfrom", NO_REQUIRETLS, peer_info), is_local=True)
 
 
-def _bind_failure_result(description: str) -> AttemptResult:
+def _make_bind_failure_result(description: str) -> AttemptResult:
     return AttemptResult(
         state="bind", result="error", status="5.3.5", description=description, final=True, try_next_source=True
     )
 
 
-def _wrong_family_result(route: Route, source: str | None) -> AttemptResult:
+def _make_wrong_family_result(route: Route, source: str | None) -> AttemptResult:
     text = f"no MX host of {route.site} has an address in the same family (IPv4 or IPv6) as source IP {source}"
     return AttemptResult(state="connect", result="error", status="4.4.4", description=text, try_next_source=True)
 

@@ -41,26 +41,26 @@ class DuplicateFilter:
         """Return a failure if *message*, whose journal key is *key*, is a duplicate; otherwise ``None``."""
         if message.idempotency_key is None or message.attempts:
             return None
-        our_id = _owner_id(delivery, key, message)
+        our_id = _make_owner_id(delivery, key, message)
         while True:
             try:
-                owner_id = await self._keys.claim(_claim_digest(message), our_id, ttl_s=ttl_s)
+                owner_id = await self._keys.claim(_compute_claim_digest(message), our_id, ttl_s=ttl_s)
                 break
             except BrokerUnavailable:
                 await self._wait()
         if owner_id == our_id or (_may_be_redelivery(delivery) and _is_same_queue_message(owner_id, our_id)):
             return None
-        return _duplicate_result(owner_id)
+        return _make_duplicate_result(owner_id)
 
 
 def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
     """Return the headers that preserve the message's claim while it is parked."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
-    return {OWNER_HEADER: _owner_id(delivery, key, message)}
+    return {OWNER_HEADER: _make_owner_id(delivery, key, message)}
 
 
-def _claim_digest(message: OutboxMessage) -> bytes:
+def _compute_claim_digest(message: OutboxMessage) -> bytes:
     recipient = message.recipient.rpartition("@")
     digest = hashlib.sha256(f"{recipient[0]}@{recipient[2].lower()}".encode("utf-8", "surrogatepass"))
     digest.update(b"\0")
@@ -70,7 +70,7 @@ def _claim_digest(message: OutboxMessage) -> bytes:
     return digest.digest()
 
 
-def _owner_id(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> str:
+def _make_owner_id(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> str:
     if message.message_id:
         return f"{_ID_PREFIX}{message.message_id}"
     saved_id = delivery.headers.get(OWNER_HEADER)
@@ -88,7 +88,7 @@ def _is_same_queue_message(owner_id: str, our_id: str) -> bool:
     return owner_id.startswith(_KEY_PREFIX) and owner_id.rpartition(":")[0] == our_id.rpartition(":")[0]
 
 
-def _duplicate_result(owner_id: str) -> AttemptResult:
+def _make_duplicate_result(owner_id: str) -> AttemptResult:
     original = (
         f"message {owner_id.removeprefix(_ID_PREFIX)}"
         if owner_id.startswith(_ID_PREFIX)

@@ -66,7 +66,9 @@ class DeliveryRules:
             parse_envelope(changed, options)
             return changed
         except BadMessage as error:
-            raise HostFailure(_rewrite_failure_result(f"{error} (by rule {', '.join(rewritten.rules)})")) from error
+            raise HostFailure(
+                _make_rewrite_failure_result(f"{error} (by rule {', '.join(rewritten.rules)})")
+            ) from error
         except HostFailure as failure:  # invalid address
             result = replace(failure.result, state="rewrite", code=451, status="4.3.5", final=False)
             raise HostFailure(result) from failure
@@ -104,10 +106,10 @@ class DeliveryRules:
         )
         if pause is None:
             return None
-        wait_s = self._pause_delay_s(pause, now)
+        wait_s = self._compute_pause_delay_s(pause, now)
         return Postponed(wait_s, "pause", site=path.site or path.domain, source=path.source, route=path.route)
 
-    def _pause_delay_s(self, pause: Pause, now: datetime) -> float:
+    def _compute_pause_delay_s(self, pause: Pause, now: datetime) -> float:
         if pause.expires_at is None or pause.expires_at - now > timedelta(days=1):
             return PAUSE_RECHECK_S * self._rng.uniform(0.9, 1.1)
         remaining_s = max(0.0, (pause.expires_at - now).total_seconds())
@@ -164,5 +166,5 @@ class DeliveryRules:
         )
 
 
-def _rewrite_failure_result(description: str) -> AttemptResult:
+def _make_rewrite_failure_result(description: str) -> AttemptResult:
     return AttemptResult(state="rewrite", result="error", code=451, status="4.3.5", description=description)

@@ -47,7 +47,7 @@ MAX_INLINE_SIGNATURES = 3
 #: Upper estimate of a signature's size, for byte rate limits.
 SIGNATURE_BYTES = 1_500
 
-_VERDICTS: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
+_ARC_VERDICTS: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class _SigningPlan:
             else:
                 signed, skip_reason = self._convert_and_sign(transaction, peer, convert)
         except CannotSign as error:
-            raise _invalid_request(f"dkim: {error}", "5.6.0") from error
+            raise _make_invalid_request_failure(f"dkim: {error}", "5.6.0") from error
         if skip_reason is not None:
             self.log_unsigned(skip_reason)
         return signed
@@ -237,7 +237,7 @@ class SigningPlanner:
         try:
             key = await self._keys.get(request.key)
         except UnusableKey as error:
-            raise _invalid_request(f"{request.json_path}.key: {error}", "5.7.5") from None
+            raise _make_invalid_request_failure(f"{request.json_path}.key: {error}", "5.7.5") from None
         oversigned = () if request.oversign is True else _encode_header_names(request.oversign)
         try:
             return Signer(
@@ -251,7 +251,7 @@ class SigningPlanner:
                 lifetime=request.lifetime,
             )
         except CannotSign as error:
-            raise _invalid_request(str(error), "5.7.5") from None
+            raise _make_invalid_request_failure(str(error), "5.7.5") from None
 
     async def _signer_from_key(self, key: DkimKey) -> Signer:
         """Build a signer from a configured key.
@@ -282,15 +282,17 @@ class SigningPlanner:
             return None
         original = message.content if message.body == "binarymime" else normalize_line_endings(message.content)
         received = SignedMessage(original, transaction.stored)
-        recorded = _recorded_arc_check(message)
-        verdict = _recorded_verdict(recorded, received)
+        recorded = _get_recorded_arc_check(message)
+        verdict = _get_recorded_verdict(recorded, received)
         if verdict is None:
             verdict = await self._validate_arc_chain(received, len(original))
-        if verdict not in _VERDICTS:
+        if verdict not in _ARC_VERDICTS:
             self._log_unsigned(message, "not sealed: DNS lookup of the ARC chain's keys failed")
             return None
-        results = self._authentication_results(message, received, None if recorded.get("arc") == verdict else verdict)
-        return _SealRequest(signer, _VERDICTS[verdict], results)
+        results = self._build_authentication_results(
+            message, received, None if recorded.get("arc") == verdict else verdict
+        )
+        return _SealRequest(signer, _ARC_VERDICTS[verdict], results)
 
     async def _validate_arc_chain(self, message: SignedMessage, size_bytes: int) -> str:
         """Validate the ARC chain of *message* and return the verdict."""
@@ -301,7 +303,7 @@ class SigningPlanner:
         chain = await asyncio.to_thread(find_chain, message)
         return (await run_dns_steps(check_arc(chain, now=self._clock()), self._new_dns_lookup())).result
 
-    def _authentication_results(self, message: OutboxMessage, received: SignedMessage, arc: str | None) -> bytes:
+    def _build_authentication_results(self, message: OutboxMessage, received: SignedMessage, arc: str | None) -> bytes:
         hostname = message.properties.get("hostname")
         fallback = hostname if isinstance(hostname, str) and hostname else self._names.ehlo_name(None)
         authserv_id = self._names.authserv_id or fallback
@@ -311,14 +313,14 @@ class SigningPlanner:
         return results_from_headers(received, authserv_id, arc=arc)
 
 
-def _recorded_arc_check(message: OutboxMessage) -> dict[str, Any]:
+def _get_recorded_arc_check(message: OutboxMessage) -> dict[str, Any]:
     """Return the ARC check recorded on receipt, or an empty dict if there was none."""
     checks = message.properties.get("checks")
     items = checks if isinstance(checks, list) else []
     return next((item for item in items if isinstance(item, dict) and isinstance(item.get("arc"), str)), {})
 
 
-def _recorded_verdict(recorded: dict[str, Any], message: SignedMessage) -> str | None:
+def _get_recorded_verdict(recorded: dict[str, Any], message: SignedMessage) -> str | None:
     """Return the verdict recorded on receipt, if it applies to the message's current chain."""
     if not has_arc_headers(message):
         return "none"
@@ -351,7 +353,7 @@ def _estimate_extra_bytes(plan: _SigningPlan, transaction: Transaction) -> int:
     return encoding_overhead + seal_bytes + SIGNATURE_BYTES * len(plan.signers)
 
 
-def _invalid_request(text: str, status: str) -> HostFailure:
+def _make_invalid_request_failure(text: str, status: str) -> HostFailure:
     return HostFailure(
         AttemptResult(state="process", result="invalid", code=554, status=status, description=text, final=True)
     )

@@ -9,7 +9,7 @@ from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.model.errors import BrokerError
 from mtaq.state.peers import describe_self, find_peers
 
-_CONSEQUENCES = {
+_MISMATCH_CONSEQUENCES = {
     "database-address": "rule database, so rules and DKIM keys apply to only some of the mail",
     "storage-address": "message store, so large messages may be deferred until they expire",
 }
@@ -27,7 +27,7 @@ async def check_peers(settings: Settings) -> AsyncIterator[Finding]:
     peers = sorted(filter(own_info.shares_queues, announced))
     mismatches = [(peer, key) for peer in peers for key in own_info.mismatched_keys(peer)]
     for peer, key in mismatches:
-        text = f"{peer.role} on {peer.node} uses the same queues but a different {_CONSEQUENCES[key]}"
+        text = f"{peer.role} on {peer.node} uses the same queues but a different {_MISMATCH_CONSEQUENCES[key]}"
         yield Finding(ERROR, text, f"use the same {key} everywhere; in containers, mount the same volume")
     if mismatches or not peers:
         return

@@ -38,7 +38,7 @@ def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck
         return fail("missing", "no DKIM record is published, so receivers treat the mail as unsigned")
     if len(answer.records) > 1:  # the result is undefined (RFC 6376 §3.6.2.2)
         return fail("differs", f"the selector has {len(answer.records)} TXT records; there must be only one")
-    algorithm = key.algorithm if key else _published_algorithm(b"".join(answer.records[0]))
+    algorithm = key.algorithm if key else _get_published_algorithm(b"".join(answer.records[0]))
     try:
         [published] = parse_keys(answer, algorithm)
     except VerificationError as error:
@@ -51,6 +51,6 @@ def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck
     return DkimRecordCheck("found", Finding(OK, "the published key matches the signing key" if key else "published"))
 
 
-def _published_algorithm(record: bytes) -> str:
+def _get_published_algorithm(record: bytes) -> str:
     tags = b"".join(record.split()).lower().split(b";")
     return "ed25519-sha256" if b"k=ed25519" in tags else "rsa-sha256"

@@ -52,7 +52,7 @@ class DomainChecks:
 
     async def run(self) -> list[tuple[str, Finding]]:
         """Run the checks concurrently, and return (topic, finding) pairs in display order."""
-        keys = {key.id.removesuffix(f"._domainkey.{self.domain}"): key for key in self.keys if self._applies(key)}
+        keys = {key.id.removesuffix(f"._domainkey.{self.domain}"): key for key in self.keys if self._key_applies(key)}
         selectors = dict.fromkeys([*keys, *map(str.lower, self.selectors)])
         dkim_checks = {f"DKIM {selector}": self._check_dkim(selector, keys.get(selector)) for selector in selectors}
         checks = {
@@ -67,7 +67,7 @@ class DomainChecks:
         results = await asyncio.gather(*checks.values())
         return [(topic, finding) for topic, findings in zip(checks, results, strict=True) for finding in findings]
 
-    def _applies(self, key: DkimKey) -> bool:
+    def _key_applies(self, key: DkimKey) -> bool:
         if key.expires_at is not None and key.expires_at <= self.now:
             return False
         domain = parse_domain(self.domain)  # keys use the Unicode form

@@ -86,7 +86,7 @@ async def check_ptr(ip: str, ehlo_name: str, lookup: DnsLookup) -> PtrCheck:
         return PtrCheck(
             "unknown", Finding(WARNING, f"the reverse DNS lookup for {ip} failed", f"dig -x {ip}"), hostname
         )
-    records = _expected_records(ip, ehlo_name) if ehlo_name else ()
+    records = _list_expected_records(ip, ehlo_name) if ehlo_name else ()
     if result.result != "pass":
         text = f"no forward-confirmed reverse DNS for {ip}; large providers reject its mail"
         fix = (
@@ -100,6 +100,6 @@ async def check_ptr(ip: str, ehlo_name: str, lookup: DnsLookup) -> PtrCheck:
     return PtrCheck("right", Finding(OK, f"the reverse DNS of {ip} is {hostname} (forward-confirmed)"), hostname)
 
 
-def _expected_records(ip: str, hostname: str) -> tuple[str, ...]:
+def _list_expected_records(ip: str, hostname: str) -> tuple[str, ...]:
     address = ipaddress.ip_address(ip)
     return f"{address.reverse_pointer}. PTR {hostname}.", f"{hostname}. {'AAAA' if address.version == 6 else 'A'} {ip}"

@@ -55,7 +55,7 @@ async def check_spf_coverage(
         return [Finding(WARNING, text, records=() if delegates else suggest_record(()))]
     findings, unauthorized = [], []
     for ip, ehlo_name in sources.items():
-        mtaq_result, pyspf = await _evaluate(domain, ip, ehlo_name, lookup)
+        mtaq_result, pyspf = await _evaluate_spf(domain, ip, ehlo_name, lookup)
         if mtaq_result == pyspf == "pass":
             continue
         text = f"the result for {ip} is {mtaq_result}" + (
@@ -72,7 +72,7 @@ async def check_spf_coverage(
     return findings
 
 
-async def _evaluate(domain: str, ip: str, ehlo_name: str, lookup: DnsLookup) -> tuple[str, str]:
+async def _evaluate_spf(domain: str, ip: str, ehlo_name: str, lookup: DnsLookup) -> tuple[str, str]:
     """Return the SPF results of our verifier and of pyspf."""
     check = check_spf(client_ip=ip, helo=ehlo_name, envelope=Address("postmaster", domain), receiver=ehlo_name)
     mtaq_result = (await run_dns_steps(check, lookup)).to_json()[0]["spf"]

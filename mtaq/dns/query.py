@@ -86,15 +86,15 @@ class UpstreamResolvers:
             async with asyncio.timeout(self._timeout_s):
                 return await self._follow_cnames(name, record_type)
         except ServerFailure as failure:
-            return _failed_answer(str(failure), unanswered=True)
+            return _make_failed_answer(str(failure), unanswered=True)
         except OutOfFiles as out_of_files:
             return TimedAnswer(
                 DnsAnswer(DnsStatus.FAILED, reason=str(out_of_files), out_of_sockets=True), unanswered=True
             )
         except TimeoutError:
-            return _failed_answer("no answer in time", unanswered=True)
+            return _make_failed_answer("no answer in time", unanswered=True)
         except dns.exception.DNSException as error:  # a CNAME loop, or records in an NXDOMAIN response
-            return _failed_answer(type(error).__name__)
+            return _make_failed_answer(type(error).__name__)
 
     async def _follow_cnames(self, name: dns.name.Name, record_type: RecordType) -> TimedAnswer:
         ttl_s: int | None = None
@@ -115,7 +115,7 @@ class UpstreamResolvers:
             if not chain.cnames or has_soa:
                 return TimedAnswer(DnsAnswer(DnsStatus.NO_DATA, secure=secure), negative_ttl_s)
             name = chain.canonical_name
-        return _failed_answer("too many aliases")
+        return _make_failed_answer("too many aliases")
 
     async def _query_with_retries(
         self, name: dns.name.Name, record_type: dns.rdatatype.RdataType
@@ -188,5 +188,5 @@ def _has_soa(response: dns.message.Message) -> bool:
     return any(rrset.rdtype == dns.rdatatype.SOA for rrset in response.authority)
 
 
-def _failed_answer(reason: str, *, unanswered: bool = False) -> TimedAnswer:
+def _make_failed_answer(reason: str, *, unanswered: bool = False) -> TimedAnswer:
     return TimedAnswer(DnsAnswer(DnsStatus.FAILED, reason=reason), unanswered=unanswered)

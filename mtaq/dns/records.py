@@ -45,10 +45,10 @@ def format_dns_name(name: dns.name.Name) -> str:
 
 def convert_records(record_type: RecordType, records: Iterable[Any]) -> tuple[Any, ...]:
     """Convert dnspython records to the ``DnsAnswer.records`` format, keeping their order."""
-    return tuple(map(_CONVERTERS[record_type], records))
+    return tuple(map(_RECORD_CONVERTERS[record_type], records))
 
 
-_CONVERTERS: Mapping[RecordType, Callable[[Any], Any]] = {
+_RECORD_CONVERTERS: Mapping[RecordType, Callable[[Any], Any]] = {
     "A": lambda record: record.address,
     "AAAA": lambda record: record.address,
     "CNAME": lambda record: format_dns_name(record.target),

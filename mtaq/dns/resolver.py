@@ -128,11 +128,11 @@ class Resolver:
     async def resolve_mx_with_dnssec(self, domain: str) -> Resolved[MxHost]:
         """Like ``resolve_mx``, but also report whether the answer is DNSSEC-validated."""
         domain = domain.rstrip(".").lower()
-        if _canonical_ip(domain) is not None:
+        if _canonicalize_ip(domain) is not None:
             return Resolved((MxHost(0, domain),))
         answer = await self.lookup(DnsQuery(domain, "MX"))
         if answer.status is DnsStatus.RECORDS:
-            return Resolved(_mx_hosts(domain, answer), answer.secure)
+            return Resolved(_extract_mx_hosts(domain, answer), answer.secure)
         if self._hosts.addresses(domain):
             return Resolved((MxHost(0, domain),))
         if answer.status is DnsStatus.FAILED:
@@ -155,7 +155,7 @@ class Resolver:
 
     async def search_addresses(self, host: str) -> Sequence[str]:
         """Like ``addresses``, but apply the search domains. Never use this for recipient domains or MX hosts."""
-        if _canonical_ip(host) is not None or self._hosts.addresses(host):
+        if _canonicalize_ip(host) is not None or self._hosts.addresses(host):
             return await self.addresses(host)
         failure: NoSuchDomain | ResolverTimeout = NoSuchDomain(f"{host} has no address")
         for name in self._search.expand(host):
@@ -170,16 +170,16 @@ class Resolver:
     async def addresses_with_dnssec(self, host: str) -> Resolved[str]:
         """Like ``addresses``, but also report whether the answer is DNSSEC-validated."""
         host = host.rstrip(".").lower()
-        literal_ip = _canonical_ip(host)
+        literal_ip = _canonicalize_ip(host)
         if literal_ip is not None:
             return Resolved((literal_ip,))
         from_hosts_file = self._hosts.addresses(host)
         if from_hosts_file:
-            return Resolved(_ipv6_first(from_hosts_file))
+            return Resolved(_sort_ipv6_first(from_hosts_file))
         answers = await asyncio.gather(self.lookup(DnsQuery(host, "AAAA")), self.lookup(DnsQuery(host, "A")))
-        ips = [ip for answer in answers for record in answer.records if (ip := _canonical_ip(record)) is not None]
+        ips = [ip for answer in answers for record in answer.records if (ip := _canonicalize_ip(record)) is not None]
         if ips:
-            return Resolved(_ipv6_first(ips), all(answer.secure for answer in answers))
+            return Resolved(_sort_ipv6_first(ips), all(answer.secure for answer in answers))
         for answer in answers:
             if answer.status is DnsStatus.FAILED:
                 raise answer.to_error(f"addresses of {host}")
@@ -202,7 +202,7 @@ class Resolver:
         return next((name for name in answer.records if _HOST_NAME.fullmatch(name)), None)
 
 
-def _mx_hosts(domain: str, answer: DnsAnswer) -> tuple[MxHost, ...]:
+def _extract_mx_hosts(domain: str, answer: DnsAnswer) -> tuple[MxHost, ...]:
     hosts = [MxHost(preference, name) for preference, name in answer.records if _is_usable_mx_name(name)]
     if hosts:
         return tuple(sorted(hosts, key=lambda host: host.preference))
@@ -213,14 +213,14 @@ def _mx_hosts(domain: str, answer: DnsAnswer) -> tuple[MxHost, ...]:
 
 def _is_usable_mx_name(name: str) -> bool:
     """Return whether *name* is non-empty, not an IP address, and free of escaped bytes."""
-    return bool(name) and "\\" not in name and _canonical_ip(name) is None
+    return bool(name) and "\\" not in name and _canonicalize_ip(name) is None
 
 
-def _ipv6_first(ips: Sequence[str]) -> tuple[str, ...]:
+def _sort_ipv6_first(ips: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(ips, key=lambda ip: ":" not in ip))
 
 
-def _canonical_ip(text: str) -> str | None:
+def _canonicalize_ip(text: str) -> str | None:
     """Return the canonical form of an IP address (RFC 5952, IPv4-mapped as IPv4), or ``None`` if invalid."""
     try:
         return str(parse_unmapped_ip(text))

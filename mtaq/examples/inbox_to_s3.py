@@ -23,9 +23,9 @@ except ImportError:
 async def keep(message: Message, store: S3Store) -> None:
     """Write both objects, under a prefix for the day."""
     name = f"{str(message.get('received') or 'undated')[:10].replace('/', '-')}/{file_name(message)}"
-    about = {key: value for key, value in message.items() if key not in ("mime", "mime-base64", "key")}
+    metadata = {key: value for key, value in message.items() if key not in ("mime", "mime-base64", "key")}
     await store.put_async(f"{name}.eml", message.content)
-    await store.put_async(f"{name}.json", orjson.dumps(about))
+    await store.put_async(f"{name}.json", orjson.dumps(metadata))
 
 
 async def run(address: str, inbox: str, url: str) -> None:

@@ -31,9 +31,9 @@ async def collect(messages: Consumption, first: Message, size: int) -> list[tupl
             await messages.handle_failure(message, error)
         if len(batch) >= size or "key" in message:  # a stored message is large, so it ends the batch
             return batch
-        if (following := await messages.next(deadline)) is None:
+        if (next_message := await messages.next(deadline)) is None:
             return batch
-        message = following
+        message = next_message
 
 
 @renamed_arguments(most="max_size")

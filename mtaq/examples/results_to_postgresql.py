@@ -29,8 +29,14 @@ def row(message: Message) -> list[object]:
     """Return the columns. A repeated result is identical byte for byte."""
     result, identity = DeliveryResult.from_message(message), hashlib.sha256(message.consumed.body).digest()
     domain, properties = result.recipient.rpartition("@")[2].lower(), orjson.dumps(dict(result.properties)).decode()
-    about = (result.recipient, domain, result.state, result.code, result.category, result.text, result.attempt)
-    values = (result.time, *about, result.message_id, list(result.tags), properties.replace("\\u0000", "\\ufffd"))
+    result_columns = (result.recipient, domain, result.state, result.code, result.category, result.text, result.attempt)
+    values = (
+        result.time,
+        *result_columns,
+        result.message_id,
+        list(result.tags),
+        properties.replace("\\u0000", "\\ufffd"),
+    )
     return [identity, *(value.replace("\0", "\ufffd") if isinstance(value, str) else value for value in values)]
 
 

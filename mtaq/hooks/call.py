@@ -65,8 +65,8 @@ class HookRunner:
             if isinstance(error, TimeoutError) and timeout.expired():
                 failure = HookFailure(f"no answer within {self._timeout_s:g} s")
         else:
-            return decision, _outcome(decision)
-        fields: Fields = {**self._log_fields(point, data, started_at), **_failure_log_fields(failure)}
+            return decision, _describe_outcome(decision)
+        fields: Fields = {**self._log_fields(point, data, started_at), **_build_failure_log_fields(failure)}
         self._events.write(HOOK_FAILED, **fields)
         return FAILURE_DECISION, "failed"
 
@@ -84,13 +84,13 @@ class HookRunner:
         }
 
 
-def _outcome(decision: Decision) -> str:
+def _describe_outcome(decision: Decision) -> str:
     if decision.action == "accept":
         return "accepted" if decision.message is None else "changed"
     return {"reject": "rejected", "defer": "deferred", "drop": "dropped"}[decision.action]
 
 
-def _failure_log_fields(failure: Exception) -> Fields:
+def _build_failure_log_fields(failure: Exception) -> Fields:
     if isinstance(failure, HookFailure):
         return {"reason": str(failure), "error": failure.detail}
     return {"reason": "the hook raised an exception", **exception_fields(failure)}

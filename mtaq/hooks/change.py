@@ -68,7 +68,7 @@ def validate_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any
     properties["envelope"] = _validate_sender(properties.get("envelope"), original, smtputf8)
     properties["recipients"] = _validate_recipients(properties.get("recipients"), original, smtputf8)
     properties = _normalize_properties(properties)
-    result = properties | _content_properties(changed, original)
+    result = properties | _select_content_properties(changed, original)
     return None if result == original else result
 
 
@@ -121,7 +121,7 @@ def _normalize_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in message.properties.items() if name != "recipient"}
 
 
-def _content_properties(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
+def _select_content_properties(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
     """Return the content properties, preferring the one that the hook modified."""
     present = {name: changed[name] for name in content_property_names(original) if changed.get(name) is not None}
     new = {name: value for name, value in present.items() if value is not original.get(name)}
@@ -129,7 +129,7 @@ def _content_properties(changed: Mapping[str, Any], original: Mapping[str, Any])
     if not new:
         return {name: original[name] for name in content_property_names(original) if name in original}
     if set(new) <= set(HEADER_PROPERTIES):
-        return _stored_content_properties(new, original["key"])
+        return _build_stored_content_properties(new, original["key"])
     if not set(new) <= set(CONTENT_PROPERTIES):
         raise HookFailure("key is read-only: set mime to replace the content")
     if len(new) > 1:
@@ -144,7 +144,7 @@ def _content_properties(changed: Mapping[str, Any], original: Mapping[str, Any])
     return {name: text}
 
 
-def _stored_content_properties(new: Mapping[str, Any], key: str) -> dict[str, str]:
+def _build_stored_content_properties(new: Mapping[str, Any], key: str) -> dict[str, str]:
     """Return the properties of stored content whose headers were replaced."""
     try:
         header = normalize_line_endings(get_stored_header(new) or b"")

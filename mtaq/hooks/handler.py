@@ -35,7 +35,7 @@ NULL_SENDER = "<>"
 HandlerReply = dict[str, Any]
 """A hook response with ``code``, ``status`` and ``text``."""
 
-_LINE = re.compile(r"([2-5][0-9]{2})(?:[ -]|$)(?:([245]\.[0-9]{1,3}\.[0-9]{1,3})(?: |$))?(.*)", re.ASCII)
+_REPLY_LINE_PATTERN = re.compile(r"([2-5][0-9]{2})(?:[ -]|$)(?:([245]\.[0-9]{1,3}\.[0-9]{1,3})(?: |$))?(.*)", re.ASCII)
 
 
 class AiosmtpdHandler(HookBackend):
@@ -240,7 +240,7 @@ def parse_handler_reply(status: Any, method: str) -> HandlerReply:
         status = "\n".join(map(str, status))
     if isinstance(status, bytes):
         status = status.decode("utf-8", "replace")
-    lines = [_LINE.fullmatch(line) for line in status.splitlines()] if isinstance(status, str) else []
+    lines = [_REPLY_LINE_PATTERN.fullmatch(line) for line in status.splitlines()] if isinstance(status, str) else []
     if not lines or None in lines:
         raise HookFailure(f"{method} returned no reply, such as '250 OK'")
     parsed_lines = [line.groups() for line in lines if line is not None]

@@ -43,11 +43,11 @@ class HookRegistry:
 
     def hook(self, target: HookTarget | None, *, timeout_s: float) -> Hook | None:
         """Return the hook for *target*, if any. Raises ``ConfigError`` if its Python code cannot be loaded."""
-        return None if target is None else Hook(self._runner_for(target, timeout_s, pipeline=False))
+        return None if target is None else Hook(self._make_runner(target, timeout_s, pipeline=False))
 
     def pipeline(self, steps: Sequence[Step], *, timeout_s: float) -> Pipeline | None:
         """Return the pipeline for *steps*, if any. Raises ``ConfigError`` if a Python step cannot be loaded."""
-        return Pipeline([self._runner_for(step, timeout_s, pipeline=True) for step in steps]) if steps else None
+        return Pipeline([self._make_runner(step, timeout_s, pipeline=True) for step in steps]) if steps else None
 
     async def close(self) -> None:
         """Close all hooks, waiting at most ``CLOSE_TIMEOUT_S``."""
@@ -60,7 +60,7 @@ class HookRegistry:
                     if isinstance(error, Exception):
                         self._events.write(HOOK_FAILED, hook=backend.label, reason=f"close: {error}")
 
-    def _runner_for(self, step: Step, timeout_s: float, *, pipeline: bool) -> HookRunner:
+    def _make_runner(self, step: Step, timeout_s: float, *, pipeline: bool) -> HookRunner:
         backend = self._backends.get((step, pipeline))
         if backend is None:
             backend = self._backends[step, pipeline] = self._create_backend(step, pipeline=pipeline)

@@ -37,10 +37,15 @@ class HookClient:
     esmtp: bool = True
 
     @classmethod
-    def of(cls, facts: Mapping[str, Any]) -> HookClient:
+    def of(cls, client: Mapping[str, Any]) -> HookClient:
         """Create an instance from the ``client`` JSON property."""
         return cls(
-            facts["ip"], facts["port"], facts["helo"], facts["secure"], facts.get("user"), facts.get("esmtp", True)
+            client["ip"],
+            client["port"],
+            client["helo"],
+            client["secure"],
+            client.get("user"),
+            client.get("esmtp", True),
         )
 
 

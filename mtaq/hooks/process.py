@@ -25,10 +25,10 @@ ENVIRONMENT = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:
 #: How much of stderr is kept for the log.
 MAX_STDERR_BYTES = 500
 
-_READ_BYTES = 65_536
+_READ_SIZE_BYTES = 65_536
 
 #: The maximum capacity of a pipe (pipe(7)).
-_PIPE_BYTES = 2**20
+_PIPE_SIZE_BYTES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class HookProcess:
                 self._register_process(process)
                 self._read(process)
             finally:
-                self._reap(process)
+                self._reap_process(process)
         return ProgramResult(process.returncode, bytes(self._stdout), bytes(self._stderr))
 
     def kill(self) -> None:
@@ -126,9 +126,9 @@ class HookProcess:
 
     def _read_pipe(self, descriptor: int, *, is_stdout: bool) -> bool:
         """Read the available data, up to one pipe's capacity; return ``False`` at EOF."""
-        for _ in range(_PIPE_BYTES // _READ_BYTES):
+        for _ in range(_PIPE_SIZE_BYTES // _READ_SIZE_BYTES):
             try:
-                data = os.read(descriptor, _READ_BYTES)
+                data = os.read(descriptor, _READ_SIZE_BYTES)
             except BlockingIOError:
                 return True
             if not data:
@@ -141,7 +141,7 @@ class HookProcess:
                 raise HookFailure(f"the program wrote more than {self._max_output_bytes} bytes")
         return True
 
-    def _reap(self, process: subprocess.Popen[bytes]) -> None:
+    def _reap_process(self, process: subprocess.Popen[bytes]) -> None:
         with self._lock:
             self._finished = True
             _kill_group(process.pid)

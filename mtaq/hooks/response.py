@@ -18,7 +18,7 @@ from mtaq.model.decision import Action, Decision, accept, defer, drop, reject
 #: RFC 5321 §4.5.3.1.5: a reply line is limited to 512 bytes, up to 20 of which are codes, spaces and CRLF.
 MAX_TEXT_LENGTH = 400
 
-_KEYS = {"action", "code", "status", "text", "message", "changes"}
+_RESPONSE_KEYS = {"action", "code", "status", "text", "message", "changes"}
 _ACTIONS: tuple[Action, ...] = ("accept", "reject", "defer", "drop")
 _STATUS = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
 
@@ -29,7 +29,7 @@ def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, 
     Raises:
         HookFailure: The response is invalid, or not allowed at this point.
     """
-    fields = _response_fields(response.value, point)
+    fields = _response_to_dict(response.value, point)
     action = _resolve_action(fields, response)
     if action == "drop" and point not in CONTENT_POINTS:
         raise HookFailure(f"only a message can be dropped, not a {point}")
@@ -43,28 +43,28 @@ def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, 
     if action == "drop":
         _expect_unchanged(fields, action)
         return drop()
-    return accept(_changed_message(fields, point, data))
+    return accept(_extract_changed_message(fields, point, data))
 
 
-def _response_fields(value: Any, point: HookPoint) -> dict[str, Any]:
+def _response_to_dict(value: Any, point: HookPoint) -> dict[str, Any]:
     """Convert a response to a dict. An echo of the input, modified or not, is treated as a complete message."""
     if value is None:
         return {}
     if isinstance(value, bool):
         return {"action": "accept" if value else "reject"}
     if isinstance(value, Decision):
-        return _decision_fields(value)
+        return _decision_to_dict(value)
     if isinstance(value, HookMessage) or (isinstance(value, dict) and value.get("hook") == point):
         return {"message": dict(value)} if point in CONTENT_POINTS else {}
     if not isinstance(value, dict):
         raise HookFailure(f"the response is {type(value).__name__}, not an object, true or false")
-    unknown = value.keys() - _KEYS
+    unknown = value.keys() - _RESPONSE_KEYS
     if unknown:
         raise HookFailure(f"the response has unknown properties: {', '.join(sorted(map(repr, unknown)))[:200]}")
     return {name: item for name, item in value.items() if item is not None}
 
 
-def _decision_fields(decision: Decision) -> dict[str, Any]:
+def _decision_to_dict(decision: Decision) -> dict[str, Any]:
     fields = {"action": decision.action, "code": decision.code, "text": decision.text, "message": decision.message}
     if decision.action in ("reject", "defer"):
         fields["status"] = decision.status
@@ -134,7 +134,9 @@ def sanitize_reply_text(text: Any) -> str:
     return re.sub(r"[^ -~]", "?", line)[:MAX_TEXT_LENGTH]
 
 
-def _changed_message(fields: Mapping[str, Any], point: HookPoint, data: Mapping[str, Any]) -> dict[str, Any] | None:
+def _extract_changed_message(
+    fields: Mapping[str, Any], point: HookPoint, data: Mapping[str, Any]
+) -> dict[str, Any] | None:
     message, changes = fields.get("message"), fields.get("changes")
     if message is None and changes is None:
         return None

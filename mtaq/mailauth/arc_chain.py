@@ -105,7 +105,7 @@ def find_chain(message: SignedMessage) -> ArcChain:
     try:
         if message.problem is not None:
             raise BrokenChain(message.problem)
-        by_name = _complete_sets(message)
+        by_name = _collect_complete_sets(message)
         instances = len(by_name[0])
         rows = [[headers[instance] for headers in by_name] for instance in range(1, instances + 1)]
         seals = _parse_seals(rows)
@@ -126,7 +126,7 @@ def headers_covered_by_seal(message: SignedMessage) -> list[RawField]:
         BrokenChain: The chain is malformed.
     """
     try:
-        by_name = _complete_sets(message)
+        by_name = _collect_complete_sets(message)
     except TagError as error:
         raise BrokenChain(str(error)) from error
     return [headers[instance].field for instance in sorted(by_name[0]) for headers in by_name]
@@ -153,16 +153,16 @@ def is_chain_terminated(message: SignedMessage) -> bool:
     return False
 
 
-def _complete_sets(message: SignedMessage) -> list[dict[int, _ArcHeader]]:
+def _collect_complete_sets(message: SignedMessage) -> list[dict[int, _ArcHeader]]:
     """Return an instance-to-header map for each ARC header name, checking that every set is complete."""
-    by_name = [_headers_by_instance(message, name) for name in _ARC_HEADERS]
+    by_name = [_index_headers_by_instance(message, name) for name in _ARC_HEADERS]
     instances = max(max(headers) for headers in by_name)
     if any(set(headers) != set(range(1, instances + 1)) for headers in by_name):
         raise BrokenChain("missing or incomplete ARC set")
     return by_name
 
 
-def _headers_by_instance(message: SignedMessage, name: bytes) -> dict[int, _ArcHeader]:
+def _index_headers_by_instance(message: SignedMessage, name: bytes) -> dict[int, _ArcHeader]:
     """Return the *name* headers, keyed by instance."""
     indexes = message.index.get(name, ())
     if not indexes:

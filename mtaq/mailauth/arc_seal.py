@@ -74,23 +74,23 @@ def build_arc_set(
         raise NotSealed("an earlier hop sealed the chain as failed (cv=fail)")
     if instance > MAX_INSTANCES:
         raise NotSealed(f"the chain already has the maximum of {MAX_INSTANCES} ARC sets")
-    verdict = _effective_verdict(verdict, message)
+    verdict = _get_effective_verdict(verdict, message)
     results_header = b"ARC-Authentication-Results: i=%d; %b" % (instance, results.removesuffix(CRLF)) + CRLF
-    covered = _message_signature_names(message, signer) if names is None else tuple(names)
+    covered = _list_signed_header_names(message, signer) if names is None else tuple(names)
     signature = _build_message_signature(message, signer, instance, covered, now)
-    previous = _previous_arc_headers(message, verdict)
+    previous = _list_previous_arc_headers(message, verdict)
     covered_fields = [*previous, _to_raw_field(results_header), _to_raw_field(signature)]
     return _build_seal(covered_fields, signer, instance, verdict, now) + signature + results_header
 
 
-def _effective_verdict(verdict: ChainVerdict, message: SignedMessage) -> ChainVerdict:
+def _get_effective_verdict(verdict: ChainVerdict, message: SignedMessage) -> ChainVerdict:
     """Return the ``cv=`` value: ``none`` without ARC headers, ``fail`` for a chain that was not validated."""
     if not has_arc_headers(message):
         return "none"
     return "fail" if verdict == "none" else verdict
 
 
-def _previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) -> list[RawField]:
+def _list_previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) -> list[RawField]:
     """Return the earlier headers that the seal covers; none for a failed chain (RFC 8617 §5.1.2)."""
     if verdict != "pass":
         return []
@@ -100,7 +100,7 @@ def _previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) -> list
         raise NotSealed(f"the chain was modified after it was verified: {error}") from error
 
 
-def _message_signature_names(message: SignedMessage, signer: Signer) -> tuple[bytes, ...]:
+def _list_signed_header_names(message: SignedMessage, signer: Signer) -> tuple[bytes, ...]:
     return select_signed_names(message, (*_SIGNED_HEADERS, *signer.extra_headers), signer.oversigned)
 
 

@@ -25,11 +25,11 @@ MAX_FIELD_BYTES = 65_536
 
 _TOKEN = re.compile(r"[^\x00- \x7f()<>@,;:\\\"/\[\]?=]+")  # RFC 2045 §5.1, with UTF-8 (RFC 6532 §3.2)
 _ADDRESS = re.compile(r"[^\x00- \x7f()<>@,;:\\\"\[\]]*@[^\x00- \x7f()<>@,;:\\\"/\[\]?=]+")
-_KEYWORD = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?")
-_PROPERTY = re.compile(rf"{_KEYWORD.pattern}\.[A-Za-z0-9](?:[A-Za-z0-9_-]*[A-Za-z0-9])?")
+_KEYWORD_PATTERN = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?")
+_PROPERTY = re.compile(rf"{_KEYWORD_PATTERN.pattern}\.[A-Za-z0-9](?:[A-Za-z0-9_-]*[A-Za-z0-9])?")
 _WHITESPACE_OR_CONTROL = re.compile(r"[\x00-\x20\x7f-\x9f\u2028\u2029]+")
 
-_LEXER = re.compile(
+_LEXER_PATTERN = re.compile(
     r"""(?P<blank>[ \t\r\n]++)
     |(?P<quoted>"(?:[^"\\]|\\.)*+")
     |(?P<run>[^\x00- \x7f()<>,;:\\"\[\]=.]++)
@@ -38,7 +38,7 @@ _LEXER = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _COMMENT_MARK = re.compile(r"\\.|[()]", re.DOTALL)
-_UNQUOTE = re.compile(r"\\(.)", re.DOTALL)
+_QUOTED_PAIR_PATTERN = re.compile(r"\\(.)", re.DOTALL)
 
 
 class AuthresSyntaxError(ValueError):
@@ -98,7 +98,7 @@ def _format_resinfo(verdict: Verdict, utf8: bool) -> list[str]:
 
 
 def _validate_keyword(text: str) -> str:
-    if not _KEYWORD.fullmatch(text):
+    if not _KEYWORD_PATTERN.fullmatch(text):
         raise ValueError(f"{text!r} is not a valid keyword")
     return text
 
@@ -156,7 +156,7 @@ def parse_authres(value: bytes) -> AuthenticationResults:
 def _tokenize(text: str) -> Iterator[_Token]:
     position, after_space = 0, False
     while position < len(text):
-        match = _LEXER.match(text, position)
+        match = _LEXER_PATTERN.match(text, position)
         if match is None:
             raise AuthresSyntaxError(f"unexpected {text[position]!r}")
         position, kind = match.end(), match.lastgroup or ""
@@ -208,7 +208,7 @@ class _Parser:
     def _parse_resinfo(self) -> Verdict:
         method, _, _ = self._parse_name().partition("/")  # ignore the method version; only 1 exists
         result = self._parse_value("a result", allowed_kinds=("run",)).lower()
-        if not _KEYWORD.fullmatch(method) or not _KEYWORD.fullmatch(result):
+        if not _KEYWORD_PATTERN.fullmatch(method) or not _KEYWORD_PATTERN.fullmatch(result):
             raise AuthresSyntaxError("invalid method or result")
         reason: str | None = None
         properties: list[tuple[str, str]] = []
@@ -270,4 +270,4 @@ class _Parser:
 
 def unquote(text: str) -> str:
     """Return the content of a quoted-string (RFC 5322 §3.2.4)."""
-    return _UNQUOTE.sub(r"\1", text[1:-1])
+    return _QUOTED_PAIR_PATTERN.sub(r"\1", text[1:-1])

@@ -48,7 +48,7 @@ _AUTHSERV_ID = re.compile(
     re.DOTALL,
 )
 _PAIR_OR_COMMENT = re.compile(rf"(\\.)|{_COMMENT}", re.DOTALL)
-_NOISE = re.compile(r'[\x00- \x7f"\\()]+')
+_IGNORED_CHARS_PATTERN = re.compile(r'[\x00- \x7f"\\()]+')
 
 
 class _Field(NamedTuple):
@@ -66,15 +66,15 @@ def remove_forged_results(content: bytes, authserv_id: str) -> bytes:
     section = content[:end]
     if _NAME not in section.translate(None, _CONTROLS).lower():
         return content
-    our_ids = _id_variants(authserv_id)
-    kept, position, read_bytes = [], 0, 0
+    our_ids = _list_id_variants(authserv_id)
+    kept_pieces, position, read_bytes = [], 0, 0
     for number, field in enumerate(_find_results_headers(section)):
         read_bytes += field.end - field.start
         over_limit = number >= MAX_FIELDS or read_bytes > MAX_READ_BYTES
         if over_limit or _uses_our_id(field.value, our_ids):
-            kept += [section[position : field.start], field.line_end]
+            kept_pieces += [section[position : field.start], field.line_end]
             position = field.end
-    return b"".join([*kept, section[position:end], content[end:]])
+    return b"".join([*kept_pieces, section[position:end], content[end:]])
 
 
 def _find_results_headers(section: bytes) -> Iterator[_Field]:
@@ -96,11 +96,13 @@ def _uses_our_id(value: bytes, our_ids: frozenset[str]) -> bool:
     match = _AUTHSERV_ID.match(text)
     if match is not None:
         authserv_id = unquote(match[1]) if match[1].startswith('"') else match[1]
-        return not our_ids.isdisjoint(_id_variants(authserv_id))
-    return any(variant in interpretation for interpretation in _lenient_interpretations(text) for variant in our_ids)
+        return not our_ids.isdisjoint(_list_id_variants(authserv_id))
+    return any(
+        variant in interpretation for interpretation in _iter_lenient_interpretations(text) for variant in our_ids
+    )
 
 
-def _id_variants(authserv_id: str) -> frozenset[str]:
+def _list_id_variants(authserv_id: str) -> frozenset[str]:
     """Return the forms of an ID to compare: normalized and, for a domain, in A-labels and U-labels."""
     text = authserv_id.strip(" \t").removesuffix(".").lower()
     a_labels = a_label_domain(text)
@@ -112,8 +114,8 @@ def _id_variants(authserv_id: str) -> frozenset[str]:
         return frozenset({text, a_labels})
 
 
-def _lenient_interpretations(text: str) -> Iterator[str]:
+def _iter_lenient_interpretations(text: str) -> Iterator[str]:
     """Yield the text as lenient parsers may see it: with and without comments and encoded-word decoding."""
     for form in (text, decode_words(text)):
         for stripped in (form, _PAIR_OR_COMMENT.sub(r"\1", form)):
-            yield _NOISE.sub("", stripped).lower()
+            yield _IGNORED_CHARS_PATTERN.sub("", stripped).lower()

@@ -161,7 +161,7 @@ def check_dkim(signatures: DkimSignatures, *, now: datetime) -> DnsSteps[DkimRes
     )
     answers = dict(zip(names, (yield [DnsQuery(name, "TXT") for name in names]), strict=True)) if names else {}
     results = [_verify_candidate(candidate, answers, now) for candidate in signatures.candidates]
-    prefixes = _unique_prefixes([candidate.signature_id.b for candidate in signatures.candidates])
+    prefixes = _truncate_to_unique_prefixes([candidate.signature_id.b for candidate in signatures.candidates])
     signature_results = [
         SignatureResult(result, candidate.signature_id, b, reason)
         for candidate, (result, reason), b in zip(signatures.candidates, results, prefixes, strict=True)
@@ -191,7 +191,7 @@ def _verify_candidate(
     return ("policy", caveat) if caveat else ("pass", None)
 
 
-def _unique_prefixes(values: Sequence[str]) -> list[str]:
+def _truncate_to_unique_prefixes(values: Sequence[str]) -> list[str]:
     """Truncate *values* to a common length that keeps them distinct (RFC 6008 §4)."""
     distinct_count = len({*values})
     size = _MIN_B_PREFIX_LENGTH

@@ -171,12 +171,12 @@ def canonicalize_body(
     line_ends, empty = 0, True  # CRLFs are held back because they may be trailing
     chunks = chain(_iter_chunks(content, start), _rechunk(extra_blocks))
     for chunk in _collapse_whitespace(chunks) if relaxed else chunks:
-        kept = _strip_trailing_crlfs(chunk)
-        if kept:
+        stripped_chunk = _strip_trailing_crlfs(chunk)
+        if stripped_chunk:
             yield from _repeat_crlf(line_ends)
-            yield kept
+            yield stripped_chunk
             line_ends, empty = 0, False
-        line_ends += (len(chunk) - len(kept)) // 2
+        line_ends += (len(chunk) - len(stripped_chunk)) // 2
     if not (empty and relaxed):
         yield CRLF
 

@@ -42,7 +42,7 @@ class SignedMessage:
 
     def __init__(self, content: bytes, stored: StoredBody | None = None) -> None:
         """Parse *content*. With *stored*, it holds only the headers, and the body is read once per hash mode."""
-        end, self._body_start = _header_end(content)
+        end, self._body_start = _find_header_end(content)
         section = content[: min(end, MAX_HEADER_BYTES)]
         self._content = content
         self._stored = stored
@@ -108,7 +108,7 @@ class SignedMessage:
         return cached
 
 
-def _header_end(content: bytes) -> tuple[int, int]:
+def _find_header_end(content: bytes) -> tuple[int, int]:
     """Return the offsets of the end of the headers and the start of the body."""
     if content.startswith(b"\r\n"):
         return 0, 2

@@ -33,9 +33,9 @@ _SHA256_BYTES = 32
 _TIME_DIGITS = 12  # RFC 6376 §3.5: timestamps of up to 12 digits must be supported
 _LENGTH_DIGITS = 76
 _MAX_IDENTITY = 320
-_ALGORITHM = re.compile(r"[a-z0-9]{1,20}-[a-z0-9]{1,20}")
+_ALGORITHM_PATTERN = re.compile(r"[a-z0-9]{1,20}-[a-z0-9]{1,20}")
 _WHITESPACE = re.compile(r"[ \t\r\n]+")
-_BASE64 = re.compile(r"[A-Za-z0-9+/=]+")
+_BASE64_PATTERN = re.compile(r"[A-Za-z0-9+/=]+")
 
 
 class VerificationError(Exception):
@@ -118,8 +118,8 @@ def identify_signature(tags: Mapping[str, str]) -> SignatureId:
         domain=_name_or_empty(tags, "d", 2),
         selector=_name_or_empty(tags, "s", 1),
         identity=_identity_or_empty(tags),
-        b=b if _BASE64.fullmatch(b) else "",
-        algorithm=algorithm if _ALGORITHM.fullmatch(algorithm) else "",
+        b=b if _BASE64_PATTERN.fullmatch(b) else "",
+        algorithm=algorithm if _ALGORITHM_PATTERN.fullmatch(algorithm) else "",
     )
 
 

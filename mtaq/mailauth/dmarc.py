@@ -139,10 +139,10 @@ def evaluate_dmarc(
     results = []
     for policy in policies:
         results.append((yield from _evaluate_author(policy, identifiers, tree)))
-    return max(results, key=_severity)
+    return max(results, key=_rank_by_severity)
 
 
-def _severity(result: DmarcResult) -> int:
+def _rank_by_severity(result: DmarcResult) -> int:
     """Rank results by the strictest disposition (RFC 9989 §11.5), then by the worst result."""
     if result.disposition != "none":
         return 10 + POLICIES.index(result.disposition)
@@ -161,14 +161,17 @@ class _Identifiers:
     @classmethod
     def from_results(cls, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> _Identifiers:
         from_spf = [spf] if spf is not None else []
-        signers = _domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
-        unknown = _domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
+        signers = _list_domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
+        unknown = _list_domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
         return cls(
-            _domains_with_result(from_spf, "pass"), signers, _domains_with_result(from_spf, "temperror"), unknown
+            _list_domains_with_result(from_spf, "pass"),
+            signers,
+            _list_domains_with_result(from_spf, "temperror"),
+            unknown,
         )
 
 
-def _domains_with_result(identities: Sequence[tuple[str, str]], wanted_result: str) -> tuple[str, ...]:
+def _list_domains_with_result(identities: Sequence[tuple[str, str]], wanted_result: str) -> tuple[str, ...]:
     domains = (a_label_domain(domain) for domain, result in identities if result == wanted_result)
     return tuple(dict.fromkeys(domain for domain in domains if domain is not None))
 
@@ -208,10 +211,10 @@ def _check_alignment(
         return replace(result, result="temperror", reason="temporary SPF error for an aligned domain")
     if (yield from tree.check_alignment(author, identifiers.dkim_unknown, strict=record.strict_dkim)) is not False:
         return replace(result, result="temperror", reason="temporary DKIM error for an aligned domain")
-    return replace(result, result="fail", reason=_failure_reason(result, identifiers))
+    return replace(result, result="fail", reason=_describe_failure(result, identifiers))
 
 
-def _failure_reason(result: DmarcResult, identifiers: _Identifiers) -> str:
+def _describe_failure(result: DmarcResult, identifiers: _Identifiers) -> str:
     passed = ", ".join([*(f"spf {name}" for name in identifiers.spf), *(f"dkim {name}" for name in identifiers.dkim)])
     reason = f"not aligned: {passed}" if passed else "neither SPF nor DKIM passed"
     return f"{reason}; policy from {result.policy_domain}" + (", in test mode" if result.test else "")

@@ -17,7 +17,9 @@ POLICIES: tuple[Policy, ...] = ("none", "quarantine", "reject")  #: from least t
 _VERSION = re.compile(r"[vV][ \t]*=[ \t]*DMARC1[ \t]*(?:;|\Z)")
 #: Longer records are not cached, so that an attacker cannot exhaust memory.
 _MAX_CACHED_LENGTH = 1_024
-_URI = re.compile(r"mailto:[^@\s]+@[^@\s!]+(?:![0-9]+[kmgt]?)?|(?!mailto:)[a-z][a-z0-9+.-]*:[^\s!]+", re.IGNORECASE)
+_MAILTO_URI_PATTERN = re.compile(
+    r"mailto:[^@\s]+@[^@\s!]+(?:![0-9]+[kmgt]?)?|(?!mailto:)[a-z][a-z0-9+.-]*:[^\s!]+", re.IGNORECASE
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,7 @@ def _parse_policies(tags: dict[str, str]) -> tuple[Policy | None, Policy | None,
     nonexistent_policy = _parse_policy(tags["np"]) if "np" in tags else subdomain_policy
     if policy is not None and subdomain_policy is not None and nonexistent_policy is not None:
         return policy, subdomain_policy, nonexistent_policy
-    if any(_URI.fullmatch(uri.strip(" \t")) for uri in tags.get("rua", "").split(",")):
+    if any(_MAILTO_URI_PATTERN.fullmatch(uri.strip(" \t")) for uri in tags.get("rua", "").split(",")):
         return "none", "none", "none"
     return None, None, None
 

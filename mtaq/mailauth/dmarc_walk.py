@@ -81,12 +81,12 @@ class DmarcTree:
         """Return whether one of *identifiers* is aligned with *author* (RFC 9989 §4.10.2); ``None`` when DNS failed."""
         if author in identifiers:
             return True
-        related = [name for name in identifiers if _last_label(name) == _last_label(author)]
+        related = [name for name in identifiers if _get_last_label(name) == _get_last_label(author)]
         if strict or not related:
             return False
         yield from self._fetch_records(walk_names(author))
         try:
-            organizational = self._organizational_domain(author)
+            organizational = self._find_organizational_domain(author)
         except DmarcLookupError:
             return None
         related = [name for name in related if f".{name}".endswith(f".{organizational}")]
@@ -96,11 +96,11 @@ class DmarcTree:
 
     def _has_organizational_domain(self, name: str, organizational: str) -> bool | None:
         try:
-            return self._organizational_domain(name) == organizational
+            return self._find_organizational_domain(name) == organizational
         except DmarcLookupError:
             return None
 
-    def _organizational_domain(self, domain: str) -> str:
+    def _find_organizational_domain(self, domain: str) -> str:
         records = self._walk(domain)
         if not records:
             return domain
@@ -145,5 +145,5 @@ def _child_toward(suffix: str, domain: str) -> str:
     return ".".join(domain.split(".")[-(suffix.count(".") + 2) :])
 
 
-def _last_label(name: str) -> str:
+def _get_last_label(name: str) -> str:
     return name.rpartition(".")[2]

@@ -18,7 +18,7 @@ SpamVerdict = Literal["spam", "ham", "none", "temperror"]
 """Respectively: over the filter's threshold, under it, not scanned, and filter unavailable."""
 
 MAX_RULES = 100
-_RULE = re.compile(r"[!#-+\--:<-~]{1,100}")  # printable ASCII except space, quote, comma and semicolon
+_RULE_NAME_PATTERN = re.compile(r"[!#-+\--:<-~]{1,100}")  # printable ASCII except space, quote, comma and semicolon
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class SpamResult:
         """
         if not math.isfinite(score) or not math.isfinite(threshold):
             raise ValueError("the score or threshold is not a finite number")
-        valid_rules = [rule for rule in rules if _RULE.fullmatch(rule)][:MAX_RULES]
+        valid_rules = [rule for rule in rules if _RULE_NAME_PATTERN.fullmatch(rule)][:MAX_RULES]
         rounded_score, rounded_threshold = round(score, 3) + 0.0, round(threshold, 3) + 0.0  # no -0.0
         return cls(result, engine, rounded_score, rounded_threshold, tuple(valid_rules), action)
 

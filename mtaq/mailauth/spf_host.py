@@ -195,7 +195,7 @@ class SpfEvaluator:
             case "mx":
                 return (yield from self._matches_mx(target, directive))
             case "ptr":
-                names = yield from self._validated_names()
+                names = yield from self._resolve_validated_ptr_names()
                 return any(name == target or name.endswith("." + target) for name in names)
         answer = yield from self._query(target, "A")  # exists: always an A query (RFC 7208 §5.7)
         self._count_void(answer)
@@ -231,7 +231,7 @@ class SpfEvaluator:
                 return True
         return False
 
-    def _validated_names(self) -> DnsSteps[list[str]]:
+    def _resolve_validated_ptr_names(self) -> DnsSteps[list[str]]:
         """Return the client's forward-confirmed PTR names (RFC 7208 §5.5), skipping failed lookups."""
         if self._ptr_names is None:
             # The sender does not control the client's reverse DNS, so these never count as void lookups.
@@ -253,7 +253,7 @@ class SpfEvaluator:
             if len(answer.records) != 1:
                 return None
             macro_string = parse_explanation(b"".join(answer.records[0]).decode("latin-1"))
-            text = yield from self._expand(macro_string, domain)
+            text = yield from self._expand_macros(macro_string, domain)
         except (_Permerror, _Temperror, SpfSyntaxError):
             return None
         return text[:MAX_EXPLANATION] if _is_printable(text) else None
@@ -265,18 +265,18 @@ class SpfEvaluator:
         elif uses_macro(macro_string, "sl") and not self._local_part.isascii():
             return ""  # RFC 8616 §4: such terms match nothing
         else:
-            name = yield from self._expand(macro_string, domain)
+            name = yield from self._expand_macros(macro_string, domain)
         name = name.removesuffix(".").lower()
         while len(name) > _MAX_NAME_LENGTH:
             name = name.partition(".")[2]
         return name
 
-    def _expand(self, macro_string: MacroString, domain: str) -> DnsSteps[str]:
+    def _expand_macros(self, macro_string: MacroString, domain: str) -> DnsSteps[str]:
         if uses_macro(macro_string, "p"):
-            yield from self._validated_names()
-        return expand(macro_string, lambda letter: self._macro_value(letter, domain))
+            yield from self._resolve_validated_ptr_names()
+        return expand(macro_string, lambda letter: self._get_macro_value(letter, domain))
 
-    def _macro_value(self, letter: str, domain: str) -> str:
+    def _get_macro_value(self, letter: str, domain: str) -> str:
         """Return the value of a macro (RFC 7208 §7.2)."""
         client = self._client
         match letter:
@@ -291,7 +291,7 @@ class SpfEvaluator:
             case "i":
                 return ".".join(f"{self._ip_int:032X}") if client.ip.version == 6 else str(client.ip)
             case "p":
-                return self._best_ptr_name(domain)
+                return self._choose_ptr_name(domain)
             case "v":
                 return "ip6" if client.ip.version == 6 else "in-addr"
             case "h":
@@ -302,7 +302,7 @@ class SpfEvaluator:
                 return client.receiver or "unknown"
         return "0" if client.now is None else str(int(client.now.timestamp()))
 
-    def _best_ptr_name(self, domain: str) -> str:
+    def _choose_ptr_name(self, domain: str) -> str:
         names = self._ptr_names or ["unknown"]
         subdomains = (name for name in names if name.endswith("." + domain))
         return domain if domain in names else next(subdomains, names[0])

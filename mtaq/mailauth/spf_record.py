@@ -30,8 +30,10 @@ _match_version = re.compile(r"v=spf1(?: |\Z)", re.IGNORECASE).match
 _match_modifier = re.compile(r"([a-z][a-z0-9_.-]*)=(.*)", re.IGNORECASE).fullmatch
 _match_directive = re.compile(r"([-+?~]?)([a-z0-9]+)((?:[:/].*)?)", re.IGNORECASE).fullmatch
 _match_dual_cidr = re.compile(r"(.*?)(?:/(0|[1-9][0-9]?))?(?://(0|[1-9][0-9]{0,2}))?").fullmatch
-_QNUM = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-_match_ip4 = re.compile(rf":{_QNUM}\.{_QNUM}\.{_QNUM}\.{_QNUM}(?:/(0|[1-9][0-9]?))?").fullmatch
+_IPV4_OCTET_PATTERN = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_match_ip4 = re.compile(
+    rf":{_IPV4_OCTET_PATTERN}\.{_IPV4_OCTET_PATTERN}\.{_IPV4_OCTET_PATTERN}\.{_IPV4_OCTET_PATTERN}(?:/(0|[1-9][0-9]?))?"
+).fullmatch
 _match_ip6 = re.compile(r":([0-9a-f:.]{2,45})(?:/(0|[1-9][0-9]{0,2}))?", re.IGNORECASE).fullmatch
 _find_macros = re.compile(r"%(?:([%_-])|\{([slodiphcrtv])([0-9]*)(r?)([.+,/_=-]*)\})", re.IGNORECASE).finditer
 _is_printable = re.compile(r"[ -~]*").fullmatch

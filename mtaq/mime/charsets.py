@@ -17,7 +17,7 @@ from mtaq.mime.vendor_charsets import decode_with_extensions
 _NON_MAIL_CODECS = {"idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined"}
 
 #: Python codec → the superset that senders actually use.
-_SUPERSETS = {
+_CHARSET_SUPERSETS = {
     "iso8859-1": "cp1252",
     "iso8859-9": "cp1254",
     "iso8859-11": "cp874",
@@ -110,7 +110,7 @@ def find_codec(charset: str) -> str | None:
 def _find_codec(name: str) -> str | None:
     if name in _REJECTED_LABELS:
         return None
-    codec = _python_name(name) or _python_name(_normalize_name(name.removeprefix("x-")))
+    codec = _find_codec_name(name) or _find_codec_name(_normalize_name(name.removeprefix("x-")))
     return None if codec in _NON_MAIL_CODECS else codec
 
 
@@ -123,7 +123,7 @@ def _normalize_name(name: str) -> str:
     return _ALIASES.get(name, name)
 
 
-def _python_name(name: str) -> str | None:
+def _find_codec_name(name: str) -> str | None:
     try:
         b" ".decode(name, "replace")
         return codecs.lookup(name).name.replace("_", "-")
@@ -167,7 +167,7 @@ def decode(data: bytes, charset: str | None = None, *, fallback: str | None = No
             except UnicodeDecodeError:
                 codec = find_codec(fallback) if fallback else None
     try:
-        text = decode_with_extensions(data, _SUPERSETS.get(codec or "", codec or "cp1252"))
+        text = decode_with_extensions(data, _CHARSET_SUPERSETS.get(codec or "", codec or "cp1252"))
     except (UnicodeError, LookupError):
         text = data.decode("latin-1")
     return text if text.isascii() else text.encode("utf-8", "replace").decode("utf-8")

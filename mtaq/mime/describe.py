@@ -54,14 +54,14 @@ def iter_attachments(content: bytes) -> Iterator[Attachment]:
     summary = _BodySummary(content)
     for entity in _iter_leaves(content, summary):
         disposition, name = summary.disposition(entity)
-        if _text_kind(entity, disposition, name) is None:
+        if _classify_text_part(entity, disposition, name) is None:
             data = decode_body(content[entity.body_start : entity.end], entity.encoding)
             yield Attachment(name[:_MAX_NAME_LENGTH], entity.media_type, data)
             if is_tnef(entity.media_type, data):
                 yield from (Attachment(*inner) for inner in unpack(data)[0])
 
 
-def _text_kind(entity: Entity, disposition: str, name: str) -> str | None:
+def _classify_text_part(entity: Entity, disposition: str, name: str) -> str | None:
     """Return ``text`` or ``html`` for a body part, and ``None`` for an attachment."""
     if disposition == "attachment" or name:
         return None
@@ -102,7 +102,7 @@ class _BodySummary:
     def add(self, entity: Entity) -> None:
         data = decode_body(self._content[entity.body_start : entity.end], entity.encoding)
         disposition, name = self.disposition(entity)
-        if kind := _text_kind(entity, disposition, name):
+        if kind := _classify_text_part(entity, disposition, name):
             self._add_text(kind, data, parse_parameters(entity.text(b"content-type")).get("charset"))
         else:
             self._add_attachment(entity, data, disposition, name)

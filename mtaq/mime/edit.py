@@ -86,11 +86,11 @@ def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = F
     for name in _names_to_remove(edits):
         section.remove(name)
     for operation in ("replace", "update"):
-        for name, raw in _new_fields(edits, operation, smtputf8, single=True):
+        for name, raw in _iter_new_fields(edits, operation, smtputf8, single=True):
             if not section.replace(name, raw) and operation == "replace":
                 section.fields.append((name, raw))
-    top = list(_new_fields(edits, "prepend", smtputf8))
-    bottom = [*_new_fields(edits, "append", smtputf8), *_new_fields(edits, "add", smtputf8)]
+    top = list(_iter_new_fields(edits, "prepend", smtputf8))
+    bottom = [*_iter_new_fields(edits, "append", smtputf8), *_iter_new_fields(edits, "add", smtputf8)]
     return b"".join([*(raw for _, raw in (*top, *section.fields, *bottom)), content[end:]])
 
 
@@ -102,7 +102,7 @@ def _names_to_remove(edits: Mapping[str, Any]) -> Iterator[bytes]:
         yield _validate_name(name, "headers.remove").lower().encode("ascii")
 
 
-def _new_fields(
+def _iter_new_fields(
     edits: Mapping[str, Any], operation: str, smtputf8: bool, *, single: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
     headers = edits.get(operation)
@@ -179,7 +179,7 @@ def _unquote(token: str) -> str:
 
 def _encode_runs(tokens: list[str]) -> str:
     """Encode non-ASCII tokens, merging adjacent ones because whitespace between encoded-words is dropped."""
-    out: list[str] = []
+    output_pieces: list[str] = []
     run = whitespace = ""
     for token in [*tokens, ""]:
         if not token.isascii() and not token.startswith("<"):
@@ -189,8 +189,8 @@ def _encode_runs(tokens: list[str]) -> str:
             continue
         else:
             if run:
-                out += [encode_words(run), whitespace or (" " if token.startswith("<") else "")]
-            out.append(token)
+                output_pieces += [encode_words(run), whitespace or (" " if token.startswith("<") else "")]
+            output_pieces.append(token)
             run = ""
         whitespace = ""
-    return "".join(out)
+    return "".join(output_pieces)

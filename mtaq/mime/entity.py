@@ -31,14 +31,16 @@ _FIELD = re.compile(
     re.MULTILINE | re.IGNORECASE,
 )
 _REST_OF_DELIMITER = re.compile(rb"(--)?[ \t]*\r?(?:\n|\Z)")
-_BOUNDARY = re.compile(
+_BOUNDARY_PATTERN = re.compile(
     rb""";\s*boundary\s*=\s*(?:"([^"\\\r\n\x00]{1,%d})"|([A-Za-z0-9'()+_,./:=?-]{1,%d}))\s*(?=;|\Z)"""
     % (_MAX_BOUNDARY_LENGTH, _MAX_BOUNDARY_LENGTH),
     re.IGNORECASE,
 )
-_PARAMETER = re.compile(r""";\s*([^\s=;*"]{1,60})(\*[0-9]{0,3}\*?)?\s*=\s*("(?:[^"\\]|\\.)*+"?|[^;]*)""", re.DOTALL)
+_PARAMETER_PATTERN = re.compile(
+    r""";\s*([^\s=;*"]{1,60})(\*[0-9]{0,3}\*?)?\s*=\s*("(?:[^"\\]|\\.)*+"?|[^;]*)""", re.DOTALL
+)
 _ESCAPED = re.compile(r"\\(.)", re.DOTALL)
-_PERCENT = re.compile(rb"%([0-9A-Fa-f]{2})")
+_PERCENT_ESCAPE_PATTERN = re.compile(rb"%([0-9A-Fa-f]{2})")
 
 
 class ContentField(NamedTuple):
@@ -119,7 +121,7 @@ def _header_section(content: bytes | bytearray, start: int, end: int) -> tuple[i
 
 def parse_boundary(value: bytes) -> bytes | None:
     """Return the boundary of a Content-Type value, or ``None`` if it is missing or ambiguous."""
-    match = _BOUNDARY.search(value[:_MAX_VALUE_BYTES])
+    match = _BOUNDARY_PATTERN.search(value[:_MAX_VALUE_BYTES])
     if match is None or len(value) > _MAX_VALUE_BYTES:
         return None
     remainder = value[: match.start()] + value[match.end() :]
@@ -179,8 +181,8 @@ def preamble_and_epilogue_spans(
 def _spans_after_delimiters(
     content: bytes | bytearray, boundaries: Delimiters, end: int
 ) -> Iterator[tuple[int, int, bool]]:
-    for (_, start, is_closing), following in zip(boundaries.lines, [*boundaries.lines[1:], None], strict=False):
-        yield start, _trim_line_end(content, start, following[0]) if following else end, is_closing
+    for (_, start, is_closing), next_boundary in zip(boundaries.lines, [*boundaries.lines[1:], None], strict=False):
+        yield start, _trim_line_end(content, start, next_boundary[0]) if next_boundary else end, is_closing
 
 
 def _trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:
@@ -194,7 +196,7 @@ def parse_parameters(value: str) -> dict[str, str]:
     """Return a header's parameters by lowercase name, decoding RFC 2231 and the common RFC 2047 form."""
     plain: dict[str, str] = {}
     continuations: dict[str, list[tuple[str, str]]] = {}
-    for number, match in enumerate(_PARAMETER.finditer(value)):
+    for number, match in enumerate(_PARAMETER_PATTERN.finditer(value)):
         if number == _MAX_PARAMETERS:
             break
         name, section, text = match[1].lower(), match[2], match[3].strip()
@@ -217,5 +219,7 @@ def _join_continuations(sections: list[tuple[str, str]]) -> str:
             continue
         if number == 0 and text.count("'") >= 2:
             charset, _, text = text.split("'", 2)
-        data += _PERCENT.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode("utf-8", "replace"))
+        data += _PERCENT_ESCAPE_PATTERN.sub(
+            lambda match: bytes.fromhex(match[1].decode()), text.encode("utf-8", "replace")
+        )
     return decode(data, charset or "utf-8")

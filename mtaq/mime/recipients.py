@@ -14,7 +14,7 @@ from mtaq.mime.headers import Field, iter_fields
 from mtaq.mime.words import decode_header_bytes
 
 RECIPIENT_FIELDS = (b"to", b"cc", b"bcc")
-_RESENT = b"resent-"
+_RESENT_PREFIX = b"resent-"
 
 _is_closed_quote = re.compile(r'"(?:[^"\\]++|\\.)*+"', re.DOTALL).fullmatch
 _is_address_like = re.compile(r"[^\s@]+@[^\s@]+").fullmatch
@@ -27,8 +27,10 @@ def extract_recipients(content: bytes) -> list[str]:
         ValueError: A header is ambiguous.
     """
     headers = list(iter_fields(content, unlimited=True))
-    resent = [field for field in headers if field.name.lower().startswith(_RESENT)]
-    return recipients_from_headers([field._replace(name=field.name[len(_RESENT) :]) for field in resent] or headers)
+    resent = [field for field in headers if field.name.lower().startswith(_RESENT_PREFIX)]
+    return recipients_from_headers(
+        [field._replace(name=field.name[len(_RESENT_PREFIX) :]) for field in resent] or headers
+    )
 
 
 def recipients_from_headers(headers: Iterable[Field]) -> list[str]:
@@ -52,7 +54,7 @@ def parse_mailboxes(value: str) -> list[str]:
         ValueError: A quote or comment is not closed.
     """
     mailboxes: list[str] = []
-    text, angles, depth = "", list[str](), 0
+    text, angle_addresses, depth = "", list[str](), 0
     for match in ADDRESS_TOKEN.finditer(value):
         kind = match.lastgroup
         if kind == "open" or kind == "close":
@@ -60,19 +62,19 @@ def parse_mailboxes(value: str) -> list[str]:
         elif depth:
             continue
         elif kind == "angle":
-            angles.append(match[0][1:-1].strip())
+            angle_addresses.append(match[0][1:-1].strip())
         elif kind == "group":
             if _is_address_like(text.strip()):  # a stray colon, not a group name
                 mailboxes.append(text.strip())
             text = ""
         elif kind == "end":
-            mailboxes += angles or [text.strip()]
-            text, angles = "", []
+            mailboxes += angle_addresses or [text.strip()]
+            text, angle_addresses = "", []
         elif kind == "quoted" and not _is_closed_quote(match[0]):
             raise ValueError(f"a quote is not closed: {match[0][:80]!r}")
         else:
             text += match[0]
     if depth:
         raise ValueError(f"a comment is not closed: {value[:80]!r}")
-    mailboxes += angles or [text.strip()]
+    mailboxes += angle_addresses or [text.strip()]
     return [mailbox for mailbox in mailboxes if mailbox]

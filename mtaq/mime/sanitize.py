@@ -105,11 +105,11 @@ def sanitize_html(content: bytes, level: Level = "basic") -> bytes:
             ``tel``) and embedded ``cid:`` images. ``relaxed`` adds remote images, colors, fonts and some style
             properties. Scripts, forms, frames, comments and stylesheets are always removed.
     """
-    return _Sanitizer(content, _cleaner(level), depth=0, part_count=[0]).run()
+    return _Sanitizer(content, _get_html_cleaner(level), depth=0, part_count=[0]).run()
 
 
 @cache
-def _cleaner(level: Level) -> nh3.Cleaner:
+def _get_html_cleaner(level: Level) -> nh3.Cleaner:
     tags, attributes = set(_STRUCTURAL_TAGS), {name: set(allowed) for name, allowed in _TABLE_ATTRIBUTES.items()}
     if level != "strict":
         tags |= {"a", "img"}
@@ -145,7 +145,7 @@ class _Sanitizer:
     def __init__(self, content: bytes, cleaner: nh3.Cleaner, *, depth: int, part_count: list[int]) -> None:
         self._original = content
         self._content = bytearray(content)
-        self._cleaner = cleaner
+        self._get_html_cleaner = cleaner
         self._depth = depth
         self._part_count = part_count
         self._edits: list[tuple[int, int, bytes]] = []
@@ -177,7 +177,7 @@ class _Sanitizer:
         ):
             self._walk_composite(entity, types, depth, ambiguous_in_part)
         elif any(b"html" in media_type or b"=?" in media_type for media_type in media_types):
-            self._make_text(entity, ambiguous_in_part) if self._has_junk(entity) else self._clean(entity, types)
+            self._make_text(entity, ambiguous_in_part) if self._has_junk(entity) else self._clean_part(entity, types)
         elif any(entity.body_start <= offset for offset in ambiguous_in_part):
             self._make_base64(entity)
         elif ambiguous_in_part:
@@ -239,22 +239,22 @@ class _Sanitizer:
             self._walk(entity.body_start, entity.end, depth + 1, ambiguous)
         elif encoding in ("base64", "quoted-printable"):
             inner = decode_body(bytes(self._content[entity.body_start : entity.end]), encoding)
-            inner = _Sanitizer(inner, self._cleaner, depth=depth + 1, part_count=self._part_count).run()
+            inner = _Sanitizer(inner, self._get_html_cleaner, depth=depth + 1, part_count=self._part_count).run()
             self._put_base64(entity, inner)
         else:
             self._make_text(entity, ambiguous)
 
     # Rewriting parts
 
-    def _clean(self, entity: Entity, types: list[bytes]) -> None:
-        newline = self._newline(entity)
+    def _clean_part(self, entity: Entity, types: list[bytes]) -> None:
+        newline = self._get_newline(entity)
         data = decode_body(bytes(self._content[entity.body_start : entity.end]), entity.encoding)
         charset = parse_parameters(entity.text(_TYPE)).get("charset", "")
         codec = find_codec(charset) if charset else None
         is_plain = len(types) == 1 and len(_CHARSET_WORD.findall(types[0])) == 1
         is_plain = is_plain and entity.media_type == "text/html"
         keeps_type = is_plain and codec is not None and _is_ascii_compatible(codec) is not None
-        text = _clean_or_escape(decode(data, charset or None), self._cleaner.clean)
+        text = _clean_or_escape(decode(data, charset or None), self._get_html_cleaner.clean)
         if data.endswith(b"\n") and not text.endswith("\n"):
             text += "\n"
         clean = text.encode(codec if keeps_type and codec else "utf-8", "xmlcharrefreplace")
@@ -295,7 +295,7 @@ class _Sanitizer:
     def _put_base64(self, entity: Entity, data: bytes) -> None:
         self._remove_headers(entity, _ENCODING, b"content-md5", b"content-length")
         self._add_header(entity, b"Content-Transfer-Encoding: base64")
-        self._edits.append((entity.body_start, entity.end, to_base64(data, self._newline(entity))))
+        self._edits.append((entity.body_start, entity.end, to_base64(data, self._get_newline(entity))))
 
     # Editing headers
 
@@ -303,11 +303,11 @@ class _Sanitizer:
         self._edits += [(field.start, field.end, b"") for field in entity.fields if field.name in names]
 
     def _add_header(self, entity: Entity, field: bytes) -> None:
-        newline = self._newline(entity)
+        newline = self._get_newline(entity)
         starts_line = entity.header_end == entity.start or self._content[entity.header_end - 1] == 0x0A
         self._edits.append((entity.header_end, entity.header_end, (b"" if starts_line else newline) + field + newline))
 
-    def _newline(self, entity: Entity) -> bytes:
+    def _get_newline(self, entity: Entity) -> bytes:
         return b"\r\n" if self._content.find(b"\r\n", entity.start, entity.body_start) >= 0 else b"\n"
 
 

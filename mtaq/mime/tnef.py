@@ -22,7 +22,7 @@ MAX_BYTES = 32 * 1024 * 1024
 MAX_ATTACHMENTS = 1_000
 MAX_DEPTH = 3
 
-_SIGNATURE = b"\x78\x9f\x3e\x22"
+_TNEF_SIGNATURE = b"\x78\x9f\x3e\x22"
 _MAX_OBJECTS = 10_000
 _MAX_PROPERTIES = 1_000
 _MAX_READS = 20_000
@@ -45,7 +45,7 @@ class TnefAttachment(NamedTuple):
 
 def is_tnef(media_type: str, data: bytes) -> bool:
     """Return whether a part is a TNEF container, based on its type and signature."""
-    return data.startswith(_SIGNATURE) and media_type.startswith("application/")
+    return data.startswith(_TNEF_SIGNATURE) and media_type.startswith("application/")
 
 
 def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
@@ -60,7 +60,7 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
             elif item.name == TNEF.ATTATTACHRENDDATA:
                 raw.append({})
             elif item.level == TNEF.LVL_ATTACHMENT and raw:
-                raw[-1] |= _attachment_properties(item, codepage)
+                raw[-1] |= _read_attachment_properties(item, codepage)
     except Exception:  # tnefparse raises arbitrary errors on malformed input
         complete = False
     attachments: list[TnefAttachment] = []
@@ -85,7 +85,7 @@ class _GuardedBytes(bytes):
 
 
 def _iter_objects(data: bytes) -> Iterator[TNEFObject]:
-    offset = len(_SIGNATURE) + 2
+    offset = len(_TNEF_SIGNATURE) + 2
     for _ in range(_MAX_OBJECTS):
         if offset + _MIN_OBJECT_BYTES > len(data):
             return
@@ -96,7 +96,7 @@ def _iter_objects(data: bytes) -> Iterator[TNEFObject]:
     raise ValueError("too many TNEF objects")
 
 
-def _attachment_properties(item: TNEFObject, codepage: str) -> dict[str, Any]:
+def _read_attachment_properties(item: TNEFObject, codepage: str) -> dict[str, Any]:
     """Return the attachment properties stored in one TNEF object."""
     if item.name == TNEF.ATTATTACHTITLE:
         return {"title": decode(item.data, codepage)}

@@ -21,13 +21,13 @@ _MAX_QP_LINE_LENGTH = 76
 def decode_body(body: bytes, encoding: str) -> bytes:
     """Decode *body*. It is returned unchanged if the encoding is unknown."""
     if encoding == "base64":
-        return _from_base64(body)
+        return _decode_base64(body)
     if encoding == "quoted-printable":
         return binascii.a2b_qp(body)
     return body
 
 
-def _from_base64(body: bytes) -> bytes:
+def _decode_base64(body: bytes) -> bytes:
     """Decode base64, continuing after embedded padding as some clients do, so that no content is missed."""
     data = bytearray()
     for piece in body.split(b"=") if b"=" in body.rstrip(b"=\r\n\t ") else [body]:

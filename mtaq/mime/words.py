@@ -15,7 +15,7 @@ from mtaq.mime.charsets import decode, find_codec
 #: RFC 2047 §2 allows 75 characters per word. The delimiters take 12, and base64 adds a third.
 _BYTES_PER_WORD = 45
 
-_WORD = re.compile(r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([ !->@-~]{0,2000})\?=")
+_ENCODED_WORD_PATTERN = re.compile(r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([ !->@-~]{0,2000})\?=")
 _GAP_BETWEEN_WORDS = re.compile(r"(\?=)[ \t]+(?==\?)")
 _WORD_START = re.compile(r"=\?[^?]{0,100}\?[BbQq]\?")
 _Q_OCTET = re.compile(rb"=([0-9A-Fa-f]{2})")
@@ -37,15 +37,15 @@ def decode_words(text: str) -> str:
     pending: tuple[str, bytes] | None = None  # merge adjacent words: a character may span two
     position = 0
     text = _GAP_BETWEEN_WORDS.sub(r"\1", text)
-    for match in _WORD.finditer(text):
+    for match in _ENCODED_WORD_PATTERN.finditer(text):
         charset, payload = match[1].lower(), _decode_payload(match[2], match[3])
         if payload is None or find_codec(charset) is None:
             continue
-        between = text[position : match.start()]
-        if pending is not None and not between and pending[0] == charset:
+        gap_text = text[position : match.start()]
+        if pending is not None and not gap_text and pending[0] == charset:
             pending = (charset, pending[1] + payload)
         else:
-            pieces += [_decode_pending(pending), between]
+            pieces += [_decode_pending(pending), gap_text]
             pending = (charset, payload)
         position = match.end()
     return "".join([*pieces, _decode_pending(pending), text[position:]])

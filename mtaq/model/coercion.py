@@ -38,10 +38,10 @@ def coerce_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
 
     Blank values (``""`` for a number, ``[]`` for an object) are omitted.
     """
-    return _object_of(_COERCERS)(properties) or {}
+    return _make_object_coercer(_COERCERS)(properties) or {}
 
 
-def _object_of(coercers: Mapping[str, _Coercer]) -> _Coercer:
+def _make_object_coercer(coercers: Mapping[str, _Coercer]) -> _Coercer:
     """Return a coercer that applies *coercers* to an object's known keys and maps blank objects to ``None``."""
 
     def read(value: Any) -> Any:
@@ -117,7 +117,7 @@ def _coerce_next_attempt(value: Any) -> Any:
         except ValueError:
             return value
         return {"time": timestamp}
-    return _object_of({"time": _coerce_timestamp})(value)
+    return _make_object_coercer({"time": _coerce_timestamp})(value)
 
 
 def coerce_address(value: Any) -> Any:
@@ -143,7 +143,7 @@ def _coerce_list(value: Any, separators: str) -> Any:
     return [value] if isinstance(value, int | float) and not isinstance(value, bool) else value
 
 
-def _array_of(coerce_item: _Coercer, separators: str = "") -> _Coercer:
+def _make_array_coercer(coerce_item: _Coercer, separators: str = "") -> _Coercer:
     def read(value: Any) -> Any:
         items = None if _is_blank(value) else _coerce_list(value, separators)
         return [coerce_item(item) for item in items] or None if isinstance(items, list) else items
@@ -152,7 +152,7 @@ def _array_of(coerce_item: _Coercer, separators: str = "") -> _Coercer:
 
 
 def _coerce_results(value: Any) -> Any:
-    return value if isinstance(value, str) and value else _array_of(lambda item: item)(value)
+    return value if isinstance(value, str) and value else _make_array_coercer(lambda item: item)(value)
 
 
 def _coerce_tags(value: Any) -> Any:
@@ -175,7 +175,7 @@ def _coerce_smarthost(value: Any) -> Any:
     if isinstance(value, str) and value.strip():
         match = _match_host_port(value.strip())
         value = {"hostname": value.strip()} if match is None else {"hostname": match[1], "port": match[2]}
-    result = _object_of(_SMARTHOST_COERCERS)(value)
+    result = _make_object_coercer(_SMARTHOST_COERCERS)(value)
     if isinstance(result, dict) and "name" in result and result.get("hostname") is None:
         result["hostname"] = result.pop("name")
     return result
@@ -210,7 +210,7 @@ def _coerce_header_values(value: Any) -> Any:
     return _coerce_header_value(value)
 
 
-def _headers_of(coerce_value: _Coercer) -> _Coercer:
+def _make_headers_coercer(coerce_value: _Coercer) -> _Coercer:
     """Return a coercer for an object of headers that drops null values."""
 
     def read(value: Any) -> Any:
@@ -225,8 +225,8 @@ def _headers_of(coerce_value: _Coercer) -> _Coercer:
 def _coerce_dkim(value: Any) -> Any:
     """Coerce one signing request or an array of them."""
     if isinstance(value, list):
-        return [_object_of(_DKIM_COERCERS)(item) for item in value] or None
-    return _object_of(_DKIM_COERCERS)(value)
+        return [_make_object_coercer(_DKIM_COERCERS)(item) for item in value] or None
+    return _make_object_coercer(_DKIM_COERCERS)(value)
 
 
 def _coerce_data(value: Any) -> Any:
@@ -236,7 +236,7 @@ def _coerce_data(value: Any) -> Any:
 
 def _coerce_oversign(value: Any) -> Any:
     coerced = _coerce_boolean(value)
-    return coerced if isinstance(coerced, bool) else _array_of(_coerce_string, r"[\s,:]+")(value)
+    return coerced if isinstance(coerced, bool) else _make_array_coercer(_coerce_string, r"[\s,:]+")(value)
 
 
 _SMARTHOST_COERCERS: dict[str, _Coercer] = {
@@ -250,43 +250,43 @@ _SMARTHOST_COERCERS: dict[str, _Coercer] = {
 _DKIM_COERCERS: dict[str, _Coercer] = {
     "domain": _coerce_string,
     "selector": _coerce_string,
-    "headers": _array_of(_coerce_string, r"[\s,:]+"),
+    "headers": _make_array_coercer(_coerce_string, r"[\s,:]+"),
     "expire": _coerce_integer,
     "canonicalization": _coerce_keyword,
-    "protocols": _array_of(_coerce_keyword, r"[\s,]+"),
+    "protocols": _make_array_coercer(_coerce_keyword, r"[\s,]+"),
     "oversign": _coerce_oversign,
 }
 _COERCERS: dict[str, _Coercer] = {
     "recipient": coerce_address,
     "envelope": coerce_address,
     "message-id": _coerce_string,
-    "ips": _array_of(lambda item: item, r"[\s,;]+"),
+    "ips": _make_array_coercer(lambda item: item, r"[\s,;]+"),
     "pool": _coerce_nonempty_string,
     "tags": _coerce_tags,
     "nextattempt": _coerce_next_attempt,
     "delayed": _coerce_timestamp,
     "maxdelivertime": _coerce_timestamp,
     "maxattempts": _coerce_integer,
-    "retries": _array_of(_coerce_integer, r"[\s,;]+"),
+    "retries": _make_array_coercer(_coerce_integer, r"[\s,;]+"),
     "priority": _coerce_integer,
     "security": _coerce_keyword,
     "smarthost": _coerce_smarthost,
     "queues": _coerce_queues,
-    "headers": _object_of(
+    "headers": _make_object_coercer(
         {
-            "remove": _array_of(lambda item: item),
-            "replace": _headers_of(_coerce_single_header_value),
-            "update": _headers_of(_coerce_single_header_value),
-            "prepend": _headers_of(_coerce_header_values),
-            "append": _headers_of(_coerce_header_values),
-            "add": _headers_of(_coerce_header_values),
+            "remove": _make_array_coercer(lambda item: item),
+            "replace": _make_headers_coercer(_coerce_single_header_value),
+            "update": _make_headers_coercer(_coerce_single_header_value),
+            "prepend": _make_headers_coercer(_coerce_header_values),
+            "append": _make_headers_coercer(_coerce_header_values),
+            "add": _make_headers_coercer(_coerce_header_values),
         }
     ),
     "keepmime": _coerce_boolean,
     "body": _coerce_keyword,
     "smtputf8": _coerce_boolean,
     "requiretls": _coerce_boolean,
-    "dsn": _object_of(
+    "dsn": _make_object_coercer(
         {
             "notify": _coerce_notify,
             "ret": _coerce_nonempty_string,
@@ -297,7 +297,7 @@ _COERCERS: dict[str, _Coercer] = {
     "idempotency-key": _coerce_nonempty_string,
     "idempotency-scope": _coerce_nonempty_string,
     "dkim": _coerce_dkim,
-    "connection": _object_of({}),
+    "connection": _make_object_coercer({}),
     "seen": _coerce_timestamp,
     "results": _coerce_results,
     "inlinecss": _coerce_boolean,

@@ -31,8 +31,8 @@ class ConfigError(MtaqError):
         self.source = source
         self.line = line
         self.key = key
-        where = f"{source}:{line}" if line is not None else source
-        super().__init__(": ".join(part for part in (where, key, problem) if part))
+        location = f"{source}:{line}" if line is not None else source
+        super().__init__(": ".join(part for part in (location, key, problem) if part))
 
 
 class ProtocolError(MtaqError):

@@ -352,10 +352,10 @@ class Table:
     def _join_header_lines(self, line: _Line) -> _Line:
         """Join the lines of a header whose names contain line breaks."""
         text = line.text
-        while _has_unclosed_quote(text) and (following := next(self._lines, None)) is not None:
-            if self._has_key(following.text) or text.count("\n") == _MAX_LINES_PER_CELL:
+        while _has_unclosed_quote(text) and (next_line := next(self._lines, None)) is not None:
+            if self._has_key(next_line.text) or text.count("\n") == _MAX_LINES_PER_CELL:
                 raise TableError(line.number, "a quote is not closed")
-            text += f"\n{following.text}"
+            text += f"\n{next_line.text}"
         return line._replace(text=text)
 
     def _check_header(self) -> None:

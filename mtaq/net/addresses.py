@@ -16,7 +16,7 @@ _Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _FIB_LOCAL = re.compile(r"\|-- ([\d.]+)((?:\n +/\d+ .*)+)")
 _FIB_LOCAL_PREFIX = re.compile(r"/(\d+) host LOCAL")
-_NAT64 = ipaddress.IPv6Network("64:ff9b::/96")
+_NAT64_NETWORK = ipaddress.IPv6Network("64:ff9b::/96")
 #: The only allocated range (RFC 4291 §2.4). Other ranges can embed IPv4 addresses (RFC 4291 §2.5.5.1, RFC 8215).
 _GLOBAL_UNICAST = ipaddress.IPv6Network("2000::/3")
 _LAN_NETWORKS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
@@ -28,8 +28,8 @@ def local_networks(proc_net: Path = Path("/proc/net")) -> tuple[Network, ...]:
     They are read from the LOCAL routes in ``fib_trie`` and from ``if_inet6``; the result is empty if those files are
     missing.
     """
-    return tuple(sorted(_local_ipv4_networks(proc_net), key=str)) + tuple(
-        sorted(_local_ipv6_networks(proc_net), key=str)
+    return tuple(sorted(_read_local_ipv4_networks(proc_net), key=str)) + tuple(
+        sorted(_read_local_ipv6_networks(proc_net), key=str)
     )
 
 
@@ -80,7 +80,7 @@ def can_bind(ip: str) -> bool:
     return True
 
 
-def _local_ipv4_networks(proc_net: Path) -> set[Network]:
+def _read_local_ipv4_networks(proc_net: Path) -> set[Network]:
     networks: set[Network] = set()
     for address, lines in _FIB_LOCAL.findall(_read_or_empty(proc_net / "fib_trie")):
         for prefix in _FIB_LOCAL_PREFIX.findall(lines):
@@ -88,7 +88,7 @@ def _local_ipv4_networks(proc_net: Path) -> set[Network]:
     return networks
 
 
-def _local_ipv6_networks(proc_net: Path) -> set[Network]:
+def _read_local_ipv6_networks(proc_net: Path) -> set[Network]:
     rows = (line.split() for line in _read_or_empty(proc_net / "if_inet6").splitlines())
     return {ipaddress.IPv6Network((bytes.fromhex(line[0]), 128)) for line in rows if line}
 
@@ -104,7 +104,7 @@ def _parse_and_unwrap(ip: str) -> _Ip:
     address = ipaddress.ip_address(ip)
     if isinstance(address, ipaddress.IPv4Address):
         return address
-    if address in _NAT64:
+    if address in _NAT64_NETWORK:
         return ipaddress.IPv4Address(address.packed[12:])
     return address.ipv4_mapped or address.sixtofour or address
 

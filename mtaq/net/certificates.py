@@ -117,14 +117,14 @@ class ServerTls:
 
     def session_info(self, session: ssl.SSLObject) -> TlsInfo:
         """Describe an established TLS *session* for the message JSON and logs."""
-        certificate = _peer_certificate(session)
+        certificate = _get_peer_certificate(session)
         client = None if certificate is None else ClientCertificate(subject=_format_subject(certificate), verified=True)
         return replace(tls_info(session), client_cert=client)
 
     def peer_user(self, session: ssl.SSLObject) -> str | None:
         """Return the username from the client's certificate, or ``None`` if it presented none."""
-        certificate = _peer_certificate(session)
-        return None if certificate is None else next(_candidate_names(certificate))
+        certificate = _get_peer_certificate(session)
+        return None if certificate is None else next(_iter_candidate_names(certificate))
 
     def _reload_if_changed(self) -> None:
         signature = self._options.file_signature()
@@ -142,7 +142,7 @@ class ServerTls:
         self._events.write(CERTIFICATE_RENEWED, file=str(self._options.certificate))
 
 
-def _peer_certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
+def _get_peer_certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
     """Return the client's certificate, if any. The handshake has already verified it."""
     try:
         return session.getpeercert() or None
@@ -153,23 +153,23 @@ def _peer_certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
 def _format_subject(certificate: dict[str, Any]) -> str:
     parts = [
         (_SHORT_NAMES.get(name, name), value)
-        for name, value in _subject_attributes(certificate)
+        for name, value in _iter_subject_attributes(certificate)
         if _is_displayable(value)
     ]
-    return ", ".join(f"{name}={value}" for name, value in parts) or next(_candidate_names(certificate))
+    return ", ".join(f"{name}={value}" for name, value in parts) or next(_iter_candidate_names(certificate))
 
 
-def _candidate_names(certificate: dict[str, Any]) -> Iterator[str]:
+def _iter_candidate_names(certificate: dict[str, Any]) -> Iterator[str]:
     """Yield the names in a ``getpeercert`` result, in order of preference."""
     alt_names = certificate.get("subjectAltName", ())
     names = [value for name_type, value in alt_names if name_type == "email"]
-    names += [value for name, value in _subject_attributes(certificate) if name == "commonName"]
+    names += [value for name, value in _iter_subject_attributes(certificate) if name == "commonName"]
     names += [value for name_type, value in alt_names if name_type == "DNS"]
     yield from (name for name in names if _is_displayable(name))
     yield f"serial {certificate['serialNumber']}"
 
 
-def _subject_attributes(certificate: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _iter_subject_attributes(certificate: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for relative_name in certificate.get("subject", ()):
         yield from relative_name
 

@@ -74,7 +74,7 @@ async def request(
     http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
     message = _encode_request(http, method, parts, headers or {}, body)
     port = parts.port or _DEFAULT_PORTS[parts.scheme]
-    tls = _tls_setting(parts, verify)
+    tls = _choose_tls_setting(parts, verify)
     async with open_stream(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address) as (reader, writer):
         writer.write(message)
         with contextlib.suppress(ConnectionError):  # a server may answer and close before it has read everything
@@ -82,7 +82,7 @@ async def request(
         return await read_response(reader, http, max_bytes=max_response_bytes)
 
 
-def _tls_setting(parts: SplitResult, verify: bool | ssl.SSLContext) -> bool | ssl.SSLContext:
+def _choose_tls_setting(parts: SplitResult, verify: bool | ssl.SSLContext) -> bool | ssl.SSLContext:
     if parts.scheme == "http":
         return False
     return system_context(verified=False) if verify is False else verify

@@ -67,7 +67,7 @@ class Listener:
         try:
             self.sock.listen(BACKLOG)
         except OSError as error:
-            raise _listen_error(error, self.ip, self.port) from error
+            raise _make_listen_error(error, self.ip, self.port) from error
 
     def __str__(self) -> str:
         return _format_endpoint(self.ip, self.port)
@@ -124,11 +124,11 @@ def _bind_socket(ip: str, port: int) -> socket.socket:
             sock.close()
             raise
     except OSError as error:
-        raise _listen_error(error, ip, port) from error
+        raise _make_listen_error(error, ip, port) from error
     return sock
 
 
-def _listen_error(error: OSError, ip: str, port: int) -> OSError:
+def _make_listen_error(error: OSError, ip: str, port: int) -> OSError:
     return OSError(error.errno, f"cannot listen on {_format_endpoint(ip, port)}: {_describe_error(error, port)}")
 
 

@@ -78,7 +78,7 @@ class _Handler(BaseHTTPRequestHandler):
     sys_version = ""
 
     def do_GET(self) -> None:
-        page = self.pages.get(self.path.partition("?")[0], _not_found)
+        page = self.pages.get(self.path.partition("?")[0], _make_not_found_response)
         try:
             response = page()
         except OSError:  # an exited worker's metrics file was removed during the read
@@ -93,5 +93,5 @@ class _Handler(BaseHTTPRequestHandler):
         """Disable access logging."""
 
 
-def _not_found() -> MonitorResponse:
+def _make_not_found_response() -> MonitorResponse:
     return MonitorResponse(HTTPStatus.NOT_FOUND, "text/plain; charset=utf-8", b"not found\n")

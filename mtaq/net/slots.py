@@ -116,11 +116,11 @@ class ConnectionSlots:
         Returns:
             False if the client is at its limit. The slot is then still held, but unassigned.
         """
-        return self._claim(slot, _tag_for(client_key(client_ip)), limit)
+        return self._claim(slot, _make_tag(client_key(client_ip)), limit)
 
     def claim_for(self, slot: int, counter: bytes, limit: int) -> bool:
         """Like ``claim``, for an arbitrary *counter* key. It must not be 8 bytes long, which denotes a client."""
-        return self._claim(slot, _tag_for(counter), limit)
+        return self._claim(slot, _make_tag(counter), limit)
 
     def _claim(self, slot: int, tag: bytes, limit: int) -> bool:
         assert slot in self._total_pool.held
@@ -148,7 +148,7 @@ class ConnectionSlots:
 
     def count_claimed(self, counter: bytes) -> int:
         """Return the number of slots assigned to *counter* across all processes."""
-        return self._count_tagged(_tag_for(counter))
+        return self._count_tagged(_make_tag(counter))
 
     def in_use(self, direction: SlotDirection | None = None) -> int:
         """Count the slots in use across all processes. A *direction* is tracked only if it has its own limit."""
@@ -207,7 +207,7 @@ class _Owners:
     def alive(self, marks: bytes) -> set[int]:
         """Return the owner IDs in *marks* that are definitely alive, at one system call each."""
         self._known_alive = {owner_id for owner_id in self._known_alive if self._is_alive(owner_id)}
-        for owner_id in self._unknown_owners(marks):
+        for owner_id in self._iter_unknown_owners(marks):
             if self._is_alive(owner_id):
                 self._known_alive.add(owner_id)
         return self._known_alive
@@ -215,9 +215,9 @@ class _Owners:
     def uncertain(self, marks: bytes) -> list[int]:
         """Return the owner IDs in *marks* that are not known to be alive."""
         self.alive(marks)
-        return list(self._unknown_owners(marks))
+        return list(self._iter_unknown_owners(marks))
 
-    def _unknown_owners(self, marks: bytes) -> Iterator[int]:
+    def _iter_unknown_owners(self, marks: bytes) -> Iterator[int]:
         rest = marks.translate(None, bytes((_FREE, *self._known_alive)))
         while rest:
             yield rest[0]
@@ -275,7 +275,7 @@ class _SlotPool:
         # try_lock also succeeds for this process's own locks.
         if slot in self.held or not self._file.try_lock(self._base + slot):
             return False
-        self._mark(slot)
+        self._mark_slot(slot)
         return True
 
     def release(self, slot: int) -> None:
@@ -285,7 +285,7 @@ class _SlotPool:
         self._file.unlock(self._base + slot)
         self._next = slot
 
-    def _mark(self, slot: int) -> None:
+    def _mark_slot(self, slot: int) -> None:
         memory = self._file.memory
         if self._base == _TOTAL_OFFSET:  # clear any tag left by a dead process
             memory[_TAGS_OFFSET + _TAG_BYTES * slot : _TAGS_OFFSET + _TAG_BYTES * (slot + 1)] = _NO_TAG
@@ -301,7 +301,7 @@ class _SlotPool:
 
 
 @lru_cache(maxsize=1024)
-def _tag_for(name: bytes) -> bytes:
+def _make_tag(name: bytes) -> bytes:
     digest = hashlib.blake2b(name, digest_size=_TAG_BYTES).digest()
     return (int.from_bytes(digest, "big") | _NONZERO_MASK).to_bytes(_TAG_BYTES, "big")
 

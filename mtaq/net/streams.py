@@ -52,10 +52,10 @@ async def _open(
         name = host if context is not None else None
         return await asyncio.open_connection(address, port, ssl=context, server_hostname=name, limit=READ_LIMIT)
     except ValueError as error:
-        raise _invalid_hostname_error(host, error) from error
+        raise _make_invalid_hostname_error(host, error) from error
 
 
-def _invalid_hostname_error(host: str, error: ValueError) -> OSError:
+def _make_invalid_hostname_error(host: str, error: ValueError) -> OSError:
     """Convert an invalid-hostname error to ``OSError``. Certificate errors are already both types."""
     return error if isinstance(error, OSError) else OSError(errno.EINVAL, f"{host!r} is not a valid hostname")
 
@@ -111,7 +111,7 @@ async def _connect_udp(host: str, port: int) -> socket.socket:
     try:
         address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except ValueError as error:
-        raise _invalid_hostname_error(host, error) from error
+        raise _make_invalid_hostname_error(host, error) from error
     failure = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for family, socket_type, protocol, _, address in address_infos:
         sock = socket.socket(family, socket_type, protocol)

@@ -37,7 +37,7 @@ def client_context(*, verified: bool, ca_file: Path | None = None) -> ssl.SSLCon
         ConfigError: *ca_file* cannot be read.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    _harden(context, "1.2")
+    _harden_context(context, "1.2")
     if not verified:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -74,7 +74,7 @@ def server_context(
         ConfigError: A file is unreadable, the key does not match, or *ciphers* selects nothing.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _harden(context, min_version)
+    _harden_context(context, min_version)
     for path in (certificate, key, client_ca_file):
         _check_readable(path)
     try:
@@ -107,7 +107,7 @@ def tls_info(session: ssl.SSLObject) -> TlsInfo:
     return TlsInfo(version=session.version() or "", cipher=cipher[0] if cipher else "")
 
 
-def _harden(context: ssl.SSLContext, min_version: TlsVersion) -> None:
+def _harden_context(context: ssl.SSLContext, min_version: TlsVersion) -> None:
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the configuration check warns
         context.minimum_version = _TLS_VERSIONS[min_version]
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION

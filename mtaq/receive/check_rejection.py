@@ -30,7 +30,7 @@ def find_check_rejection(
     for check in enforced_checks:
         if check in _SKIPPED_IF_AUTHENTICATED and origin.user is not None:
             continue
-        rejection = _rejection_for(report.results.get(check))
+        rejection = _find_rejection(report.results.get(check))
         if rejection is not None:
             return rejection
     spam = report.results.get("spam") if "spam" in enforced_checks else None
@@ -39,7 +39,7 @@ def find_check_rejection(
     return None
 
 
-def _rejection_for(result: object) -> tuple[Reply, str] | None:
+def _find_rejection(result: object) -> tuple[Reply, str] | None:
     match result:
         case SpfResult(result="fail"):
             return codes.spf_failed(result.reply_text), f"SPF: {result.explanation}"

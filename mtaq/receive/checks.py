@@ -95,11 +95,11 @@ class CheckRunner:
             unfinished = [task for task in tasks.values() if not task.done() and task.cancel()]
         if unfinished:
             await asyncio.gather(*unfinished, return_exceptions=True)
-        report = CheckReport({check: self._task_result(check, tasks[check]) for check in applicable})
+        report = CheckReport({check: self._get_task_result(check, tasks[check]) for check in applicable})
         self._record_results(report, origin)
         return report
 
-    def _task_result(self, check: Check, task: asyncio.Task[CheckResult]) -> CheckResult:
+    def _get_task_result(self, check: Check, task: asyncio.Task[CheckResult]) -> CheckResult:
         return InconclusiveResult(check, "timed out") if task.cancelled() else task.result()
 
     def _record_results(self, report: CheckReport, origin: Origin) -> None:
@@ -234,10 +234,10 @@ class _MessageChecks:
         if not isinstance(dkim_result, DkimResult):
             return InconclusiveResult("dmarc", "the DKIM check did not complete")
         return await run_dns_steps(
-            evaluate_dmarc(policies, spf=self._spf_identity(spf.result()), dkim=dkim_result.domains()), lookup
+            evaluate_dmarc(policies, spf=self._get_spf_identity(spf.result()), dkim=dkim_result.domains()), lookup
         )
 
-    def _spf_identity(self, result: CheckResult) -> tuple[str, str]:
+    def _get_spf_identity(self, result: CheckResult) -> tuple[str, str]:
         """Return the domain that SPF checked and its result."""
         if isinstance(result, SpfResult):
             return result.domain, result.result

@@ -37,7 +37,7 @@ class AbuseTracker:
 
     def is_locked_out(self, ip: str, user: str, *, max_failures: int) -> bool:
         """Return whether the client has reached the limit, either for *user* or with different credentials."""
-        keys = _counter_key(b"login ", ip), _user_key(ip, user)
+        keys = _make_counter_key(b"login ", ip), _make_user_key(ip, user)
         return any(self._counts.count(key, now=self._now()) >= max_failures for key in keys)
 
     async def record_failed_login(
@@ -49,21 +49,21 @@ class AbuseTracker:
             password_digest: A keyed hash that identifies a repeated password.
             block: Whether to block a client that reaches the limit with different credentials.
         """
-        now, user_key = self._now(), _user_key(ip, user)
+        now, user_key = self._now(), _make_user_key(ip, user)
         self._counts.add(user_key, now=now)
         if self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1:
-            count = self._counts.add(_counter_key(b"login ", ip), now=now)
+            count = self._counts.add(_make_counter_key(b"login ", ip), now=now)
             if count >= max_failures and block:
-                await self._block(ip, f"{count} failed logins")
+                await self._block_client(ip, f"{count} failed logins")
         return self.is_locked_out(ip, user, max_failures=max_failures)
 
     async def record_abuse(self, ip: str, *, block: bool) -> None:
         """Count a session closed for protocol abuse, and block the client once it reaches the limit."""
-        count = self._counts.add(_counter_key(b"abuse ", ip), now=self._now())
+        count = self._counts.add(_make_counter_key(b"abuse ", ip), now=self._now())
         if count >= MAX_ABUSIVE_SESSIONS and block:
-            await self._block(ip, f"{count} sessions with protocol abuse")
+            await self._block_client(ip, f"{count} sessions with protocol abuse")
 
-    async def _block(self, ip: str, reason: str) -> None:
+    async def _block_client(self, ip: str, reason: str) -> None:
         await self._state.add_block(ip, reason=reason, duration_s=WINDOW_S, automatic=True)
 
 
@@ -78,9 +78,9 @@ def is_abuse(final_reply: Reply, client: ConnectionInfo) -> bool:
     return final_reply == codes.TOO_MANY_ERRORS
 
 
-def _user_key(ip: str, user: str) -> bytes:
-    return _counter_key(b"user ", ip) + user.encode(errors="replace")
+def _make_user_key(ip: str, user: str) -> bytes:
+    return _make_counter_key(b"user ", ip) + user.encode(errors="replace")
 
 
-def _counter_key(prefix: bytes, ip: str) -> bytes:
+def _make_counter_key(prefix: bytes, ip: str) -> bytes:
     return prefix + client_key(ip)

@@ -29,8 +29,10 @@ async def call_sender_hook(mail: Mail, context: SessionContext) -> Reply | None:
     """Return the hook's rejection of the envelope sender, or ``None``."""
     if context.hook is None:
         return None
-    session = _build_hook_input(context, "sender", _mail_parameters(mail), envelope=format_address(mail.reverse_path))
-    return _rejection_reply(await context.hook.sender(session))
+    session = _build_hook_input(
+        context, "sender", _format_mail_parameters(mail), envelope=format_address(mail.reverse_path)
+    )
+    return _build_rejection_reply(await context.hook.sender(session))
 
 
 async def call_recipient_hook(rcpt: Rcpt, transaction: MailTransaction, context: SessionContext) -> Reply | None:
@@ -38,8 +40,10 @@ async def call_recipient_hook(rcpt: Rcpt, transaction: MailTransaction, context:
     if context.hook is None:
         return None
     envelope, recipient = format_address(transaction.reverse_path), str(rcpt.forward_path)
-    session = _build_hook_input(context, "recipient", _rcpt_parameters(rcpt), envelope=envelope, recipient=recipient)
-    return _rejection_reply(await context.hook.recipient(session))
+    session = _build_hook_input(
+        context, "recipient", _format_rcpt_parameters(rcpt), envelope=envelope, recipient=recipient
+    )
+    return _build_rejection_reply(await context.hook.recipient(session))
 
 
 async def call_message_hooks(message: ReceivedMessage, context: SessionContext) -> bool:
@@ -60,7 +64,7 @@ async def call_message_hooks(message: ReceivedMessage, context: SessionContext) 
 def _apply_decision(decision: Decision, message: ReceivedMessage, point: Literal["message", "pipeline"]) -> None:
     if decision.action == "drop":
         raise MessageDropped(decision.decided_by, point)
-    rejection = _rejection_reply(decision)
+    rejection = _build_rejection_reply(decision)
     if rejection is not None:
         key = "smtp-hook" if point == "message" else "smtp-pipeline"
         raise MessageRejected(rejection, stage="hook", reason=f"{key}: {rejection.text}")
@@ -73,18 +77,18 @@ def _apply_decision(decision: Decision, message: ReceivedMessage, point: Literal
         message.apply_changes(decision.message, recipients)
 
 
-def _rejection_reply(decision: Decision) -> Reply | None:
+def _build_rejection_reply(decision: Decision) -> Reply | None:
     return decision.reply if decision.action in ("reject", "defer") else None
 
 
-def _mail_parameters(mail: Mail) -> list[str]:
+def _format_mail_parameters(mail: Mail) -> list[str]:
     """Return the MAIL parameters, omitting the default BODY=7BIT."""
     values = (("SIZE", mail.size), ("BODY", mail.body.upper()), ("RET", mail.ret), ("ENVID", mail.envid))
     parameters = [f"{name}={value}" for name, value in values if value not in (None, "7BIT")]
     return parameters + ["SMTPUTF8"] * mail.smtputf8 + ["REQUIRETLS"] * mail.requiretls
 
 
-def _rcpt_parameters(rcpt: Rcpt) -> list[str]:
+def _format_rcpt_parameters(rcpt: Rcpt) -> list[str]:
     notify = [f"NOTIFY={','.join(rcpt.notify)}"] if rcpt.notify else []
     return notify + ([f"ORCPT={rcpt.orcpt}"] if rcpt.orcpt else [])
 

@@ -164,7 +164,7 @@ class ReceiveWorker:
         assert self._service is not None
         ports = self._ports = [self._build_port(listener, settings) for listener in self._listeners]
         if self._spool_intake is not None:
-            self._spool_intake.policy = self._spool_policy(settings)
+            self._spool_intake.policy = self._build_spool_policy(settings)
         self._settings = settings
         self._service.configure({port.number: port.policy for port in ports}, {p.number: p.tls for p in ports if p.tls})
 
@@ -189,7 +189,7 @@ class ReceiveWorker:
 
     def _build_port(self, listener: Listener, settings: Settings) -> ListeningPort:
         options = settings.receive(listener.port)
-        tls = self._server_tls(tls_options(options))
+        tls = self._get_server_tls(tls_options(options))
         policy = self._build_policy(
             options, settings, port=listener.port, starttls=tls is not None and not listener.implicit_tls
         )
@@ -216,7 +216,7 @@ class ReceiveWorker:
             hook=hooks.hook(options.smtp_hook, timeout_s=options.smtp_hook_timeout),
             pipeline=hooks.pipeline(options.smtp_pipeline, timeout_s=options.smtp_hook_timeout),
             checks=self._checks,
-            spam=self._spam_filter(options) if "spam" in options.smtp_check else None,
+            spam=self._get_spam_filter(options) if "spam" in options.smtp_check else None,
             local_authserv_ids=local_authserv_ids(settings),
             scram_secret=self._secret,
         )
@@ -226,7 +226,7 @@ class ReceiveWorker:
         directory = settings.spool.spool_directory
         if directory is None:
             return
-        self._spool_intake = SpoolIntake(service.intake, self._spool_policy(settings))
+        self._spool_intake = SpoolIntake(service.intake, self._build_spool_policy(settings))
         self._spool = SpoolWatcher(
             settings.spool,
             directory,
@@ -239,17 +239,17 @@ class ReceiveWorker:
         )
         self._spool.start()
 
-    def _spool_policy(self, settings: Settings) -> PortPolicy:
+    def _build_spool_policy(self, settings: Settings) -> PortPolicy:
         options = spool_receive_options(settings.reception, settings.spool)
         return self._build_policy(options, settings, port=0, starttls=False)
 
-    def _server_tls(self, options: TlsOptions | None) -> ServerTls | None:
+    def _get_server_tls(self, options: TlsOptions | None) -> ServerTls | None:
         """Return the TLS setup for *options*, cached across ports and reloads."""
         if options is not None and options not in self._tls:
             self._tls[options] = ServerTls(options, events=self._events)
         return None if options is None else self._tls[options]
 
-    def _spam_filter(self, options: ReceiveOptions) -> SpamFilter:
+    def _get_spam_filter(self, options: ReceiveOptions) -> SpamFilter:
         """Return the spam filter client; ports with the same filter share its concurrency limit."""
         address = options.rspamd_address or (options.spamassassin_host, options.spamassassin_port)
         if address not in self._spam_filters:

@@ -176,7 +176,7 @@ class PortPolicy:
                 bare_recipients=self.options.smtp_recipient_domain == "any",
                 starttls=self._starttls,
                 timeout_s=self.options.smtp_timeout,
-                auth_mechanisms=self._auth_mechanisms(),
+                auth_mechanisms=self._list_auth_mechanisms(),
                 plaintext_auth=plaintext_auth,
                 dsn=is_internal_client and options.dsn_advertise,
                 repairs=tuple(repair for repair in options.smtp_repair if is_internal_client or repair != "line-ends"),
@@ -189,7 +189,7 @@ class PortPolicy:
             )
         return cached
 
-    def _auth_mechanisms(self) -> tuple[str, ...]:
+    def _list_auth_mechanisms(self) -> tuple[str, ...]:
         if self.authenticator is None:
             return ()
         return ("PLAIN", "LOGIN", "SCRAM-SHA-256") if self.authenticator.supports_scram else ("PLAIN", "LOGIN")

@@ -60,7 +60,7 @@ _is_time = re.compile(
 ).fullmatch
 _is_host = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
 _is_orcpt = re.compile(r"[A-Za-z0-9-]{1,32};[^ ].*").fullmatch
-_NOTIFY = ("FAILURE", "DELAY", "SUCCESS")
+_NOTIFY_KEYWORDS = ("FAILURE", "DELAY", "SUCCESS")
 
 
 class BadField(MtaqError):
@@ -165,11 +165,11 @@ class _PropertyBuilder:
         self._total_bytes += len(lines)
         if self._header_count > MAX_HEADERS or self._total_bytes > MAX_TOTAL_BYTES:
             raise BadField(
-                _safe_header_name(lines),
+                _sanitize_header_name(lines),
                 f"x-mq headers exceed the limit of {MAX_HEADERS} headers or {MAX_TOTAL_BYTES} bytes",
             )
         field = parse_mq_field(lines)
-        name, safe_name = field.name, _safe_header_name(lines)
+        name, safe_name = field.name, _sanitize_header_name(lines)
         if name is None:
             raise BadField(safe_name, "not a header field")
         if not _is_name(name) or len(name) > MAX_NAME_LENGTH:
@@ -235,17 +235,17 @@ class _HeaderSpec(NamedTuple):
     repeatable: bool = False
 
 
-def _safe_header_name(lines: bytes) -> str:
+def _sanitize_header_name(lines: bytes) -> str:
     """Return a header's name, sanitized for use in an SMTP reply."""
     name = lines[: MAX_NAME_LENGTH + len(PREFIX)].partition(b":")[0].decode("latin-1").lower().strip()
     return re.sub("[^a-z0-9-]", "?", name)
 
 
-def _stateless_parser(parse: Callable[[str], Any]) -> Callable[[str, _PropertyBuilder], Any]:
+def _make_stateless_parser(parse: Callable[[str], Any]) -> Callable[[str, _PropertyBuilder], Any]:
     return lambda text, _: parse(text)
 
 
-def _text_parser(max_length: int) -> Callable[[str, _PropertyBuilder], str]:
+def _make_text_parser(max_length: int) -> Callable[[str, _PropertyBuilder], str]:
     """Return a parser for non-empty text of up to *max_length* characters."""
 
     def parse(text: str, _: _PropertyBuilder) -> str:
@@ -256,7 +256,7 @@ def _text_parser(max_length: int) -> Callable[[str, _PropertyBuilder], str]:
     return parse
 
 
-def _pattern_parser(pattern: Callable[[str], object]) -> Callable[[str, _PropertyBuilder], str]:
+def _make_pattern_parser(pattern: Callable[[str], object]) -> Callable[[str, _PropertyBuilder], str]:
     def parse(text: str, _: _PropertyBuilder) -> str:
         if not pattern(text):
             raise ValueError
@@ -281,7 +281,7 @@ def _parse_retries(text: str) -> list[int]:
 def _parse_notify(text: str) -> str:
     """Parse a NOTIFY value (RFC 3461 §4.1)."""
     keywords = [keyword.strip().upper() for keyword in text.split(",")]
-    if keywords != ["NEVER"] and (not set(keywords) <= set(_NOTIFY) or len(set(keywords)) != len(keywords)):
+    if keywords != ["NEVER"] and (not set(keywords) <= set(_NOTIFY_KEYWORDS) or len(set(keywords)) != len(keywords)):
         raise ValueError
     return ",".join(keywords)
 
@@ -301,12 +301,12 @@ _EXPECTED_BOOLEAN = "true, false, yes, no, 1 or 0"
 HEADER_SPECS: Mapping[str, _HeaderSpec] = {
     "envelope": _HeaderSpec(("envelope",), lambda text, builder: builder.parse_envelope(text), "an address, or <>"),
     "ip": _HeaderSpec(
-        ("ips",), _stateless_parser(lambda text: str(parse_unmapped_ip(text))), "an IP address", repeatable=True
+        ("ips",), _make_stateless_parser(lambda text: str(parse_unmapped_ip(text))), "an IP address", repeatable=True
     ),
-    "pool": _HeaderSpec(("pool",), _text_parser(255), "a pool name of 1 to 255 characters"),
-    "tag": _HeaderSpec(("tags",), _text_parser(255), "a tag of 1 to 255 characters", repeatable=True),
+    "pool": _HeaderSpec(("pool",), _make_text_parser(255), "a pool name of 1 to 255 characters"),
+    "tag": _HeaderSpec(("tags",), _make_text_parser(255), "a tag of 1 to 255 characters", repeatable=True),
     "delayed": _HeaderSpec(
-        ("nextattempt", "time"), _stateless_parser(_parse_time), "a time as YYYY-MM-DD HH:MM:SS, UTC"
+        ("nextattempt", "time"), _make_stateless_parser(_parse_time), "a time as YYYY-MM-DD HH:MM:SS, UTC"
     ),
     "maxdelivertime": _HeaderSpec(
         ("maxdelivertime",),
@@ -314,42 +314,44 @@ HEADER_SPECS: Mapping[str, _HeaderSpec] = {
         "a time as YYYY-MM-DD HH:MM:SS, UTC, or a positive number of seconds",
     ),
     "maxattempts": _HeaderSpec(
-        ("maxattempts",), _stateless_parser(integer(0, 1_000_000)), "a whole number from 0 to 1000000"
+        ("maxattempts",), _make_stateless_parser(integer(0, 1_000_000)), "a whole number from 0 to 1000000"
     ),
     "retries": _HeaderSpec(
-        ("retries",), _stateless_parser(_parse_retries), f"up to {MAX_HEADERS} comma-separated intervals in seconds"
+        ("retries",),
+        _make_stateless_parser(_parse_retries),
+        f"up to {MAX_HEADERS} comma-separated intervals in seconds",
     ),
-    "idempotency-key": _HeaderSpec(("idempotency-key",), _text_parser(1000), "1 to 1000 characters"),
-    "inlinecss": _HeaderSpec(("inlinecss",), _stateless_parser(boolean), _EXPECTED_BOOLEAN),
-    "keepmime": _HeaderSpec(("keepmime",), _stateless_parser(boolean), _EXPECTED_BOOLEAN),
-    "priority": _HeaderSpec(("priority",), _stateless_parser(integer(0, 255)), "a whole number from 0 to 255"),
+    "idempotency-key": _HeaderSpec(("idempotency-key",), _make_text_parser(1000), "1 to 1000 characters"),
+    "inlinecss": _HeaderSpec(("inlinecss",), _make_stateless_parser(boolean), _EXPECTED_BOOLEAN),
+    "keepmime": _HeaderSpec(("keepmime",), _make_stateless_parser(boolean), _EXPECTED_BOOLEAN),
+    "priority": _HeaderSpec(("priority",), _make_stateless_parser(integer(0, 255)), "a whole number from 0 to 255"),
     "security": _HeaderSpec(
-        ("security",), _stateless_parser(choice(*get_args(Security))), f"one of {', '.join(get_args(Security))}"
+        ("security",), _make_stateless_parser(choice(*get_args(Security))), f"one of {', '.join(get_args(Security))}"
     ),
-    "results-queue": _HeaderSpec(("queues", "results"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
-    "success-queue": _HeaderSpec(("queues", "success"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
-    "failure-queue": _HeaderSpec(("queues", "failure"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
-    "retry-queue": _HeaderSpec(("queues", "retry"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
-    "dsn-queue": _HeaderSpec(("queues", "dsn"), _stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "results-queue": _HeaderSpec(("queues", "results"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "success-queue": _HeaderSpec(("queues", "success"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "failure-queue": _HeaderSpec(("queues", "failure"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "retry-queue": _HeaderSpec(("queues", "retry"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
+    "dsn-queue": _HeaderSpec(("queues", "dsn"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
     "smarthost-hostname": _HeaderSpec(
-        ("smarthost", "hostname"), _pattern_parser(_is_host), "a host name or an IP address"
+        ("smarthost", "hostname"), _make_pattern_parser(_is_host), "a host name or an IP address"
     ),
     "smarthost-port": _HeaderSpec(
-        ("smarthost", "port"), _stateless_parser(integer(1, 65535)), "a whole number from 1 to 65535"
+        ("smarthost", "port"), _make_stateless_parser(integer(1, 65535)), "a whole number from 1 to 65535"
     ),
-    "smarthost-username": _HeaderSpec(("smarthost", "username"), _text_parser(512), "1 to 512 characters"),
-    "smarthost-password": _HeaderSpec(("smarthost", "password"), _text_parser(512), "1 to 512 characters"),
+    "smarthost-username": _HeaderSpec(("smarthost", "username"), _make_text_parser(512), "1 to 512 characters"),
+    "smarthost-password": _HeaderSpec(("smarthost", "password"), _make_text_parser(512), "1 to 512 characters"),
     "dsn-notify": _HeaderSpec(
         ("dsn", "notify"),
-        _stateless_parser(_parse_notify),
+        _make_stateless_parser(_parse_notify),
         "NEVER, or a comma-separated list of FAILURE, DELAY and SUCCESS",
     ),
-    "dsn-ret": _HeaderSpec(("dsn", "ret"), _stateless_parser(choice("FULL", "HDRS")), "FULL or HDRS"),
+    "dsn-ret": _HeaderSpec(("dsn", "ret"), _make_stateless_parser(choice("FULL", "HDRS")), "FULL or HDRS"),
     "dsn-orcpt": _HeaderSpec(
-        ("dsn", "orcpt"), _stateless_parser(_parse_orcpt), "a type and an address, such as rfc822;ada@example.com"
+        ("dsn", "orcpt"), _make_stateless_parser(_parse_orcpt), "a type and an address, such as rfc822;ada@example.com"
     ),
     "dsn-envid": _HeaderSpec(
-        ("dsn", "envid"), _pattern_parser(re.compile("[!-~]{1,100}").fullmatch), "1 to 100 ASCII characters"
+        ("dsn", "envid"), _make_pattern_parser(re.compile("[!-~]{1,100}").fullmatch), "1 to 100 ASCII characters"
     ),
 }
 """Known headers, without the ``x-mq-`` prefix. Any other name becomes a custom string property."""

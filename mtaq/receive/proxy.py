@@ -88,23 +88,23 @@ class HeaderParser:
         """
         buffered_bytes = len(self._buffer)
         self._buffer += data
-        end = _header_length(self._buffer)
+        end = _parse_header_length(self._buffer)
         if end is None:
             return len(data)
         self.header = _parse_header(bytes(self._buffer[:end]))
         return end - buffered_bytes
 
 
-def _header_length(data: bytearray) -> int | None:
+def _parse_header_length(data: bytearray) -> int | None:
     """Return the length of the header at the start of *data*, or ``None`` if it is incomplete."""
     if _V2_SIGNATURE.startswith(data[: len(_V2_SIGNATURE)]):
-        return _v2_length(data)
+        return _parse_v2_length(data)
     if _V1_START.startswith(data[: len(_V1_START)]):
-        return _v1_length(data)
+        return _parse_v1_length(data)
     raise MalformedHeader("no PROXY header")
 
 
-def _v1_length(data: bytearray) -> int | None:
+def _parse_v1_length(data: bytearray) -> int | None:
     end = data.find(b"\n", 0, V1_MAX_BYTES) + 1
     if end:
         return end
@@ -113,7 +113,7 @@ def _v1_length(data: bytearray) -> int | None:
     return None
 
 
-def _v2_length(data: bytearray) -> int | None:
+def _parse_v2_length(data: bytearray) -> int | None:
     if len(data) > 12 and data[12] not in (_LOCAL, _PROXY):
         raise MalformedHeader(f"unknown version and command {data[12]:#04x}")
     if len(data) < V2_FIXED_BYTES:
@@ -232,10 +232,10 @@ def crc32c(data: bytes) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-def _crc_table_entry(byte: int) -> int:
+def _compute_crc_table_entry(byte: int) -> int:
     for _ in range(8):
         byte = (byte >> 1) ^ (0x82F63B78 if byte & 1 else 0)
     return byte
 
 
-_CRC_TABLE = tuple(_crc_table_entry(byte) for byte in range(256))
+_CRC_TABLE = tuple(_compute_crc_table_entry(byte) for byte in range(256))

@@ -37,7 +37,7 @@ class SenderGuard:
         """Return a rejection if *user* may not use the sender in MAIL."""
         permissions = self.permissions(user)
         violation = None if permissions is None else permissions.check_envelope(sender)
-        return None if violation is None else _violation_rejection(violation, "mail")
+        return None if violation is None else _make_violation_rejection(violation, "mail")
 
     def quota(self, user: str | None) -> Quota | None:
         """Return the quota of *user*, or ``None`` if there is none."""
@@ -56,7 +56,7 @@ class SenderGuard:
             return None
         distinct = {(address.local_part.lower(), address.domain) for address in (*accepted, recipient)}
         limit = usage.exceeded_limit(quota, len(distinct))  # duplicates are merged later
-        return None if limit is None else _quota_rejection(limit, "rcpt")
+        return None if limit is None else _make_quota_rejection(limit, "rcpt")
 
     def check_message(self, user: str | None, message: ReceivedMessage, header_properties: Mapping[str, Any]) -> None:
         """Check the final sender, the From header, and the properties that ``x-mq-*`` headers have set.
@@ -76,7 +76,7 @@ class SenderGuard:
         if violation is None and permissions.rule.allowed_senders and _has_unread_headers(message):
             violation = Violation("from", "the header section is too long")
         if violation is not None:
-            raise _violation_rejection(violation, "content")
+            raise _make_violation_rejection(violation, "content")
 
     async def charge(self, user: str | None, recipients: int) -> QuotaCharge | None:
         """Count *recipients* against the quota of *user*; return ``None`` if there is no quota.
@@ -90,7 +90,7 @@ class SenderGuard:
         try:
             return await self._quotas.charge(quota, recipients)
         except QuotaExceeded as error:
-            raise _quota_rejection(str(error), "content") from error
+            raise _make_quota_rejection(str(error), "content") from error
         except (BrokerError, ConfigError) as error:
             raise MessageRejected(codes.TRY_LATER, stage="content", reason=str(error)) from error
 
@@ -105,12 +105,12 @@ def _has_unread_headers(message: ReceivedMessage) -> bool:
     return is_streamed and header_end(message.content) == len(message.content)
 
 
-def _violation_rejection(violation: Violation, stage: Stage) -> MessageRejected:
+def _make_violation_rejection(violation: Violation, stage: Stage) -> MessageRejected:
     """Reject with 553 at MAIL, like Postfix; after the content, 553 is not a valid reply (RFC 5321 §4.3.2)."""
     return MessageRejected(
         reply(553 if stage == "mail" else 550, "5.7.1", violation.text), stage=stage, reason=str(violation)
     )
 
 
-def _quota_rejection(limit: str, stage: Stage) -> MessageRejected:
+def _make_quota_rejection(limit: str, stage: Stage) -> MessageRejected:
     return MessageRejected(reply(450, "4.7.1", f"sending quota of {limit} exceeded, try again later"), stage=stage)

@@ -108,7 +108,7 @@ def _find_sender(headers: Iterable[Field], *, extract: bool, strict: bool) -> Ad
         by_name.setdefault(field.name.lower(), []).append(field.value)
     for name in (_ENVELOPE_FIELD, *_SENDER_FIELDS) if extract else _SENDER_FIELDS:
         for value in by_name.get(name, ()):
-            for path in _sender_candidates(value):
+            for path in _iter_sender_candidates(value):
                 try:
                     return parse_reverse_path(path, strict=strict, smtputf8=True)
                 except ValueError:
@@ -116,7 +116,7 @@ def _find_sender(headers: Iterable[Field], *, extract: bool, strict: bool) -> Ad
     raise InvalidSpoolFile("no sender: expected an address in Return-Path, From or Sender")
 
 
-def _sender_candidates(value: bytes) -> Iterator[bytes]:
+def _iter_sender_candidates(value: bytes) -> Iterator[bytes]:
     """Yield the possible envelope senders in a header: the null sender, or bare addresses."""
     if value == b"<>":
         yield b""

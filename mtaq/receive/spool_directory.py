@@ -120,11 +120,11 @@ class SpoolDirectory:
         """Return up to *limit* files: previously claimed ones, then those ready at *now*, oldest first."""
         claimed = [
             SpoolFile(Path(entry.path), entry.name.partition(".")[2], entry.stat(follow_symlinks=False).st_size, True)
-            for entry in islice(_visible_entries(self._claimed_directory), limit)
+            for entry in islice(_iter_visible_entries(self._claimed_directory), limit)
         ]
         ready = []
         present = set()
-        for entry in _visible_entries(self._directory):
+        for entry in _iter_visible_entries(self._directory):
             present.add(entry.name)
             with contextlib.suppress(FileNotFoundError):
                 file_stat = entry.stat(follow_symlinks=False)
@@ -140,12 +140,12 @@ class SpoolDirectory:
         if stat.S_ISDIR(file_stat.st_mode) or self._ignored.get(entry.name) == _stat_signature(file_stat):
             return False
         if not stat.S_ISREG(file_stat.st_mode):
-            self._ignore(Path(entry.path), file_stat, "is not a regular file")
+            self._ignore_file(Path(entry.path), file_stat, "is not a regular file")
             return False
         wait_s = max(self._options.spool_delay, 0 if file_stat.st_size else EMPTY_WAIT_S)
         return not 0 <= now - file_stat.st_ctime < wait_s  # a future ctime means that the clock was set back
 
-    def _ignore(self, path: Path, file_stat: os.stat_result, reason: str) -> None:
+    def _ignore_file(self, path: Path, file_stat: os.stat_result, reason: str) -> None:
         self._ignored[path.name] = _stat_signature(file_stat)
         self._report(_display_name(str(path)), reason)
 
@@ -160,7 +160,7 @@ class SpoolDirectory:
         except FileNotFoundError:
             return None
         except PermissionError as error:  # another user's file in a sticky directory
-            self._ignore(file.path, file.path.lstat(), f"cannot be moved: {error.strerror}")
+            self._ignore_file(file.path, file.path.lstat(), f"cannot be moved: {error.strerror}")
             return None
         return file._replace(path=claimed_path, is_claimed=True)
 
@@ -190,7 +190,7 @@ class SpoolDirectory:
             parsed_content=parse_spool_file(content, extract=self._options.spool_extract, strict=self._strict),
             directory=str(self._directory),
             file=_display_name(claimed.name),
-            user=_username(before.st_uid),
+            user=_lookup_username(before.st_uid),
             size_bytes=before.st_size,
         )
 
@@ -226,7 +226,7 @@ class SpoolDirectory:
         """Move a rejected file to the failure directory with a ``.reason`` file, or else back to the spool."""
         if self._options.spool_fail_directory is None:
             path = _move(claimed.path, self._directory, claimed.name)
-            self._ignore(path, path.lstat(), reason)
+            self._ignore_file(path, path.lstat(), reason)
             return
         path = _move(claimed.path, Path(self._options.spool_fail_directory), claimed.name)
         self._report(_display_name(str(path)), reason)
@@ -234,7 +234,7 @@ class SpoolDirectory:
         reason_file.write_text(f"{reason}\n", "utf-8", errors="replace")
 
 
-def _visible_entries(directory: Path) -> Iterator[os.DirEntry[str]]:
+def _iter_visible_entries(directory: Path) -> Iterator[os.DirEntry[str]]:
     """Yield the entries of *directory*, skipping dotfiles, which are temporary or our own."""
     with os.scandir(directory) as entries:
         yield from (entry for entry in entries if not entry.name.startswith("."))
@@ -249,7 +249,7 @@ def _display_name(name: str) -> str:
     return os.fsencode(name).decode("utf-8", "replace")
 
 
-def _username(uid: int) -> str:
+def _lookup_username(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -49,7 +49,7 @@ def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
     if not {"feedback-type", "auth-failure", "source-ip", "original-mail-from"} & group.keys():
         raise NotAReport("feedback report has no identifying fields")
     properties = {
-        name: _field_value(name, values)
+        name: _parse_field_value(name, values)
         for name, values in islice(group.items(), _MAX_FIELDS)
         if name not in _RESERVED_NAMES
     }
@@ -59,7 +59,7 @@ def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
     return Report("arf", properties)
 
 
-def _field_value(name: str, values: list[str]) -> Any:
+def _parse_field_value(name: str, values: list[str]) -> Any:
     cleaned = [_normalize_value(name, value) for value in values[:_MAX_VALUES]]
     return cleaned if name in REPEATABLE_FIELDS else cleaned[0]
 

@@ -30,7 +30,7 @@ class DomainCount(NamedTuple):
 
 def count_by_domain(report: Mapping[str, Any]) -> list[DomainCount]:
     """Summarize a DMARC or TLS ``report`` property; other or malformed reports give an empty list."""
-    iter_rows = {"dmarc": _dmarc_rows, "tlsrpt": _tls_rows}.get(str(report.get("type")))
+    iter_rows = {"dmarc": _iter_dmarc_rows, "tlsrpt": _iter_tls_rows}.get(str(report.get("type")))
     totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
     reasons: defaultdict[str, Counter[str]] = defaultdict(Counter)
     try:
@@ -49,7 +49,7 @@ def count_by_domain(report: Mapping[str, Any]) -> list[DomainCount]:
     return sorted(counts, key=lambda item: (-item.failed, -item.passed, item.domain))[:MAX_DOMAINS]
 
 
-def _dmarc_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
+def _iter_dmarc_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
     for record in report["feedback"].get("record", ()):
         row, count = record["row"], max(0, int(record["row"]["count"]))
         evaluated = row["policy_evaluated"]
@@ -57,7 +57,7 @@ def _dmarc_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]
         yield record["identifiers"]["header_from"], count * passed, count * (not passed), str(row.get("source_ip", ""))
 
 
-def _tls_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
+def _iter_tls_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
     for policy in report["tls-report"]["policies"]:
         summary, failures = policy["summary"], policy.get("failure-details") or [{}]
         worst = max(failures, key=lambda item: int(item.get("failed-session-count", 0)))

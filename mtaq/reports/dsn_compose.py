@@ -92,15 +92,17 @@ def compose_dsn(
         )
     utf8 = needs_smtputf8(original, recipients)
     parts = [
-        _text_part(dsn_text(dsn_type, original, recipients, hostname)),
-        _status_part(original, recipients, hostname, utf8=utf8),
-        _returned_part(dsn_type, original, max_return_bytes, utf8=utf8),
+        _build_text_part(dsn_text(dsn_type, original, recipients, hostname)),
+        _build_status_part(original, recipients, hostname, utf8=utf8),
+        _build_returned_part(dsn_type, original, max_return_bytes, utf8=utf8),
     ]
     boundary = _choose_boundary(unique_id, parts)
     subject = dsn_subject(dsn_type, recipients)
     header = _build_headers(original, subject, hostname=hostname, sender=sender, unique_id=unique_id, now=now)
     eight_bit = any(part.encoding == "8bit" for part in parts)
-    return b"".join([*header, *_multipart_headers(boundary, eight_bit=eight_bit), *_multipart_body(boundary, parts)])
+    return b"".join(
+        [*header, *_render_multipart_headers(boundary, eight_bit=eight_bit), *_render_multipart_body(boundary, parts)]
+    )
 
 
 def _build_headers(
@@ -119,14 +121,14 @@ def _build_headers(
     yield _format_field("MIME-Version", "1.0")
 
 
-def _multipart_headers(boundary: str, *, eight_bit: bool) -> Iterator[bytes]:
+def _render_multipart_headers(boundary: str, *, eight_bit: bool) -> Iterator[bytes]:
     yield f'Content-Type: multipart/report; report-type=delivery-status;\r\n boundary="{boundary}"\r\n'.encode()
     if eight_bit:  # a multipart must declare its parts' widest encoding (RFC 2045 §6.4)
         yield b"Content-Transfer-Encoding: 8bit\r\n"
     yield b"\r\n"
 
 
-def _multipart_body(boundary: str, parts: Sequence[_Part]) -> Iterator[bytes]:
+def _render_multipart_body(boundary: str, parts: Sequence[_Part]) -> Iterator[bytes]:
     for part in parts:
         yield f"--{boundary}\r\nContent-Type: {part.content_type}\r\n".encode()
         if part.encoding:
@@ -144,20 +146,20 @@ def _choose_boundary(unique_id: str, parts: Sequence[_Part]) -> str:
     return f"=_{number}.{stem}"
 
 
-def _text_part(text: str) -> _Part:
+def _build_text_part(text: str) -> _Part:
     data = text.encode("utf-8", "replace").replace(b"\n", b"\r\n")
     if data.isascii():
         return _Part("text/plain; charset=us-ascii", data)
     return _Part("text/plain; charset=utf-8", to_quoted_printable(data, b"\r\n"), "quoted-printable")
 
 
-def _status_part(
+def _build_status_part(
     original: OriginalMessage, recipients: Sequence[RecipientStatus], hostname: str, *, utf8: bool
 ) -> _Part:
     """Build the machine-readable part: per-message fields, then per-recipient fields (RFC 3464 §2.1)."""
     groups = [
-        _per_message_fields(original, hostname),
-        *(_per_recipient_fields(recipient, utf8=utf8) for recipient in recipients),
+        _iter_per_message_fields(original, hostname),
+        *(_iter_per_recipient_fields(recipient, utf8=utf8) for recipient in recipients),
     ]
     data = b"\r\n".join(
         b"".join(_format_field(name, _to_ascii_unless_utf8(value, utf8=utf8)) for name, value in group)
@@ -167,7 +169,7 @@ def _status_part(
     return _Part(media_type, data, "" if data.isascii() else "8bit")
 
 
-def _per_message_fields(original: OriginalMessage, hostname: str) -> Iterator[tuple[str, str]]:
+def _iter_per_message_fields(original: OriginalMessage, hostname: str) -> Iterator[tuple[str, str]]:
     if original.envelope_id:
         yield "Original-Envelope-Id", original.envelope_id
     yield "Reporting-MTA", f"dns; {hostname}"
@@ -177,7 +179,7 @@ def _per_message_fields(original: OriginalMessage, hostname: str) -> Iterator[tu
         yield "Arrival-Date", _format_date(original.arrived_at)
 
 
-def _per_recipient_fields(recipient: RecipientStatus, *, utf8: bool) -> Iterator[tuple[str, str]]:
+def _iter_per_recipient_fields(recipient: RecipientStatus, *, utf8: bool) -> Iterator[tuple[str, str]]:
     if recipient.original_recipient:
         address_type, _, address = recipient.original_recipient.partition(";")
         yield "Original-Recipient", _format_typed_address(address_type, address, utf8=utf8)
@@ -204,7 +206,7 @@ def _format_typed_address(address_type: str, address: str, *, utf8: bool) -> str
     return f"{address_type}; {address}"
 
 
-def _returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes: int, *, utf8: bool) -> _Part:
+def _build_returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes: int, *, utf8: bool) -> _Part:
     """Build the returned message part. Only failure DSNs can include the body (RFC 3461 §4.3)."""
     content = original.content
     if (

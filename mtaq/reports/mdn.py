@@ -21,7 +21,7 @@ _FIELD_PARSERS: dict[str, Any] = {
     "final-recipient": parse_typed_address,
     "original-message-id": str.strip,
 }
-_DISPOSITION = re.compile(r"([^;/]{1,60})/([^;]{1,60});([^;/]{1,60})(?:/(.{1,200}))?")
+_DISPOSITION_PATTERN = re.compile(r"([^;/]{1,60})/([^;]{1,60});([^;/]{1,60})(?:/(.{1,200}))?")
 _ERROR_FIELDS = ("failure", "error", "warning")
 
 
@@ -49,7 +49,7 @@ def parse_mdn(disposition: ReportPart, parts: Sequence[ReportPart]) -> Report:
 
 def _parse_disposition(value: str) -> dict[str, Any]:
     """Parse the ``Disposition`` field (RFC 8098 §3.2.6)."""
-    match = _DISPOSITION.fullmatch(value)
+    match = _DISPOSITION_PATTERN.fullmatch(value)
     if match is None:
         return {"disposition": value} if value else {}
     action, sending, disposition_type, modifiers = match.groups()

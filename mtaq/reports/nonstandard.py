@@ -67,8 +67,8 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
         NotAReport: The format is not recognized.
     """
     temporary, permanent = _scan_failures(content)
-    recipients = [_recipient_entry(address, "delayed") for address in temporary]
-    recipients += [_recipient_entry(address, "failed") for address in permanent]
+    recipients = [_make_recipient_entry(address, "delayed") for address in temporary]
+    recipients += [_make_recipient_entry(address, "failed") for address in permanent]
     properties: dict[str, Any] = {"recipients": recipients, "recognised-by": "flufl.bounce"}
     if not recipients:
         verp_address = _recipient_from_verp(content, recipient)
@@ -79,7 +79,7 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
     return Report("dsn", properties)
 
 
-def _recipient_entry(address: str, action: str) -> dict[str, str]:
+def _make_recipient_entry(address: str, action: str) -> dict[str, str]:
     return {"final-recipient": address, "action": action}
 
 
@@ -101,9 +101,9 @@ def _scan_failures(content: bytes) -> tuple[list[str], list[str]]:
         temporary, permanent = scan(email.message_from_bytes(excerpt))
     except Exception as error:  # third-party parsers can raise anything on malformed mail
         raise NotAReport(f"flufl.bounce: {error}") from error
-    return _valid_addresses(temporary), _valid_addresses(permanent)
+    return _filter_valid_addresses(temporary), _filter_valid_addresses(permanent)
 
 
-def _valid_addresses(candidates: Iterable[bytes]) -> list[str]:
+def _filter_valid_addresses(candidates: Iterable[bytes]) -> list[str]:
     texts = sorted(address.decode("ascii", "replace") for address in candidates)
     return [text for text in texts if _is_address(text)][:MAX_RECIPIENTS]

@@ -39,7 +39,7 @@ _ATTACHMENT_TYPES = frozenset(
 _ATTACHMENT_SUFFIXES = (".xml", ".gz", ".gzip", ".zip", ".json")
 #: Substrings that cover every type and extension above, plus RFC 2231 names. They rule out most mail without parsing
 #: headers.
-_HINTS = (
+_REPORT_TYPE_HINTS = (
     b"-status", b"-notification", b"feedback-report", b"zip", b"xml", b"json", b".gz", b"octet-stream",
     b"compressed", b"tlsrpt", b"name*",
 )  # fmt: skip
@@ -53,7 +53,7 @@ def may_be_report(content: bytes, envelope: str) -> bool:
     header = lowercase_header(content)
     if may_be_bounce(header, envelope):
         return True
-    if b"multipart/" not in header and not any(hint in header for hint in _HINTS):
+    if b"multipart/" not in header and not any(hint in header for hint in _REPORT_TYPE_HINTS):
         return False
     root = parse_entity(content, 0, len(content))
     media_type = root.media_type

@@ -50,7 +50,7 @@ class Report:
         return (
             self._truncate(document, self.truncatable_path, spare_bytes)
             if self.truncatable_path
-            else _minimal_report(self.type)
+            else _build_minimal_report(self.type)
         )
 
     def _truncate(self, document: dict[str, Any], path: tuple[str, ...], spare_bytes: int) -> dict[str, Any]:
@@ -62,8 +62,8 @@ class Report:
         items = container[last] = list(container[last])
         while items and spare_bytes < 0:
             spare_bytes += len(orjson.dumps(items.pop())) + 1
-        return document if spare_bytes >= 0 else _minimal_report(self.type)
+        return document if spare_bytes >= 0 else _build_minimal_report(self.type)
 
 
-def _minimal_report(report_type: ReportType) -> dict[str, Any]:
+def _build_minimal_report(report_type: ReportType) -> dict[str, Any]:
     return {"type": report_type, "truncated": True}

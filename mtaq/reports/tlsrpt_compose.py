@@ -23,9 +23,9 @@ MAX_DESTINATIONS = 5
 MAX_TEXT_CHARS = 250
 
 _RECORD = re.compile(rb"v=TLSRPTv1[ \t]*;", re.ASCII)
-_RUA = re.compile(rb"[ \t]*rua[ \t]*=[ \t]*(.*?)[ \t]*", re.ASCII)
+_RUA_PATTERN = re.compile(rb"[ \t]*rua[ \t]*=[ \t]*(.*?)[ \t]*", re.ASCII)
 _MAILBOX = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~.-]{1,64}@(?=.{1,253}$)[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*", re.ASCII)
-_HTTPS = re.compile(r"https://[!-~]{1,500}", re.ASCII | re.IGNORECASE)
+_HTTPS_URI_PATTERN = re.compile(r"https://[!-~]{1,500}", re.ASCII | re.IGNORECASE)
 
 
 class FailureDetail(NamedTuple):
@@ -108,7 +108,7 @@ def parse_destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
     texts = [text for strings in records if _RECORD.match(text := b"".join(strings))]
     if len(texts) != 1:
         return ()
-    values = [match[1] for part in texts[0].split(b";")[1:] if (match := _RUA.fullmatch(part))]
+    values = [match[1] for part in texts[0].split(b";")[1:] if (match := _RUA_PATTERN.fullmatch(part))]
     uris = values[0].decode("ascii", "replace").split(",") if values else []
     parsed = [_parse_destination(uri.strip(" \t")) for uri in uris[:MAX_DESTINATIONS]]
     return tuple(dict.fromkeys(destination for destination in parsed if destination))
@@ -118,14 +118,14 @@ def _parse_destination(uri: str) -> str:
     if uri[:7].lower() == "mailto:":
         address = unquote(uri[7:].partition("?")[0])
         return address if _MAILBOX.fullmatch(address) else ""
-    return uri if _HTTPS.fullmatch(uri) else ""
+    return uri if _HTTPS_URI_PATTERN.fullmatch(uri) else ""
 
 
 def compose_report(
     domain: str, day: datetime, policies: Iterable[PolicyCount], *, submitter: Submitter, report_id: str
 ) -> dict[str, Any]:
     """Return the report for *domain* (RFC 8460 §4.4); *day* is midnight UTC."""
-    start, end = _date_range(day)
+    start, end = _get_date_range(day)
     return {
         "organization-name": submitter.name,
         "date-range": {"start-datetime": f"{start:%Y-%m-%dT%H:%M:%SZ}", "end-datetime": f"{end:%Y-%m-%dT%H:%M:%SZ}"},
@@ -166,14 +166,16 @@ def compose_mail(
         f"for {domain}, covering {day:%Y-%m-%d} UTC (RFC 8460).",
         "",
         f"--{boundary}",
-        *_attachment(report, f"{host}!{domain}!{_timestamp(day, 0)}!{_timestamp(day, 86_399)}!{report_id}.json.gz"),
+        *_render_attachment(
+            report, f"{host}!{domain}!{_to_timestamp(day, 0)}!{_to_timestamp(day, 86_399)}!{report_id}.json.gz"
+        ),
         f"--{boundary}--",
         "",
     ]
     return "\r\n".join(lines).encode("ascii")
 
 
-def _attachment(report: Mapping[str, Any], name: str) -> list[str]:
+def _render_attachment(report: Mapping[str, Any], name: str) -> list[str]:
     compressed = gzip.compress(orjson.dumps(report), mtime=0)
     return [
         "Content-Type: application/tlsrpt+gzip",
@@ -184,12 +186,12 @@ def _attachment(report: Mapping[str, Any], name: str) -> list[str]:
     ]
 
 
-def _date_range(day: datetime) -> tuple[datetime, datetime]:
+def _get_date_range(day: datetime) -> tuple[datetime, datetime]:
     start = day.astimezone(UTC)
     return start, start + timedelta(seconds=86_399)
 
 
-def _timestamp(day: datetime, offset_s: int) -> int:
+def _to_timestamp(day: datetime, offset_s: int) -> int:
     return int(day.timestamp()) + offset_s
 
 

@@ -30,7 +30,7 @@ _CENTRAL_MAGIC = b"PK\x01\x02"
 _LOCAL_HEADER = struct.Struct("<4s5H3L2H")
 _MAX_COMMENT_BYTES = 65_535
 _STORED, _DEFLATED = 0, 8
-_ENCRYPTED = 0x0001 | 0x0040
+_ZIP_ENCRYPTED_FLAGS = 0x0001 | 0x0040
 
 
 class UnpackBudget:
@@ -110,7 +110,7 @@ class _ZipEntry(NamedTuple):
 
 def _unzip(archive: bytes) -> Iterator[bytes]:
     entry = _select_entry(_read_central_directory(archive))
-    if entry.flags & _ENCRYPTED:
+    if entry.flags & _ZIP_ENCRYPTED_FLAGS:
         raise NotAReport("encrypted archive")
     try:
         header = _LOCAL_HEADER.unpack_from(archive, entry.offset)

@@ -30,10 +30,10 @@ class SinkAuthority:
     def __init__(self, now: datetime | None = None) -> None:
         self._now = now or datetime.now(UTC)
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self._name = _x509_name("mtaq sink authority")
+        self._name = _make_x509_name("mtaq sink authority")
         not_before = self._now - timedelta(days=30)
         self._certificate = (
-            _certificate_builder(
+            _make_certificate_builder(
                 self._name, self._name, self._key.public_key(), not_before, self._now + timedelta(days=365)
             )
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -52,10 +52,12 @@ class SinkAuthority:
         """Return a PEM certificate and its private key. *kind* is a key of ``profile.CERTIFICATES``."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = WRONG_NAME if kind == "wrong-name" else hostname
-        issuer, signer = (_x509_name(name), key) if kind == "self-signed" else (self._name, self._key)
+        issuer, signer = (_make_x509_name(name), key) if kind == "self-signed" else (self._name, self._key)
         not_after = self._now + timedelta(days=-1 if kind == "expired" else 365)
         certificate = (
-            _certificate_builder(_x509_name(name), issuer, key.public_key(), self._now - timedelta(days=10), not_after)
+            _make_certificate_builder(
+                _make_x509_name(name), issuer, key.public_key(), self._now - timedelta(days=10), not_after
+            )
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
             .sign(signer, hashes.SHA256())
         )
@@ -82,11 +84,11 @@ def build_tls_context(profile: Profile, authority: SinkAuthority) -> ssl.SSLCont
     return context
 
 
-def _x509_name(common_name: str) -> x509.Name:
+def _make_x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])])
 
 
-def _certificate_builder(
+def _make_certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, not_before: datetime, not_after: datetime
 ) -> x509.CertificateBuilder:
     return (

@@ -35,7 +35,7 @@ def filter_ehlo_reply(ehlo_reply: bytes, disabled: frozenset[str]) -> bytes:
     """Remove the *disabled* extensions from a positive EHLO reply."""
     if not disabled:
         return ehlo_reply
-    unavailable = _with_dependents(disabled)
+    unavailable = _add_dependent_extensions(disabled)
     lines = [line[4:] for line in ehlo_reply.splitlines()]
     kept_lines = [
         lines[0],
@@ -50,17 +50,17 @@ def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | 
     if not disabled:
         return None
     verb = line[:8].split(b" ", 1)[0].strip().upper()
-    unavailable = _with_dependents(disabled)
+    unavailable = _add_dependent_extensions(disabled)
     if any(verb in EXTENSIONS[name] for name in unavailable):
         return codes.UNKNOWN_COMMAND
     return (
         codes.UNKNOWN_PARAMETER
-        if any(_extension_for(parameter) in unavailable for parameter in _parameters(line))
+        if any(_find_extension(parameter) in unavailable for parameter in _parameters(line))
         else None
     )
 
 
-def _with_dependents(disabled: frozenset[str]) -> frozenset[str]:
+def _add_dependent_extensions(disabled: frozenset[str]) -> frozenset[str]:
     return disabled | {"BINARYMIME"} if "CHUNKING" in disabled else disabled  # RFC 3030 §3: BINARYMIME requires BDAT
 
 
@@ -69,7 +69,7 @@ def _parameters(line: bytes) -> list[bytes]:
     return match[1].split() if match is not None else []
 
 
-def _extension_for(parameter: bytes) -> str:
+def _find_extension(parameter: bytes) -> str:
     """Return the extension that *parameter* belongs to."""
     name, _, value = parameter.upper().partition(b"=")
     if (name, value) == (b"BODY", b"BINARYMIME"):

@@ -98,7 +98,9 @@ def parse_setting(name: str, text: str) -> Callable[[Profile], Profile]:
         raise ValueError(f"{name}: {error}") from error
 
 
-def _field_setter(field_name: str, parse: Callable[[str], object]) -> Callable[[str], Callable[[Profile], Profile]]:
+def _make_field_setter(
+    field_name: str, parse: Callable[[str], object]
+) -> Callable[[str], Callable[[Profile], Profile]]:
     def parse_value(text: str) -> Callable[[Profile], Profile]:
         value = parse(text)
         return lambda profile: replace(profile, **{field_name: value})  # type: ignore[arg-type]  # see SETTINGS
@@ -152,16 +154,16 @@ def _parse_login(text: str) -> Callable[[Profile], Profile]:
 
 #: The parser of each setting, by script keyword.
 SETTINGS: Mapping[str, Callable[[str], Callable[[Profile], Profile]]] = {
-    "hostname": _field_setter("hostname", _parse_hostname),
-    "size": _field_setter("max_size_bytes", _parse_size),
-    "recipients": _field_setter("max_recipients", _parse_count),
-    "certificate": _field_setter("certificate", _parse_certificate),
-    "key": _field_setter("key", Path),
-    "tls-min": _field_setter("tls_min", _parse_tls_version),
-    "tls-max": _field_setter("tls_max", _parse_tls_version),
+    "hostname": _make_field_setter("hostname", _parse_hostname),
+    "size": _make_field_setter("max_size_bytes", _parse_size),
+    "recipients": _make_field_setter("max_recipients", _parse_count),
+    "certificate": _make_field_setter("certificate", _parse_certificate),
+    "key": _make_field_setter("key", Path),
+    "tls-min": _make_field_setter("tls_min", _parse_tls_version),
+    "tls-max": _make_field_setter("tls_max", _parse_tls_version),
     "without": _parse_without,
     "login": _parse_login,
-    "connections": _field_setter("connections", _parse_count),
-    "messages": _field_setter("messages", _parse_count),
-    "rate": _field_setter("rate", _parse_count),
+    "connections": _make_field_setter("connections", _parse_count),
+    "messages": _make_field_setter("messages", _parse_count),
+    "rate": _make_field_setter("rate", _parse_count),
 }

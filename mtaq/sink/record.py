@@ -102,10 +102,10 @@ class SinkRecorder:
         """Store and log one message. Other processes can read it once this returns."""
         name = self._maildir.store(content) if self._maildir is not None else None
         if self._log is not None:
-            self._write("message", get_info(), _message_fields(transaction, content, name))
+            self._write("message", get_info(), _build_message_fields(transaction, content, name))
         self.count += 1
         if self._verbose:
-            self._print(transaction, len(content))
+            self._print_transaction(transaction, len(content))
 
     def log_event(self, event: str, info: SinkSessionInfo, **fields: Any) -> None:
         """Log a session event, if ``log_all`` is set."""
@@ -114,9 +114,9 @@ class SinkRecorder:
 
     def _write(self, event: str, info: SinkSessionInfo, fields: dict[str, Any]) -> None:
         if self._log is not None:
-            os.write(self._log, orjson.dumps({"event": event, **_session_fields(info), **fields}) + b"\n")
+            os.write(self._log, orjson.dumps({"event": event, **_build_session_fields(info), **fields}) + b"\n")
 
-    def _print(self, transaction: MailTransaction, size_bytes: int) -> None:
+    def _print_transaction(self, transaction: MailTransaction, size_bytes: int) -> None:
         paths = ", ".join(f"<{path}>" for path in transaction.forward_paths[:10])
         suffix = "" if len(transaction.forward_paths) <= 10 else f" and {len(transaction.forward_paths) - 10} more"
         try:
@@ -129,7 +129,7 @@ class SinkRecorder:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _session_fields(info: SinkSessionInfo) -> dict[str, Any]:
+def _build_session_fields(info: SinkSessionInfo) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "time": datetime.now(UTC).isoformat(timespec="microseconds"),
         "connection": info.connection,
@@ -148,7 +148,7 @@ def _session_fields(info: SinkSessionInfo) -> dict[str, Any]:
     return fields
 
 
-def _message_fields(transaction: MailTransaction, content: bytes, name: str | None) -> dict[str, Any]:
+def _build_message_fields(transaction: MailTransaction, content: bytes, name: str | None) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "reverse-path": format_address(transaction.reverse_path),
         "forward-paths": [str(path) for path in transaction.forward_paths],
@@ -160,11 +160,11 @@ def _message_fields(transaction: MailTransaction, content: bytes, name: str | No
         "sha256": hashlib.sha256(content).hexdigest(),
         "file": name,
     }
-    dsn = _dsn_fields(transaction)
+    dsn = _build_dsn_fields(transaction)
     return {**fields, "dsn": dsn} if dsn else fields
 
 
-def _dsn_fields(transaction: MailTransaction) -> dict[str, Any]:
+def _build_dsn_fields(transaction: MailTransaction) -> dict[str, Any]:
     """Return RET and ENVID, and NOTIFY and ORCPT for each recipient, omitting absent parameters."""
     dsn: dict[str, Any] = {"ret": transaction.ret, "envid": transaction.envid}
     for index, request in transaction.dsn.items():

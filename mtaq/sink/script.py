@@ -159,7 +159,7 @@ def _parse_conditions(stage: str, tokens: Iterable[str]) -> tuple[float | None, 
         stages, parse = CONDITIONS[key]
         if stage not in stages:
             raise ValueError(f"{token!r}: this condition is not available at {stage}, only at {', '.join(stages)}")
-        predicates.append(_current_recipient_condition(value) if (stage, key) == ("rcpt", "to") else parse(value))
+        predicates.append(_parse_current_recipient_condition(value) if (stage, key) == ("rcpt", "to") else parse(value))
     return percent, predicates
 
 
@@ -173,12 +173,12 @@ def _parse_percent(token: str) -> float:
     return percent
 
 
-def _at_condition(text: str) -> Condition:
+def _parse_at_condition(text: str) -> Condition:
     addresses = SinkAddressRange.parse(text)
     return lambda context: context.address in addresses
 
 
-def _client_condition(text: str) -> Condition:
+def _parse_client_condition(text: str) -> Condition:
     try:
         network = ipaddress.ip_network(text)
     except ValueError as error:
@@ -186,12 +186,12 @@ def _client_condition(text: str) -> Condition:
     return lambda context: ipaddress.ip_address(context.client_ip) in network
 
 
-def _helo_condition(text: str) -> Condition:
+def _parse_helo_condition(text: str) -> Condition:
     match = address_matcher(f"@{text}")
     return lambda context: match(f"@{context.helo}")
 
 
-def _from_condition(text: str) -> Condition:
+def _parse_from_condition(text: str) -> Condition:
     match = address_matcher(text)
     return lambda context: match(context.sender)
 
@@ -202,13 +202,13 @@ def _to_condition(text: str) -> Condition:
     return lambda context: any(match(recipient) for recipient in context.recipients)
 
 
-def _current_recipient_condition(text: str) -> Condition:
+def _parse_current_recipient_condition(text: str) -> Condition:
     """Match only the recipient of the current RCPT command."""
     match = address_matcher(text)
     return lambda context: match(context.recipients[-1])
 
 
-def _tls_condition(text: str) -> Condition:
+def _parse_tls_condition(text: str) -> Condition:
     if text not in ("yes", "no"):
         raise ValueError(f"{text!r}: expected yes or no")
     expect_tls = text == "yes"
@@ -223,25 +223,25 @@ def _parse_range(text: str) -> CountRange:
         raise ValueError(f"{text!r}: expected a number or range such as 2, 2-5 or 2-") from error
 
 
-def _message_condition(text: str) -> Condition:
+def _parse_message_condition(text: str) -> Condition:
     span = _parse_range(text)
     return lambda context: context.message in span
 
 
-def _connection_condition(text: str) -> Condition:
+def _parse_connection_condition(text: str) -> Condition:
     span = _parse_range(text)
     return lambda context: context.connection in span
 
 
 #: For each condition keyword, the stages at which it is available and its parser.
 CONDITIONS: Mapping[str, tuple[tuple[str, ...], Callable[[str], Condition]]] = {
-    "at": (STAGES, _at_condition),
-    "client": (STAGES, _client_condition),
-    "connection": (STAGES, _connection_condition),
-    "tls": (STAGES, _tls_condition),
-    "helo": (STAGES[STAGES.index("starttls") :], _helo_condition),
-    "message": (_TRANSACTION_STAGES, _message_condition),
-    "from": (_TRANSACTION_STAGES[: _TRANSACTION_STAGES.index("rset")], _from_condition),
+    "at": (STAGES, _parse_at_condition),
+    "client": (STAGES, _parse_client_condition),
+    "connection": (STAGES, _parse_connection_condition),
+    "tls": (STAGES, _parse_tls_condition),
+    "helo": (STAGES[STAGES.index("starttls") :], _parse_helo_condition),
+    "message": (_TRANSACTION_STAGES, _parse_message_condition),
+    "from": (_TRANSACTION_STAGES[: _TRANSACTION_STAGES.index("rset")], _parse_from_condition),
     "to": (_RECIPIENT_STAGES, _to_condition),
 }
 
@@ -279,7 +279,7 @@ def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
     return {"reply": parse_reply(text)}
 
 
-def _flag_modifier(name: str) -> Callable[[str], dict[str, Any]]:
+def _make_flag_modifier(name: str) -> Callable[[str], dict[str, Any]]:
     def parse(text: str) -> dict[str, Any]:
         if text:
             raise ValueError(f"{text!r}: expected no value")
@@ -288,7 +288,7 @@ def _flag_modifier(name: str) -> Callable[[str], dict[str, Any]]:
     return parse
 
 
-def _byte_count_modifier(name: str) -> Callable[[str], dict[str, Any]]:
+def _make_byte_count_modifier(name: str) -> Callable[[str], dict[str, Any]]:
     def parse(text: str) -> dict[str, Any]:
         try:
             return {name: _parse_count(text)}
@@ -302,9 +302,9 @@ def _byte_count_modifier(name: str) -> Callable[[str], dict[str, Any]]:
 MODIFIERS: Mapping[str, tuple[tuple[str, ...], Callable[[str], dict[str, Any]]]] = {
     "wait": ((), lambda text: {"delay_s": parse_seconds(text)}),
     "pace": ((), lambda text: {"pace_s": parse_seconds(text)}),
-    "close": ((), _flag_modifier("close")),
-    "unasked": ((), _flag_modifier("unasked")),
-    "keep": (("message",), _flag_modifier("keep")),
-    "after": (("content",), _byte_count_modifier("after_bytes")),
-    "read": (("content",), _byte_count_modifier("bytes_per_s")),
+    "close": ((), _make_flag_modifier("close")),
+    "unasked": ((), _make_flag_modifier("unasked")),
+    "keep": (("message",), _make_flag_modifier("keep")),
+    "after": (("content",), _make_byte_count_modifier("after_bytes")),
+    "read": (("content",), _make_byte_count_modifier("bytes_per_s")),
 }

@@ -140,7 +140,7 @@ class ScriptedConnection:
 
     async def _read_content(self) -> bytes:
         """Return the next bytes of message data, without reading past its end."""
-        while not (size := self._content_size()):
+        while not (size := self._get_content_size()):
             await self._receive()
         if self._chunk_remaining is not None:
             self._chunk_remaining -= size
@@ -151,7 +151,7 @@ class ScriptedConnection:
             await self._apply_fault("content", fault, self._send_unsolicited)
         return self._wire.consume(size)
 
-    def _content_size(self) -> int:
+    def _get_content_size(self) -> int:
         if self._chunk_remaining is not None:
             return min(self._chunk_remaining, len(self._wire.buffer))
         return content_size(self._wire.buffer, at_start=not self._content_bytes)
@@ -339,8 +339,8 @@ class ScriptedConnection:
     def _expand_placeholders(self, reply: Reply | None) -> Reply | None:
         if reply is None or "{" not in reply.text:
             return reply
-        to = self._context.recipients[-1] if self._context.recipients else ""
-        lines = (line.replace("{ip}", self._context.client_ip).replace("{to}", to) for line in reply.lines)
+        last_recipient = self._context.recipients[-1] if self._context.recipients else ""
+        lines = (line.replace("{ip}", self._context.client_ip).replace("{to}", last_recipient) for line in reply.lines)
         return replace(reply, lines=tuple(lines))
 
     # TLS

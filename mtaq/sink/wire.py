@@ -26,7 +26,7 @@ LONG_REPLY_LINES = 10_000
 
 _SUCCESS_CODES = {"connect": b"220", "starttls": b"220", "auth": b"235", "data": b"354", "quit": b"221"}
 _CHUNK_BYTES = 1000
-_ESTABLISHED = 1  # TCP_ESTABLISHED of Linux's netinet/tcp.h
+_TCP_ESTABLISHED = 1  # TCP_ESTABLISHED of Linux's netinet/tcp.h
 #: How often to check whether the client has closed a connection that is not being read.
 POLL_INTERVAL_S = 0.1
 
@@ -160,7 +160,7 @@ class SinkWire:
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]  # typed as a write transport
         deadline = asyncio.get_running_loop().time() + MAX_STALL_S
         with self._dup_socket() as sock:
-            while sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == _ESTABLISHED:
+            while sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == _TCP_ESTABLISHED:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 if asyncio.get_running_loop().time() > deadline:
                     break

@@ -9,7 +9,7 @@ from __future__ import annotations
 import stringprep
 from unicodedata import ucd_3_2_0 as unicode_3_2
 
-_PROHIBITED = (
+_PROHIBITED_TABLES = (
     stringprep.in_table_c12,
     stringprep.in_table_c21_c22,
     stringprep.in_table_c3,
@@ -32,7 +32,7 @@ def saslprep(text: str) -> str:
         return text
     mapped = (" " if stringprep.in_table_c12(char) else char for char in text if not stringprep.in_table_b1(char))
     prepared = unicode_3_2.normalize("NFKC", "".join(mapped))
-    if any(prohibited(char) for char in prepared for prohibited in _PROHIBITED):
+    if any(prohibited(char) for char in prepared for prohibited in _PROHIBITED_TABLES):
         raise ValueError("prohibited character in username or password")
     _check_direction(prepared)
     return prepared

@@ -27,10 +27,12 @@ _SALT_BYTES = 16
 _KEY_BYTES = 32
 
 # gs2-header, username and nonce. Mandatory extensions (``m=``) are not supported.
-_match_first = re.compile(
+_match_client_first = re.compile(
     rb"((n|y|p=[A-Za-z0-9.-]+),(?:a=([^,]+))?,)(n=([^,]+),r=([!-+\--~]+)(?:,.*)?)", re.DOTALL
 ).fullmatch
-_match_final = re.compile(rb"(c=([A-Za-z0-9+/=]+),r=([!-+\--~]+)(?:,.*)?),p=([A-Za-z0-9+/=]+)", re.DOTALL).fullmatch
+_match_client_final = re.compile(
+    rb"(c=([A-Za-z0-9+/=]+),r=([!-+\--~]+)(?:,.*)?),p=([A-Za-z0-9+/=]+)", re.DOTALL
+).fullmatch
 _find_bad_escape = re.compile(r"=(?!2C|3D)").search
 
 
@@ -98,7 +100,7 @@ class ServerExchange:
             ChannelBindingRequired: The client requires channel binding.
             ValueError: The message is malformed.
         """
-        match = _match_first(client_first)
+        match = _match_client_first(client_first)
         if match is None:
             raise ValueError("not a client-first-message")
         self._gs2_header, flag, authzid, self._bare_first, name, self._nonce = match.groups()
@@ -127,7 +129,7 @@ class ServerExchange:
         Raises:
             ValueError: The message is malformed.
         """
-        match = _match_final(client_final)
+        match = _match_client_final(client_final)
         if match is None:
             raise ValueError("not a client-final-message")
         without_proof, binding, nonce, proof = match.groups()

@@ -31,7 +31,7 @@ class AuthExchange:
     def begin(self, initial: bytes) -> AuthStep:
         """Start the exchange with the AUTH command's optional initial response."""
         if not initial:
-            return self._proceed(None)
+            return self._process_response(None)
         return self._decode(b"" if initial == b"=" else initial)  # RFC 4954 §4: "=" is an empty response
 
     def respond(self, line: bytes) -> AuthStep:
@@ -55,9 +55,9 @@ class AuthExchange:
             response = a2b_base64(text.rstrip(b" \t"), strict_mode=True)  # some devices add trailing whitespace
         except Base64Error:
             return codes.BAD_BASE64
-        return self._proceed(response)
+        return self._process_response(response)
 
-    def _proceed(self, response: bytes | None) -> AuthStep:
+    def _process_response(self, response: bytes | None) -> AuthStep:
         try:
             step = self._mechanism.respond(response)
         except SaslError as error:

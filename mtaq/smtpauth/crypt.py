@@ -30,9 +30,9 @@ _UNUSABLE_REASONS = (
     (r"$", "missing"),
 )
 #: The largest known ``struct crypt_data`` (glibc before libxcrypt).
-_DATA_BYTES = 131_232
+_CRYPT_DATA_BYTES = 131_232
 #: ``.so.2`` is libxcrypt without the legacy ABI; ``None`` is musl, which has crypt in libc.
-_LIBRARIES = ("libcrypt.so.1", "libcrypt.so.2", None)
+_LIBCRYPT_NAMES = ("libcrypt.so.1", "libcrypt.so.2", None)
 
 
 def is_usable(hash_text: str) -> bool:
@@ -75,16 +75,16 @@ def hash_password(password: str) -> str:
 
 
 def _crypt(password: str, setting: str) -> bytes | None:
-    data = ctypes.create_string_buffer(_DATA_BYTES)
+    data = ctypes.create_string_buffer(_CRYPT_DATA_BYTES)
     try:
-        return _crypt_r()(password.encode(), setting.encode("ascii"), data)
+        return _load_crypt_r()(password.encode(), setting.encode("ascii"), data)
     finally:
-        ctypes.memset(data, 0, _DATA_BYTES)  # some implementations leave the password there
+        ctypes.memset(data, 0, _CRYPT_DATA_BYTES)  # some implementations leave the password there
 
 
 @cache
-def _crypt_r() -> Callable[[bytes, bytes, ctypes.Array[ctypes.c_char]], bytes | None]:
-    for name in _LIBRARIES:
+def _load_crypt_r() -> Callable[[bytes, bytes, ctypes.Array[ctypes.c_char]], bytes | None]:
+    for name in _LIBCRYPT_NAMES:
         try:
             function = ctypes.CDLL(name).crypt_r
         except (OSError, AttributeError):

@@ -46,14 +46,14 @@ class HardcodedBackend:
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Return the keys of *user* (prepared by SASLprep), or ``None``."""
         if self._derive_task is None:
-            self._derive_task = asyncio.create_task(asyncio.to_thread(self._derive))
+            self._derive_task = asyncio.create_task(asyncio.to_thread(self._derive_scram_keys))
         keys = await asyncio.shield(self._derive_task)  # keep deriving if this client disconnects
         return keys.get(user)
 
     async def close(self) -> None:
         """Do nothing; there are no resources to release."""
 
-    def _derive(self) -> dict[str, ScramKeys]:
+    def _derive_scram_keys(self) -> dict[str, ScramKeys]:
         """Derive keys for every user whose password passes SASLprep. Each takes a few milliseconds."""
         keys = {}
         for user, password in self._scram_passwords.items():

@@ -84,8 +84,12 @@ def escape_dn_value(value: str) -> str:
 
 def build_bind_request(dn: str, password: str) -> bytes:
     """Return a simple bind request (RFC 4511 §4.2)."""
-    bind = _tlv(_INTEGER, b"\x03") + _tlv(_OCTET_STRING, dn.encode()) + _tlv(_SIMPLE, password.encode())
-    return _message(_tlv(_BIND_REQUEST, bind))
+    bind = (
+        _encode_tlv(_INTEGER, b"\x03")
+        + _encode_tlv(_OCTET_STRING, dn.encode())
+        + _encode_tlv(_SIMPLE, password.encode())
+    )
+    return _message(_encode_tlv(_BIND_REQUEST, bind))
 
 
 def parse_bind_result(message: bytes) -> int:
@@ -102,7 +106,7 @@ def parse_bind_result(message: bytes) -> int:
     _diagnostic, rest = _split_element(rest, _OCTET_STRING)
     _expect_only(rest, _REFERRAL, _SASL_CREDENTIALS)
     if int.from_bytes(message_id) != _MESSAGE_ID or len(code) != 1 or code[0] > 127:
-        raise _protocol_error()
+        raise _make_protocol_error()
     return code[0]
 
 
@@ -111,12 +115,12 @@ async def _read_message(reader: asyncio.StreamReader) -> bytes:
         tag, length = await reader.readexactly(2)
         if length > 0x80:
             if length > 0x84:
-                raise _protocol_error()
+                raise _make_protocol_error()
             length = int.from_bytes(await reader.readexactly(length - 0x80))
         elif length == 0x80:  # the indefinite form is not used in LDAP
-            raise _protocol_error()
+            raise _make_protocol_error()
         if tag != _SEQUENCE or length > _MAX_MESSAGE_BYTES:
-            raise _protocol_error()
+            raise _make_protocol_error()
         return await reader.readexactly(length)
     except asyncio.IncompleteReadError:
         raise OSError(errno.ECONNRESET, "the LDAP server closed the connection") from None
@@ -125,15 +129,15 @@ async def _read_message(reader: asyncio.StreamReader) -> bytes:
 def _split_element(data: bytes, tag: int) -> tuple[bytes, bytes]:
     """Split off the first element, which must have *tag*; return its content and what follows."""
     if len(data) < 2 or data[0] != tag:
-        raise _protocol_error()
+        raise _make_protocol_error()
     length, start = data[1], 2
     if length >= 0x80:
         start += length - 0x80
         if not 2 < start <= min(6, len(data)):
-            raise _protocol_error()
+            raise _make_protocol_error()
         length = int.from_bytes(data[2:start])
     if start + length > len(data):
-        raise _protocol_error()
+        raise _make_protocol_error()
     return data[start : start + length], data[start + length :]
 
 
@@ -141,11 +145,11 @@ def _expect_only(data: bytes, *tags: int) -> None:
     """Check that all remaining elements have one of *tags*."""
     while data:
         if data[0] not in tags:
-            raise _protocol_error()
+            raise _make_protocol_error()
         _, data = _split_element(data, data[0])
 
 
-def _tlv(tag: int, content: bytes) -> bytes:
+def _encode_tlv(tag: int, content: bytes) -> bytes:
     length = len(content)
     if length < 0x80:
         return bytes((tag, length)) + content
@@ -154,11 +158,11 @@ def _tlv(tag: int, content: bytes) -> bytes:
 
 
 def _message(operation: bytes) -> bytes:
-    return _tlv(_SEQUENCE, _tlv(_INTEGER, bytes((_MESSAGE_ID,))) + operation)
+    return _encode_tlv(_SEQUENCE, _encode_tlv(_INTEGER, bytes((_MESSAGE_ID,))) + operation)
 
 
-def _protocol_error() -> OSError:
+def _make_protocol_error() -> OSError:
     return OSError(errno.EPROTO, "invalid LDAP bind response")
 
 
-_UNBIND = _tlv(_SEQUENCE, _tlv(_INTEGER, bytes((_MESSAGE_ID + 1,))) + _tlv(_UNBIND_REQUEST, b""))
+_UNBIND = _encode_tlv(_SEQUENCE, _encode_tlv(_INTEGER, bytes((_MESSAGE_ID + 1,))) + _encode_tlv(_UNBIND_REQUEST, b""))

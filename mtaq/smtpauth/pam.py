@@ -17,7 +17,7 @@ from typing import Any
 
 from mtaq.model.login import AuthVerdict
 
-_SERVICE = b"mtaq"
+_SERVICE_NAME = b"mtaq"
 
 # security/_pam_types.h of Linux-PAM
 _SUCCESS, _CONV_ERR = 0, 19
@@ -76,7 +76,7 @@ class PamBackend:
             return AuthVerdict.ACCEPTED
         if status in _REJECTION_CODES:
             return AuthVerdict.REFUSED
-        raise OSError(f"PAM: {_pam().pam_strerror(None, status).decode()} ({status})")
+        raise OSError(f"PAM: {_load_libpam().pam_strerror(None, status).decode()} ({status})")
 
     async def close(self) -> None:
         """Shut down the thread pool."""
@@ -89,11 +89,11 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
     Raises:
         OSError: This system has no PAM.
     """
-    pam = _pam()
+    pam = _load_libpam()
     converse = _Converse(_make_conversation(password.encode()))
     conversation = _Conversation(converse, None)
     handle = ctypes.c_void_p()
-    status: int = pam.pam_start(_SERVICE, user.encode(), ctypes.byref(conversation), ctypes.byref(handle))
+    status: int = pam.pam_start(_SERVICE_NAME, user.encode(), ctypes.byref(conversation), ctypes.byref(handle))
     if status != _SUCCESS:
         return status
     try:
@@ -128,7 +128,7 @@ def _make_conversation(password: bytes) -> Any:
 
 
 @cache
-def _pam() -> ctypes.CDLL:
+def _load_libpam() -> ctypes.CDLL:
     try:
         pam = ctypes.CDLL("libpam.so.0")
     except OSError as error:

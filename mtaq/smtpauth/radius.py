@@ -26,7 +26,7 @@ _HEADER = struct.Struct("!BBH16s")
 _MAX_PACKET_BYTES = 4096
 _MAX_VALUE_BYTES = 253
 _MAX_PASSWORD_BYTES = 128  # RFC 2865 §5.2
-_RETRANSMIT_S = 2.5
+_RETRANSMIT_INTERVAL_S = 2.5
 _REPLY_TIMEOUT_S = TIMEOUT_S - 1  # leaves time to report the cause of a timeout
 
 
@@ -64,7 +64,7 @@ class RadiusBackend:
         try:
             reply = await self._exchange(
                 self._host, self._port, request.packet,
-                is_response=request.is_valid_reply, retransmit_s=_RETRANSMIT_S, timeout_s=_REPLY_TIMEOUT_S,
+                is_response=request.is_valid_reply, retransmit_s=_RETRANSMIT_INTERVAL_S, timeout_s=_REPLY_TIMEOUT_S,
             )  # fmt: skip
         except TimeoutError as error:
             raise request.explain_timeout(error) from error
@@ -124,7 +124,7 @@ class AccessRequest:
         expected = hashlib.md5(head + self._authenticator + body + self._secret, usedforsecurity=False).digest()
         offsets = [
             start
-            for attribute_type, start, end in _attributes(body)
+            for attribute_type, start, end in _iter_attributes(body)
             if attribute_type == _MESSAGE_AUTHENTICATOR and end - start == 16
         ]
         if not hmac.compare_digest(authenticator, expected) or len(offsets) != 1:
@@ -145,7 +145,7 @@ def hide_password(password: bytes, secret: bytes, authenticator: bytes) -> bytes
     return result
 
 
-def _attributes(body: bytes) -> Iterator[tuple[int, int, int]]:
+def _iter_attributes(body: bytes) -> Iterator[tuple[int, int, int]]:
     """Yield the type, start and end of each attribute value; nothing if *body* is malformed."""
     attributes, position = [], 0
     while position < len(body):

@@ -23,7 +23,7 @@ _MAX_RESPONSE_BYTES = 1024 * 1024
 _MAX_RECIPIENTS_BYTES = 16 * 1024
 
 #: Built-in actions, such as ``add header``, and custom ones.
-_ACTION = re.compile(r"[A-Za-z0-9_-]+(?: [A-Za-z0-9_-]+){0,4}")
+_ACTION_PATTERN = re.compile(r"[A-Za-z0-9_-]+(?: [A-Za-z0-9_-]+){0,4}")
 
 
 class Rspamd:
@@ -90,7 +90,7 @@ def parse_response(body: bytes) -> SpamResult:
 
 def _result_from_json(response: Mapping[str, Any]) -> SpamResult:
     action, symbols = response["action"], response.get("symbols") or {}
-    if len(action) > 40 or not _ACTION.fullmatch(action) or not isinstance(symbols, Mapping):
+    if len(action) > 40 or not _ACTION_PATTERN.fullmatch(action) or not isinstance(symbols, Mapping):
         raise ValueError("invalid action or symbols")
     if response.get("is_skipped") is True and action != "reject":
         return SpamResult("none", "rspamd", action=action, reason="skipped by Rspamd's settings")

@@ -21,7 +21,9 @@ _MAX_RESPONSE_BYTES = 64 * 1024
 
 _STATUS = re.compile(r"SPAMD/[0-9.]{1,8} ([0-9]{1,3})(?: .*)?")
 _NUMBER = r"(-?[0-9]{1,9}(?:\.[0-9]{1,9})?)"
-_SPAM = re.compile(rf"spam[ \t]*:[ \t]*(true|yes|false|no)[ \t]*;[ \t]*{_NUMBER}[ \t]*/[ \t]*{_NUMBER}", re.IGNORECASE)
+_SPAM_HEADER_PATTERN = re.compile(
+    rf"spam[ \t]*:[ \t]*(true|yes|false|no)[ \t]*;[ \t]*{_NUMBER}[ \t]*/[ \t]*{_NUMBER}", re.IGNORECASE
+)
 
 
 class SpamAssassin:
@@ -86,7 +88,7 @@ def parse_response(response: bytes) -> SpamResult:
         raise OSError("invalid response from spamd")
     if int(status[1]) != 0:
         raise OSError(f"spamd returned error {status[1]}")  # EX_… of sysexits.h
-    score_match = next((match for field in fields if (match := _SPAM.fullmatch(field.strip()))), None)
+    score_match = next((match for field in fields if (match := _SPAM_HEADER_PATTERN.fullmatch(field.strip()))), None)
     if score_match is None:
         raise OSError("the response from spamd has no score")
     is_spam = score_match[1].lower() in ("true", "yes")

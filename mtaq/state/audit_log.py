@@ -90,7 +90,7 @@ def record_changes(
             connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
         connection.execute(text(CREATE_CHANGE_LOG))
     base_ns = time.time_ns()
-    common: dict[str, str | None] = {
+    common_columns: dict[str, str | None] = {
         "at": format_time(now),
         "author": author.name[:MAX_TEXT_LENGTH],
         "way": author.way,
@@ -101,7 +101,7 @@ def record_changes(
             "id": f"{base_ns + index:020d}{secrets.token_hex(2)}", "what": subject[:MAX_TEXT_LENGTH],
             "entry_before": None if before is None else json.dumps(before),
             "entry_after": None if after is None else json.dumps(after),
-        } | common
+        } | common_columns
         for index, (subject, before, after) in enumerate(rows)
     ]  # fmt: skip
     connection.execute(insert(change_log), values)

@@ -79,10 +79,10 @@ class Database:
         try:
             if self._path is not None:
                 create_sqlite_file(self._path)
-                self._inode = _writable_inode(self._path)
+                self._inode = _get_writable_inode(self._path)
             engine = self._engine = open_engine(self._address)
             with engine.connect() as connection, connection.begin():
-                version = _schema_version(connection)
+                version = _read_schema_version(connection)
             if version != len(self._migrations):
                 self._migrate(engine)
         except (SQLAlchemyError, OSError) as error:
@@ -111,7 +111,7 @@ class Database:
         with engine.connect().execution_options(**options) as connection, connection.begin():
             if engine.dialect.name == "postgresql":
                 connection.execute(select(func.pg_advisory_xact_lock(_MIGRATION_LOCK)))
-            version = _schema_version(connection)
+            version = _read_schema_version(connection)
             if version > len(self._migrations):
                 raise ConfigError(
                     f"{self} has format {version}, written by a newer mtaq; this version supports formats up to "
@@ -166,7 +166,7 @@ class Database:
         new_rules: list[Rule] = []
         for rule_type, group in by_type.items():
             with self.versioned_transaction(rule_type) as connection:
-                before = self._rules_before_change(connection, rule_type, [rule.id for rule in group], now)
+                before = self._load_rules_before_change(connection, rule_type, [rule.id for rule in group], now)
                 new_rules += store.put(connection, RULE_TYPES[rule_type], group, now=now)
                 self.audit_changes(
                     connection, rule_type, [RuleChange(each.id, before.get(each.id), each) for each in group], now
@@ -181,12 +181,12 @@ class Database:
         """
         ids = list(ids)
         with self.versioned_transaction(rule_type) as connection:
-            before = self._rules_before_change(connection, rule_type, ids, now)
+            before = self._load_rules_before_change(connection, rule_type, ids, now)
             removed = store.remove(connection, RULE_TYPES[rule_type], ids, now=now)
             self.audit_changes(connection, rule_type, [RuleChange(id, before.get(id)) for id in removed], now)
             return removed
 
-    def _rules_before_change(
+    def _load_rules_before_change(
         self, connection: Connection, rule_type: str, ids: Iterable[str], now: datetime
     ) -> dict[str, Rule]:
         """Return the active rules with these *ids*, or nothing if changes are not audited."""
@@ -240,7 +240,7 @@ class Database:
             StateUnavailable: The database is unreachable.
         """
         try:
-            engine = self._current_engine()
+            engine = self._get_current_engine()
             with engine.connect().execution_options(writes=writes) as connection, connection.begin():
                 yield connection
         except (SQLAlchemyError, OSError) as error:
@@ -248,15 +248,15 @@ class Database:
         except ConfigError as error:  # the file was replaced at runtime and may yet be restored
             raise StateUnavailable(str(error)) from error
 
-    def _current_engine(self) -> Engine:
+    def _get_current_engine(self) -> Engine:
         """Return the engine, reconnecting if it is closed or the SQLite file has been replaced."""
-        if self._engine is None or (self._path is not None and _writable_inode(self._path) != self._inode):
+        if self._engine is None or (self._path is not None and _get_writable_inode(self._path) != self._inode):
             self.open()
         assert self._engine is not None
         return self._engine
 
 
-def _writable_inode(path: Path) -> int:
+def _get_writable_inode(path: Path) -> int:
     """Return the inode of *path*, or raise ``OSError`` if the file is missing or not writable.
 
     The file is not opened, because closing it would release SQLite's locks.
@@ -266,7 +266,7 @@ def _writable_inode(path: Path) -> int:
     return path.stat().st_ino
 
 
-def _schema_version(connection: Connection) -> int:
+def _read_schema_version(connection: Connection) -> int:
     if not inspect(connection).has_table(tables.format_table.name):
         return 0
     version: int = connection.execute(select(tables.format_table.c.format)).scalar_one()

@@ -61,7 +61,7 @@ def open_engine(address: str) -> Engine:
         ConfigError: The driver is not installed or the address is invalid.
     """
     path = sqlite_path(address)
-    return _postgresql_engine(address) if path is None else _sqlite_engine(path)
+    return _create_postgresql_engine(address) if path is None else _create_sqlite_engine(path)
 
 
 def read_database_id(address: str) -> str:
@@ -88,7 +88,7 @@ def read_database_id(address: str) -> str:
     return hashlib.sha256(location.encode()).hexdigest()[:16]
 
 
-def _sqlite_engine(path: Path) -> Engine:
+def _create_sqlite_engine(path: Path) -> Engine:
     # With mode=rw, a missing file is an error instead of being created silently.
     url = URL.create("sqlite", database=f"file:{quote(str(path))}", query={"mode": "rw", "uri": "true"})
     engine = create_engine(
@@ -112,7 +112,7 @@ def _sqlite_engine(path: Path) -> Engine:
     return engine
 
 
-def _postgresql_engine(address: str) -> Engine:
+def _create_postgresql_engine(address: str) -> Engine:
     try:
         import psycopg
         from psycopg.conninfo import conninfo_to_dict

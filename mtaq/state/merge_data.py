@@ -23,7 +23,7 @@ from mtaq.state.database import Database
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.suppression_store import SuppressionStore
 
-_DATABASE = "mtaq.db"
+_DATABASE_FILE_NAME = "mtaq.db"
 _SQLITE_SUFFIXES = ("journal", "wal", "shm")
 #: Rule types that only the SMTP server applies.
 _INBOUND_RULES = ("local_addresses", "blocks")
@@ -38,9 +38,11 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
         MtaqError: One of the databases cannot be used.
     """
     report: list[str] = []
-    if (source / _DATABASE).exists():
+    if (source / _DATABASE_FILE_NAME).exists():
         with tempfile.TemporaryDirectory(dir=target) as scratch:
-            for path in source.glob(f"{_DATABASE}*"):  # opening a database may recover or migrate it, so use a copy
+            for path in source.glob(
+                f"{_DATABASE_FILE_NAME}*"
+            ):  # opening a database may recover or migrate it, so use a copy
                 shutil.copy(path, scratch)
             with closing(_open_database(Path(scratch))) as old, closing(_open_database(target)) as new:
                 report += _merge_rules(old, new)
@@ -51,7 +53,7 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
 
 
 def _open_database(directory: Path) -> Database:
-    database = Database(f"sqlite://{quote(str(directory.absolute() / _DATABASE))}")
+    database = Database(f"sqlite://{quote(str(directory.absolute() / _DATABASE_FILE_NAME))}")
     database.open()
     return database
 

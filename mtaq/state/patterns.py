@@ -94,7 +94,7 @@ class PatternSet:
         """
         self._patterns = patterns
         self._full_match = full_match
-        valid = [index for index, pattern in enumerate(patterns) if self._matcher(*pattern) is not None]
+        valid = [index for index, pattern in enumerate(patterns) if self._compile_matcher(*pattern) is not None]
         self._sets = list(self._build_sets(valid)) if valid else []
 
     def matching(self, encoded: bytes) -> list[int]:
@@ -125,14 +125,14 @@ class PatternSet:
         else:
             yield automaton, indexes
 
-    def _matcher(self, pattern: str, kind: PatternKind) -> Matcher | None:
+    def _compile_matcher(self, pattern: str, kind: PatternKind) -> Matcher | None:
         try:
             return compile_pattern(pattern, kind)
         except ValueError:
             return None
 
     def _matches(self, index: int, encoded: bytes) -> bool:
-        matcher = self._matcher(*self._patterns[index])
+        matcher = self._compile_matcher(*self._patterns[index])
         assert matcher is not None
         return (matcher.fullmatch(encoded) if self._full_match else matcher.search(encoded)) is not None
 

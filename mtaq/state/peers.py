@@ -33,7 +33,7 @@ REPLY_WAIT_S = 1.5
 
 _TIMEOUT_S = 5.0
 _PREFIX = b"peer "
-_QUERY = b"peers?"
+_PEER_QUERY = b"peers?"
 _NO_STORE = "none"
 
 
@@ -66,7 +66,7 @@ class Peer(NamedTuple):
         if not self.shares_queues(other):
             return []
         ids = {"database-address": (self.database, other.database), "storage-address": (self.store, other.store)}
-        return [key for key, (ours, theirs) in ids.items() if ours and theirs and ours != theirs]
+        return [key for key, (local_id, peer_id) in ids.items() if local_id and peer_id and local_id != peer_id]
 
 
 async def describe_self(settings: Settings, role: str) -> Peer:
@@ -97,7 +97,7 @@ async def find_peers(settings: Settings) -> set[Peer]:
         BrokerError: The query could not be sent.
         TimeoutError: Subscribing to the exchange took too long.
     """
-    if (directory := _announcement_directory(settings)) is not None:
+    if (directory := _find_announcement_directory(settings)) is not None:
         return set(_read_announcements(directory))
     exchange = settings.state.cluster_exchange
     peers: set[Peer] = set()
@@ -113,7 +113,7 @@ async def find_peers(settings: Settings) -> set[Peer]:
     async with connection(settings) as broker:
         broker.subscribe(exchange, on_message)
         await asyncio.wait_for(subscribed.wait(), _TIMEOUT_S)
-        await broker.broadcast(exchange, _QUERY, timeout_s=_TIMEOUT_S)
+        await broker.broadcast(exchange, _PEER_QUERY, timeout_s=_TIMEOUT_S)
         await asyncio.sleep(REPLY_WAIT_S)
     return peers
 
@@ -133,7 +133,7 @@ class PeerWatch:
 
     async def run(self) -> None:
         """Announce and compare until cancelled. The broker must be connected."""
-        if (directory := _announcement_directory(self._settings)) is not None:
+        if (directory := _find_announcement_directory(self._settings)) is not None:
             await self._announce_in_directory(directory)
         elif self._settings.state.cluster_exchange is not None:
             await self._announce_on_exchange(self._settings.state.cluster_exchange)
@@ -180,7 +180,7 @@ class PeerWatch:
         if peer is not None and peer not in self._peers:
             self._peers.add(peer)
             self._wake.set()
-        elif body in (b"", _QUERY):  # an empty body means that the subscription has started
+        elif body in (b"", _PEER_QUERY):  # an empty body means that the subscription has started
             self._wake.set()
 
     def _log_mismatches(self) -> None:
@@ -200,7 +200,7 @@ def _parse_announcement(body: bytes) -> Peer | None:
         return None
 
 
-def _announcement_directory(settings: Settings) -> Path | None:
+def _find_announcement_directory(settings: Settings) -> Path | None:
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
     return address.path / "peers" if isinstance(address, EmbeddedAddress) else None
 

@@ -44,14 +44,14 @@ def from_json(cls: type[T], value: Mapping[str, Any]) -> T:
         ValueError: *value* is not a valid *cls*.
     """
     try:
-        types = _field_types(cls)  # type: ignore[arg-type]  # a class is hashable
+        types = _get_field_types(cls)  # type: ignore[arg-type]  # a class is hashable
         return cls(**{name: _decode_value(types[name], item) for name, item in value.items() if name in types})
     except (TypeError, AttributeError, KeyError) as error:
         raise ValueError(f"not a {cls.__name__}: {error}") from error
 
 
 @functools.cache
-def _field_types(cls: Any) -> Mapping[str, Any]:
+def _get_field_types(cls: Any) -> Mapping[str, Any]:
     """Return the types of the constructor fields. The ``id`` is not among them, because it is recomputed."""
     types = get_type_hints(cls)
     return {field.name: types[field.name] for field in dataclasses.fields(cls) if field.init}

@@ -89,7 +89,7 @@ def secret_field(flags: str, help: str) -> Any:
 
 def secret_fields(cls: type) -> tuple[str, ...]:
     """Return the names of the fields that *cls* declares with ``secret_field``."""
-    return tuple(each.name for each in fields(cls) if "secret" in each.metadata)
+    return tuple(data_field.name for data_field in fields(cls) if "secret" in data_field.metadata)
 
 
 def nested_field(cls: type, *, default: Any = MISSING, exclude: Sequence[str] = ()) -> Any:

@@ -122,7 +122,7 @@ class ScopeTable(Generic[E]):
         scope = rule.scope
         source = f"@{scope.pool}" if scope.pool is not None else scope.source or ""
         key = (source, getattr(rule, "tag", None), getattr(rule, "sender_domain", None))
-        table = self._by_destination.setdefault(_destination_key(scope), {})
+        table = self._by_destination.setdefault(_make_destination_key(scope), {})
         table[key] = [*(other for other in table.get(key, ()) if other.id != rule.id), rule]
         for used, part in zip(self._used_values, key, strict=True):
             used.add(part)
@@ -153,16 +153,16 @@ class ScopeTable(Generic[E]):
             if len(self._cache) >= _CACHE_SIZE:
                 self._cache.clear()
             by_destination = self._by_destination
-            tables = [by_destination[key] for key in _candidate_keys(domain, site) if key in by_destination]
+            tables = [by_destination[key] for key in _list_candidate_keys(domain, site) if key in by_destination]
             self._cache[cache_key] = tables
         return tables
 
 
-def _destination_key(scope: Scope) -> str:
+def _make_destination_key(scope: Scope) -> str:
     return f"@{scope.domain}" if scope.domain is not None else scope.site or ""
 
 
-def _candidate_keys(domain: str, site: str | None) -> Iterable[str]:
+def _list_candidate_keys(domain: str, site: str | None) -> Iterable[str]:
     keys = [f"@{name}" for name in covering_domains(domain)]
     if site is not None:
         site = site.lower()

@@ -45,7 +45,7 @@ POSTGRESQL_POLL_S = 1.5
 #: The pause between syncs is a multiple of the last sync's duration, within these bounds, however many notifications
 #: arrive.
 _MIN_PAUSE_S, _MAX_PAUSE_S, _PAUSE_FACTOR = 0.2, 1.0, 5
-_RETRY_S = 1.0
+_RETRY_DELAY_S = 1.0
 _CLOSE_TIMEOUT_S = 2.0
 
 #: Overall timeout for a database call; longer than the driver's own timeouts.
@@ -152,7 +152,7 @@ class State:
         while True:
             if await self._sync(is_first=True):
                 break
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:

@@ -31,7 +31,7 @@ class TooManyRules(MtaqError):
 def read(connection: Connection, rule_type: RuleType) -> list[Any]:
     """Return all rules of a type, including expired ones. Invalid rows are skipped."""
     rules = []
-    for row in connection.execute(select(_table(rule_type)).where(*_type_filter(rule_type))).mappings():
+    for row in connection.execute(select(_table(rule_type)).where(*_build_type_filter(rule_type))).mappings():
         try:
             rules.append(
                 from_json(
@@ -56,7 +56,7 @@ def put(connection: Connection, rule_type: RuleType, rules: Iterable[Rule], *, n
         del by_id[id]
     _remove(connection, rule_type, by_id.keys() & existing.keys())
     if by_id:
-        connection.execute(insert(_table(rule_type)), [_row(rule_type, rule) for rule in by_id.values()])
+        connection.execute(insert(_table(rule_type)), [_to_row(rule_type, rule) for rule in by_id.values()])
     _enforce_limits(connection, rule_type)
     return [rule for id, rule in by_id.items() if id not in existing]
 
@@ -74,7 +74,7 @@ def _table(rule_type: RuleType) -> Table:
     return DEDICATED_TABLES.get(rule_type.name, shared_rules)
 
 
-def _type_filter(rule_type: RuleType) -> list[ColumnElement[bool]]:
+def _build_type_filter(rule_type: RuleType) -> list[ColumnElement[bool]]:
     """Return the WHERE conditions that select *rule_type* in the shared table."""
     return [] if rule_type.name in DEDICATED_TABLES else [shared_rules.c.kind == rule_type.name]
 
@@ -91,7 +91,7 @@ def _key(rule_type: RuleType, id: str) -> dict[str, str]:
     )
 
 
-def _row(rule_type: RuleType, rule: Rule) -> dict[str, object]:
+def _to_row(rule_type: RuleType, rule: Rule) -> dict[str, object]:
     if rule_type.name in DEDICATED_TABLES:
         data = to_json(rule, complete=True)
         return {column.name: data[column.name] for column in DEDICATED_TABLES[rule_type.name].c}
@@ -110,7 +110,7 @@ def _read_expiries(connection: Connection, rule_type: RuleType, ids: Iterable[st
     for offset in range(0, len(id_list), _BATCH_SIZE):
         key_values = [_key(rule_type, id)[keys[-1].name] for id in id_list[offset : offset + _BATCH_SIZE]]
         for *key, expiry in connection.execute(
-            select(*keys, expires_at).where(*_type_filter(rule_type), keys[-1].in_(key_values))
+            select(*keys, expires_at).where(*_build_type_filter(rule_type), keys[-1].in_(key_values))
         ):
             expiries[" ".join(key)] = expiry
     return {id: expiries[id] for id in id_list if id in expiries}
@@ -127,7 +127,7 @@ def _delete_expired(connection: Connection, rule_type: RuleType, now: datetime) 
     """Delete expired rules."""
     table = _table(rule_type)
     if "expires_at" in table.c:
-        connection.execute(delete(table).where(*_type_filter(rule_type), table.c.expires_at <= format_time(now)))
+        connection.execute(delete(table).where(*_build_type_filter(rule_type), table.c.expires_at <= format_time(now)))
 
 
 def _remove(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> None:
@@ -143,10 +143,10 @@ def _enforce_limits(connection: Connection, rule_type: RuleType) -> None:
     table = _table(rule_type)
     if "automatic" not in table.c:
         return
-    manual_count = select(func.count()).select_from(table).where(*_type_filter(rule_type), ~table.c.automatic)
+    manual_count = select(func.count()).select_from(table).where(*_build_type_filter(rule_type), ~table.c.automatic)
     if rule_type.is_bounded and connection.execute(manual_count).scalar_one() > MAX_RULES:
         label = rule_type.name.replace("_", " ")
         raise TooManyRules(f"more than {MAX_RULES} {label}; remove some, or use wildcards")
-    automatic = select(list(table.primary_key)[-1]).where(*_type_filter(rule_type), table.c.automatic)
+    automatic = select(list(table.primary_key)[-1]).where(*_build_type_filter(rule_type), table.c.automatic)
     surplus = automatic.order_by(table.c.expires_at.desc()).offset(MAX_AUTOMATIC_RULES)
     _remove(connection, rule_type, connection.execute(surplus).scalars().all())

@@ -47,7 +47,7 @@ _is_number = re.compile(r"\d+(?:[.,]\d+)?").fullmatch
 _is_plain = re.compile(r"[\w.+=*-]+(?:@[\w.*-]+)?", re.ASCII).fullmatch
 _INVISIBLE = re.compile("[\u00a0\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 _NAME_ADDR = re.compile(r"[^<>@]*<([^<>]*)>")
-_SCHEME = re.compile(r"(?:mailto|smtp):\s*", re.IGNORECASE)
+_SCHEME_PREFIX_PATTERN = re.compile(r"(?:mailto|smtp):\s*", re.IGNORECASE)
 _NEEDS_QUOTES = re.compile(r'[\s()<>\[\]:;,\\"]')
 #: Matches the apostrophe that stops spreadsheets from treating a cell as a formula.
 _strip_formula_guard = re.compile(r"^'(?=[=+@\t\r-])").sub
@@ -138,7 +138,7 @@ def _parse_pasted_pattern(text: str) -> str:
         text = _INVISIBLE.sub(" ", text).strip()
         if match := _NAME_ADDR.fullmatch(text):
             text = match[1].strip()
-        if match := _SCHEME.match(text):
+        if match := _SCHEME_PREFIX_PATTERN.match(text):
             text = unquote(text[match.end() :].partition("?")[0])
         text = text.removeprefix("'").removesuffix("'")  # spreadsheets mark text cells with an apostrophe
         if text.startswith("@"):

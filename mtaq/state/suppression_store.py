@@ -80,7 +80,7 @@ class SuppressionStore:
     def count(self, now: datetime) -> int:
         """Return the number of unexpired suppressions."""
         with self._database.transaction() as connection:
-            query = select(func.count()).select_from(suppressions).where(*_active_conditions(now))
+            query = select(func.count()).select_from(suppressions).where(*_build_active_conditions(now))
             count: int = connection.execute(query).scalar_one()
         return count
 
@@ -93,7 +93,7 @@ class SuppressionStore:
             def fetch(condition: Any) -> list[Suppression]:
                 return [
                     _from_row_with_date(row)
-                    for row in connection.execute(select(suppressions).where(*_active_conditions(now), condition))
+                    for row in connection.execute(select(suppressions).where(*_build_active_conditions(now), condition))
                 ]
 
             exact, wildcards = fetch(pattern.in_([address, address.rpartition("@")[2]])), fetch(is_wildcard)
@@ -103,7 +103,7 @@ class SuppressionStore:
     def find(self, key: Suppression, now: datetime) -> Suppression | None:
         """Return the entry with the pattern, sender and tag of *key*, or ``None``."""
         with self._database.transaction() as connection:
-            return next(iter(_find(connection, [key], *_active_conditions(now))), None)
+            return next(iter(_find(connection, [key], *_build_active_conditions(now))), None)
 
     def version(self) -> int:
         """Return the current version of the table."""
@@ -116,21 +116,26 @@ class SuppressionStore:
         Pass at most a few thousand keys.
         """
         with self._database.transaction() as connection:
-            return _find(connection, keys, *_active_conditions(now), suppressions.c.version <= version)
+            return _find(connection, keys, *_build_active_conditions(now), suppressions.c.version <= version)
 
     def all(self, now: datetime, after: Suppression | None = None) -> Iterator[Suppression]:
         """Yield all suppressions in pattern order, optionally starting after *after*. Rows are fetched in pages."""
         columns, last = suppressions.c, None if after is None else _Key(**_key(after))
         query = (
-            select(suppressions).where(*_active_conditions(now)).order_by(*suppressions.primary_key).limit(PAGE_SIZE)
+            select(suppressions)
+            .where(*_build_active_conditions(now))
+            .order_by(*suppressions.primary_key)
+            .limit(PAGE_SIZE)
         )
         while True:
             page_query = query
             if last is not None:
                 # Expanded by hand, because some SQLite versions don't use the index for row-value comparisons.
                 later_tag = and_(columns.sender_domain == last.sender_domain, columns.tag > last.tag)
-                later = or_(columns.sender_domain > last.sender_domain, later_tag)
-                page_query = query.where(columns.pattern >= last.pattern, or_(columns.pattern > last.pattern, later))
+                later_sender = or_(columns.sender_domain > last.sender_domain, later_tag)
+                page_query = query.where(
+                    columns.pattern >= last.pattern, or_(columns.pattern > last.pattern, later_sender)
+                )
             with self._database.transaction() as connection:
                 rows = connection.execute(page_query).all()
             yield from map(_from_row_with_date, rows)
@@ -149,8 +154,8 @@ class SuppressionStore:
         while batch := list(itertools.islice(remaining, WRITE_BATCH_SIZE)):
             with self._write_transaction(now) as (connection, version):
                 before = self._find_replaced(connection, batch, now)
-                rows = {tuple(_key(suppression).values()): _row(suppression, version) for suppression in batch}
-                connection.execute(_upsert(connection), list(rows.values()))
+                rows = {tuple(_key(suppression).values()): _to_row(suppression, version) for suppression in batch}
+                connection.execute(_build_upsert(connection), list(rows.values()))
                 changed = [
                     RuleChange(suppression.pattern, before.get(suppression.pattern), suppression)
                     for suppression in batch
@@ -192,7 +197,9 @@ class SuppressionStore:
         """Return the suppressions that *batch* will replace, by pattern, if they are audited individually."""
         if self._database.author is None or len(batch) > MAX_INDIVIDUAL_CHANGES:
             return {}
-        return {suppression.pattern: suppression for suppression in _find(connection, batch, *_active_conditions(now))}
+        return {
+            suppression.pattern: suppression for suppression in _find(connection, batch, *_build_active_conditions(now))
+        }
 
     @contextlib.contextmanager
     def _write_transaction(self, now: datetime) -> Iterator[tuple[Connection, int]]:
@@ -214,7 +221,7 @@ def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any)
     return [suppression for suppression in matches if tuple(_key(suppression).values()) in wanted_keys]
 
 
-def _upsert(connection: Connection) -> Insert:
+def _build_upsert(connection: Connection) -> Insert:
     dialect: Any = import_module(f"sqlalchemy.dialects.{connection.dialect.name}")  # already imported by the engine
     statement = dialect.insert(suppressions)
     keys = list(suppressions.primary_key)
@@ -233,7 +240,7 @@ def _delete_expired(connection: Connection, now: datetime) -> None:
     connection.execute(delete(suppressions).where(is_expired))
 
 
-def _active_conditions(now: datetime) -> tuple[Any, ...]:
+def _build_active_conditions(now: datetime) -> tuple[Any, ...]:
     """Return the WHERE conditions for rows that are neither removed nor expired."""
     expires_at = suppressions.c.expires_at
     return ~suppressions.c.removed, or_(expires_at.is_(None), expires_at > format_time(now))
@@ -244,7 +251,7 @@ def _key(suppression: Suppression) -> dict[str, str]:
     return {"pattern": suppression.pattern, "sender_domain": sender_domain, "tag": suppression.tag or ""}
 
 
-def _row(suppression: Suppression, version: int) -> dict[str, object]:
+def _to_row(suppression: Suppression, version: int) -> dict[str, object]:
     assert suppression.created_at is not None
     return _key(suppression) | {
         "reason": suppression.reason,

@@ -28,7 +28,7 @@ MAX_REASONS = 2**16 - 1
 _REASON_BITS = 16
 _REASON_MASK = 2**_REASON_BITS - 1
 
-_SEPARATOR = "\n"
+_KEY_SEPARATOR = "\n"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +91,7 @@ class Suppressions:
 
     def remove_expired(self, now: datetime) -> None:
         """Remove expired suppressions."""
-        limit = _epoch(now)
+        limit = _to_epoch_seconds(now)
         for key in [key for key, packed in self._packed.items() if 0 < packed >> _REASON_BITS <= limit]:
             del self._packed[key]
         self.update(
@@ -110,7 +110,7 @@ class Suppressions:
         if self._packed:
             domain = address.rpartition("@")[2]
             for pattern in (address, domain):
-                for sender, tag in self._conditions(sender_domain, tags):
+                for sender, tag in self._iter_sender_tag_pairs(sender_domain, tags):
                     packed = self._packed.get(_key(pattern, sender, tag))
                     if packed is not None and not _is_expired(packed, clock):
                         return self._unpack(pattern, sender, tag, packed)
@@ -124,7 +124,9 @@ class Suppressions:
                 return suppression
         return None
 
-    def _conditions(self, sender_domain: str, tags: Sequence[str]) -> Iterator[tuple[str | None, str | None]]:
+    def _iter_sender_tag_pairs(
+        self, sender_domain: str, tags: Sequence[str]
+    ) -> Iterator[tuple[str | None, str | None]]:
         """Return the (sender, tag) pairs to look up, skipping values that no suppression uses."""
         senders: list[str | None] = [None, sender_domain] if sender_domain in self._senders else [None]
         return itertools.product(senders, [None, *(tag for tag in tags if tag in self._tags)])
@@ -138,10 +140,10 @@ class Suppressions:
         if recipient_pattern_kind(suppression.pattern) == "wildcard":
             self._wildcards[key] = suppression
         else:
-            expires_at = 0 if suppression.expires_at is None else _epoch(suppression.expires_at)
-            self._packed[key] = expires_at << _REASON_BITS | self._reason_index(suppression.reason)
+            expires_at = 0 if suppression.expires_at is None else _to_epoch_seconds(suppression.expires_at)
+            self._packed[key] = expires_at << _REASON_BITS | self._get_reason_index(suppression.reason)
 
-    def _reason_index(self, reason: str) -> int:
+    def _get_reason_index(self, reason: str) -> int:
         index = self._reason_indexes.get(reason)
         if index is None:
             if len(self._reasons) > MAX_REASONS:
@@ -164,10 +166,10 @@ class Suppressions:
 def _key(pattern: str, sender_domain: str | None, tag: str | None) -> str:
     if sender_domain is None and tag is None:
         return pattern
-    return _SEPARATOR.join((pattern, "*" if sender_domain is None else sender_domain, tag or ""))
+    return _KEY_SEPARATOR.join((pattern, "*" if sender_domain is None else sender_domain, tag or ""))
 
 
-def _epoch(moment: datetime) -> int:
+def _to_epoch_seconds(moment: datetime) -> int:
     return int(moment.timestamp())
 
 

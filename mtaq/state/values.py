@@ -41,7 +41,7 @@ _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
 _PROPERTY = re.compile(r"[a-z][a-z0-9_-]{0,63}", re.ASCII)
 _CODE = re.compile(r"[245](?:[0-9]{1,2})?", re.ASCII)
 _STATUS = re.compile(r"[245](?:\.[0-9]{1,3}){0,2}", re.ASCII)
-_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(?:/([smhd]))?", re.ASCII)
+_RATE_PATTERN = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(?:/([smhd]))?", re.ASCII)
 _RATE_UNITS = {"s": 60.0, "m": 1.0, "h": 1 / 60, "d": 1 / 1440}
 
 _parse_port = integer(1, 65535)
@@ -287,7 +287,7 @@ def parse_tag(text: str) -> str:
 
 def parse_rate(text: str) -> float:
     """Parse ``60``, ``2/s``, ``100/h`` or ``1000/d`` into a rate per minute. 0 means unlimited."""
-    match = _RATE.fullmatch(text)
+    match = _RATE_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(f"{text!r} is not a rate; expected a number (per minute), optionally with /s, /m, /h or /d")
     rate = float(match[1]) * _RATE_UNITS[match[2] or "m"]

@@ -26,7 +26,7 @@ T = TypeVar("T")
 #: obstore reads these variables, and some of them override its arguments.
 _CLOUD_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT", "IDENTITY_ENDPOINT")
 #: The minimum S3 multipart size.
-_PART_BYTES = 5 << 20
+_UPLOAD_PART_BYTES = 5 << 20
 #: WebDAV has no multipart upload, so objects are buffered whole.
 _MAX_BUFFERED_BYTES = 1 << 30
 #: Prefix for mtaq's objects, so that garbage collection ignores the rest of the bucket.
@@ -56,7 +56,7 @@ class BucketBackend:
         self._obstore = obstore
         account = address.user if address.kind == "azure" else ""
         self._location = f"{address.kind} {address.endpoint} {account} {address.location} {address.prefix}".encode()
-        self._part_bytes = _MAX_BUFFERED_BYTES if address.kind == "http" else _PART_BYTES
+        self._part_bytes = _MAX_BUFFERED_BYTES if address.kind == "http" else _UPLOAD_PART_BYTES
         try:
             with _without_cloud_variables():
                 self._store: Any = _open_store(address, timeout_s)

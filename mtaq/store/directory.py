@@ -62,7 +62,7 @@ class DirectoryBackend:
             status = marker.stat()
             return marker.read_bytes() if status.st_size else b"%d" % status.st_mtime_ns
         except FileNotFoundError as error:
-            raise self._missing_error(MARKER_NAME) from error
+            raise self._make_missing_file_error(MARKER_NAME) from error
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -70,7 +70,7 @@ class DirectoryBackend:
         """Start writing a file."""
         path = self._path(name)
         if not self._has_marker():
-            raise self._missing_error(name)
+            raise self._make_missing_file_error(name)
         try:
             self._make_directories(path.parent)
             return FileUpload(path)
@@ -84,7 +84,7 @@ class DirectoryBackend:
                 file.seek(start)
                 return file.read(size_bytes)
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError) as error:
-            raise self._missing_error(name) from error
+            raise self._make_missing_file_error(name) from error
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -93,7 +93,7 @@ class DirectoryBackend:
         try:
             return self._locate(name).stat().st_size
         except (FileNotFoundError, NotADirectoryError) as error:
-            raise self._missing_error(name) from error
+            raise self._make_missing_file_error(name) from error
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -153,7 +153,7 @@ class DirectoryBackend:
     def _has_marker(self) -> bool:
         return os.path.exists(os.path.join(self._directory, MARKER_NAME))
 
-    def _missing_error(self, name: str) -> ContentLost | StoreUnavailable:
+    def _make_missing_file_error(self, name: str) -> ContentLost | StoreUnavailable:
         """Return the error for a missing file, distinguishing an unmounted store from lost content."""
         if not self._has_marker():
             return StoreUnavailable(

@@ -31,7 +31,7 @@ async def offload_content(properties: Mapping[str, Any], store: MessageStore) ->
     result, mime = dict(properties), properties.get("mime")
     if isinstance(mime, dict):
         attachments = mime.get("attachments")
-        if isinstance(attachments, list) and sum(map(_attachment_size, attachments)) <= _MAX_TEMPLATE_BYTES:
+        if isinstance(attachments, list) and sum(map(_get_attachment_size, attachments)) <= _MAX_TEMPLATE_BYTES:
             result["mime"] = mime | {"attachments": [await _offload_attachment(item, store) for item in attachments]}
         return result
     if "key" in properties:
@@ -48,7 +48,7 @@ async def offload_content(properties: Mapping[str, Any], store: MessageStore) ->
     return result | stored_properties(content[: key.header_bytes], str(key))
 
 
-def _attachment_size(attachment: Any) -> int:
+def _get_attachment_size(attachment: Any) -> int:
     if not isinstance(attachment, dict):
         return 0
     return len(str(attachment.get("text") or "").encode()) + len(str(attachment.get("data") or "")) * 3 // 4

@@ -83,7 +83,7 @@ class HistorySearch:
             if len(records) >= limit or time.monotonic() > self._deadline:
                 self.is_truncated = True
                 break
-            lines = _matching_lines(path, pattern, non_ascii_pattern, self._time_range)
+            lines = _iter_matching_records(path, pattern, non_ascii_pattern, self._time_range)
             records += deque(filter(matches, lines), maxlen=limit + 1)
         self.is_truncated |= len(records) > limit
         records.sort(key=lambda record: str(record.get("at", "")))
@@ -104,7 +104,7 @@ class HistorySearch:
             yield path
 
 
-def _matching_lines(
+def _iter_matching_records(
     path: Path,
     ascii_pattern: re.Pattern[bytes],
     non_ascii_pattern: re.Pattern[bytes],

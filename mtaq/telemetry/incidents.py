@@ -21,7 +21,7 @@ class _Tracking(NamedTuple):
     subject_field: str = ""
 
 
-_TRACKED = {
+_TRACKED_EVENTS = {
     "broker.lost": _Tracking("broker.restored"),
     "journal.lost": _Tracking("journal.restored"),
     "state.lost": _Tracking("state.restored"),
@@ -37,10 +37,10 @@ _TRACKED = {
     "spam.filter_lost": _Tracking(),
     "spool.held": _Tracking(),
 }
-_ENDS = {tracking.end_event: name for name, tracking in _TRACKED.items() if tracking.end_event}
+_INCIDENT_BY_END_EVENT = {tracking.end_event: name for name, tracking in _TRACKED_EVENTS.items() if tracking.end_event}
 _FIELDS = ("reason", "error", "reply_code", "reply_text")
 
-INCIDENT_EVENTS = frozenset({*_TRACKED, *_ENDS})
+INCIDENT_EVENTS = frozenset({*_TRACKED_EVENTS, *_INCIDENT_BY_END_EVENT})
 """The names of the events that start or end an incident."""
 
 
@@ -74,10 +74,10 @@ class IncidentLog:
 
     def add(self, event: str, fields: Mapping[str, Any]) -> None:
         """Record one of ``INCIDENT_EVENTS``."""
-        name = _ENDS.get(event, event)
-        subject = str(fields.get(_TRACKED[name].subject_field) or "")
+        name = _INCIDENT_BY_END_EVENT.get(event, event)
+        subject = str(fields.get(_TRACKED_EVENTS[name].subject_field) or "")
         previous = self._open.pop((name, subject), None)
-        if event in _ENDS:
+        if event in _INCIDENT_BY_END_EVENT:
             return
         now = time.time()
         texts = {field: str(fields[field])[:_MAX_FIELD_CHARS] for field in _FIELDS if fields.get(field) is not None}

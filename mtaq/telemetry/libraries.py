@@ -11,7 +11,7 @@ import re
 from mtaq.telemetry.event_types import LIBRARY, Fields
 from mtaq.telemetry.events import EventLog, exception_fields
 
-_CREDENTIALS = re.compile(r"(://[^:/@\s]*):[^@/\s]*@")
+_URL_CREDENTIALS_PATTERN = re.compile(r"(://[^:/@\s]*):[^@/\s]*@")
 
 
 class LibraryHandler(logging.Handler):
@@ -35,7 +35,7 @@ class LibraryHandler(logging.Handler):
 
 
 def _mask_passwords(text: str) -> str:
-    return _CREDENTIALS.sub(r"\1:***@", text)
+    return _URL_CREDENTIALS_PATTERN.sub(r"\1:***@", text)
 
 
 def capture_library_logs(events: EventLog) -> None:

@@ -22,10 +22,10 @@ from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, Trace
 from mtaq.telemetry.events import Record
 from mtaq.version import __version__
 
-_SAMPLED = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f][13579bdf]")
+_SAMPLED_TRACEPARENT_PATTERN = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f][13579bdf]")
 _NS_PER_MS = 1_000_000
 #: Event field → span attribute. The first ones follow the messaging and network semantic conventions.
-_ATTRIBUTES = {
+_SPAN_ATTRIBUTE_NAMES = {
     "message_id": "messaging.message.id",
     "size_bytes": "messaging.message.body.size",
     "remote_ip": "network.peer.address",
@@ -63,32 +63,34 @@ class TraceExporter:
         self._spans.shutdown()  # type: ignore[no-untyped-call]  # published without types
 
     def _build_spans(self, record: Record) -> Iterator[ReadableSpan]:
-        match = _SAMPLED.fullmatch(str(record.get("traceparent")))
+        match = _SAMPLED_TRACEPARENT_PATTERN.fullmatch(str(record.get("traceparent")))
         if match is None:
             return
-        root = _context(match[1], int(match[2], 16))
-        end_ns = _nanoseconds(record["at"])
+        root = _make_span_context(match[1], int(match[2], 16))
+        end_ns = _to_nanoseconds(record["at"])
         start_ns = end_ns - int(float(record.get("duration_ms") or 0) * _NS_PER_MS)
         event, parent = record["event"], root
         if event == "message.accepted":
-            yield self._span("receive", root, None, SpanKind.SERVER, start_ns, end_ns, record)
+            yield self._make_span("receive", root, None, SpanKind.SERVER, start_ns, end_ns, record)
             return
         started_ms, _, finished_ms = str(record.get("script") or "").partition("-")
         if started_ms.isdecimal() and finished_ms.isdecimal():
-            parent = _context(match[1], _span_id(record, "script"))
+            parent = _make_span_context(match[1], _derive_span_id(record, "script"))
             times = (int(started_ms) * _NS_PER_MS, int(finished_ms) * _NS_PER_MS)
             if "shape" in record:  # only the first event after the script has a shape
-                yield self._span("script", parent, root, SpanKind.CONSUMER, *times, record)
+                yield self._make_span("script", parent, root, SpanKind.CONSUMER, *times, record)
         if event in _ATTEMPT_EVENTS:
-            context = _context(match[1], _span_id(record, f"attempt {record.get('attempt')}"))
-            yield self._span("deliver", context, parent, SpanKind.CLIENT, start_ns, end_ns, record)
+            context = _make_span_context(match[1], _derive_span_id(record, f"attempt {record.get('attempt')}"))
+            yield self._make_span("deliver", context, parent, SpanKind.CLIENT, start_ns, end_ns, record)
 
-    def _span(
+    def _make_span(
         self, name: str, context: SpanContext, parent: SpanContext | None, kind: SpanKind, start_ns: int, end_ns: int,
         record: Record,
     ) -> ReadableSpan:  # fmt: skip
         attributes: dict[str, Any] = {
-            attribute: record[field] for field, attribute in _ATTRIBUTES.items() if record.get(field) is not None
+            attribute: record[field]
+            for field, attribute in _SPAN_ATTRIBUTE_NAMES.items()
+            if record.get(field) is not None
         }
         is_failed = name == "deliver" and record.get("outcome") != "delivered"
         return ReadableSpan(
@@ -98,15 +100,15 @@ class TraceExporter:
         )  # fmt: skip
 
 
-def _context(trace: str, span: int) -> SpanContext:
+def _make_span_context(trace: str, span: int) -> SpanContext:
     return SpanContext(int(trace, 16), span, is_remote=False, trace_flags=TraceFlags(TraceFlags.SAMPLED))
 
 
-def _span_id(record: Record, label: str) -> int:
+def _derive_span_id(record: Record, label: str) -> int:
     """Return a deterministic span ID, so that a repeated event does not create a second span."""
     digest = sha256(f"{record['traceparent']} {record.get('message_id')} {label}".encode()).digest()
     return int.from_bytes(digest[:8]) or 1
 
 
-def _nanoseconds(at: datetime) -> int:
+def _to_nanoseconds(at: datetime) -> int:
     return int(at.timestamp() * 1_000_000) * 1000

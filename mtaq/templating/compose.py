@@ -152,10 +152,10 @@ def _render_headers(
                 raise BadMessage(f"mime.headers.{name}: a string is expected")
             yield name, renderer.render_field(name, str(value), f"mime.headers.{name}")
     if unsubscribe := merged.get("unsubscribe"):
-        yield "List-Unsubscribe", ", ".join(_unsubscribe_uris(unsubscribe, renderer))
+        yield "List-Unsubscribe", ", ".join(_format_unsubscribe_uris(unsubscribe, renderer))
 
 
-def _unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str]:
+def _format_unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str]:
     """Format addresses and URLs for ``List-Unsubscribe`` (RFC 2369)."""
     for target in value if isinstance(value, list) else [value]:
         if not isinstance(target, str):
@@ -212,7 +212,7 @@ def _parse_attachment(value: Any, renderer: TextRenderer, fetch: Fetch | None, l
         media_type, parameters = "application/octet-stream", {}
     if "text" in item and media_type.startswith("text/"):
         parameters["charset"] = "utf-8"
-    data = _attachment_data(item, location, fetch)
+    data = _load_attachment_data(item, location, fetch)
     return MimeAttachment(name or "attachment", media_type, data, content_id.strip("<> "), tuple(parameters.items()))
 
 
@@ -223,7 +223,7 @@ def _get_string(item: Mapping[str, Any], key: str, location: str) -> str:
     return value or ""
 
 
-def _attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch | None) -> bytes:
+def _load_attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch | None) -> bytes:
     if key := _get_string(item, "key", location):
         if fetch is None:
             raise BadMessage(f"{location}.key: there is no message store")

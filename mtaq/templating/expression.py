@@ -37,7 +37,7 @@ _CONSTANTS = {"true": True, "false": False, "null": ""}
 _COMPARISONS: Mapping[str, Callable[[int, int], bool]] = {
     "==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt, ">=": operator.ge, "<=": operator.le,
 }  # fmt: skip
-_ARITHMETIC: Mapping[str, Callable[[Any, Any], Any]] = {
+_ARITHMETIC_OPERATORS: Mapping[str, Callable[[Any, Any], Any]] = {
     "+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv, "%": operator.mod,
 }  # fmt: skip
 _PRECEDENCE = (("or",), ("and",), ("not",), ("==", "!=", "=~"), (">", "<", ">=", "<="), ("+", "-"), ("*", "/", "%"))
@@ -123,11 +123,11 @@ class ExpressionParser:
         if op == "=~":
             return lambda context: matches(context, to_text(left(context) or ""), to_text(right(context)))
         if op in _COMPARISONS:
-            return _comparison(op, left, right)
+            return _compile_comparison(op, left, right)
         return self._build_arithmetic(op, left, right)
 
     def _build_arithmetic(self, op: str, left: Evaluator, right: Evaluator) -> Evaluator:
-        compute, is_condition, assigned = _ARITHMETIC[op], self._is_condition, self._assigned
+        compute, is_condition, assigned = _ARITHMETIC_OPERATORS[op], self._is_condition, self._assigned
 
         def evaluate(context: RenderContext) -> Any:
             context.spend(0)
@@ -155,12 +155,12 @@ class ExpressionParser:
             name, arguments = self.expect("word").lower(), []
             while self.accept("sign", ":") is not None:
                 arguments.append(self._parse_argument())
-            value = _modifier_call(value, name, arguments)
+            value = _compile_modifier_call(value, name, arguments)
         return value
 
     def _parse_argument(self) -> Evaluator:
         if self.accept("sign", "-") is not None:
-            return _constant(-float(self.expect("number")))
+            return _compile_constant(-float(self.expect("number")))
         return self._parse_subscripts()
 
     def _parse_operand(self) -> Evaluator:
@@ -183,17 +183,17 @@ class ExpressionParser:
         else:
             name = self.expect("variable")
             return lambda context: _get_member(context, context.variables, name, name)
-        return _constant(constant)
+        return _compile_constant(constant)
 
     def _parse_subscripts(self) -> Evaluator:
         start, value = self._position, self._parse_atom()
         while True:
             if (name := self.accept("member")) is not None:
-                value = _subscript(value, _constant(name), self._source_since(start))
+                value = _compile_subscript(value, _compile_constant(name), self._source_since(start))
             elif self.accept("sign", "[") is not None:
                 key = self._parse_nested(self.parse_expression)
                 self.expect("sign", "]")
-                value = _subscript(value, key, self._source_since(start))
+                value = _compile_subscript(value, key, self._source_since(start))
             else:
                 return value
 
@@ -214,26 +214,26 @@ class ExpressionParser:
 _OPERATORS = {sign for level in _PRECEDENCE for sign in level}
 
 
-def _comparison(op: str, left: Evaluator, right: Evaluator) -> Evaluator:
-    holds, is_ordering = _COMPARISONS[op], op not in ("==", "!=")
+def _compile_comparison(op: str, left: Evaluator, right: Evaluator) -> Evaluator:
+    comparator, is_ordering = _COMPARISONS[op], op not in ("==", "!=")
 
     def evaluate(context: RenderContext) -> bool:
         values = left(context), right(context)
         context.spend(sum(len(value) for value in values if isinstance(value, str)))
-        return holds(compare(*values, is_ordering=is_ordering), 0)
+        return comparator(compare(*values, is_ordering=is_ordering), 0)
 
     return evaluate
 
 
-def _modifier_call(value: Evaluator, name: str, arguments: list[Evaluator]) -> Evaluator:
+def _compile_modifier_call(value: Evaluator, name: str, arguments: list[Evaluator]) -> Evaluator:
     return lambda context: apply_modifier(context, name, value(context), [argument(context) for argument in arguments])
 
 
-def _constant(value: Any) -> Evaluator:
+def _compile_constant(value: Any) -> Evaluator:
     return lambda context: value
 
 
-def _subscript(value: Evaluator, key: Evaluator, path: str) -> Evaluator:
+def _compile_subscript(value: Evaluator, key: Evaluator, path: str) -> Evaluator:
     def evaluate(context: RenderContext) -> Any:
         container = value(context)
         return container if isinstance(container, Undefined) else _get_member(context, container, key(context), path)

@@ -10,7 +10,7 @@ from typing import Any
 from mtaq.model.errors import BadMessage
 from mtaq.templating.values import RenderContext, to_decimal_text, to_int, to_text
 
-_ROUNDING = Context(prec=80, rounding=ROUND_HALF_UP)
+_ROUNDING_CONTEXT = Context(prec=80, rounding=ROUND_HALF_UP)
 
 _GERMAN_DATE = re.compile(r"\A([0-9]{1,2})\.([0-9]{1,2})\.([0-9]{4})\b")
 _is_compact_date = re.compile(r"(?:19|2[01])[0-9]{6}(?:[0-9]{6})?").fullmatch
@@ -34,7 +34,7 @@ def format_number(
         raise BadMessage("number_format: not a number")
     if decimals is None:
         return text
-    number = Decimal(digits).quantize(Decimal(10) ** -min(max(to_int(decimals), 0), 20), context=_ROUNDING)
+    number = Decimal(digits).quantize(Decimal(10) ** -min(max(to_int(decimals), 0), 20), context=_ROUNDING_CONTEXT)
     formatted = f"{number or number.copy_abs():,f}"
     context.spend(formatted.count(",") * len(to_text(thousands)) + len(to_text(point)))
     return formatted.translate({ord(","): to_text(thousands), ord("."): to_text(point)})

@@ -16,8 +16,8 @@ from mtaq.templating.values import to_text
 
 #: The specials of RFC 5322 §3.2.3, which are mapped to private-use code points.
 _SPECIALS = '()<>[]:;@\\,"'
-_ESCAPE = {ord(sign): 0xF0000 + ord(sign) for sign in _SPECIALS}
-_UNESCAPE = {disguised: sign for sign, disguised in _ESCAPE.items()}
+_ESCAPE_TABLE = {ord(sign): 0xF0000 + ord(sign) for sign in _SPECIALS}
+_UNESCAPE_TABLE = {disguised: sign for sign, disguised in _ESCAPE_TABLE.items()}
 
 _ENCODED_WORDS = re.compile(r"=\?[^?\s]+\?[BbQq]\?[^?\s]*\?=(?:\s+=\?[^?\s]+\?[BbQq]\?[^?\s]*\?=)*")
 _TAG_OR_TEXT = re.compile(r"(\{[^{}]*\})|([^{]+|\{)")
@@ -30,7 +30,7 @@ _is_plain_local_part = re.compile(r'[^\s"(),:;<>@\[\\\]]+').fullmatch
 
 def escape_specials(value: Any) -> str:
     """Escape a value for substitution into an address header."""
-    return to_single_line(to_text(value)).translate(_ESCAPE)
+    return to_single_line(to_text(value)).translate(_ESCAPE_TABLE)
 
 
 def decode_address_header(value: str) -> str:
@@ -38,7 +38,7 @@ def decode_address_header(value: str) -> str:
 
     def decode_and_escape(match: re.Match[str]) -> str:
         pieces = _TAG_OR_TEXT.findall(decode_words(match[0]))
-        return "".join(tag or text.translate(_ESCAPE) for tag, text in pieces)
+        return "".join(tag or text.translate(_ESCAPE_TABLE) for tag, text in pieces)
 
     return _ENCODED_WORDS.sub(decode_and_escape, value)
 
@@ -64,10 +64,10 @@ def parse_mailboxes(text: str, location: str) -> list[str]:
     while position < len(text):
         match = _match_mailbox(text, position)
         if match is None:
-            raise BadMessage(f"{location}: {text.translate(_UNESCAPE)[:80]!r} is not an address")
+            raise BadMessage(f"{location}: {text.translate(_UNESCAPE_TABLE)[:80]!r} is not an address")
         piece, position = (name + match[1]).strip(), match.end()
         name = ""
-        if "@" not in piece.translate(_UNESCAPE) and position < len(text):
+        if "@" not in piece.translate(_UNESCAPE_TABLE) and position < len(text):
             name = f"{piece}," if piece else ""  # Shop, Inc <shop@example.com>
         elif piece:
             parsed.append(_parse_one_mailbox(piece, location))
@@ -76,14 +76,14 @@ def parse_mailboxes(text: str, location: str) -> list[str]:
 
 def _parse_one_mailbox(piece: str, location: str) -> str:
     if not piece.endswith(">"):
-        piece = piece.translate(_UNESCAPE)  # the whole mailbox may come from one variable
+        piece = piece.translate(_UNESCAPE_TABLE)  # the whole mailbox may come from one variable
     if not piece.endswith(">"):
         return _normalize_address(piece, location)
     name, _, address = piece[:-1].rpartition("<")
     name = name.strip()
     if name.startswith('"') and name.endswith('"') and len(name) > 1:
         name = re.sub(r"\\(.)", r"\1", name[1:-1])
-    return format_mailbox(name.translate(_UNESCAPE), address, location)
+    return format_mailbox(name.translate(_UNESCAPE_TABLE), address, location)
 
 
 def format_mailbox(name: str, address: str, location: str) -> str:
@@ -97,7 +97,7 @@ def format_mailbox(name: str, address: str, location: str) -> str:
 
 
 def _normalize_address(text: str, location: str) -> str:
-    text = text.translate(_UNESCAPE).strip()
+    text = text.translate(_UNESCAPE_TABLE).strip()
     try:
         parsed = parse_mailbox(text, strict=False, smtputf8=True)
         if not _is_plain_local_part(parsed.local_part):

@@ -43,7 +43,7 @@ def apply_modifier(context: RenderContext, name: str, value: Any, arguments: lis
     arguments = arguments[: _MAX_ARGUMENTS.get(name)]
     context.spend(sum(len(item) for item in (value, *arguments) if isinstance(item, str | list | dict)))
     try:
-        if name in _SERIALIZERS and isinstance(value, list | dict):
+        if name in _JSON_ENCODING_MODIFIERS and isinstance(value, list | dict):
             context.spend(len(orjson.dumps(value)))
         if name in _GENERIC_MODIFIERS:
             return _GENERIC_MODIFIERS[name](value, *arguments)
@@ -64,7 +64,7 @@ def apply_modifier(context: RenderContext, name: str, value: Any, arguments: lis
         raise
     except (TypeError, ValueError) as error:
         raise BadMessage(f"{name}: invalid arguments or input value") from error
-    return result if name in _DECODERS else _preserve_html(value, result)
+    return result if name in _DECODING_MODIFIERS else _preserve_html(value, result)
 
 
 def _escape_arguments(name: str, arguments: list[Any]) -> list[Any]:
@@ -105,7 +105,7 @@ def _compile_pattern(pattern: str) -> Any:
 # Modifiers for any value, including missing ones.
 
 
-def _default(value: Any, fallback: Any = "") -> Any:
+def _default_modifier(value: Any, fallback: Any = "") -> Any:
     return fallback if isinstance(value, Undefined) or value in ("", [], {}) else value
 
 
@@ -113,15 +113,19 @@ def _count(value: Any) -> int:
     return len(value) if isinstance(value, list | dict) else 0
 
 
-def _length(value: Any) -> int:
+def _length_modifier(value: Any) -> int:
     return 0 if isinstance(value, Undefined | list | dict) else len(to_text(value))
 
 
 def _count_characters(value: Any, include_whitespace: Any = False) -> int:
-    return _length(value) if is_true(include_whitespace) or not _length(value) else len("".join(to_text(value).split()))
+    return (
+        _length_modifier(value)
+        if is_true(include_whitespace) or not _length_modifier(value)
+        else len("".join(to_text(value).split()))
+    )
 
 
-def _range(value: Any, start: Any, end: Any = None) -> Any:
+def _range_modifier(value: Any, start: Any, end: Any = None) -> Any:
     if not isinstance(value, list | dict):
         return value
     first, last = (0, start) if end is None else (start, end)
@@ -129,7 +133,7 @@ def _range(value: Any, start: Any, end: Any = None) -> Any:
     return value[bounds] if isinstance(value, list) else dict(list(value.items())[bounds])
 
 
-def _hash(name: str) -> Modifier:
+def _make_hash_modifier(name: str) -> Modifier:
     def digest(value: Any) -> Any:
         values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
         if isinstance(value, Undefined):
@@ -183,7 +187,7 @@ def _group_text(match: Any, group: int) -> str:
     return match.group(group) or "" if group <= match.re.groups else ""
 
 
-def _cat(context: RenderContext, value: Any, *suffixes: Any) -> str:
+def _cat_modifier(context: RenderContext, value: Any, *suffixes: Any) -> str:
     text = "".join(map(to_text, suffixes))
     context.spend(len(text))
     return to_text(value) + text
@@ -232,22 +236,22 @@ def _escape(text: str, mode: Any = "html") -> str:
 
 
 _GENERIC_MODIFIERS: dict[str, Modifier] = {
-    "default": _default,
-    "empty": lambda value: _default(value, None) is None,
+    "default": _default_modifier,
+    "empty": lambda value: _default_modifier(value, None) is None,
     "count": _count,
     "count_characters": _count_characters,
-    "strlen": _length,
-    "count_words": lambda value: len(to_text(value).split()) if _length(value) else 0,
-    "count_paragraphs": lambda value: len(re.findall(r"[^\r\n]+", to_text(value))) if _length(value) else 0,
-    "range": _range,
-    "md5": _hash("md5"),
-    "sha1": _hash("sha1"),
-    "sha256": _hash("sha256"),
-    "sha512": _hash("sha512"),
+    "strlen": _length_modifier,
+    "count_words": lambda value: len(to_text(value).split()) if _length_modifier(value) else 0,
+    "count_paragraphs": lambda value: len(re.findall(r"[^\r\n]+", to_text(value))) if _length_modifier(value) else 0,
+    "range": _range_modifier,
+    "md5": _make_hash_modifier("md5"),
+    "sha1": _make_hash_modifier("sha1"),
+    "sha256": _make_hash_modifier("sha256"),
+    "sha512": _make_hash_modifier("sha512"),
     "jsonencode": lambda value: value if isinstance(value, Undefined) else orjson.dumps(value).decode(),
 }
 _EXPANDING_MODIFIERS: dict[str, Modifier] = {
-    "cat": _cat,
+    "cat": _cat_modifier,
     "date_format": format_date,
     "indent": _indent,
     "number_format": format_number,
@@ -273,13 +277,13 @@ _TEXT_MODIFIERS: dict[str, Modifier] = {
     "urlencode": lambda text: quote(text, safe=""),
     "urldecode": unquote_plus,
 }
-_SERIALIZERS = {"md5", "sha1", "sha256", "sha512", "jsonencode"}
-_DECODERS = {"base64_decode", "urldecode"}
+_JSON_ENCODING_MODIFIERS = {"md5", "sha1", "sha256", "sha512", "jsonencode"}
+_DECODING_MODIFIERS = {"base64_decode", "urldecode"}
 """Modifiers whose output is never treated as safe HTML."""
 _ALIASES = {"lower": "tolower", "upper": "toupper"}
 
 
-def _max_arguments(modifier: Modifier, implicit_count: int) -> int | None:
+def _count_max_arguments(modifier: Modifier, implicit_count: int) -> int | None:
     """Return the number of template arguments that *modifier* accepts; ``None`` if unlimited."""
     parameters = inspect.signature(modifier).parameters.values()
     return (
@@ -292,11 +296,11 @@ def _max_arguments(modifier: Modifier, implicit_count: int) -> int | None:
 #: Extra arguments are ignored.
 _MAX_ARGUMENTS = {
     **{
-        name: _max_arguments(modifier, 1)
+        name: _count_max_arguments(modifier, 1)
         for name, modifier in {**_GENERIC_MODIFIERS, **_TEXT_MODIFIERS}.items()
         if modifier is not Html
     },
-    **{name: _max_arguments(modifier, 2) for name, modifier in _EXPANDING_MODIFIERS.items()},
+    **{name: _count_max_arguments(modifier, 2) for name, modifier in _EXPANDING_MODIFIERS.items()},
     "raw": 0,
     "urldecode": 0,
 }

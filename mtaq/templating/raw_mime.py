@@ -24,7 +24,7 @@ from mtaq.templating.texts import TextRenderer
 
 _FIELD = re.compile(rb"^([!-9;-~]++)[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)", re.MULTILINE)
 _ADDRESS_HEADERS = ("from", "sender", "reply-to", "to", "cc")
-_CHARSET = re.compile(rb"""(;\s*charset\s*=\s*)(?:"[^"]*"|[^\s;]+)""", re.IGNORECASE)
+_CHARSET_PATTERN = re.compile(rb"""(;\s*charset\s*=\s*)(?:"[^"]*"|[^\s;]+)""", re.IGNORECASE)
 _MIME_VERSION = re.compile(rb"^mime-version[ \t]*:", re.IGNORECASE | re.MULTILINE)
 #: The structure of larger messages is not cached.
 _MAX_CACHED_BYTES = 200_000
@@ -48,7 +48,7 @@ def render_raw_mime(content: bytes, renderer: TextRenderer, *, smtputf8: bool = 
     Raises:
         BadMessage: Rendering failed; the error names the header or part.
     """
-    edits = [*_header_edits(content, renderer, smtputf8), *_body_edits(content, renderer)]
+    edits = [*_iter_header_edits(content, renderer, smtputf8), *_iter_body_edits(content, renderer)]
     pieces, position = [], 0
     for start, end, replacement in sorted(edits):
         pieces += [content[position:start], replacement]
@@ -56,7 +56,7 @@ def render_raw_mime(content: bytes, renderer: TextRenderer, *, smtputf8: bool = 
     return b"".join([*pieces, content[position:]])
 
 
-def _header_edits(content: bytes, renderer: TextRenderer, smtputf8: bool) -> Iterator[Edit]:
+def _iter_header_edits(content: bytes, renderer: TextRenderer, smtputf8: bool) -> Iterator[Edit]:
     if renderer.variables is None:
         return
     for match in _FIELD.finditer(content, 0, header_end(content)):
@@ -74,7 +74,7 @@ def _header_edits(content: bytes, renderer: TextRenderer, smtputf8: bool) -> Ite
             yield match.start(), match.end(), make_field(name, rendered, location=name, smtputf8=smtputf8)
 
 
-def _body_edits(content: bytes, renderer: TextRenderer) -> Iterator[Edit]:
+def _iter_body_edits(content: bytes, renderer: TextRenderer) -> Iterator[Edit]:
     find = _cached_text_parts if len(content) <= _MAX_CACHED_BYTES else _find_text_parts
     for number, text_part in enumerate(find(content), 1):
         location = f"{'html' if text_part.is_html else 'text'} (part {number})"
@@ -117,7 +117,7 @@ def _set_utf8_charset(content: bytes, part: Entity, newline: bytes) -> Iterator[
     """Yield the edits that make UTF-8 the charset of *part*."""
     fields = [field for field in part.fields if field.name == b"content-type"]
     for field in fields:
-        updated, count = _CHARSET.subn(rb"\1utf-8", content[field.start : field.end])
+        updated, count = _CHARSET_PATTERN.subn(rb"\1utf-8", content[field.start : field.end])
         yield field.start, field.end, updated if count else updated.rstrip(b"; \t\r\n") + b"; charset=utf-8" + newline
     if not fields:
         yield part.header_end, part.header_end, b"Content-Type: text/plain; charset=utf-8" + newline

@@ -90,7 +90,7 @@ def render_message(
             sender=message.envelope,
             recipient=message.recipient,
             now=message.seen_at or now,
-            id_left=_message_id_left(message_id, message),
+            id_left=_make_message_id_left(message_id, message),
             smtputf8=smtputf8,
             fetch=fetch,
         )
@@ -105,7 +105,7 @@ def check_template(message: OutboxMessage, *, now: datetime) -> None:
         render_message(message, now=now, fetch=lambda key: b"")
 
 
-def _message_id_left(message_id: str, message: OutboxMessage) -> str:
+def _make_message_id_left(message_id: str, message: OutboxMessage) -> str:
     """Return a unique left side for ``Message-ID``; scripts may reuse one ``message-id`` for a whole mailing."""
     try:
         seed = orjson.dumps([message_id, message.recipient, message.template, message.data])

@@ -31,9 +31,9 @@ MAX_TAGS = 5_000
 #: The body of a tag; braces are allowed only inside quotes.
 _TAG_BODY = r"""(?>(?:[^{}"']++|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+')*)"""
 #: The first character of a name, which may be non-ASCII.
-_LETTER = r"[^\W\d]"
+_LETTER_PATTERN = r"[^\W\d]"
 #: A string literal with a modifier: ``{'now'|date_format:'%Y'}``.
-_MODIFIED_LITERAL = rf"""(?:'[^'{{}}]*+'|"[^"{{}}]*+")\s*+\|\s*+{_LETTER}"""
+_MODIFIED_LITERAL = rf"""(?:'[^'{{}}]*+'|"[^"{{}}]*+")\s*+\|\s*+{_LETTER_PATTERN}"""
 _TAG = re.compile(
     rf"""\{{(?:
     literal\}}(?P<literal>.*?)(?:\{{/literal\}}|\Z)
@@ -41,12 +41,12 @@ _TAG = re.compile(
     |\s*+(?P<word>else|/if|endif|foreachelse|/foreach|ldelim|rdelim)\s*\}}
     |(?P<mode>escape|mode=\w+)\}}
     |(?P<block>(?:if|else\s*if|foreach|assign)(?:(?:[\s&]|\([\s(!]*\$){_TAG_BODY})?)\}}
-    |(?P<shown>(?:\${_LETTER}|{_MODIFIED_LITERAL}){_TAG_BODY})\}}
-    |(?P<open>(?:if|else\s*if|foreach|assign)\s|\${_LETTER})
-    |(?P<torn>(?>(?:\s*+<[^<>{{}}]*+>)+)\s*+\${_LETTER}[^{{}}]*+)\}}
-    |(?P<maybe>[^{{}}\n$]++\${_LETTER}[^{{}}\n]*+)\}}
+    |(?P<shown>(?:\${_LETTER_PATTERN}|{_MODIFIED_LITERAL}){_TAG_BODY})\}}
+    |(?P<open>(?:if|else\s*if|foreach|assign)\s|\${_LETTER_PATTERN})
+    |(?P<torn>(?>(?:\s*+<[^<>{{}}]*+>)+)\s*+\${_LETTER_PATTERN}[^{{}}]*+)\}}
+    |(?P<maybe>[^{{}}\n$]++\${_LETTER_PATTERN}[^{{}}\n]*+)\}}
     |(?P<unknown>/\w+|include\s[^{{}}]*+)\}}
-    |(?P<foreign>\{{\s*{_LETTER}[\w.-]*\s*\}}\}}|{_LETTER}[\w-]*\}})
+    |(?P<foreign>\{{\s*{_LETTER_PATTERN}[\w.-]*\s*\}}\}}|{_LETTER_PATTERN}[\w-]*\}})
     )""",
     re.VERBOSE | re.DOTALL | re.IGNORECASE,
 )
@@ -162,7 +162,7 @@ class Template:
 
     def _compile_token(self, kind: str, body: str, tokens: Iterator[tuple[str, str]]) -> Writer:
         if kind == "text":
-            return _text_writer(body)
+            return _make_text_writer(body)
         if kind == "if":
             return self._compile_if(body, tokens)
         if kind == "foreach":
@@ -200,7 +200,7 @@ class Template:
 
     def _compile_if(self, source: str, tokens: Iterator[tuple[str, str]]) -> Writer:
         branches: list[tuple[Evaluator, Writer]] = []
-        end_tag, otherwise = "elseif", _combine_writers([])
+        end_tag, else_writer = "elseif", _combine_writers([])
         while end_tag == "elseif":
             if not source.strip():
                 raise BadMessage("{if} or {elseif} without a condition")
@@ -208,11 +208,11 @@ class Template:
             write, end_tag, source = self._compile_block(tokens, "elseif", "else", "/if")
             branches.append((condition, write))
         if end_tag == "else":
-            otherwise, _, _ = self._compile_block(tokens, "/if")
+            else_writer, _, _ = self._compile_block(tokens, "/if")
 
         def write_branch(context: RenderContext, output: list[str]) -> None:
             context.spend(STEP_COST * (len(branches) - 1))
-            next((write for condition, write in branches if is_true(condition(context))), otherwise)(context, output)
+            next((write for condition, write in branches if is_true(condition(context))), else_writer)(context, output)
 
         return write_branch
 
@@ -224,7 +224,7 @@ class Template:
         else:
             raise BadMessage(f"{{foreach{source[:80]}}}: {{foreach $item in $list}} is expected")
         write, end_tag, _ = self._compile_block(tokens, "foreachelse", "/foreach")
-        otherwise = self._compile_block(tokens, "/foreach")[0] if end_tag == "foreachelse" else None
+        else_writer = self._compile_block(tokens, "/foreach")[0] if end_tag == "foreachelse" else None
 
         def write_each(context: RenderContext, output: list[str]) -> None:
             context.spend(0)
@@ -233,10 +233,10 @@ class Template:
                 result.items() if isinstance(result, dict) else enumerate(result) if isinstance(result, list) else ()
             )
             if not result or not isinstance(result, dict | list):
-                if otherwise is not None:
-                    otherwise(context, output)
+                if else_writer is not None:
+                    else_writer(context, output)
                 elif result not in ("", [], {}):
-                    raise BadMessage(f"{{foreach{source[:80]}}}: {_not_iterable_reason(result)}")
+                    raise BadMessage(f"{{foreach{source[:80]}}}: {_explain_not_iterable(result)}")
             for item_key, item in items:
                 context.spend(0)
                 context.variables[name] = item
@@ -247,7 +247,7 @@ class Template:
         return write_each
 
 
-def _not_iterable_reason(value: Any) -> str:
+def _explain_not_iterable(value: Any) -> str:
     return f"data has no {value.name}" if isinstance(value, Undefined) else "an array is expected"
 
 
@@ -262,7 +262,7 @@ def _combine_writers(writers: list[Writer]) -> Writer:
     return write
 
 
-def _text_writer(text: str) -> Writer:
+def _make_text_writer(text: str) -> Writer:
     def write(context: RenderContext, output: list[str]) -> None:
         context.spend(len(text))
         output.append(text)

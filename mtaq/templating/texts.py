@@ -27,15 +27,15 @@ _TAG_COST = 400
 _STYLE_SHEET = re.compile(r"<style.*?(?:</style|\Z)", re.IGNORECASE | re.DOTALL)
 #: Headers that hold URLs in angle brackets (RFC 2369).
 _URL_HEADERS = {"list-unsubscribe", "list-subscribe", "list-help", "list-post", "list-owner", "list-archive"}
-_BRACKETED = re.compile(r"<\s*+([^<>]*+)>")
+_ANGLE_BRACKETED_PATTERN = re.compile(r"<\s*+([^<>]*+)>")
 
 _STYLED_TAG = re.compile(r"""(<[a-z][^<>]*?\sstyle=")([^"]*!\s*important[^"]*)\"""", re.IGNORECASE)
-_IMPORTANT = re.compile(r"\s*!\s*important", re.IGNORECASE)
-_DOCTYPE = re.compile(r"\s*<!doctype[^<>]*>", re.IGNORECASE)
+_IMPORTANT_PATTERN = re.compile(r"\s*!\s*important", re.IGNORECASE)
+_DOCTYPE_PATTERN = re.compile(r"\s*<!doctype[^<>]*>", re.IGNORECASE)
 #: ``<![if !mso]>`` and ``<![endif]>``, which the inliner turns into comments.
 _OUTLOOK_TAG = re.compile(r"<!--(\[(?:if\s[^\]<>]*|endif)\])-->", re.IGNORECASE)
 #: One CSS declaration. Entities such as ``&amp;``, strings and ``url(…)`` may contain semicolons.
-_DECLARATION = re.compile(r"(?>(?:&#?\w+;|'(?:[^'\\]|\\.)*+'|\([^()]*\)|[^;&'(]++|[^;])+)")
+_CSS_DECLARATION_PATTERN = re.compile(r"(?>(?:&#?\w+;|'(?:[^'\\]|\\.)*+'|\([^()]*\)|[^;&'(]++|[^;])+)")
 
 
 class TextRenderer:
@@ -71,7 +71,7 @@ class TextRenderer:
             or self._css_product > _MAX_INLINE_CSS_PRODUCT
         ):
             raise BadMessage(f"{location}: too large for CSS inlining")
-        return _restore_markup(text, _STYLED_TAG.sub(_without_important, _inliner().inline(text)))
+        return _restore_markup(text, _STYLED_TAG.sub(_strip_important, _get_css_inliner().inline(text)))
 
     def render_header(self, text: str, location: str) -> str:
         """Render a header value, removing line breaks from substituted values."""
@@ -80,7 +80,9 @@ class TextRenderer:
     def render_field(self, name: str, text: str, location: str) -> str:
         """Render the complete value of a header other than an address header, so that the data stays text."""
         if name.lower() in _URL_HEADERS:
-            return _BRACKETED.sub(lambda url: f"<{quote_url(url[1].rstrip())}>", self.render_header(text, location))
+            return _ANGLE_BRACKETED_PATTERN.sub(
+                lambda url: f"<{quote_url(url[1].rstrip())}>", self.render_header(text, location)
+            )
         if self.variables is None or "{" not in text:
             return self.render_header(text, location)
         rendered = self.render_header(decode_words(text), location)
@@ -110,7 +112,7 @@ def _format_header_value(value: Any) -> str:
 
 
 @cache
-def _inliner() -> Any:
+def _get_css_inliner() -> Any:
     """Return an inliner that loads no remote stylesheets and keeps rules it cannot inline, such as ``@media``."""
     import css_inline  # imported only when needed
 
@@ -119,21 +121,22 @@ def _inliner() -> Any:
     )
 
 
-def _without_important(tag: re.Match[str]) -> str:
+def _strip_important(tag: re.Match[str]) -> str:
     """Remove ``!important`` from inline styles: Outlook ignores such declarations, and they defeat ``@media``.
 
     Those declarations are moved last, so that a ``padding`` cannot override an important ``padding-left``.
     """
     declarations = sorted(
-        _DECLARATION.findall(tag[2]), key=lambda declaration: _IMPORTANT.search(declaration) is not None
+        _CSS_DECLARATION_PATTERN.findall(tag[2]),
+        key=lambda declaration: _IMPORTANT_PATTERN.search(declaration) is not None,
     )
-    return f'{tag[1]}{_IMPORTANT.sub("", ";".join(map(str.strip, declarations)))}"'
+    return f'{tag[1]}{_IMPORTANT_PATTERN.sub("", ";".join(map(str.strip, declarations)))}"'
 
 
 def _restore_markup(source: str, inlined_html: str) -> str:
     """Restore the doctype and Outlook conditionals, which the inliner rewrites."""
-    if (doctype := _DOCTYPE.match(source)) is not None:
-        inlined_html = _DOCTYPE.sub(lambda _: doctype[0], inlined_html, count=1)
+    if (doctype := _DOCTYPE_PATTERN.match(source)) is not None:
+        inlined_html = _DOCTYPE_PATTERN.sub(lambda _: doctype[0], inlined_html, count=1)
     return _OUTLOOK_TAG.sub(r"<!\1>", inlined_html) if "<![" in source else inlined_html
 
 

@@ -116,8 +116,8 @@ def to_decimal_text(text: str) -> str | None:
         return text.strip()
     if _is_price(text) is None:
         return None
-    whole, _, cents = text.replace(",", ".").rpartition(".")
-    return "".join(re.findall("[-0-9]", whole)) + "." + cents.strip()
+    integer_part, _, cents = text.replace(",", ".").rpartition(".")
+    return "".join(re.findall("[-0-9]", integer_part)) + "." + cents.strip()
 
 
 def to_int(value: Any) -> int:

@@ -318,9 +318,9 @@ class QueueStore:
         if time.monotonic() >= self._reap_at:
             self._release_dead_owners(connection)
         if time.monotonic() >= self._vacuum_at:
-            self._vacuum(connection)
+            self._vacuum_if_needed(connection)
 
-    def _vacuum(self, connection: sqlite3.Connection) -> None:
+    def _vacuum_if_needed(self, connection: sqlite3.Connection) -> None:
         """Return free pages to the file system if the disk is low or the database is mostly empty."""
         if self._should_vacuum(connection):
             # Vacuuming writes the pages that it moves, so take small steps on a full disk.
@@ -360,7 +360,7 @@ class QueueStore:
             queue = self._find_queue(connection, subscription.queue) if subscription.needs_poll and credit > 0 else None
             if queue is None or remaining_bytes <= 0:
                 continue
-            share = self._fair_share(connection, subscription, queue[0], credit, is_outbox=queue[1])
+            share = self._compute_fair_share(connection, subscription, queue[0], credit, is_outbox=queue[1])
             if not share:
                 continue
             rows, has_more = tables.fetch(
@@ -381,7 +381,7 @@ class QueueStore:
                 fetched.append((subscription, rows))
         return fetched
 
-    def _fair_share(
+    def _compute_fair_share(
         self, connection: sqlite3.Connection, subscription: Subscription, queue_id: int, credit: int, *, is_outbox: bool
     ) -> int:
         """Return this process's share of a short queue, scheduling another poll in case the rest is not taken."""

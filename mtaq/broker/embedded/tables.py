@@ -74,14 +74,14 @@ _REMOVE_DELAYED, _REMOVE_READY = (
     f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {which} RETURNING id"  # noqa: S608
     for which in _DELAYED_AND_READY_CONDITIONS
 )
-_RUNGS = 23
-_RUNG_CASES = " ".join(f"WHEN left_s < {2 ** (rung + 1)} THEN {rung}" for rung in range(_RUNGS - 1))
+_RUNG_COUNT = 23
+_RUNG_CASES = " ".join(f"WHEN left_s < {2 ** (rung + 1)} THEN {rung}" for rung in range(_RUNG_COUNT - 1))
 _COUNT_DELAYED = f"""
-    SELECT CASE {_RUNG_CASES} ELSE {_RUNGS - 1} END AS rung, count(*)
+    SELECT CASE {_RUNG_CASES} ELSE {_RUNG_COUNT - 1} END AS rung, count(*)
     FROM (SELECT due_at - ? AS left_s FROM messages WHERE queue = ? AND due_at IS NOT NULL) GROUP BY rung"""  # noqa: S608 - numbers
 
 #: Bodies of this size or more use blob I/O, which avoids two extra copies in memory.
-_STREAM_BYTES = 1 << 20
+_STREAM_THRESHOLD_BYTES = 1 << 20
 
 
 def check_writable(connection: sqlite3.Connection) -> None:
@@ -117,10 +117,14 @@ def insert(connection: sqlite3.Connection, publishes: Sequence[tuple[int, Publis
     numbered = list(enumerate((publish for _, publish in publishes), first_id))
     connection.executemany(
         "INSERT INTO contents VALUES (?, ?, ?)",
-        ((id_, publish.properties, publish.body) for id_, publish in numbered if len(publish.body) < _STREAM_BYTES),
+        (
+            (id_, publish.properties, publish.body)
+            for id_, publish in numbered
+            if len(publish.body) < _STREAM_THRESHOLD_BYTES
+        ),
     )
     for id_, publish in numbered:
-        if len(publish.body) >= _STREAM_BYTES:
+        if len(publish.body) >= _STREAM_THRESHOLD_BYTES:
             _insert_large(connection, id_, publish)
 
 
@@ -128,8 +132,8 @@ def _insert_large(connection: sqlite3.Connection, id_: int, publish: Publish) ->
     size = len(publish.body)
     connection.execute("INSERT INTO contents VALUES (?, ?, zeroblob(?))", (id_, publish.properties, size))
     with connection.blobopen("contents", "body", id_) as blob, memoryview(publish.body) as body:
-        for start in range(0, size, _STREAM_BYTES):
-            blob.write(body[start : start + _STREAM_BYTES])
+        for start in range(0, size, _STREAM_THRESHOLD_BYTES):
+            blob.write(body[start : start + _STREAM_THRESHOLD_BYTES])
 
 
 def count_ready(connection: sqlite3.Connection, queue: int, limit: int) -> int:
@@ -160,12 +164,12 @@ def fetch(
         if rows and size_bytes > max_bytes:
             break
         rows.append(QueueRow(id_, redelivered, priority, *_read_content(connection, id_, size)))
-    connection.execute(_ASSIGN_OWNER, (owner, _json_array(row.id for row in rows)))
+    connection.execute(_ASSIGN_OWNER, (owner, _to_json_array(row.id for row in rows)))
     return rows, len(rows) == limit or len(rows) < len(candidates)
 
 
 def _read_content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> tuple[bytes, bytes]:
-    if size_bytes < _STREAM_BYTES:
+    if size_bytes < _STREAM_THRESHOLD_BYTES:
         row: tuple[bytes, bytes] = connection.execute(
             "SELECT properties, body FROM contents WHERE id = ?", (id_,)
         ).fetchone()
@@ -222,7 +226,7 @@ def move(
 
 def remove(connection: sqlite3.Connection, ids: Iterable[int], *, delayed: bool) -> int:
     """Delete messages that are still waiting; return the number deleted."""
-    removed = connection.execute(_REMOVE_DELAYED if delayed else _REMOVE_READY, (_json_array(ids),)).fetchall()
+    removed = connection.execute(_REMOVE_DELAYED if delayed else _REMOVE_READY, (_to_json_array(ids),)).fetchall()
     connection.executemany("DELETE FROM contents WHERE id = ?", removed)
     return len(removed)
 
@@ -241,19 +245,19 @@ def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth |
 
 def delete_owned(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
     """Delete the given messages if *owner* holds them."""
-    ids_json = _json_array(ids)
+    ids_json = _to_json_array(ids)
     connection.execute(_DELETE_OWNED_CONTENTS, (owner, ids_json))
     connection.execute(_DELETE_OWNED, (owner, ids_json))
 
 
 def requeue(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
     """Requeue the given messages if *owner* holds them."""
-    connection.execute(_REQUEUE, (owner, _json_array(ids)))
+    connection.execute(_REQUEUE, (owner, _to_json_array(ids)))
 
 
 def requeue_all_except(connection: sqlite3.Connection, excluded_ids: Iterable[int], owner: int) -> None:
     """Requeue all of *owner*'s messages except *excluded_ids*."""
-    connection.execute(_REQUEUE_ALL_EXCEPT, (owner, _json_array(excluded_ids)))
+    connection.execute(_REQUEUE_ALL_EXCEPT, (owner, _to_json_array(excluded_ids)))
 
 
 def release_due(connection: sqlite3.Connection, now: float) -> bool:
@@ -309,7 +313,7 @@ def vacuum(connection: sqlite3.Connection, *, max_bytes: int = 8 << 20) -> None:
     connection.execute(f"PRAGMA incremental_vacuum({max(1, max_bytes // 4096)})").fetchall()
 
 
-def _json_array(ids: Iterable[int]) -> str:
+def _to_json_array(ids: Iterable[int]) -> str:
     return orjson.dumps(list(ids)).decode()
 
 

@@ -55,7 +55,7 @@ class RabbitMQBroker:
     @property
     def state(self) -> BrokerState:
         """``DOWN`` if a needed connection is lost, ``BLOCKED`` during a resource alarm, otherwise ``UP``."""
-        if self._down_links():
+        if self._list_down_links():
             return BrokerState.DOWN
         return BrokerState.BLOCKED if self._publish_link.is_blocked else BrokerState.UP
 
@@ -67,14 +67,14 @@ class RabbitMQBroker:
     @property
     def node(self) -> str:
         """The address of the failed node, or else of the nodes in use."""
-        links = self._down_links() or [link for link in (self._publish_link, self._consume_link) if link.is_up]
+        links = self._list_down_links() or [link for link in (self._publish_link, self._consume_link) if link.is_up]
         nodes = dict.fromkeys(node for link in links for node in link.nodes)
         return str(replace(self._address, nodes=tuple(nodes) or self._address.nodes))
 
     @property
     def failure_reason(self) -> str:
         """A description of the current failure, or an empty string."""
-        if self._down_links():
+        if self._list_down_links():
             if len(self._address.nodes) == 1:
                 return "lost the connection to the broker; retrying every second"
             return "lost the connection to this node; trying the other nodes of the cluster"
@@ -82,7 +82,7 @@ class RabbitMQBroker:
             return f"the broker is blocking publishers: {self._publish_link.blocked_reason}"
         return ""
 
-    def _down_links(self) -> list[AmqpLink]:
+    def _list_down_links(self) -> list[AmqpLink]:
         return [
             link
             for link in (self._publish_link, self._consume_link)

@@ -38,7 +38,7 @@ _LOOKUP_TIMEOUT_S = 2.0
 _LOOKUP_RETRY_S = 60.0
 _PUBLISH_TIMEOUT_S = 30.0
 #: How long previews of a queue are suspended after a renewal fails, so that polling does not use up the limit.
-_SUSPEND_S = 3600.0
+_SUSPEND_DURATION_S = 3600.0
 _is_delay_queue = re.compile(r".*\.delay\.\d+").fullmatch
 
 
@@ -92,7 +92,7 @@ class DeliveryLimitGuard:
         except BrokerError as error:
             if not self._is_suspended(message.queue):
                 _LOG.warning("cannot reset the delivery count of messages in %s: %s", message.queue, error)
-                self._suspended_until[message.queue] = time.monotonic() + _SUSPEND_S
+                self._suspended_until[message.queue] = time.monotonic() + _SUSPEND_DURATION_S
             return False
         return True
 

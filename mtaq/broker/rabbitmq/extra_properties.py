@@ -19,7 +19,7 @@ _LONG = struct.Struct(">I")
 _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = (1 << bit for bit in range(15, 10, -1))
 _EXPIRATION, _TIMESTAMP, _APP_ID = 1 << 8, 1 << 6, 1 << 3
 _FLAGS = tuple(1 << bit for bit in range(15, 1, -1))
-_SIZES = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
+_PROPERTY_SIZES = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
 _EMPTY_TABLE = bytes(4)
 
 #: Properties that ``QueueMessage`` models or the publisher sets. RabbitMQ rejects another user's ``user_id``.
@@ -87,7 +87,7 @@ def _iter_properties(payload: bytes) -> Iterator[tuple[int, bytes]]:
     for flag in _FLAGS:
         if not flags & flag:
             continue
-        size = _SIZES.get(flag, 0)
+        size = _PROPERTY_SIZES.get(flag, 0)
         if flag == _HEADERS:
             size = _LONG.size + int.from_bytes(payload[offset : offset + _LONG.size], "big")
         elif not size:

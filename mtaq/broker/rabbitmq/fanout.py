@@ -21,7 +21,7 @@ from mtaq.model.errors import BrokerUnavailable
 _LOG = logging.getLogger(__name__)
 
 #: Retry delays while disconnected, and while the broker rejects the subscription.
-_RETRY_S, _RETRY_REJECTED_S = 0.2, 5.0
+_RETRY_DELAY_S, _REJECTED_RETRY_DELAY_S = 0.2, 5.0
 _CLOSE_TIMEOUT_S = 5.0
 
 #: Queue length limit for a stalled subscriber; only the newest broadcasts matter.
@@ -74,15 +74,15 @@ class FanoutSubscription:
 
     async def _run(self) -> None:
         while True:
-            delay_s = _RETRY_S
+            delay_s = _RETRY_DELAY_S
             try:
                 await self._listen()
             except BrokerUnavailable as error:
                 if self._link.is_up:
-                    delay_s = _RETRY_REJECTED_S
+                    delay_s = _REJECTED_RETRY_DELAY_S
                     self._log_error(error)
             except Exception as error:  # the subscription must not die silently
-                delay_s = _RETRY_REJECTED_S
+                delay_s = _REJECTED_RETRY_DELAY_S
                 self._report_error(f"error while listening to {self._exchange}", error)
             await asyncio.sleep(delay_s)
 
@@ -131,7 +131,7 @@ class FanoutSubscription:
                 "%s. Changes from other processes will be detected by polling, a second or two later; retrying "
                 "every %d s",
                 error,
-                _RETRY_REJECTED_S,
+                _REJECTED_RETRY_DELAY_S,
             )
 
     def _report_error(self, message: str, error: Exception) -> None:

@@ -50,8 +50,8 @@ def build_rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
         Rung(
             name=rung_name(queue, number),
             ttl_ms=math.ceil(2**number * unit_s * 1000),
-            wait_key=_binding_key(number, "1"),
-            skip_key=_binding_key(number, "0"),
+            wait_key=_make_binding_key(number, "1"),
+            skip_key=_make_binding_key(number, "0"),
             next_exchange=rung_name(queue, number - 1) if number else None,
         )
         for number in range(RUNGS)
@@ -102,5 +102,5 @@ def delay_schedule(rung: int, routing_key: str, sent_at_s: float, unit_s: float 
     return sent_at_s + (units >> rung << rung) * unit_s, sent_at_s + units * unit_s
 
 
-def _binding_key(number: int, bit: str) -> str:
+def _make_binding_key(number: int, bit: str) -> str:
     return ".".join("*" * (RUNGS - 1 - number) + bit + "*" * number)

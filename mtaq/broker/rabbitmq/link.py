@@ -39,7 +39,7 @@ _LOG = logging.getLogger(__name__)
 #: Timeout for an AMQP RPC. A quorum queue's leader election can take seconds.
 RPC_TIMEOUT_S = 20.0
 
-_RECONNECT_S = 1
+_RECONNECT_DELAY_S = 1
 _POLL_INTERVAL_S = 0.05
 _CLOSE_TIMEOUT_S = 5.0
 
@@ -86,7 +86,7 @@ class AmqpLink:
     @property
     def is_up(self) -> bool:
         """Whether the link is currently connected."""
-        return self._active_connection() is not None
+        return self._get_active_connection() is not None
 
     @property
     def is_blocked(self) -> bool:
@@ -108,7 +108,7 @@ class AmqpLink:
     @property
     def server_version(self) -> tuple[int, ...]:
         """The broker's version, ``(3, 10, 8)``; empty when unknown."""
-        connection = self._active_connection()
+        connection = self._get_active_connection()
         text = str(connection.server_properties.get("version", "")) if connection is not None else ""
         return tuple(int(part) for part in text.split(".") if part.isdigit())
 
@@ -138,7 +138,7 @@ class AmqpLink:
 
     async def channel_with_wire(self, *, confirms: bool) -> tuple[Channel, Wire]:
         """Open a channel and return it with its connection's ``Wire``."""
-        connection, wire = self._active_connection(), self._nodes.wire
+        connection, wire = self._get_active_connection(), self._nodes.wire
         if connection is None or wire is None:
             raise BrokerUnavailable(f"not connected to {self._address}")
         with translate_errors("cannot open a channel"):
@@ -165,7 +165,7 @@ class AmqpLink:
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     await connection.close()
 
-    def _active_connection(self) -> AbstractConnection | None:
+    def _get_active_connection(self) -> AbstractConnection | None:
         robust_connection = self._connection
         if robust_connection is None or robust_connection.transport is None or not robust_connection.connected.is_set():
             return None
@@ -194,7 +194,7 @@ class _Connection(RobustConnection):
     """Makes the library log the node in use rather than the first configured one."""
 
     def __init__(self, url: URL, nodes: _NodeRotation, properties: Mapping[str, Any]) -> None:
-        super().__init__(url, client_properties=dict(properties), reconnect_interval=_RECONNECT_S)
+        super().__init__(url, client_properties=dict(properties), reconnect_interval=_RECONNECT_DELAY_S)
         self.kwargs["transport_factory"] = self._nodes = nodes
         self._was_connected = False
 

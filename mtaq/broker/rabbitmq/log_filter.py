@@ -20,7 +20,7 @@ _MAX_TRACKED_MESSAGES = 100
 #: Within this interval, a repeat is the same event seen by another connection.
 _SAME_EVENT_S = 5.0
 
-_LOGGERS = ("aiormq.connection", "aiormq.channel", "aio_pika.robust_connection")
+_LOGGER_NAMES = ("aiormq.connection", "aiormq.channel", "aio_pika.robust_connection")
 #: Prefixes of library messages that are dropped.
 _DROPPED_PREFIXES = (
     "error when creating transport: ",  # logged by the connection attempt
@@ -32,7 +32,7 @@ _LOST_PREFIX = "Cancelling cause reader exited abnormally"
 _DEDUPLICATED_PREFIXES = ("Unexpected connection close from remote ", "Connection attempt to ", "connection lost: ")
 _CLOSED_PREFIX = 'Unexpected connection close from remote "%s", Connection.Close('
 #: Clearer replacements for messages that name a connection; the other arguments are kept.
-_REPLACEMENTS = {
+_MESSAGE_REPLACEMENTS = {
     "Server connection %r was stuck. ": "connection lost: no response from %s in %d seconds",
     "Connection %r was blocked by: ": "%s is blocking publishers: %s",
     "Connection %r was unblocked": "%s is accepting messages again",
@@ -65,7 +65,7 @@ class OutageFilter(logging.Filter):
             )
             template = record.msg
         elif isinstance(record.args, tuple):
-            for prefix, replacement in _REPLACEMENTS.items():
+            for prefix, replacement in _MESSAGE_REPLACEMENTS.items():
                 if template.startswith(prefix):
                     record.msg, record.args = replacement, (short_url(record.args[0]), *record.args[1:])
                     return self._should_log(record.getMessage(), _SAME_EVENT_S)
@@ -90,10 +90,10 @@ def short_url(connection: object) -> str:
     return _URL_DEFAULTS.sub("", _URL_CREDENTIALS.sub("", str(connection)), count=1)
 
 
-_FILTER = OutageFilter()
+_OUTAGE_FILTER = OutageFilter()
 
 
 def install_log_filter() -> None:
     """Install the filter on the libraries' loggers. Safe to call repeatedly."""
-    for name in _LOGGERS:
-        logging.getLogger(name).addFilter(_FILTER)
+    for name in _LOGGER_NAMES:
+        logging.getLogger(name).addFilter(_OUTAGE_FILTER)

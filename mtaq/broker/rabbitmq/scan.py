@@ -320,12 +320,12 @@ class _Scan:
 
     def _receive(self, scan_channel: ScanChannel, delivery: RawDelivery) -> None:
         self._last_delivery_at = self._loop.time()
-        schedule = self._delay_schedule(delivery)
+        schedule = self._read_delay_schedule(delivery)
         if delivery.properties.headers.get(RENEWED_BY_HEADER) == self._id:  # our own copy; the original was seen
             scan_channel.hold(delivery, schedule)
             return
         if self._seen >= self._expected or self._failure is not None:
-            self._keep(scan_channel, delivery, schedule)
+            self._keep_in_queue(scan_channel, delivery, schedule)
             return
         self._seen += 1
         self._seen_bytes += len(delivery.body)
@@ -337,21 +337,23 @@ class _Scan:
         elif action is not None:
             self._start_task(self._move(scan_channel, delivery, action, schedule))
         elif not scan_channel.is_full or len(self._channels) < MAX_CHANNELS:
-            self._keep(scan_channel, delivery, schedule)
+            self._keep_in_queue(scan_channel, delivery, schedule)
         else:
             self._start_task(self._republish(scan_channel, delivery, scanned, schedule))
         if self._seen >= self._expected or scan_channel.is_full:
             self._changed.set()
 
-    def _keep(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
+    def _keep_in_queue(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
         """Leave a message in the queue, renewing it if it is approaching the delivery limit."""
         if delivery_count(delivery.properties) < self._renewal_count:
             scan_channel.hold(delivery, schedule)
         else:
             self._renewed += 1
-            self._start_task(self._renew(scan_channel, delivery, schedule))
+            self._start_task(self._renew_message(scan_channel, delivery, schedule))
 
-    async def _renew(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
+    async def _renew_message(
+        self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None
+    ) -> None:
         if await self._guard.renew(self._to_scanned_message(delivery, schedule), self._id):
             scan_channel.ack(delivery.tag)
         else:
@@ -363,10 +365,10 @@ class _Scan:
             body = inflate(body, limit_bytes=self._request.limit_bytes)
         min_priority = URGENT_PRIORITY if self._queue == urgent_queue(self._request.queue) else 0
         return RabbitMQScannedMessage(
-            self._queue, delivery.properties, body, min_priority, _remaining_delay_s(schedule)
+            self._queue, delivery.properties, body, min_priority, _compute_remaining_delay_s(schedule)
         )
 
-    def _delay_schedule(self, delivery: RawDelivery) -> DelaySchedule | None:
+    def _read_delay_schedule(self, delivery: RawDelivery) -> DelaySchedule | None:
         sent_at_s = delivery.properties.timestamp
         if self._rung is None or not sent_at_s:
             return None
@@ -391,7 +393,7 @@ class _Scan:
             self._moved += 1
             scan_channel.ack(delivery.tag)
         else:
-            self._keep(scan_channel, delivery, schedule)
+            self._keep_in_queue(scan_channel, delivery, schedule)
 
     async def _republish(
         self,
@@ -402,7 +404,7 @@ class _Scan:
     ) -> None:
         """Republish a message that cannot be held, with its remaining delay."""
         message = copy_for_republish(scanned, {**scanned.headers, **self._request.republish_headers}, type=OUTBOX_TYPE)
-        if await self._try_publish(self._request.queue, message, _remaining_delay_s(schedule)):
+        if await self._try_publish(self._request.queue, message, _compute_remaining_delay_s(schedule)):
             scan_channel.ack(delivery.tag)
         else:
             scan_channel.hold(delivery, schedule)
@@ -419,5 +421,5 @@ class _Scan:
         return True
 
 
-def _remaining_delay_s(schedule: DelaySchedule | None) -> float:
+def _compute_remaining_delay_s(schedule: DelaySchedule | None) -> float:
     return 0.0 if schedule is None else max(0.0, schedule[1] - time.time())

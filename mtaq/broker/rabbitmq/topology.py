@@ -134,14 +134,14 @@ def _plan_queue(spec: QueueSpec, options: BrokerOptions) -> QueuePlan:
     if spec.discards_messages:
         arguments["x-max-length"] = 0
     if spec.dead_letter_to is not None:
-        arguments |= _dead_letter_arguments("", spec.dead_letter_to, at_least_once=quorum)
+        arguments |= _build_dead_letter_arguments("", spec.dead_letter_to, at_least_once=quorum)
     if options.max_priority is not None and not quorum:  # quorum queues reject this argument
         arguments["x-max-priority"] = options.max_priority
     return QueuePlan(name=spec.name, durable=quorum or options.durable, arguments=arguments)
 
 
 def _plan_rung_queue(name: str, ttl_ms: int, next_exchange: str | None, target: str) -> QueuePlan:
-    dead_letter_arguments = _dead_letter_arguments(
+    dead_letter_arguments = _build_dead_letter_arguments(
         next_exchange or "", None if next_exchange else target, at_least_once=True
     )
     arguments: dict[str, str | int] = {
@@ -152,7 +152,7 @@ def _plan_rung_queue(name: str, ttl_ms: int, next_exchange: str | None, target: 
     return QueuePlan(name=name, arguments=arguments | dead_letter_arguments)
 
 
-def _dead_letter_arguments(exchange: str, key: str | None, *, at_least_once: bool) -> dict[str, str | int]:
+def _build_dead_letter_arguments(exchange: str, key: str | None, *, at_least_once: bool) -> dict[str, str | int]:
     arguments: dict[str, str | int] = {"x-dead-letter-exchange": exchange}
     if key is not None:
         arguments["x-dead-letter-routing-key"] = key
@@ -183,7 +183,7 @@ class Topology:
             async with self._lock, asyncio.timeout(_DECLARE_TIMEOUT_S):
                 plan = plan_topology(specs, self._options, unit_s=self._unit_s)
                 try:
-                    created = await (self._create(plan) if self._options.declare else self._verify(plan))
+                    created = await (self._create_queue(plan) if self._options.declare else self._verify(plan))
                     self.declare_count += 1
                     return created
                 except (ValueError, TypeError) as error:  # AMQP restricts name length and characters
@@ -225,7 +225,7 @@ class Topology:
         if not await self._exists(Exchange.Declare(exchange=binding.exchange, passive=True)):
             return None
         try:
-            await self._rpc("", _bind_method(binding))
+            await self._call_rpc("", _build_bind_method(binding))
         except ChannelNotFoundEntity:
             return False
         except TopologyMismatch:  # no permission to bind; assume that an administrator has
@@ -239,7 +239,7 @@ class Topology:
                 while True:
                     started_at = time.monotonic()
                     try:
-                        reply = await self._rpc(f"queue {queue!r}", Queue.Declare(queue=queue, passive=True))
+                        reply = await self._call_rpc(f"queue {queue!r}", Queue.Declare(queue=queue, passive=True))
                     except ChannelNotFoundEntity:
                         return None
                     assert isinstance(reply, Queue.DeclareOk)
@@ -247,18 +247,20 @@ class Topology:
                     if depth.ready or depth.consumers or time.monotonic() - started_at < _UNRELIABLE_DEPTH_AFTER_S:
                         return depth
 
-    async def _create(self, plan: TopologyPlan) -> bool:
+    async def _create_queue(self, plan: TopologyPlan) -> bool:
         created = False
         for queue in plan.queues:
             created |= not await self._exists(Queue.Declare(queue=queue.name, passive=True))
             await self._declare_queue(queue)
         for exchange in plan.exchanges:
-            await self._rpc(
+            await self._call_rpc(
                 f"exchange {exchange.name!r}",
                 Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True),
             )
         for binding in plan.bindings:
-            await self._rpc(f"binding of {binding.destination!r} to {binding.exchange!r}", _bind_method(binding))
+            await self._call_rpc(
+                f"binding of {binding.destination!r} to {binding.exchange!r}", _build_bind_method(binding)
+            )
         return created
 
     async def _declare_queue(self, queue: QueuePlan) -> None:
@@ -266,7 +268,7 @@ class Topology:
         subject = f"queue {queue.name!r}"
         if not queue.durable and not self._only_durable:
             try:
-                await self._rpc(subject, _declare_method(queue, durable=False))
+                await self._call_rpc(subject, _declare_method(queue, durable=False))
                 return
             except TopologyMismatch as error:
                 if not _is_durability_mismatch(error):
@@ -277,7 +279,7 @@ class Topology:
                 _LOG.warning("this RabbitMQ does not allow transient queues; ignoring rabbitmq-durable false")
                 self._only_durable = True
                 await self._link.wait_until_up()  # the error closed the connection
-        await self._rpc(subject, _declare_method(queue, durable=True))
+        await self._call_rpc(subject, _declare_method(queue, durable=True))
 
     async def _verify(self, plan: TopologyPlan) -> bool:
         for queue in plan.queues:
@@ -305,12 +307,12 @@ class Topology:
             ("queue", passive.queue) if isinstance(passive, Queue.Declare) else ("exchange", passive.exchange)
         )
         try:
-            await self._rpc(f"{entity_type} {name!r}", passive)
+            await self._call_rpc(f"{entity_type} {name!r}", passive)
         except ChannelNotFoundEntity:
             return False
         return True
 
-    async def _rpc(self, subject: str, method: Frame) -> object:
+    async def _call_rpc(self, subject: str, method: Frame) -> object:
         if self._channel is None or self._channel.is_closed:  # an error closes its channel
             self._channel = await self._link.channel(confirms=False)
         try:
@@ -337,19 +339,19 @@ def _declare_method(queue: QueuePlan, *, durable: bool) -> Frame:
     return Queue.Declare(queue=queue.name, durable=durable, arguments=dict(queue.arguments))
 
 
-def _bind_method(binding: BindingPlan) -> Frame:
+def _build_bind_method(binding: BindingPlan) -> Frame:
     if binding.to_exchange:
         return Exchange.Bind(destination=binding.destination, source=binding.exchange, routing_key=binding.routing_key)
     return Queue.Bind(queue=binding.destination, exchange=binding.exchange, routing_key=binding.routing_key)
 
 
-_INEQUIVALENT = re.compile(
+_INEQUIVALENT_ARGUMENT_PATTERN = re.compile(
     r"inequivalent arg '(?P<argument>[^']+)' .*: received (?P<ours>.+) but current is (?P<theirs>.+)"
 )
 
 
 def _is_durability_mismatch(error: TopologyMismatch) -> bool:
-    match = _INEQUIVALENT.search(str(error.__cause__))
+    match = _INEQUIVALENT_ARGUMENT_PATTERN.search(str(error.__cause__))
     return match is not None and match["argument"] == "durable"
 
 
@@ -360,7 +362,7 @@ def _is_deprecated_feature(error: ConnectionInternalError) -> bool:
 
 def describe_mismatch(subject: str, reply_text: str) -> str:
     """Turn a PRECONDITION_FAILED reply into a message that names the conflicting argument and the fix."""
-    match = _INEQUIVALENT.search(reply_text)
+    match = _INEQUIVALENT_ARGUMENT_PATTERN.search(reply_text)
     if match is None:
         return f"{subject}: rejected by the broker: {reply_text.removeprefix('PRECONDITION_FAILED - ')}"
     difference = f"its {match['argument']} is {match['theirs']}, expected {match['ours'].removeprefix('the value ')}"

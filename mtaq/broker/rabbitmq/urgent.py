@@ -20,7 +20,7 @@ from mtaq.model.queue_message import URGENT_PRIORITY, QueueDelivery, urgent_queu
 
 #: How often to check whether a missing urgent queue has been created.
 RECHECK_INTERVAL_S = 60.0
-_RETRY_S = 1.0
+_RETRY_DELAY_S = 1.0
 
 
 class UrgentQueues:
@@ -126,7 +126,7 @@ class UrgentFirstConsumer:
                 pass
             except Exception as error:  # the consumer must not die silently
                 report_error(f"error while checking the urgent queue of {self._queue}", error)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
     def _receive_urgent(self, delivery: QueueDelivery) -> None:
         assert isinstance(delivery, RabbitMQMessage)

@@ -35,9 +35,9 @@ from mtaq.runtime.loop import run_in_loop
 #: Applies to each check, so that one unresponsive service cannot hold up the report.
 TIMEOUT_S = 30.0
 #: Terminal labels, where they differ from the topic names in ``--json`` output.
-_LABELS = {"names": "reverse dns", "way out": "outbound"}
+_CHECK_LABELS = {"names": "reverse dns", "way out": "outbound"}
 #: The topic for each rule or check of the health assessment; the default is "mail flow".
-_TOPICS = {
+_HEALTH_TOPICS = {
     "stopped": "instance", "worker": "instance", "worker.died": "instance", "away broker": "broker", "queues": "broker",
     "inbox": "broker", "outbox": "broker", "dead": "broker", "unread": "broker", "stuck": "way out",
     "destination": "way out", "failed": "way out", "route": "way out", "token": "way out", "backoff": "way out",
@@ -48,11 +48,11 @@ _TOPICS = {
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the command."""
     add_command(
-        subparsers, "doctor", _doctor, "diagnose this installation and suggest fixes; exits with 1 if a check fails"
+        subparsers, "doctor", _run_doctor, "diagnose this installation and suggest fixes; exits with 1 if a check fails"
     )
 
 
-def _doctor(args: argparse.Namespace) -> int:
+def _run_doctor(args: argparse.Namespace) -> int:
     report = run_in_loop(run_checks(load_or_exit(args)))
     if args.json:
         rows = [
@@ -64,7 +64,7 @@ def _doctor(args: argparse.Namespace) -> int:
     else:
         for topic, findings in report.items():
             for index, finding in enumerate(findings):
-                print_finding("" if index else _LABELS.get(topic, topic), finding)
+                print_finding("" if index else _CHECK_LABELS.get(topic, topic), finding)
     failed = any(finding.severity is ERROR for findings in report.values() for finding in findings)
     return exits.FAILURE if failed else exits.OK
 
@@ -92,7 +92,7 @@ def _add_assessment(findings: dict[str, list[Finding]], observation: Observation
     problems = assess(observation)
     rules = {problem.rule for problem in problems}
     findings["disk"] = [
-        Finding(OK, describe_disk(each)) for each in observation.disks if f"disk {each.key}" not in rules
+        Finding(OK, describe_disk(disk)) for disk in observation.disks if f"disk {disk.key}" not in rules
     ]
     findings["mail flow"] = [] if problems else [Finding(OK, "no problems found")]
     if "away broker" in rules:
@@ -104,7 +104,7 @@ def _add_assessment(findings: dict[str, list[Finding]], observation: Observation
         finding = problem.to_finding()
         if problem.check == "stopped":  # doctor is also run before the first start
             finding = replace(finding, severity=WARNING)
-        findings[_TOPICS.get(problem.rule) or _TOPICS.get(problem.check, "mail flow")].append(finding)
+        findings[_HEALTH_TOPICS.get(problem.rule) or _HEALTH_TOPICS.get(problem.check, "mail flow")].append(finding)
     return findings
 
 

@@ -45,7 +45,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     peek_parser.add_argument("--content", action="store_true", help="show the whole content; credentials stay masked")
     move.add_parsers(commands)
     export.add_parsers(commands)
-    inject_parser = add_command(subparsers, "inject", _inject, "submit JSON messages to the outbox")
+    inject_parser = add_command(subparsers, "inject", _run_inject, "submit JSON messages to the outbox")
     inject_parser.add_argument(
         "files", nargs="+", metavar="FILE", help="a JSON message, or one per line; - reads standard input"
     )
@@ -68,10 +68,10 @@ async def _fetch_depths(settings: Settings, broker: Broker) -> list[dict[str, An
     from mtaq.broker.setup import required_queues
 
     depths = await broker.depths([spec.name for spec in required_queues(settings)])
-    return [{"queue": name, **_depth_row(depth)} for name, depth in sorted(depths.items())]
+    return [{"queue": name, **_build_depth_row(depth)} for name, depth in sorted(depths.items())]
 
 
-def _depth_row(depth: QueueDepth | None) -> dict[str, Any]:
+def _build_depth_row(depth: QueueDepth | None) -> dict[str, Any]:
     if depth is None:
         return {"ready": None, "waiting": None, "consumers": None, "rungs": {}}
     return {
@@ -135,7 +135,7 @@ def _message_to_json(message: ScannedMessage, *, full: bool) -> dict[str, Any]:
     }
 
 
-def _inject(args: argparse.Namespace) -> int:
+def _run_inject(args: argparse.Namespace) -> int:
     files, bodies = zip(*(item for file in args.files for item in read_messages(file, "inject")), strict=True)
 
     async def operation(settings: Settings, broker: Broker) -> list[str]:

@@ -117,15 +117,15 @@ class ProgressBar:
         """Advance by *count* messages."""
         self.count += count
         if self._enabled and time.monotonic() - self._drawn_at > 0.2:
-            self._draw()
+            self._draw_progress()
 
     def finish(self) -> None:
         """Draw the final state and end the line."""
         if self._enabled and self.count:
-            self._draw()
+            self._draw_progress()
             print(file=sys.stderr)
 
-    def _draw(self) -> None:
+    def _draw_progress(self) -> None:
         self._drawn_at = time.monotonic()
         bar = ""
         if self._total:

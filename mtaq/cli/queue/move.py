@@ -40,7 +40,7 @@ def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add_selection_arguments(move_parser)
     move_parser.add_argument("--dry-run", action="store_true", help="count the messages without moving them")
     purge_parser = add_command(
-        commands, "purge", _purge, "permanently delete messages from a queue, after confirmation"
+        commands, "purge", _run_purge, "permanently delete messages from a queue, after confirmation"
     )
     purge_parser.add_argument("queue", metavar="QUEUE")
     add_selection_arguments(purge_parser)
@@ -87,7 +87,7 @@ def _copy_as_redelivered(message: ScannedMessage) -> QueueMessage:
     return copy_for_republish(message, {**message.headers, REDELIVERED_HEADER: True})
 
 
-def _purge(args: argparse.Namespace) -> int:
+def _run_purge(args: argparse.Namespace) -> int:
     if not args.yes:
         if not sys.stdin.isatty():
             exit_with_usage_error("queue purge", "cannot ask for confirmation without a terminal; use --yes")

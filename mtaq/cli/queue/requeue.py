@@ -30,17 +30,17 @@ class MatchCondition(NamedTuple):
         """Return whether the header or property, or one of its list elements, has the value."""
         actual = mail.headers.get(self.name, mail.properties.get(self.name))
         candidates = [actual, *actual] if isinstance(actual, list) else [actual]
-        texts = [each if isinstance(each, str) else json.dumps(each) for each in candidates]
+        texts = [candidate if isinstance(candidate, str) else json.dumps(candidate) for candidate in candidates]
         is_substring = len(self.value) > 1 and self.value.startswith("*") and self.value.endswith("*")
         return any(self.value[1:-1] in text for text in texts) if is_substring else self.value in texts
 
     def __str__(self) -> str:
         """Return the option as text for the audit log, hiding values that may be secret."""
         is_secret = self.name.startswith(("smarthost", "dkim", "mime", "key", "data"))
-        return f"--match {shlex.quote(f'{self.name}={_HIDDEN if is_secret else self.value}')}"
+        return f"--match {shlex.quote(f'{self.name}={_HIDDEN_PLACEHOLDER if is_secret else self.value}')}"
 
 
-_HIDDEN = "(hidden)"
+_HIDDEN_PLACEHOLDER = "(hidden)"
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:

@@ -24,7 +24,7 @@ MAX_TRACES = 1000
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``resend`` command."""
-    parser = add_command(subparsers, "resend", _resend, COMMANDS["resend"].summary)
+    parser = add_command(subparsers, "resend", _run_resend, COMMANDS["resend"].summary)
     parser.add_argument(
         "ids", metavar="ID", nargs="+", help=("the ID from the 250 reply, followed by the recipient number")
     )
@@ -37,7 +37,7 @@ def _is_pending(settings: Settings, id: str) -> bool:
     return any(trace.outcome in ("deferred", "waiting") for trace in traces if trace.message_id == id)
 
 
-def _resend(args: argparse.Namespace) -> int:
+def _run_resend(args: argparse.Namespace) -> int:
     async def operation(settings: Settings, broker: Broker) -> list[ResendResult]:
         unfinished = [id for id in args.ids if _is_pending(settings, id)]
         return await resend_messages(broker, settings, args.ids, unfinished=unfinished, dry_run=args.dry_run)

@@ -236,10 +236,10 @@ def _test(args: argparse.Namespace, rule_type: RuleType) -> int:
 def rule_to_json(rule: Rule) -> dict[str, Any]:
     """Return a rule as JSON output, without secrets. The ID comes first and the common fields last."""
     data = {name: value for name, value in to_json(rule.masked(), complete=True).items() if name not in _SECRET_FIELDS}
-    common = {each.name: data.pop(each.name) for each in fields(Rule)}
+    common_fields = {rule_field.name: data.pop(rule_field.name) for rule_field in fields(Rule)}
     # Property names are user-defined and must not be renamed.
     properties = {"properties": mask_properties(data.pop("properties"))} if "properties" in data else {}
-    return hyphenate_keys({"id": common.pop("id")} | data | common) | properties
+    return hyphenate_keys({"id": common_fields.pop("id")} | data | common_fields) | properties
 
 
 def hyphenate_keys(data: dict[str, Any]) -> dict[str, Any]:

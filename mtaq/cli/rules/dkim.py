@@ -21,7 +21,7 @@ _ALGORITHMS: dict[str, Algorithm] = {"rsa": "rsa-sha256", "ed25519": "ed25519-sh
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
     """Register the additional ``dkim`` subcommands."""
     summary = "generate a DKIM key, start signing with it, and print the DNS record to publish"
-    generate_parser = add_command(commands, "generate", lambda args: _generate(args, rule_type), summary)
+    generate_parser = add_command(commands, "generate", lambda args: _generate_key(args, rule_type), summary)
     generate_parser.add_argument(
         "--algorithm", choices=_ALGORITHMS, default="rsa", help="RSA with 2048 bits, or Ed25519"
     )
@@ -34,7 +34,7 @@ def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleT
         parser.add_argument("id", metavar="ID", help="the key ID, as shown by `mtaq dkim list`")
 
 
-def _generate(args: argparse.Namespace, rule_type: RuleType) -> int:
+def _generate_key(args: argparse.Namespace, rule_type: RuleType) -> int:
     key_fields = parse_key_fields(generate(_ALGORITHMS[args.algorithm]))
     (key,) = build_rules(argparse.Namespace(**{**vars(args), **key_fields}), rule_type)
     if any(existing.id == key.id for existing in list_rules(args, rule_type)):

@@ -23,10 +23,10 @@ from mtaq.state.rules.sender import QuotaStatus, list_quota_status
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
     """Register the ``sender usage`` subcommand."""
     summary = "show the recipients that each user and token with a quota has sent from this host"
-    add_command(commands, "usage", lambda args: _usage(args, rule_type), summary)
+    add_command(commands, "usage", lambda args: _show_quota_usage(args, rule_type), summary)
 
 
-def _usage(args: argparse.Namespace, rule_type: RuleType) -> int:
+def _show_quota_usage(args: argparse.Namespace, rule_type: RuleType) -> int:
     settings = load_or_exit(args)
     rules = read_database(settings, lambda database: database.list_rules(rule_type.name))
     live_rules = build_live_rules({rule_type.name: rules}, utc_now)

@@ -92,7 +92,7 @@ def _add(args: argparse.Namespace) -> int:
     suppressions = _build_suppressions(args)
     update_database(args, lambda database: SuppressionStore(database).put(suppressions, now=utc_now()))
     if args.json:
-        print_rows([_row(suppression) for suppression in suppressions], as_json=True, empty_text="")
+        print_rows([_format_suppression_row(suppression) for suppression in suppressions], as_json=True, empty_text="")
     else:
         for suppression in suppressions:
             print(f"suppressed {suppression.pattern}")
@@ -110,7 +110,7 @@ def _list(args: argparse.Namespace) -> int:
     limit = max(0, args.limit)
     suppressions = query_database(args, lambda database: list(islice(SuppressionStore(database).all(utc_now()), limit)))
     print_rows(
-        [_row(suppression) for suppression in suppressions],
+        [_format_suppression_row(suppression) for suppression in suppressions],
         as_json=args.json,
         empty_text="the suppression list is empty",
     )
@@ -122,7 +122,7 @@ def _show(args: argparse.Namespace) -> int:
         args, lambda database: SuppressionStore(database).find_matching(normalize_address(args.address), utc_now())
     )
     print_rows(
-        [_row(suppression) for suppression in suppressions],
+        [_format_suppression_row(suppression) for suppression in suppressions],
         as_json=args.json,
         empty_text=f"{args.address} is not suppressed",
     )
@@ -135,7 +135,7 @@ def _import(args: argparse.Namespace) -> int:
     errors = _ErrorReporter(args.file)
     with ExitStack() as stack:
         try:
-            file = _standard_input() if args.file == "-" else stack.enter_context(open(args.file, "rb"))
+            file = _open_standard_input() if args.file == "-" else stack.enter_context(open(args.file, "rb"))
             reader = SuppressionFile(file, defaults, on_error=errors.report, encoding=args.encoding)
         except OSError as error:
             print(f"mtaq suppress: {exits.format_os_error(error)}", file=sys.stderr)
@@ -167,7 +167,7 @@ def _import(args: argparse.Namespace) -> int:
     return exits.DATA if reader.invalid_count else exits.OK
 
 
-def _standard_input() -> BinaryIO:
+def _open_standard_input() -> BinaryIO:
     buffer: BinaryIO | None = getattr(sys.stdin, "buffer", None)
     return buffer or io.BytesIO(sys.stdin.read().encode(errors="surrogateescape"))
 
@@ -234,7 +234,7 @@ def _print_all(suppressions: Iterable[Suppression], *, as_json: bool) -> None:
         print(json.dumps({name: value for name, value in export_row(suppression).items() if value != ""}))
 
 
-def _row(suppression: Suppression) -> Row:
+def _format_suppression_row(suppression: Suppression) -> Row:
     return {
         "pattern": suppression.pattern,
         "sender-domain": format_sender(suppression.sender_domain),

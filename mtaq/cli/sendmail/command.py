@@ -143,7 +143,7 @@ def _build_transaction(args: argparse.Namespace, hostname: str) -> Transaction:
         ValueError: An address or the message is invalid.
     """
     author = parse_address(_current_user(), hostname)
-    envelope_sender = _envelope_sender(args.sender, author, hostname)
+    envelope_sender = _choose_envelope_sender(args.sender, author, hostname)
     recipients = [
         recipient
         for text in args.recipients
@@ -203,7 +203,7 @@ def _verify(message: Transaction, server: Server, hostname: str) -> int:
     return _exit_status(SendOutcome((), rejected={path: reply for path, reply in replies.items() if reply.code >= 400}))
 
 
-def _envelope_sender(text: str | None, author: Address, hostname: str) -> Address | None:
+def _choose_envelope_sender(text: str | None, author: Address, hostname: str) -> Address | None:
     if text is None:
         return author
     return parse_address(text, hostname) if text.strip() not in ("", "<>") else None

@@ -31,7 +31,7 @@ _KNOWN_HEADER = re.compile(
     rb"|received|return-path|in-reply-to|references|auto-submitted|precedence|list-.*)[ \t]*:"
 )
 #: Blank lines and mbox separators before the headers.
-_PREAMBLE = re.compile(rb"(?>(?:[ \t]*\r\n|>*From [^\n]*\n)+)")
+_PREAMBLE_PATTERN = re.compile(rb"(?>(?:[ \t]*\r\n|>*From [^\n]*\n)+)")
 #: An mbox separator with its date, which is recognizable even if no headers follow.
 _MBOX_SEPARATOR = re.compile(rb">*From [^\n]*\b(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)\b[^\n]* \d\d:\d\d[^\n]*\n")
 _ADDRESS_FIELD = re.compile(
@@ -65,7 +65,7 @@ def _read_line_until_dot(source: BinaryIO) -> bytes:
 
 def _strip_preamble(content: bytes) -> bytes:
     """Remove blank lines and mbox separators that precede the headers."""
-    preamble = _PREAMBLE.match(content)
+    preamble = _PREAMBLE_PATTERN.match(content)
     if preamble is not None and _has_known_header(content, preamble.end()):
         return content[preamble.end() :]
     separator = _MBOX_SEPARATOR.match(content)
@@ -87,7 +87,7 @@ def add_missing_headers(
         hostname: The domain of a generated ``Message-ID``.
         full_name: The display name for a generated ``From``.
     """
-    end = _leading_fields_end(content)
+    end = _find_headers_end(content)
     if not content.startswith(b"\r\n", end):
         content = content[:end] + b"\r\n" + content[end:]
     present = {field.name.lower() for field in iter_fields(content, unlimited=True) if field.value}
@@ -110,7 +110,7 @@ def _format_mailbox(address: Address, name: str | None) -> str:
     return f"{name} <{address}>"
 
 
-def _leading_fields_end(content: bytes) -> int:
+def _find_headers_end(content: bytes) -> int:
     """Return the offset at which the headers end, or 0 if the first lines only resemble headers."""
     match = _LEADING_FIELDS.match(content)
     if match is None or not (content.startswith(b"\r\n", match.end()) or _KNOWN_HEADER.search(match[0])):

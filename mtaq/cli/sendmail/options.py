@@ -37,7 +37,7 @@ def normalize_arguments(arguments: Sequence[str]) -> list[str]:
         elif argument.startswith("--"):
             options.append(argument)
             if argument in _LONG_OPTIONS_WITH_VALUE:
-                options.append(_option_value(argument, "", remaining))
+                options.append(_read_option_value(argument, "", remaining))
         elif argument.startswith("-") and argument != "-":
             options += _split_short_options(argument[1:], remaining)
         else:
@@ -51,7 +51,9 @@ def _split_short_options(letters: str, remaining: Iterator[str]) -> Iterator[str
         letter, letters = letters[0], letters[1:]
         if letter in _OPTIONS_WITH_VALUE or letter in _OPTIONS_WITH_OPTIONAL_VALUE:
             value = (
-                letters if letter in _OPTIONS_WITH_OPTIONAL_VALUE else _option_value(f"-{letter}", letters, remaining)
+                letters
+                if letter in _OPTIONS_WITH_OPTIONAL_VALUE
+                else _read_option_value(f"-{letter}", letters, remaining)
             )
             if letter == "o" and value.startswith("i"):
                 yield "-i"
@@ -64,7 +66,7 @@ def _split_short_options(letters: str, remaining: Iterator[str]) -> Iterator[str
             yield _SUPPORTED_OPTIONS[letter]
 
 
-def _option_value(option: str, attached: str, remaining: Iterator[str]) -> str:
+def _read_option_value(option: str, attached: str, remaining: Iterator[str]) -> str:
     value = attached or next(remaining, None)
     if value is None:
         raise ValueError(f"{option}: expected a value")

@@ -43,7 +43,7 @@ MAX_TRACES = 20
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``trace`` command."""
     parser = add_search_command(
-        subparsers, "trace", _trace, "show the full history of a message; exit status 1 if it is not found"
+        subparsers, "trace", _run_trace, "show the full history of a message; exit status 1 if it is not found"
     )
     parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, a message ID or other search terms")
     parser.add_argument("--queues", action="store_true", help="also scan the outbox, delay and dead-letter queues")
@@ -52,7 +52,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     )
 
 
-def _trace(args: argparse.Namespace) -> int:
+def _run_trace(args: argparse.Namespace) -> int:
     query = parse_query_or_exit("trace", args.words, now=utc_now())
     settings = load_or_exit(args)
     if not query.terms:
@@ -129,7 +129,7 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
         mail = QueuedMail(message)
         known_fields = describe_envelope(mail.properties) | describe_content(mail.properties) | {"message_id": mail.id}
         if query.matches({"at": utc_now(), **known_fields}):
-            rows.append(_queued_row(mail))
+            rows.append(_build_queued_row(mail))
 
     await broker.scan(outbox, visit, delayed=True)
     await broker.scan(outbox, visit)
@@ -137,7 +137,7 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
     return rows
 
 
-def _queued_row(mail: QueuedMail) -> dict[str, Any]:
+def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
     next_attempt = mail.properties.get("nextattempt")
     until = mail.headers.get(UNTIL_HEADER) or (next_attempt.get("time") if isinstance(next_attempt, dict) else None)
     return {

@@ -54,7 +54,7 @@ def search(
 
     Without a predicate, *texts* are message or transaction IDs, and a line must belong to one of them.
     """
-    needles = [_transaction_id(text).lower().encode() for text in texts]
+    needles = [_to_transaction_id(text).lower().encode() for text in texts]
     lines: list[Line] = []
     problems: list[str] = []
     remaining_bytes = MAX_BYTES
@@ -83,10 +83,12 @@ def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
     message_id = record.get("message_id")
     if not isinstance(message_id, str) or not message_id:
         return False
-    return any(message_id == id or message_id.startswith(f"{id}.") or _transaction_id(id) == message_id for id in ids)
+    return any(
+        message_id == id or message_id.startswith(f"{id}.") or _to_transaction_id(id) == message_id for id in ids
+    )
 
 
-def _transaction_id(id: str) -> str:
+def _to_transaction_id(id: str) -> str:
     """Return *id* without its recipient number suffix, if it has one."""
     prefix, _, number = id.rpartition(".")
     return prefix if prefix and number.isdecimal() else id

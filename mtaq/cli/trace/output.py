@@ -16,7 +16,7 @@ _SYMBOLS = {"delivered": "✓", "deferred": "…", "waiting": "…"} | dict.from
     ("failed", "refused", "dropped", "purged"), "✗"
 )
 _WIDTH = 110
-_INDENT = 14
+_INDENT_WIDTH = 14
 
 
 def print_traces(traces: Sequence[MessageTrace], notes: Sequence[str]) -> None:
@@ -59,8 +59,8 @@ def _format_full_trace(trace: MessageTrace) -> Iterator[str]:
 
 
 def _format_step(step: TraceStep) -> Iterator[str]:
-    yield f"{step.at:%H:%M:%S.%f}"[:12].ljust(_INDENT) + step.title
-    for line in textwrap.wrap(step.text, _WIDTH - _INDENT):
-        yield " " * _INDENT + line
+    yield f"{step.at:%H:%M:%S.%f}"[:12].ljust(_INDENT_WIDTH) + step.title
+    for line in textwrap.wrap(step.text, _WIDTH - _INDENT_WIDTH):
+        yield " " * _INDENT_WIDTH + line
     for milliseconds, mark, text in step.dialogue:
-        yield f"{milliseconds:>{_INDENT + 6}} {mark} {text}"
+        yield f"{milliseconds:>{_INDENT_WIDTH + 6}} {mark} {text}"

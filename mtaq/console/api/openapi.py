@@ -23,12 +23,12 @@ def _any_of(description: str, *schemas: Schema) -> Schema:
     return {"description": description, "anyOf": list(schemas)}
 
 
-_STRING: Schema = {"type": "string"}
-_OBJECT: Schema = {"type": "object", "additionalProperties": True}
-_TIME = "YYYY-MM-DD HH:MM:SS, in UTC unless it has an offset"
-_TRUSTED = "Requires the `inject` scope."
+_STRING_SCHEMA: Schema = {"type": "string"}
+_OBJECT_SCHEMA: Schema = {"type": "object", "additionalProperties": True}
+_TIME_FORMAT_NOTE = "YYYY-MM-DD HH:MM:SS, in UTC unless it has an offset"
+_INJECT_SCOPE_NOTE = "Requires the `inject` scope."
 
-_PROBLEM = _field(
+_PROBLEM_SCHEMA = _field(
     "object",
     "An error, as RFC 9457 problem details.",
     required=["type", "title", "status", "detail"],
@@ -48,7 +48,9 @@ _OUTBOX_MESSAGE = _field(
     properties={
         "recipient": _field("string", "The envelope recipient."),
         "envelope": _field("string", "The envelope sender; empty for the null sender."),
-        "mime": _any_of("The raw message, or an object with `from`, `subject`, `text` and `html`.", _STRING, _OBJECT),
+        "mime": _any_of(
+            "The raw message, or an object with `from`, `subject`, `text` and `html`.", _STRING_SCHEMA, _OBJECT_SCHEMA
+        ),
         "mime-base64": _field("string", "The raw message in base64, if it is not UTF-8."),
         "data": _field("object", "Template variables. They turn `mime` into a template.", additionalProperties=True),
         "inlinecss": _field("boolean", "Move style sheets into the HTML elements."),
@@ -56,9 +58,9 @@ _OUTBOX_MESSAGE = _field(
         "tags": _list_of("string", "Labels for searches and rules."),
         "pool": _field("string", "The IP pool to send from."),
         "priority": _field("integer", "Higher numbers are sent first.", minimum=0),
-        "delayed": _field("string", f"The earliest delivery time: {_TIME}."),
-        "nextattempt": _field("object", "Like `delayed`.", properties={"time": _STRING}),
-        "maxdelivertime": _field("string", f"When to give up: {_TIME}."),
+        "delayed": _field("string", f"The earliest delivery time: {_TIME_FORMAT_NOTE}."),
+        "nextattempt": _field("object", "Like `delayed`.", properties={"time": _STRING_SCHEMA}),
+        "maxdelivertime": _field("string", f"When to give up: {_TIME_FORMAT_NOTE}."),
         "maxattempts": _field("integer", "The maximum number of attempts; 0 for no limit.", minimum=0),
         "retries": _list_of("integer", "The seconds between attempts."),
         "keepmime": _field("boolean", "Keep the content in the result, so that it can be resent."),
@@ -66,21 +68,25 @@ _OUTBOX_MESSAGE = _field(
         "smtputf8": _field("boolean", "Require SMTPUTF8."),
         "requiretls": _field("boolean", "Require REQUIRETLS."),
         "dsn": _field("object", "DSN parameters: `notify`, `ret`, `envid` and `orcpt`.", additionalProperties=True),
-        "dkim": _any_of("The DKIM signatures to add.", _OBJECT, {"type": "array", "items": {}}),
+        "dkim": _any_of("The DKIM signatures to add.", _OBJECT_SCHEMA, {"type": "array", "items": {}}),
         "idempotency-key": _field("string", "Later messages with this key and recipient are not sent."),
-        "idempotency-scope": _field("string", f"The namespace of `idempotency-key`. {_TRUSTED}"),
-        "message-id": _field("string", f"Replaces the generated ID. {_TRUSTED}"),
-        "route": _field("string", f"The named route to send through. {_TRUSTED}"),
-        "ips": _list_of("string", f"The source IPs to send from. {_TRUSTED}"),
+        "idempotency-scope": _field("string", f"The namespace of `idempotency-key`. {_INJECT_SCOPE_NOTE}"),
+        "message-id": _field("string", f"Replaces the generated ID. {_INJECT_SCOPE_NOTE}"),
+        "route": _field("string", f"The named route to send through. {_INJECT_SCOPE_NOTE}"),
+        "ips": _list_of("string", f"The source IPs to send from. {_INJECT_SCOPE_NOTE}"),
         "security": _field(
-            "string", f"The TLS level. {_TRUSTED}", enum=["optional", "opportunistic", "required", "verified"]
+            "string", f"The TLS level. {_INJECT_SCOPE_NOTE}", enum=["optional", "opportunistic", "required", "verified"]
         ),
-        "smarthost": _field("object", f"The relay host to send through. {_TRUSTED}", additionalProperties=True),
-        "queues": _field("object", f"The queues for results and bounces. {_TRUSTED}", additionalProperties=True),
-        "key": _field("string", f"The content's key in the message store. {_TRUSTED}"),
+        "smarthost": _field(
+            "object", f"The relay host to send through. {_INJECT_SCOPE_NOTE}", additionalProperties=True
+        ),
+        "queues": _field(
+            "object", f"The queues for results and bounces. {_INJECT_SCOPE_NOTE}", additionalProperties=True
+        ),
+        "key": _field("string", f"The content's key in the message store. {_INJECT_SCOPE_NOTE}"),
     },
 )
-_ERRORS = {
+_ERROR_DESCRIPTIONS = {
     "401": "The token is missing, invalid or expired.",
     "403": "The token lacks the scope or permission.",
     "404": "It does not exist.",
@@ -110,7 +116,7 @@ def _complete(document: Schema) -> None:
     components = document["components"]
     for name in ("HTTPValidationError", "ValidationError"):
         components["schemas"].pop(name, None)
-    components["schemas"] |= {"Problem": _PROBLEM, "OutboxMessage": _OUTBOX_MESSAGE}
+    components["schemas"] |= {"Problem": _PROBLEM_SCHEMA, "OutboxMessage": _OUTBOX_MESSAGE}
     components["securitySchemes"] = {
         "bearerAuth": {"type": "http", "scheme": "bearer", "description": "An API token from `mtaq token make`."}
     }
@@ -127,7 +133,7 @@ def _complete(document: Schema) -> None:
             }
             operation["responses"] |= {
                 status: {"description": text, "content": problem}
-                for status, text in _ERRORS.items()
+                for status, text in _ERROR_DESCRIPTIONS.items()
                 if applies.get(status, True)
             }
             if is_inject:

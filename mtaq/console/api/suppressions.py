@@ -31,7 +31,7 @@ idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempo
 _CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
 #: Any content type is accepted. Client generators understand this one, and the file may be in any encoding.
 _FILE = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_BODY = {"requestBody": {"required": True, "content": _FILE}}
+_REQUEST_BODY_SCHEMA = {"requestBody": {"required": True, "content": _FILE}}
 _ARGUMENTS = declared_arguments(Suppression)
 
 
@@ -112,7 +112,7 @@ def _parse_suppressions(values: dict[str, Any]) -> tuple[list[Suppression], str]
     return entries, " ".join([*(shlex.quote(entry.pattern) for entry in entries), *flags])
 
 
-@router.post("/suppressions/import", openapi_extra=_BODY)
+@router.post("/suppressions/import", openapi_extra=_REQUEST_BODY_SCHEMA)
 async def bring(
     console: ConsoleDep,
     request: Request,

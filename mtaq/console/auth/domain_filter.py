@@ -39,11 +39,13 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
         elif (visible := filter_event(record, domains)) is not None:
             filtered.append(visible)
         else:
-            hidden_attempts.add(_attempt_key(record))
-    return [dict(record) for record in filtered if "event" in record or _attempt_key(record) not in hidden_attempts]
+            hidden_attempts.add(_make_attempt_key(record))
+    return [
+        dict(record) for record in filtered if "event" in record or _make_attempt_key(record) not in hidden_attempts
+    ]
 
 
-def _attempt_key(record: Record) -> tuple[Any, Any]:
+def _make_attempt_key(record: Record) -> tuple[Any, Any]:
     return record.get("message_id"), record.get("attempt")
 
 

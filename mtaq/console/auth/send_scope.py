@@ -9,10 +9,20 @@ from mtaq.console.problems import FieldError
 from mtaq.model.codec import STORED_PROPERTIES
 from mtaq.templating.render import attachment_keys
 
-_ROUTING = ("smarthost", "route", "ips", "security", "queues")
-_IDENTITY = ("message-id", "idempotency-scope")
-_RECORDED = ("connection", "spool", "hostname", "received", "checks", "extracted", "report", "results", "seen")
-PRIVILEGED_PROPERTIES = (*_ROUTING, *STORED_PROPERTIES, *_IDENTITY, *_RECORDED)
+_ROUTING_PROPERTIES = ("smarthost", "route", "ips", "security", "queues")
+_IDENTITY_PROPERTIES = ("message-id", "idempotency-scope")
+_RECORDED_PROPERTIES = (
+    "connection",
+    "spool",
+    "hostname",
+    "received",
+    "checks",
+    "extracted",
+    "report",
+    "results",
+    "seen",
+)
+PRIVILEGED_PROPERTIES = (*_ROUTING_PROPERTIES, *STORED_PROPERTIES, *_IDENTITY_PROPERTIES, *_RECORDED_PROPERTIES)
 
 
 def check_send_scope(message: Mapping[str, Any]) -> None:

@@ -37,7 +37,7 @@ async def enforce_sender_permissions(
     Raises:
         FieldError: The token may not send this message (403), is over its quota (429), or cannot be charged (503).
     """
-    permissions = _caller_permissions(state)
+    permissions = _get_caller_permissions(state)
     if permissions is None:
         yield injection
         return
@@ -46,7 +46,7 @@ async def enforce_sender_permissions(
     except BadMessage as error:
         raise FieldError("mime", error) from error
     quota = permissions.quota
-    charge = None if quota is None else await _charge(state.quotas, quota, dry_run=dry_run)
+    charge = None if quota is None else await _charge_quota(state.quotas, quota, dry_run=dry_run)
     try:
         yield injection
     except Exception:
@@ -55,7 +55,7 @@ async def enforce_sender_permissions(
         raise
 
 
-def _caller_permissions(state: ConsoleState) -> Permissions | None:
+def _get_caller_permissions(state: ConsoleState) -> Permissions | None:
     caller, rules = viewer.get(), state.rules.get("sender_permissions")
     if not caller.is_api_client or not rules:
         return None
@@ -103,7 +103,7 @@ def _reject(violation: Violation | None) -> None:
         raise FieldError("mime" if violation.field == "from" else violation.field, f"{text[0].upper()}{text[1:]}.", 403)
 
 
-async def _charge(quotas: QuotaStore, quota: Quota, *, dry_run: bool) -> QuotaCharge | None:
+async def _charge_quota(quotas: QuotaStore, quota: Quota, *, dry_run: bool) -> QuotaCharge | None:
     try:
         if not dry_run:
             return await quotas.charge(quota, 1)

@@ -23,7 +23,7 @@ from mtaq.telemetry.events import EventLog
 OBSERVE_INTERVAL_S = 2.0
 
 _HELD_CHECKS = ("pauses", "flood", "backoff")
-_BUTTONS = {
+_ALERT_BUTTONS = {
     "inbox": Button(label="Open queues", path="/queues"),
     "outbox": Button(label="Open queues", path="/queues"),
     "unread": Button(label="Open queues", path="/queues"),
@@ -104,4 +104,4 @@ def _choose_button(problem: Problem) -> Button | None:
         return Button(label="Resume", path=f"/pauses/{problem.pause_id}", method="DELETE")
     if problem.site:
         return Button(label=f"Open {display_name(problem.site)}", path=f"/sites/{quote(problem.site, safe='/,:@')}")
-    return _BUTTONS.get(problem.check)
+    return _ALERT_BUTTONS.get(problem.check)

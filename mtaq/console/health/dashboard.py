@@ -39,19 +39,19 @@ def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
     sites = rank_sites(state, now)
     return Now(
         at=datetime.fromtimestamp(now, UTC),
-        headline=_headline(state, alerts, now),
+        headline=_build_headline(state, alerts, now),
         concerns=list(alerts or ()),
         line=_build_pipeline(state, now),
         rates=build_rates(state.traffic.all, state, now, ("received", "delivered", "deferred", "failed"), span),
         waiting=amount,
         causes=cause_bars(reconcile(digest.causes, amount), digest.last_at),
-        due=_due_bars(digest.due, amount),
+        due=_build_due_bars(digest.due, amount),
         sites=build_site_rows(state, sites[:MAX_SITES], now),
         sites_total=len(sites),
     )
 
 
-def _headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: int) -> Headline:
+def _build_headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: int) -> Headline:
     if alerts is None:
         return Headline(text="Checking the relay…")
     if alerts and alerts[0].severity == "error":
@@ -139,7 +139,7 @@ def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
     return {**parts, "unknown": surplus} if surplus > 0 else dict(parts)
 
 
-def _due_bars(due: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
+def _build_due_bars(due: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
     """Group the *total* waiting messages by time until their next attempt."""
     buckets, low = {}, 0
     for high, name in _DUE_BUCKETS:

@@ -137,7 +137,8 @@ class MailActions:
             raise FieldError("ids", "None of these messages has a recipient that could be suppressed.", 409)
         now = utc_now()
         entries = [
-            build_from_arguments(Suppression, parsed.values | {"pattern": each}, created_at=now) for each in addresses
+            build_from_arguments(Suppression, parsed.values | {"pattern": address}, created_at=now)
+            for address in addresses
         ]
         reason, expires_at = entries[0].reason, entries[0].expires_at
 

@@ -44,25 +44,29 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
     require_broker(state)
     id = rows[0].id  # a transaction ID lacks the recipient number
     queues, status, recipient = state.settings.queues, rows[0].status, rows[0].recipient
-    places = [(queues.rabbitmq_outbox, True), (queues.rabbitmq_outbox, False)]
+    queues_to_search = [(queues.rabbitmq_outbox, True), (queues.rabbitmq_outbox, False)]
     if status == "dead_letter":
-        places = [(queues.rabbitmq_dead, False)]
+        queues_to_search = [(queues.rabbitmq_dead, False)]
     elif status == "awaiting_script":
-        places = [*((name, False) for name in sorted(script_queues(state.settings))), places[1]]
-    found: list[Mapping[str, Any]] = []
+        queues_to_search = [*((name, False) for name in sorted(script_queues(state.settings))), queues_to_search[1]]
+    queued_messages: list[Mapping[str, Any]] = []
 
     def collect(queued: ScannedMessage) -> None:
         mail = QueuedMail(queued)
-        if not found and queued.correlation_id in (id, "") and (mail.id, mail.recipient.lower()) == (id, recipient):
-            found.append(mail.properties)
+        if (
+            not queued_messages
+            and queued.correlation_id in (id, "")
+            and (mail.id, mail.recipient.lower()) == (id, recipient)
+        ):
+            queued_messages.append(mail.properties)
 
     async with asyncio.timeout(SCAN_TIMEOUT_S):
-        for queue, delayed in places:
+        for queue, delayed in queues_to_search:
             await state.queues.broker.scan(
                 queue, collect, delayed=delayed, limit=MAX_SCANNED, republish_headers=REPUBLISH_HEADERS
             )
-            if found:
-                return MessageHeaders(id=id, queue=queue, headers=_parse_headers(found[0]))
+            if queued_messages:
+                return MessageHeaders(id=id, queue=queue, headers=_parse_headers(queued_messages[0]))
     raise FieldError("id", f"The message is being processed, or is behind more than {MAX_SCANNED:,} others.", 404)
 
 

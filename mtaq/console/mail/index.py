@@ -83,7 +83,7 @@ class MailIndex:
         used = self.size_bytes()
         if used > size_bytes:
             fraction = max(_MIN_EVICTION_FRACTION, 1 - size_bytes / used)
-            low, high = self._row_range()
+            low, high = self._query_row_range()
             self._db.execute("DELETE FROM messages WHERE number <= ?", (low + int((high - low) * fraction),))
         self._db.execute("PRAGMA incremental_vacuum")
 
@@ -102,14 +102,14 @@ class MailIndex:
 
     def first_since(self, at: float) -> int:
         """Return the approximate row number of the first message at or after *at*."""
-        low, high = self._row_range()
+        low, high = self._query_row_range()
         while low <= high:
             middle = (low + high) // 2
             row = self._db.execute("SELECT at FROM messages WHERE number >= ? LIMIT 1", (middle,)).fetchone()
             low, high = (middle + 1, high) if row[0] < at else (low, middle - 1)
         return int(low)
 
-    def _row_range(self) -> tuple[int, int]:
+    def _query_row_range(self) -> tuple[int, int]:
         """Return the first and last row numbers, or (1, 0) if the index is empty."""
         # Use two subqueries; SQLite scans the whole table for min() and max() together.
         statement = (

@@ -46,9 +46,9 @@ Record = Mapping[str, Any]
 Row = dict[str, Any]
 
 #: The columns that describe the message itself, and those that each delivery event replaces.
-_DETAILS = ("size", "subject", "folded_subject", "client", "header_id", "queue", "owner", "keeps_content")
-_ATTEMPT = ("last", "state", "cause", "next_at", "site", "host", "source", "code", "enhanced", "answer")
-_COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAILS, *_ATTEMPT)
+_DETAIL_COLUMNS = ("size", "subject", "folded_subject", "client", "header_id", "queue", "owner", "keeps_content")
+_ATTEMPT_COLUMNS = ("last", "state", "cause", "next_at", "site", "host", "source", "code", "enhanced", "answer")
+_COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAIL_COLUMNS, *_ATTEMPT_COLUMNS)
 _EMPTY_ROW = dict.fromkeys(_COLUMNS)
 
 _KEY = "id = :id AND recipient = :recipient"
@@ -61,12 +61,12 @@ _INSERT_RECEIVED = (
     " AND EXISTS (SELECT 1 FROM messages WHERE id = ?1), NULL, ?1),"
     f" {', '.join(f'?{number}' for number in range(2, len(_COLUMNS) + 1))})"
 )
-_FILL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags, :tags), " + ", ".join(
-    f"{name} = coalesce({name}, :{name})" for name in _DETAILS
+_FILL_DETAILS_SQL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags, :tags), " + ", ".join(
+    f"{name} = coalesce({name}, :{name})" for name in _DETAIL_COLUMNS
 )
 _LACKS_DETAILS = " OR ".join(f"({name} IS NULL AND :{name} IS NOT NULL)" for name in ("subject", "header_id", "size"))
-_UPDATE = (
-    f"UPDATE messages SET {', '.join(f'{name} = :{name}' for name in _ATTEMPT)}, tags = coalesce(:tags, tags),"
+_UPDATE_ATTEMPT_SQL = (
+    f"UPDATE messages SET {', '.join(f'{name} = :{name}' for name in _ATTEMPT_COLUMNS)}, tags = coalesce(:tags, tags),"
     " attempts = coalesce(:attempts, attempts), keeps_content = coalesce(:keeps_content, keeps_content)"
     f" WHERE {_KEY} AND last <= :last"
 )
@@ -74,7 +74,7 @@ _IS_OPEN = f"state IN ({WAITING}, {CONSUMED}, {UNKNOWN})"
 #: A hold or deferral from before a purge must not revive the message.
 _IS_NOT_PURGED_SINCE = f"(cause IS NOT 'purged' OR noted < :last OR :state <> {WAITING})"
 #: A first event after the final outcome belongs to a new message that reuses the ID. The old row gets a suffix.
-_ARCHIVE = (
+_ARCHIVE_SQL = (
     f"UPDATE OR IGNORE messages SET id = id || '.0' || number WHERE {_KEY} AND state IN ({DELIVERED}, {FAILED})"
     " AND max(last, coalesce(noted, 0)) < :last AND cause IS NOT 'dead'"
 )
@@ -152,7 +152,7 @@ class Indexer:
         if self._db.executemany(_INSERT_RECEIVED, map(itemgetter(*_COLUMNS), received.values())).rowcount < len(
             received
         ):
-            self._db.executemany(f"{_FILL} WHERE id = :id AND state <> {REFUSED}", received.values())
+            self._db.executemany(f"{_FILL_DETAILS_SQL} WHERE id = :id AND state <> {REFUSED}", received.values())
             changes = sorted([*merged, *changes], key=lambda change: change[1]["last"])
         for record, row in changes:
             self._apply_change(record, row)
@@ -164,20 +164,20 @@ class Indexer:
         if not row["id"]:
             row["id"] = self._find_synthetic_id(record, row)
         if event == "message.injected":
-            self._db.execute(_ARCHIVE, row)
+            self._db.execute(_ARCHIVE_SQL, row)
             self._insert_or_fill(row | {"owner": record.get("user", "")})
         elif event in _NOTES:
             self._apply_note(event, row)
         elif event == "outbox.dead":  # for a finished message, the dead letter is only its result
-            if not self._update(f"{_UPDATE} AND {_IS_OPEN}", row):
+            if not self._update(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_OPEN}", row):
                 self._insert_or_fill(row)
-        elif self._update(f"{_UPDATE} AND {_IS_OPEN}", row):
+        elif self._update(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_OPEN}", row):
             if "shape" in record:  # an injected template has its subject only now
-                self._db.execute(f"{_FILL} WHERE {_KEY} AND ({_LACKS_DETAILS})", row)
+                self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY} AND ({_LACKS_DETAILS})", row)
         else:
             if row["attempts"] in (None, 1):
-                self._db.execute(_ARCHIVE, row)
-            if not self._db.execute(f"{_UPDATE} AND {_IS_NOT_PURGED_SINCE}", row).rowcount:
+                self._db.execute(_ARCHIVE_SQL, row)
+            if not self._db.execute(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_NOT_PURGED_SINCE}", row).rowcount:
                 self._insert_or_fill(row)
 
     def _apply_note(self, event: str, row: Row) -> None:
@@ -197,12 +197,12 @@ class Indexer:
 
     def _insert_or_fill(self, row: Row) -> None:
         if not self._db.execute(_INSERT, row).rowcount:
-            self._db.execute(f"{_FILL} WHERE {_KEY}", row)
+            self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY}", row)
 
     def _find_synthetic_id(self, record: Record, row: Row) -> str:
         """Return an ID for a message without one. Unless it is new, that of a waiting message with its envelope."""
-        found = None if "shape" in record else self._db.execute(_FIND_WITHOUT_ID, row).fetchone()
-        return str(found[0]) if found is not None else f"{SYNTHETIC_ID_PREFIX}{int(row['last'] * 1e6)}"
+        existing_row = None if "shape" in record else self._db.execute(_FIND_WITHOUT_ID, row).fetchone()
+        return str(existing_row[0]) if existing_row is not None else f"{SYNTHETIC_ID_PREFIX}{int(row['last'] * 1e6)}"
 
     def _parse_inbound(self, record: Record) -> list[Row]:
         """Return one row per recipient of an inbound transaction.
@@ -239,7 +239,7 @@ class Indexer:
             "queue": get("queue"),
             "keeps_content": None if shape is None else bool(shape["properties"].get("keepmime")),
             "next_at": None if next_at is None else to_unix_time(next_at),
-            "site": None if site is None else self._site_id(site),
+            "site": None if site is None else self._get_site_id(site),
             "host": get("mx_host"),
             "source": get("egress_source"),
             "attempts": get("attempt"),
@@ -248,7 +248,7 @@ class Indexer:
             "answer": _truncate(get("reply_text")),
         }
 
-    def _site_id(self, name: str) -> int:
+    def _get_site_id(self, name: str) -> int:
         site_id = self._sites.get(name)
         if site_id is None:
             self._db.execute("INSERT OR IGNORE INTO sites (name) VALUES (?)", (name,))
@@ -260,8 +260,8 @@ class Indexer:
 
 
 def _merge_event(row: Row, event: Row) -> None:
-    """Do what ``_UPDATE`` does to a row that has not been inserted yet."""
-    for name in _ATTEMPT:
+    """Do what ``_UPDATE_ATTEMPT_SQL`` does to a row that has not been inserted yet."""
+    for name in _ATTEMPT_COLUMNS:
         row[name] = event[name]
     for name in ("attempts", "tags", "keeps_content"):
         if event[name] is not None:

@@ -49,15 +49,15 @@ class Condition(NamedTuple):
 
 def _any_of(conditions: Iterable[Condition]) -> Condition:
     alternatives = tuple(conditions)
-    values = tuple(value for each in alternatives for value in each.values)
+    values = tuple(value for alternative in alternatives for value in alternative.values)
     return Condition(
-        f"({' OR '.join(each.sql for each in alternatives)})", values,
-        all(each.is_selective for each in alternatives),
-        all(each.is_selective or each.may_be_selective for each in alternatives),
+        f"({' OR '.join(alternative.sql for alternative in alternatives)})", values,
+        all(alternative.is_selective for alternative in alternatives),
+        all(alternative.is_selective or alternative.may_be_selective for alternative in alternatives),
     )  # fmt: skip
 
 
-def _like(column: str, pattern: str) -> Condition:
+def _build_like_condition(column: str, pattern: str) -> Condition:
     return Condition(f"{column} LIKE ? ESCAPE '\\'", (pattern,))
 
 
@@ -65,8 +65,8 @@ def _escape_like(value: str) -> str:
     return value.replace("\\", "\\\\").replace("%", "\\%").replace("_", "\\_")
 
 
-def _contains(column: str, value: str) -> Condition:
-    return _like(column, f"%{_escape_like(value)}%")
+def _build_contains_condition(column: str, value: str) -> Condition:
+    return _build_like_condition(column, f"%{_escape_like(value)}%")
 
 
 def _match_address(column: str, value: str) -> Condition:
@@ -74,13 +74,13 @@ def _match_address(column: str, value: str) -> Condition:
     if value in ("<>", ""):
         return Condition(f"{column} = ''", may_be_selective=True)
     if "*" in value:
-        return _like(column, _escape_like(value).replace("*", "%"))
+        return _build_like_condition(column, _escape_like(value).replace("*", "%"))
     if value.startswith("@"):
-        return _like(column, f"%{_escape_like(value)}")
-    return _equals(column, value) if "@" in value[:-1] else _contains(column, value)
+        return _build_like_condition(column, f"%{_escape_like(value)}")
+    return _build_equals_condition(column, value) if "@" in value[:-1] else _build_contains_condition(column, value)
 
 
-def _equals(column: str, value: str) -> Condition:
+def _build_equals_condition(column: str, value: str) -> Condition:
     return Condition(f"{column} = ?", (value,), may_be_selective=True)
 
 
@@ -93,7 +93,7 @@ def _match_id(value: str) -> Condition:
 
 
 def _match_subject(value: str) -> Condition:
-    return _contains("coalesce(folded_subject, subject)", fold_case(value))
+    return _build_contains_condition("coalesce(folded_subject, subject)", fold_case(value))
 
 
 def _fold(column: str, value: str) -> str:
@@ -110,31 +110,33 @@ def _build_condition(term: Term) -> Condition:
             return _match_address("sender", value)
         case "address":
             addresses = (_match_address("recipient", value), _match_address("sender", value))
-            return _any_of((*addresses, _equals("header_id", value), _equals("id", value)))
+            return _any_of(
+                (*addresses, _build_equals_condition("header_id", value), _build_equals_condition("id", value))
+            )
         case "message-id":
-            return _equals("header_id", value)
+            return _build_equals_condition("header_id", value)
         case "subject":
             return _match_subject(value)
         case "site":  # a site's name lists its MX hosts
-            name_match = _contains("name", value)
+            name_match = _build_contains_condition("name", value)
             site_sql = f"site IN (SELECT id FROM sites WHERE {name_match.sql})"  # noqa: S608 - values are bound
             return Condition(site_sql, name_match.values, may_be_selective=True)
         case "tag":
-            return _contains(f"(',' || {_fold('tags', value)} || ',')", f",{fold_case(value)},")
+            return _build_contains_condition(f"(',' || {_fold('tags', value)} || ',')", f",{fold_case(value)},")
         case "event":
             sql = _EVENTS.get(value.rpartition(".")[2], "0")
             return Condition(f"({sql})", may_be_selective=sql.startswith(f"(state <> {DELIVERED}"))
         case "code" if "." in value:
-            return _like("(enhanced || '.')", f"{_escape_like(value)}.%")
+            return _build_like_condition("(enhanced || '.')", f"{_escape_like(value)}.%")
         case "code":
-            return _like("code", f"{value.rstrip('x')}%")
+            return _build_like_condition("code", f"{value.rstrip('x')}%")
         case "id":
-            return _any_of((_match_id(value), _equals("header_id", value)._replace(is_selective=True)))
+            return _any_of((_match_id(value), _build_equals_condition("header_id", value)._replace(is_selective=True)))
         case "ip":
             return Condition("(client = ? OR source = ?)", (value, value))
         case _:
-            columns = (_contains(_fold(column, value), fold_case(value)) for column in _TEXT_COLUMNS)
-            return _any_of((_match_subject(value), *columns, _equals("id", value)))
+            columns = (_build_contains_condition(_fold(column, value), fold_case(value)) for column in _TEXT_COLUMNS)
+            return _any_of((_match_subject(value), *columns, _build_equals_condition("id", value)))
 
 
 def build_conditions(query: Query, domains: Sequence[str] | None) -> list[Condition]:

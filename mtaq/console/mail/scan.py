@@ -75,7 +75,7 @@ class Scanner:
         probe = f"SELECT count(*) FROM (SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MAX_COUNT})"
         return bool(self._index.query(probe, condition.values)[0][0] < MAX_COUNT)
 
-    def _batches(self, state: int | None) -> Iterator[tuple[str, list[str | float], int | None]]:
+    def _iter_batches(self, state: int | None) -> Iterator[tuple[str, list[str | float], int | None]]:
         """Yield the FROM and WHERE clauses of each batch, their values, and the row at which the rest begins."""
         upper, lowest = self._highest, self._lowest
         in_state = "1" if state is None else state_sql(state)
@@ -100,7 +100,7 @@ class Scanner:
         """Count the matches in *state*, or in any if it is ``None``, and find a page plus one of them."""
         numbers: list[int] = []
         counts: Counter[int] = Counter()
-        for batch, (clauses, values, rest) in enumerate(self._batches(state), 1):
+        for batch, (clauses, values, rest) in enumerate(self._iter_batches(state), 1):
             # One statement, because sqlite3 reacquires the GIL for every row that it returns.
             statement = (
                 f"WITH found AS MATERIALIZED (SELECT number, state {clauses})"
@@ -119,7 +119,7 @@ class Scanner:
 
     def rows(self, state: int | None, columns: str = ROW_COLUMNS) -> Iterator[list[sqlite3.Row]]:
         """Yield all matches in *state* in batches, newest first."""
-        for clauses, values, _ in self._batches(state):
+        for clauses, values, _ in self._iter_batches(state):
             yield self._index.query(f"SELECT {columns} {clauses} ORDER BY number DESC", values)
 
 
@@ -133,12 +133,12 @@ def find_page(index: MailIndex, query: Query, domains: Sequence[str] | None, out
 
     Each outcome is counted on its own if need be, so that a few failures never hide behind many deliveries.
     """
-    scanner, wanted = Scanner(index, query, domains, cursor), state_of(outcome)
-    page = scanner.scan(wanted, time.perf_counter() + BUDGET_S, min_batches=_MIN_BATCHES)
-    results = {state: page for state in range(len(STATES)) if state == wanted or wanted is None}
+    scanner, wanted_state = Scanner(index, query, domains, cursor), state_of(outcome)
+    page = scanner.scan(wanted_state, time.perf_counter() + BUDGET_S, min_batches=_MIN_BATCHES)
+    results = {state: page for state in range(len(STATES)) if state == wanted_state or wanted_state is None}
     deadline = time.perf_counter() + COUNT_BUDGET_S
     for state in range(len(STATES)):
-        if state not in results or (wanted is None and state != DELIVERED and page.stopped_at is not None):
+        if state not in results or (wanted_state is None and state != DELIVERED and page.stopped_at is not None):
             result = scanner.scan(state, deadline, min_batches=_MIN_BATCHES if state == DELIVERED else 1)
             if result.counts[state] >= page.counts[state]:
                 results[state] = result

@@ -32,7 +32,7 @@ class Tick(NamedTuple):
     is_minor: bool = False
 
 
-class MarkedLine(NamedTuple):
+class EventMarker(NamedTuple):
     """A labelled vertical line for an event, positioned as a percentage of the width."""
 
     at: float
@@ -86,7 +86,7 @@ class Chart:
     @property
     def steps(self) -> int:
         """The number of time steps."""
-        return max((len(each.values) for each in self.rates), default=0)
+        return max((len(rate.values) for rate in self.rates), default=0)
 
     @property
     def period(self) -> str:
@@ -111,19 +111,21 @@ class Chart:
         width = 100 / max(self.steps, 1)
         bars = []
         for index in range(self.steps):
-            below = 0.0
-            for each in reversed(self.shares):
-                height = (each.values[index] or 0) / self.share_top * SHARES_HEIGHT
+            stacked_height = 0.0
+            for share in reversed(self.shares):
+                height = (share.values[index] or 0) / self.share_top * SHARES_HEIGHT
                 if height > 0:
-                    top = SHARES_HEIGHT - below - height
-                    bars.append((each.state, index * width + width * 0.08, max(top, 0), width * 0.84, height))
-                    below += height
+                    top = SHARES_HEIGHT - stacked_height - height
+                    bars.append((share.state, index * width + width * 0.08, max(top, 0), width * 0.84, height))
+                    stacked_height += height
         return bars
 
     def times(self) -> list[Tick]:
         """Return the labels of the time axis, at round intervals."""
         total = self.step * self.steps
-        interval = next((each for each in _TICK_INTERVALS if total / each <= 6), _TICK_INTERVALS[-1])
+        interval = next(
+            (tick_interval for tick_interval in _TICK_INTERVALS if total / tick_interval <= 6), _TICK_INTERVALS[-1]
+        )
         start_s, interval_s = self.first.timestamp(), interval.total_seconds()
         ticks = []
         moment_s = math.ceil(start_s / interval_s) * interval_s
@@ -135,10 +137,10 @@ class Chart:
             moment_s += interval_s
         return ticks
 
-    def marks(self) -> list[MarkedLine]:
+    def marks(self) -> list[EventMarker]:
         """Return the annotations within the chart's period. If labels would overlap, the newest wins."""
         total = self.step * self.steps
-        marks: list[MarkedLine] = []
+        marks: list[EventMarker] = []
         occupied: list[tuple[float, float]] = []
         for moment, text in reversed(self.events):
             at = (moment - self.first) / total * 100 if total else -1
@@ -150,7 +152,7 @@ class Chart:
                     label = ""  # still listed in the table
                 else:
                     occupied.append((start, end))
-                marks.append(MarkedLine(at, label, "start" if is_left else "end"))
+                marks.append(EventMarker(at, label, "start" if is_left else "end"))
         return marks[::-1]
 
     def changes(self) -> list[str]:
@@ -196,23 +198,26 @@ def _count_leading_gaps(values: Sequence[int | None]) -> int:
 def traffic_chart(rates: Rates) -> Chart:
     """Chart messages received and delivered per minute, with deferral and failure rates."""
     rates = _trim_leading_gap(rates)
-    received, delivered = _per_minute(rates, "received"), _per_minute(rates, "delivered")
+    received, delivered = _compute_rate_per_minute(rates, "received"), _compute_rate_per_minute(rates, "delivered")
     lines = [Series("Delivered", "gone", delivered), Series("Received", "plain", received, is_dashed=True)]
-    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _annotations(rates))
+    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _list_chart_events(rates))
 
 
 def site_traffic_chart(rates: Rates) -> Chart:
     """Chart a site's deliveries per minute, with held messages stacked on top."""
     rates = _trim_leading_gap(rates)
-    delivered, held = _per_minute(rates, "delivered"), _per_minute(rates, "held")
+    delivered, held = _compute_rate_per_minute(rates, "delivered"), _compute_rate_per_minute(rates, "held")
     lines = [Series("Delivered", "gone", delivered)]
     if any(held):
-        stacked = [None if one is None else one + (other or 0) for one, other in zip(delivered, held, strict=True)]
+        stacked = [
+            None if delivered_rate is None else delivered_rate + (other or 0)
+            for delivered_rate, other in zip(delivered, held, strict=True)
+        ]
         lines.append(Series("Held", "held", stacked, is_dashed=True))
-    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _annotations(rates))
+    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _list_chart_events(rates))
 
 
-def _per_minute(rates: Rates, name: str) -> list[float | None]:
+def _compute_rate_per_minute(rates: Rates, name: str) -> list[float | None]:
     minutes = rates.step_s / 60
     values = rates.series.get(name) or [None] * max(map(len, rates.series.values()), default=0)
     return [None if value is None else value / minutes for value in values]
@@ -231,7 +236,7 @@ def _shares(rates: Rates) -> list[Series]:
     ]
 
 
-def _annotations(rates: Rates) -> list[tuple[datetime, str]]:
+def _list_chart_events(rates: Rates) -> list[tuple[datetime, str]]:
     return [(mark.at, mark.text) for mark in rates.marks]
 
 
@@ -247,11 +252,11 @@ def due_columns(buckets: Sequence[DueBucket]) -> list[WaitingColumn]:
     """Return the retry schedule's columns, split into deferred, held and scheduled messages."""
     return [
         WaitingColumn(
-            "later" if each.within_s is None else " ".join(format_duration(each.within_s).split()[:2]),
-            each.later + each.held + each.scheduled,
-            [("later", each.later), ("held", each.held), ("plain", each.scheduled)],
+            "later" if bucket.within_s is None else " ".join(format_duration(bucket.within_s).split()[:2]),
+            bucket.later + bucket.held + bucket.scheduled,
+            [("later", bucket.later), ("held", bucket.held), ("plain", bucket.scheduled)],
         )
-        for each in buckets
+        for bucket in buckets
     ]
 
 
@@ -268,7 +273,7 @@ def round_up(value: float) -> float:
 
 def line_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the SVG path of a line through *values*, with gaps for ``None``."""
-    parts, is_drawing, points = [], False, _points(values, top, width, height)
+    parts, is_drawing, points = [], False, _scale_to_points(values, top, width, height)
     for (x, y), (_, next_y) in pairwise([*points, (width, None)]):
         if y is not None:
             parts.append(f"{'L' if is_drawing else 'M'}{x:.4g} {y:.4g}")
@@ -281,7 +286,7 @@ def line_path(values: Sequence[float | None], top: float, *, width: float, heigh
 def area_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the path of the area between the line and 0."""
     parts, last = [], None
-    for x, y in [*_points(values, top, width, height), (width, None)]:
+    for x, y in [*_scale_to_points(values, top, width, height), (width, None)]:
         if y is None:
             if last is not None:
                 parts.append(f"V{height}Z")
@@ -293,7 +298,7 @@ def area_path(values: Sequence[float | None], top: float, *, width: float, heigh
     return "".join(parts)
 
 
-def _points(
+def _scale_to_points(
     values: Sequence[float | None], top: float, width: float, height: float
 ) -> list[tuple[float, float | None]]:
     step = width / max(len(values) - 1, 1)
@@ -313,7 +318,7 @@ class Sparkline(NamedTuple):
 def build_sparkline(values: Sequence[float | None]) -> Sparkline:
     """Draw a sparkline scaled to the largest of *values*."""
     if len(values) > _MAX_POINTS:  # downsample
-        values = [_mean(values[index : index + 2]) for index in range(0, len(values), 2)]
+        values = [_compute_mean(values[index : index + 2]) for index in range(0, len(values), 2)]
     top = max((value for value in values if value is not None), default=0) or 1
     top *= 1.15  # headroom, so the line is not clipped
     size = {"width": SPARK_WIDTH, "height": SPARK_HEIGHT}
@@ -326,6 +331,6 @@ def build_sparkline(values: Sequence[float | None]) -> Sparkline:
 _MAX_POINTS = 40
 
 
-def _mean(values: Sequence[float | None]) -> float | None:
+def _compute_mean(values: Sequence[float | None]) -> float | None:
     present = [value for value in values if value is not None]
     return sum(present) / len(present) if present else None

@@ -57,11 +57,11 @@ class FormField(NamedTuple):
 def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
     """Return all arguments of a rule type, by name."""
     specs = declared_arguments(rule_type.rule_class)
-    common = {name: specs.pop(name) for name in declared_arguments(Rule)}
+    common_specs = {name: specs.pop(name) for name in declared_arguments(Rule)}
     return (
         specs
         | dict(rule_type.arguments)
-        | {name: each for name, each in common.items() if name not in rule_type.exclude}
+        | {name: each for name, each in common_specs.items() if name not in rule_type.exclude}
     )
 
 
@@ -80,7 +80,7 @@ def layout_fields(type_name: str, specs: Mapping[str, Argument]) -> tuple[list[F
     layout = FORM_LAYOUTS.get(type_name, FormLayout(()))
     specs = {_FINAL_CAP if name == "to" else name: argument for name, argument in specs.items()}
     placed = {name for label in layout.main + layout.advanced for name in _SCOPE_FIELDS.get(label.name, [label.name])}
-    advanced_labels = (*layout.advanced, *(_default_label(name) for name in specs if name not in placed))
+    advanced_labels = (*layout.advanced, *(_make_default_label(name) for name in specs if name not in placed))
     main, advanced = (
         [_build_field(label, specs) for label in labels if label.name in specs or label.name in _SCOPE_FIELDS]
         for labels in (layout.main, advanced_labels)
@@ -90,10 +90,10 @@ def layout_fields(type_name: str, specs: Mapping[str, Argument]) -> tuple[list[F
 
 def build_test_fields(test: RuleTestCommand) -> list[FormField]:
     """Return the fields of a rule type's test form."""
-    return [_build_field(TEST_LABELS.get(name) or _default_label(name), test.arguments) for name in test.arguments]
+    return [_build_field(TEST_LABELS.get(name) or _make_default_label(name), test.arguments) for name in test.arguments]
 
 
-def _default_label(name: str) -> FieldLabel:
+def _make_default_label(name: str) -> FieldLabel:
     return FieldLabel(name, name.replace("_", " ").capitalize())
 
 

@@ -22,7 +22,7 @@ router = APIRouter()
 Id = Annotated[str, Query(max_length=1000)]
 
 
-def _return_url(request: Request, selection: MessageSelection) -> str:
+def _build_return_url(request: Request, selection: MessageSelection) -> str:
     if selection.ids:
         return link(request, "message", id=selection.ids[0])
     return link(request, "messages", {"query": selection.query, "outcome": selection.outcome})
@@ -42,7 +42,7 @@ async def _render_confirmation(
     return render_page(
         request, "confirm.html", await request.app.state.console.frame(), "messages",
         200 if error is None else error.status, headline=headline, sentences=rest, effect=effect,
-        button=button, back=_return_url(request, selection), action=f"?{request.url.query}",
+        button=button, back=_build_return_url(request, selection), action=f"?{request.url.query}",
         texts=texts, errors={} if field_error is None else {field_error.field: str(field_error)},
         offers_bounce=offers_bounce,
     )  # fmt: skip
@@ -66,7 +66,7 @@ async def cancel(request: Request, id: Id = "", query: str = "", outcome: str = 
     """Cancel the selected messages."""
     selection, bounce = MessageSelection((id,) if id else (), query, outcome), "bounce" in await request.form()
     effect = await request.app.state.console.cancel(selection, bounce=bounce, dry_run=False)
-    return redirect_with_flash(request, join_sentences(effect), None, _return_url(request, selection))
+    return redirect_with_flash(request, join_sentences(effect), None, _build_return_url(request, selection))
 
 
 @router.get("/messages/act/again", name="page:again")
@@ -88,7 +88,7 @@ async def send_again(request: Request, id: Id = "", query: str = "", outcome: st
         effect = await request.app.state.console.mail.resend(selection, dry_run=False)
     except FieldError as error:  # a consumer removed the message after the preview
         return await _render_confirmation(request, selection, None, error, "")
-    return redirect_with_flash(request, join_sentences(effect), None, _return_url(request, selection))
+    return redirect_with_flash(request, join_sentences(effect), None, _build_return_url(request, selection))
 
 
 @router.get("/messages/act/suppress", name="page:suppress_recipient")
@@ -121,5 +121,5 @@ async def _suppress(
     if dry_run:
         return await _render_confirmation(request, selection, effect, None, button, texts)
     return redirect_with_flash(
-        request, join_sentences(effect), partial(mail.undo, changed), _return_url(request, selection)
+        request, join_sentences(effect), partial(mail.undo, changed), _build_return_url(request, selection)
     )

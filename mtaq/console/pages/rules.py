@@ -138,19 +138,19 @@ async def render_rule_page(
         role=required_scope_for("POST", f"/{group}"),
         list_href=link(request, group, base_query),
         new_href=link(request, group, {**base_query, "new": "1"}),
-        columns=[*map(_column_label, columns), *map(_column_label, _note_columns(rule_type))],
-        rows=[_row(request, selection, columns, row) for row in listing.rows],
-        editor=None if texts is None else _editor_context(request, selection, texts, error_message),
-        tester=await _test_context(request, selection),
+        columns=[*map(_format_column_label, columns), *map(_format_column_label, _list_note_columns(rule_type))],
+        rows=[_build_rule_row(request, selection, columns, row) for row in listing.rows],
+        editor=None if texts is None else _build_editor_context(request, selection, texts, error_message),
+        tester=await _build_test_form_context(request, selection),
         panel=await build_status_panel(request, group),
     )
 
 
-def _column_label(name: str) -> str:
+def _format_column_label(name: str) -> str:
     return _COLUMN_LABELS.get(name) or name.replace("_", " ").replace("-", " ").capitalize()
 
 
-def _note_columns(rule_type: RuleType) -> list[str]:
+def _list_note_columns(rule_type: RuleType) -> list[str]:
     """Return the columns that follow the type-specific ones."""
     return [name for name in ("expires_at", "reason", "comment") if name in rule_arguments(rule_type)]
 
@@ -165,7 +165,9 @@ def _columns(listing: EntryList) -> list[str]:
     return sorted(columns, key=lambda name: name != "to")
 
 
-def _row(request: Request, selection: RulePageRequest, columns: Sequence[str], row: EntryRow) -> dict[str, Any]:
+def _build_rule_row(
+    request: Request, selection: RulePageRequest, columns: Sequence[str], row: EntryRow
+) -> dict[str, Any]:
     cells = [_format_column(selection.rule_type, name, row.cells.get(name, row.id)) for name in columns]
     notes = {
         "expires_at": "never" if row.expires_at is None else _format_cell(row.expires_at),
@@ -173,7 +175,7 @@ def _row(request: Request, selection: RulePageRequest, columns: Sequence[str], r
         "comment": row.cells.get("comment"),
     }
     return {
-        "cells": [*cells, *(notes[name] or "–" for name in _note_columns(selection.rule_type))],
+        "cells": [*cells, *(notes[name] or "–" for name in _list_note_columns(selection.rule_type))],
         "href": link(request, selection.group, {**selection.base_query, "edit": row.id}),
         "is_open": selection.edited is not None and row.id == selection.edited.id,
     }
@@ -195,7 +197,7 @@ def _format_cell(value: str | bool | datetime | None) -> str:
     return formatting.format_time(value, now=utc_now()) if isinstance(value, datetime) else str(value)
 
 
-def _editor_context(
+def _build_editor_context(
     request: Request, selection: RulePageRequest, texts: Mapping[str, str], error_message: str
 ) -> dict[str, Any]:
     """Return the editor's template context: its fields, a preview and the equivalent command."""
@@ -243,36 +245,39 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
         return [Chip(text=format_error(error), tone="lost")]
     new = format_rule_row(selection.rule_type, rule)
     existing = next((row for row in selection.listing.rows if row.id == new.id), None)
-    before = selection.edited or existing
+    previous_rule = selection.edited or existing
     sentences = []
-    if before is not None:
+    if previous_rule is not None:
         show = partial(_format_column, selection.rule_type)
         sentences = [
-            Chip(text=f"{_column_label(name)}: {show(name, value)} (was {show(name, before.cells.get(name))}).")
+            Chip(
+                text=f"{_format_column_label(name)}: {show(name, value)} "
+                f"(was {show(name, previous_rule.cells.get(name))})."
+            )
             for name, value in new.cells.items()
-            if name not in _COMMON_COLUMNS and value != before.cells.get(name)
+            if name not in _COMMON_COLUMNS and value != previous_rule.cells.get(name)
         ]
-        if not sentences and _differs(selection.rule_type, parsed, new, before):
+        if not sentences and _hidden_field_differs(selection.rule_type, parsed, new, previous_rule):
             sentences.append(Chip(text="Updates the rule."))
     if existing is not None and selection.edited is not None and existing.id != selection.edited.id:
         sentences.append(Chip(text="This replaces another rule with the same conditions.", tone="later"))
     elif existing is not None and selection.edited is None:
         sentences.append(Chip(text="This replaces an existing rule.", tone="later"))
-    if before is None or new.expires_at != before.expires_at:
-        end = "until removed" if new.expires_at is None else f"until {_format_cell(new.expires_at)} UTC"
-        sentences.append(Chip(text=f"Applies {end}."))
+    if previous_rule is None or new.expires_at != previous_rule.expires_at:
+        expiry_text = "until removed" if new.expires_at is None else f"until {_format_cell(new.expires_at)} UTC"
+        sentences.append(Chip(text=f"Applies {expiry_text}."))
     if not sentences:
         return [Chip(text="No changes.")]
     return [*sentences, *request.app.state.console.describe_affected_mail(selection.rule_type.name, rule)]
 
 
-def _differs(rule_type: RuleType, parsed: ParsedForm, new: EntryRow, before: EntryRow) -> bool:
+def _hidden_field_differs(rule_type: RuleType, parsed: ParsedForm, new: EntryRow, before: EntryRow) -> bool:
     """Return whether a field without a column, such as the reason or a password, has changed."""
     has_new_secret = any(parsed.values.get(name, MASK) != MASK for name in secret_fields(rule_type.rule_class))
     return has_new_secret or form_values(rule_type, new) != form_values(rule_type, before)
 
 
-async def _test_context(request: Request, selection: RulePageRequest) -> dict[str, Any] | None:
+async def _build_test_form_context(request: Request, selection: RulePageRequest) -> dict[str, Any] | None:
     """Return the test form's template context, with results if it was submitted."""
     test, query = selection.rule_type.test, request.query_params
     if test is None:
@@ -281,9 +286,11 @@ async def _test_context(request: Request, selection: RulePageRequest) -> dict[st
     parsed = parse_arguments(test.arguments, texts)
     rows = None
     if "test" in query and not parsed.errors:
-        why = {"why": True} if "why" in test.arguments else {}  # the console always explains the result
+        explain_option = {"why": True} if "why" in test.arguments else {}  # the console always explains the result
         try:
-            rows = await request.app.state.console.test_rule_values(selection.rule_type.name, parsed.values | why)
+            rows = await request.app.state.console.test_rule_values(
+                selection.rule_type.name, parsed.values | explain_option
+            )
         except ValueError as error:
             parsed.errors[""] = format_error(error)
     return {
@@ -291,7 +298,7 @@ async def _test_context(request: Request, selection: RulePageRequest) -> dict[st
         "fields": [field for field in build_test_fields(test) if field.name != "why"],
         "inputs": texts,
         "errors": parsed.errors if "test" in query else {},
-        "columns": [*map(_column_label, rows[0])] if rows else [],
+        "columns": [*map(_format_column_label, rows[0])] if rows else [],
         "rows": None
         if rows is None
         else [[_format_column(selection.rule_type, *cell) for cell in row.items()] for row in rows],

@@ -50,8 +50,8 @@ async def create_dkim(request: Request) -> Response:
         parsed.errors["algorithm"] = f"Expected one of {', '.join(get_args(Algorithm))}."
     if parsed.errors:
         return await _render_dkim_page(request, form, parsed.errors)
-    facts = parse_key_fields(await asyncio.to_thread(generate, algorithm))
-    key = rule_type.build_rule(parsed.values | facts, utc_now())
+    key_fields = parse_key_fields(await asyncio.to_thread(generate, algorithm))
+    key = rule_type.build_rule(parsed.values | key_fields, utc_now())
     if any(each.id == key.id for each in await console.keys()):
         error_message = f"The key {key.id} already exists. Choose another selector, or remove that key first."
         return await _render_dkim_page(request, form, {"selector": error_message})

@@ -44,11 +44,11 @@ async def now(request: Request, span: Span = "hour") -> HTMLResponse:
         now=answer,
         chart=charts.traffic_chart(answer.rates),
         stations=STAGE_LABELS,
-        spans=_period_links(request, span, "now"),
+        spans=_build_period_links(request, span, "now"),
     )
 
 
-def _period_links(request: Request, selected: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
+def _build_period_links(request: Request, selected: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
     """Return the chart's period selector as (label, URL, is selected) tuples."""
     names: dict[Span, str] = {"hour": "Hour", "day": "Day"}
     return [
@@ -121,7 +121,7 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
         "sites",
         site=answer,
         chart=charts.site_traffic_chart(answer.rates),
-        spans=_period_links(request, span, "site", site=site),
+        spans=_build_period_links(request, span, "site", site=site),
         hour=_format_hour_figures(answer.hour),
         durations=PAUSE_DURATIONS,
         pauses=[_describe_pause(row) for row in answer.pauses],

@@ -112,7 +112,7 @@ MENU: tuple[tuple[str, tuple[MenuEntry, ...]], ...] = (
 )
 """The main menu. Users restricted to some domains see only the pages that they can access."""
 
-_TABS = {"now": "Dashboard", "sites": "Sites", "messages": "Search", "tail": "Tail"}
+_TAB_TITLES = {"now": "Dashboard", "sites": "Sites", "messages": "Search", "tail": "Tail"}
 
 
 @cache
@@ -148,7 +148,7 @@ def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, A
         (
             group,
             [
-                _menu_item_context(request, item, frame, menu_key)
+                _build_menu_item_context(request, item, frame, menu_key)
                 for item in items
                 if _is_accessible(request, item, frame)
             ],
@@ -162,7 +162,7 @@ def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, A
         "name": frame.node,
         "summary": frame.summary,
         "menu": [(group, entries) for group, entries in menu if entries],
-        "tabs": [entry | {"name": _TABS[entry["key"]]} for entry in menu[0][1] if entry["key"] in _TABS],
+        "tabs": [entry | {"name": _TAB_TITLES[entry["key"]]} for entry in menu[0][1] if entry["key"] in _TAB_TITLES],
         "user": f"{frame.user or 'Authentication disabled'} ({_ROLE_LABELS[frame.role]}{_format_domains(frame)})",
         "role": frame.role,
         "login": frame.user,
@@ -197,7 +197,7 @@ def _format_domains(frame: Frame) -> str:
 _ROLE_LABELS = {"view": "read-only", "operate": "operator", "admin": "full access"}
 
 
-def _menu_item_context(request: Request, item: MenuEntry, frame: Frame, menu_key: str) -> dict[str, Any]:
+def _build_menu_item_context(request: Request, item: MenuEntry, frame: Frame, menu_key: str) -> dict[str, Any]:
     return {
         "key": item.key,
         "name": item.name,
@@ -221,7 +221,7 @@ def render_page(
         allowed = _ROLES.index(frame.role) >= _ROLES.index(role)
         return Markup("") if allowed else Markup(' disabled title="Requires the {} role"').format(role)
 
-    common = {
+    common_context = {
         "layout": layout_context(request, frame, menu_key),
         "url": url,
         "may": may,
@@ -234,7 +234,7 @@ def render_page(
         "query": "",
         "searched": "",
     }
-    return HTMLResponse(TEMPLATES.get_template(template).render(common | values), status_code=status)
+    return HTMLResponse(TEMPLATES.get_template(template).render(common_context | values), status_code=status)
 
 
 _ROLES = ("view", "operate", "admin")

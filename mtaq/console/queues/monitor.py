@@ -75,8 +75,8 @@ class QueueMonitor:
         """Return the change in a queue's depth over the last *seconds*, or ``None`` if unknown."""
         if not self._samples or self._samples[0][0] > time.time() - seconds / 2:
             return None
-        before = min(self._samples, key=lambda sample: abs(sample[0] - (self._samples[-1][0] - seconds)))
-        return self._samples[-1][1].get(name, 0) - before[1].get(name, 0)
+        baseline_sample = min(self._samples, key=lambda sample: abs(sample[0] - (self._samples[-1][0] - seconds)))
+        return self._samples[-1][1].get(name, 0) - baseline_sample[1].get(name, 0)
 
     def trend(self, name: str, minutes: int = _HISTORY_MINUTES) -> list[int | None]:
         """Return a queue's depth for each of the last *minutes*."""

@@ -38,7 +38,7 @@ def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> Qu
             rows.append(_build_delayed_row(state, depth, now))
     order = ("inbox", "outbox", "waiting", "results", "other", "dead")
     rows.sort(key=lambda row: order.index(row.role))
-    return QueueList(headline=_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead)
+    return QueueList(headline=_build_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead)
 
 
 def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:
@@ -47,9 +47,9 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
     in_rate = inbox_in_rate(state, now) if name == names.rabbitmq_inbox and role == "inbox" else None
     if role == "results" and state.traffic.since:
         in_rate = total.total("delivered", now, 60) + total.total("failed", now, 60)
-    out = out_rate(state, name, in_rate)
+    outgoing_rate = out_rate(state, name, in_rate)
     if role == "outbox" and state.traffic.since:
-        out = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
+        outgoing_rate = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
     ready = None if depth is None else depth.ready
     tone: Tone = "plain"
     if role == "dead" and ready:
@@ -57,7 +57,7 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
     elif ready and depth is not None and not depth.consumers:
         tone, note = "lost" if role in ("inbox", "outbox") else "later", "No consumers"
     return QueueAnswer(
-        name=name, role=role, note=note, messages=ready, in_per_minute=in_rate, out_per_minute=out,
+        name=name, role=role, note=note, messages=ready, in_per_minute=in_rate, out_per_minute=outgoing_rate,
         oldest_s=inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
     )  # fmt: skip
@@ -78,7 +78,7 @@ def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
 
 def _build_delayed_row(state: ConsoleState, depth: QueueDepth | None, now: int) -> QueueAnswer:
     """Combine the outbox's delay queues into one row."""
-    oldest = min((each.oldest_at for each in state.history.digest.sites.values() if each.total), default=None)
+    oldest = min((site.oldest_at for site in state.history.digest.sites.values() if site.total), default=None)
     number = count_delayed_messages(state)
     return QueueAnswer(
         name=f"{state.settings.queues.rabbitmq_outbox}, waiting", role="waiting", note="Retried automatically",
@@ -88,7 +88,7 @@ def _build_delayed_row(state: ConsoleState, depth: QueueDepth | None, now: int) 
     )  # fmt: skip
 
 
-def _headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
+def _build_headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
     if not rows:
         return Headline(text=f"{state.broker_name()} is unavailable.", more=state.queues.last_error, tone="lost")
     number = count_delayed_messages(state) or 0

@@ -52,12 +52,12 @@ async def read_queue(
         await state.queues.broker.scan(name, collect, delayed=delayed, limit=limit)
     option = " --delayed" if delayed else ""
     return QueueMessages(
-        queue=name, headline=_headline(name, len(messages), depth, delayed=delayed), messages=messages,
+        queue=name, headline=_build_headline(name, len(messages), depth, delayed=delayed), messages=messages,
         command=f"mtaq queue peek {name} --limit {limit}{option}",
     )  # fmt: skip
 
 
-def _headline(name: str, shown_count: int, depth: QueueDepth | None, *, delayed: bool) -> Headline:
+def _build_headline(name: str, shown_count: int, depth: QueueDepth | None, *, delayed: bool) -> Headline:
     total = 0 if depth is None else sum(depth.delayed.values()) if delayed else depth.ready
     label = f"{name} (delayed)" if delayed else name
     if not shown_count:

@@ -59,7 +59,7 @@ class RuleService:
         return EntryList(
             kind=type_name,
             verb=rule_type.command,
-            headline=Headline(text=_headline(rule_type, len(rules))),
+            headline=Headline(text=_format_headline(rule_type, len(rules))),
             rows=[format_rule_row(rule_type, rule) for rule in rules],
             fields=list_input_fields(rule_type),
             test=None if rule_type.test is None else [_build_field(*each) for each in rule_type.test.arguments.items()],
@@ -131,7 +131,7 @@ class RuleService:
         return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
 
 
-def _headline(rule_type: RuleType, number: int) -> str:
+def _format_headline(rule_type: RuleType, number: int) -> str:
     if not number:
         return f"{rule_type.empty_text[0].upper()}{rule_type.empty_text[1:]}."
     return f"{spell_count(number, rule_noun(rule_type.name))} {'is' if number == 1 else 'are'} active."
@@ -178,11 +178,11 @@ def _flatten(values: dict[str, Any]) -> dict[str, Any]:
 def list_input_fields(rule_type: RuleType) -> list[EntryField]:
     """Return the input fields of a rule type, with the common fields last."""
     arguments = declared_arguments(rule_type.rule_class)
-    common = {name: arguments.pop(name) for name in declared_arguments(Rule)}
+    common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
     all_arguments = (
         arguments
         | dict(rule_type.arguments)
-        | {name: each for name, each in common.items() if name not in rule_type.exclude}
+        | {name: each for name, each in common_arguments.items() if name not in rule_type.exclude}
     )
     return [_build_field(name, each) for name, each in all_arguments.items()]
 

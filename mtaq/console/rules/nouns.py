@@ -5,7 +5,7 @@ from __future__ import annotations
 from mtaq.state.rules import RULE_TYPES
 
 #: The types that have no ``singular_name``. Suppressions are not a rule type, but appear in the audit log.
-_NOUNS = {
+_RULE_TYPE_NOUNS = {
     "blocks": "block",
     "local_addresses": "local address",
     "sources": "EHLO name",
@@ -16,4 +16,4 @@ _NOUNS = {
 def rule_noun(type_name: str) -> str:
     """Return the singular noun for a rule of the type *type_name*."""
     rule_type = RULE_TYPES.get(type_name)
-    return _NOUNS.get(type_name) or (rule_type.singular_name if rule_type else "") or "rule"
+    return _RULE_TYPE_NOUNS.get(type_name) or (rule_type.singular_name if rule_type else "") or "rule"

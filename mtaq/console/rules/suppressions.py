@@ -54,9 +54,9 @@ class SuppressionService:
             is_last = bool(address) or len(entries) <= PAGE_SIZE
             entries, total = entries[: None if address else PAGE_SIZE], store.count(now)
             return SuppressionList(
-                headline=Headline(text=_headline(search_address, len(entries), total)),
+                headline=Headline(text=_format_headline(search_address, len(entries), total)),
                 total=total,
-                rows=[*map(_row, entries)],
+                rows=[*map(_build_suppression_row, entries)],
                 next=None if is_last else _encode_cursor(entries[-1]),
             )
 
@@ -112,7 +112,7 @@ def _open(address: str) -> Iterator[Database]:
         yield database
 
 
-def _headline(search_address: str, match_count: int, total: int) -> str:
+def _format_headline(search_address: str, match_count: int, total: int) -> str:
     if not total:
         return "The suppression list is empty."
     if search_address:
@@ -120,7 +120,7 @@ def _headline(search_address: str, match_count: int, total: int) -> str:
     return f"{spell_count(total, 'entry', 'entries')} in the suppression list."
 
 
-def _row(entry: Suppression) -> SuppressionRow:
+def _build_suppression_row(entry: Suppression) -> SuppressionRow:
     return SuppressionRow(
         pattern=entry.pattern, sender_domain=format_sender(entry.sender_domain), tag=entry.tag, reason=entry.reason,
         expires_at=entry.expires_at, created_at=entry.created_at,

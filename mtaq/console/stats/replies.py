@@ -98,8 +98,8 @@ class ReplyStats:
         self._slot = slot
         for site, site_replies in list(self._sites.items()):
             for key, counts in list(site_replies.items()):
-                for each in expired_slots:
-                    counts[each % SLOTS] = 0
+                for expired_slot in expired_slots:
+                    counts[expired_slot % SLOTS] = 0
                 if not any(counts):
                     del site_replies[key]
             if not site_replies:

@@ -13,12 +13,12 @@ from mtaq.console.stats import report_counts
 #: Rows per report; those with the most messages come first.
 MAX_REPORT_ROWS = 500
 
-_FAILURES = """
+_FAILURES_SQL = """
 SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name, code, enhanced, answer AS said,
   sum(iif(hour >= ?2, number, 0)) AS today, sum(iif(hour < ?2, number, 0)) / ?3 AS before
 FROM site_failures WHERE hour >= ?1 GROUP BY site, code, enhanced, answer ORDER BY today DESC, before DESC LIMIT ?4
 """
-_SITES = """
+_SITES_SQL = """
 SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name,
   sum(iif(hour >= ?2, delivered, 0)) AS delivered, sum(iif(hour >= ?2, failed, 0)) AS failed,
   sum(iif(hour < ?2, delivered, 0)) / ?3 AS delivered_before, sum(iif(hour < ?2, failed, 0)) / ?3 AS failed_before
@@ -30,7 +30,7 @@ _SUMS = "SELECT sum(delivered) AS delivered, sum(failed) AS failed FROM site_hou
 def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Report permanent failures by site and reply."""
     window = index.report_window(now.timestamp())
-    rows = index.query(_FAILURES, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
+    rows = index.query(_FAILURES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
     failed = index.query(_SUMS, (window.day_start,))[0]["failed"] or 0
     text = (
         f"{spell_count(failed, 'message')} failed in the last 24 hours."
@@ -51,7 +51,7 @@ def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
 def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Report delivered and failed messages by site."""
     window = index.report_window(now.timestamp())
-    rows = index.query(_SITES, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
+    rows = index.query(_SITES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
     sums = index.query(_SUMS, (window.day_start,))[0]
     delivered, total = sums["delivered"] or 0, (sums["delivered"] or 0) + (sums["failed"] or 0)
     text = (

@@ -81,11 +81,11 @@ class TimeSeriesCounters:
 
     def total(self, name: str, now: int, seconds: int) -> int:
         """Return the total of *name* over the last *seconds*."""
-        return self._ring_for(seconds).total(self._column[name], now, seconds)
+        return self._select_ring(seconds).total(self._column[name], now, seconds)
 
     def total_until_now(self, name: str, now: int, seconds: int) -> int:
         """Like ``total``, but including the current, incomplete bucket."""
-        ring, column = self._ring_for(seconds), self._column[name]
+        ring, column = self._select_ring(seconds), self._column[name]
         return ring.total(column, now, seconds) + ring.current(column)
 
     def series(self, name: str, now: int, seconds: int, step_s: int) -> list[int]:
@@ -101,5 +101,5 @@ class TimeSeriesCounters:
             else values
         )
 
-    def _ring_for(self, seconds: int) -> RingBuffer:
+    def _select_ring(self, seconds: int) -> RingBuffer:
         return next((ring for ring in self.rings if ring.steps * ring.step_s > seconds), self.rings[-1])

@@ -56,11 +56,13 @@ def abbreviate_hosts(site: str) -> str:
     hosts = _hosts(site)
     if len(hosts) == 1:
         return hosts[0]
-    common = _common_suffix([host.split(".")[::-1] for host in hosts])
-    return f"*.{'.'.join(reversed(common))}" if len(common) > 1 else f"{hosts[0]} and {len(hosts) - 1} more"
+    common_labels = _find_common_suffix([host.split(".")[::-1] for host in hosts])
+    return (
+        f"*.{'.'.join(reversed(common_labels))}" if len(common_labels) > 1 else f"{hosts[0]} and {len(hosts) - 1} more"
+    )
 
 
-def _common_suffix(names: Sequence[Sequence[str]]) -> list[str]:
+def _find_common_suffix(names: Sequence[Sequence[str]]) -> list[str]:
     suffix = []
     for labels in zip(*names, strict=False):
         if len(set(labels)) > 1:

@@ -79,11 +79,11 @@ def _build_row(state: ConsoleState, site: str, backlog: SiteBacklog | None, now:
         first_try=ratio(counts, "first_delivered", "first", now, HOUR_S),
         waiting=0 if backlog is None else backlog.total,
         oldest_s=None if backlog is None else int(now - backlog.oldest_at),
-        holds=_main_delay_cause(state, site, backlog),
+        holds=_find_main_delay_cause(state, site, backlog),
     )  # fmt: skip
 
 
-def _main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog | None) -> Chip | None:
+def _find_main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog | None) -> Chip | None:
     """Return the most common reason that a site's mail is waiting."""
     if backlog is None or not backlog.total:
         return None
@@ -149,7 +149,7 @@ def build_site_details(
     hour = {name: float(counts.total_until_now(name, now, HOUR_S)) for name in ("delivered", "deferred", "failed")}
     figures: dict[str, float | None] = {**(dict.fromkeys(hour) if is_untracked else hour), "first_try": row.first_try}
     return SiteAnswer(
-        headline=_headline(state, row, backlog, figures, limits, now, is_paused=bool(pauses)),
+        headline=_build_headline(state, row, backlog, figures, limits, now, is_paused=bool(pauses)),
         row=row,
         rates=build_rates(counts, state, now, ("delivered", "deferred", "failed", "held"), span, site),
         hour=figures,
@@ -160,7 +160,7 @@ def build_site_details(
     )
 
 
-def _headline(
+def _build_headline(
     state: ConsoleState,
     row: SiteRow,
     backlog: SiteBacklog | None,
@@ -224,7 +224,7 @@ def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, fl
     names = {getattr(rule, "ip", ""): getattr(rule, "ehlo_name", "") for rule in state.rules.get("sources", ())}
     rows = []
     for source, counts in state.traffic.counts_by_source(site).items():
-        rejected_at = _last_rejected_at(state, site, source)
+        rejected_at = _find_last_rejection_time(state, site, source)
         rows.append(
             SiteSource(
                 source=source, name=names.get(source, ""), connections=None,
@@ -237,7 +237,7 @@ def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, fl
     return sorted(rows, key=lambda each: (-each.per_minute, each.source))
 
 
-def _last_rejected_at(state: ConsoleState, site: str, source: str) -> datetime | None:
+def _find_last_rejection_time(state: ConsoleState, site: str, source: str) -> datetime | None:
     """Return when *site* last rejected a session from *source*, if that was logged recently."""
     for note in reversed(state.traffic.events):
         fields = note.fields

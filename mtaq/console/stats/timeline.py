@@ -69,15 +69,17 @@ class Timeline:
     def add_rule_changes(self, rules: _RulesByType, now: float) -> None:
         """Record how *rules* differ from the last call. Automatic rules are skipped; they have log events."""
         for type_name, labels in _RULE_LABELS.items():
-            before = {rule.id: rule for rule in self._rules.get(type_name, ()) if not rule.automatic}
+            previous_rules = {rule.id: rule for rule in self._rules.get(type_name, ()) if not rule.automatic}
             after = {rule.id: rule for rule in rules.get(type_name, ()) if not rule.automatic}
             for id, rule in after.items():
                 at = rule.created_at.timestamp()
-                if (id not in before or before[id].created_at != rule.created_at) and now - at < DAY_S:
-                    self._add(at, labels[id in before], rule)
-            for id in before.keys() - after.keys():
-                expires_at = before[id].expires_at
-                self._add(now if expires_at is None else min(now, expires_at.timestamp()), labels[2], before[id])
+                if (id not in previous_rules or previous_rules[id].created_at != rule.created_at) and now - at < DAY_S:
+                    self._add(at, labels[id in previous_rules], rule)
+            for id in previous_rules.keys() - after.keys():
+                expires_at = previous_rules[id].expires_at
+                self._add(
+                    now if expires_at is None else min(now, expires_at.timestamp()), labels[2], previous_rules[id]
+                )
         self._rules = rules
 
     def _add(self, at: float, prefix: str, rule: Any) -> None:

@@ -127,7 +127,7 @@ class _TopCounters(Generic[K]):
         if not candidates:
             return
         quietest_keys = sorted(
-            (self._recent_attempts(key, now), position, key) for position, key in enumerate(self.counts)
+            (self._count_recent_attempts(key, now), position, key) for position, key in enumerate(self.counts)
         )
         for (number, _, key), (candidate, candidate_count) in zip(
             quietest_keys, candidates.most_common(self._capacity // 4), strict=False
@@ -137,7 +137,7 @@ class _TopCounters(Generic[K]):
             del self.counts[key]
             self.counts[candidate] = TimeSeriesCounters(SITE_COUNTERS, self._rings)
 
-    def _recent_attempts(self, key: K, now: int) -> int:
+    def _count_recent_attempts(self, key: K, now: int) -> int:
         """Return the number of attempts for *key* in the last hour, including the current minute."""
         counts = self.counts[key]
         return sum(counts.total(name, now + 60, HOUR_S) for name in ("delivered", "deferred", "failed"))

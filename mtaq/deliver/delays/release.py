@@ -62,11 +62,11 @@ class ReleasePolicy:
 
     def poll_changes(self) -> bool:
         """Return whether a rule change or expiry since the last call may have released mail."""
-        before, self._snapshot = self._snapshot, self._snapshot_rules()
-        return any(_is_relaxed(rule, self._snapshot.get(id)) for id, rule in before.items()) or any(
+        previous_snapshot, self._snapshot = self._snapshot, self._snapshot_rules()
+        return any(_is_relaxed(rule, self._snapshot.get(id)) for id, rule in previous_snapshot.items()) or any(
             not rule.automatic and isinstance(rule, Throttle)  # a more specific throttle may allow more
             for id, rule in self._snapshot.items()
-            if id not in before
+            if id not in previous_snapshot
         )
 
     def next_expiry(self) -> datetime | None:
@@ -103,13 +103,13 @@ class ReleasePolicy:
             if check_cancelled(self.rules, decode_outbox(mail.raw.body), None if parked is None else parked.seen_at):
                 return True  # delivery publishes its result
         if mail.cause == "throttle":
-            return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._reservation_keys(mail)
+            return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._list_reservation_keys(mail)
         if mail.cause == "pause":
             return not self._is_paused(mail)
         return mail.cause == "warm-up" and not self._is_daily_cap_reached(mail)
 
-    def _reservation_keys(self, mail: QueuedMail) -> list[str]:
-        candidates = possible_limits(self.rules, self._delivery_path(mail), self._options)
+    def _list_reservation_keys(self, mail: QueuedMail) -> list[str]:
+        candidates = possible_limits(self.rules, self._get_delivery_path(mail), self._options)
         return [PathLimiter(limits, None, self._counters).reservation_key.hex() for limits in candidates]
 
     def _is_paused(self, mail: QueuedMail) -> bool:
@@ -123,10 +123,10 @@ class ReleasePolicy:
         )
 
     def _is_daily_cap_reached(self, mail: QueuedMail) -> bool:
-        daily = daily_cap(self.rules, self._delivery_path(mail), today=self._clock().date())
+        daily = daily_cap(self.rules, self._get_delivery_path(mail), today=self._clock().date())
         return daily is not None and self._counters.daily_counts.count(daily.counter) >= daily.messages
 
-    def _delivery_path(self, mail: QueuedMail) -> DeliveryPath:
+    def _get_delivery_path(self, mail: QueuedMail) -> DeliveryPath:
         return DeliveryPath(domain=mail.domain, site=mail.site or None, source=mail.source)
 
 

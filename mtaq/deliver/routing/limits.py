@@ -12,17 +12,17 @@ from mtaq.state.rules.route import RouteRule, default_route
 from mtaq.state.rules.throttle import EffectiveLimits, PresetThrottle, build_preset, limits_with_preset, mailbox_preset
 from mtaq.state.scopes import DeliveryPath
 
-_DEFAULTS = DeliverOptions()
+_DEFAULT_OPTIONS = DeliverOptions()
 
 
 def route_limits(rules: LiveRules, path: DeliveryPath, route: Route, options: DeliverOptions) -> EffectiveLimits:
     """Return the effective limits for *path*. Throttles and changed configuration keys override the preset."""
-    preset = _smarthost_preset(route) if route.is_smarthost else mailbox_preset(route.site)
+    preset = _find_smarthost_preset(route) if route.is_smarthost else mailbox_preset(route.site)
     if preset is not None:
-        preset = _without_limits(
+        preset = _clear_limits(
             preset,
-            connections=options.delivery_connections_per_site != _DEFAULTS.delivery_connections_per_site,
-            messages=options.delivery_messages_per_connection != _DEFAULTS.delivery_messages_per_connection,
+            connections=options.delivery_connections_per_site != _DEFAULT_OPTIONS.delivery_connections_per_site,
+            messages=options.delivery_messages_per_connection != _DEFAULT_OPTIONS.delivery_messages_per_connection,
         )
     return limits_with_preset(rules, path, preset)
 
@@ -35,18 +35,18 @@ def possible_limits(rules: LiveRules, path: DeliveryPath, options: DeliverOption
     return [route_limits(rules, path, route, options) for route in routes]
 
 
-def _smarthost_preset(route: Route) -> PresetThrottle | None:
+def _find_smarthost_preset(route: Route) -> PresetThrottle | None:
     if route.provider is None:
         return None
-    return _account_preset(route.provider, route.site, "" if route.credentials is None else route.credentials.user)
+    return _make_account_preset(route.provider, route.site, "" if route.credentials is None else route.credentials.user)
 
 
 @lru_cache(maxsize=1024)
-def _account_preset(provider: str, site: str, user: str) -> PresetThrottle:
+def _make_account_preset(provider: str, site: str, user: str) -> PresetThrottle:
     return build_preset(provider, smarthost_providers()[provider].limits, account=f"{site} {user.lower()}")
 
 
 @lru_cache(maxsize=1024)
-def _without_limits(preset: PresetThrottle, *, connections: bool, messages: bool) -> PresetThrottle:
+def _clear_limits(preset: PresetThrottle, *, connections: bool, messages: bool) -> PresetThrottle:
     unset = {"connections": connections, "messages_per_connection": messages}
     return preset.without(*(name for name, is_configured in unset.items() if is_configured))

@@ -145,7 +145,7 @@ class TokenSource:
         words = "".join(char if char.isprintable() else " " for char in reason[:MAX_ERROR_CHARS]).split()
         text = " ".join(
             "***"
-            if any(contains_fragment(word, form) for each in secrets for form in _encoded_variants(each))
+            if any(contains_fragment(word, form) for each in secrets for form in _list_encoded_variants(each))
             else word
             for word in words
         )
@@ -153,7 +153,7 @@ class TokenSource:
         return TokenError(f"cannot get an OAuth2 token from {host}: {text}", is_rejection=is_rejection)
 
 
-def _encoded_variants(secret: str) -> set[str]:
+def _list_encoded_variants(secret: str) -> set[str]:
     """Return the forms in which an endpoint may echo *secret* within one word."""
     return {*secret.split(), quote_plus(secret)}
 

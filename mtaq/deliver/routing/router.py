@@ -178,7 +178,7 @@ class Router:
             OutOfFiles: No file descriptor is available for the query.
         """
         if smarthost is not None:
-            return _message_route(smarthost)
+            return _build_message_route(smarthost)
         rule = rule or self.default_rule
         if not rule.direct:
             return self._get_smarthost_route(rule)
@@ -190,7 +190,7 @@ class Router:
             return Route(address, (MxHost(0, address),), options.delivery_port, security=security)
         override = dns_override(self._rules, domain)
         if override is not None:
-            return _override_route(override, options.delivery_port, security)
+            return _build_override_route(override, options.delivery_port, security)
         hosts = await self._lookup_mx(domain)
         return Route(",".join(sorted(host.name for host in hosts)), hosts, options.delivery_port, security=security)
 
@@ -205,14 +205,16 @@ class Router:
             hosts = await self._resolver.resolve_mx(a_label_domain(domain))
         except NoSuchDomain as error:
             if error.null_mx:
-                raise HostFailure(_dns_error(556, "5.1.10", f"{domain} does not accept mail (null MX)")) from error
-            raise HostFailure(_dns_error(550, "5.1.2", str(error))) from error
+                raise HostFailure(
+                    _make_dns_error_result(556, "5.1.10", f"{domain} does not accept mail (null MX)")
+                ) from error
+            raise HostFailure(_make_dns_error_result(550, "5.1.2", str(error))) from error
         except OutOfFiles:
             raise
         except ResolverTimeout as error:
-            raise HostFailure(_dns_timeout(str(error))) from error
+            raise HostFailure(_make_dns_timeout_result(str(error))) from error
         except ValueError as error:
-            raise HostFailure(_dns_error(550, "5.1.2", f"{domain}: {error}")) from error
+            raise HostFailure(_make_dns_error_result(550, "5.1.2", f"{domain}: {error}")) from error
         return _normalize_preferences(hosts)
 
     async def resolve_targets(self, route: Route) -> list[Target]:
@@ -242,13 +244,15 @@ class Router:
                 timeout_error = error
         if not resolved:
             if timeout_error is not None:
-                raise HostFailure(_dns_timeout(str(timeout_error)))
+                raise HostFailure(_make_dns_timeout_result(str(timeout_error)))
             if route.is_configured:
                 text = f"the configured host {route.site} does not resolve to an IP address"
                 raise HostFailure(
                     AttemptResult(state="dns", result="error", code=451, status="4.4.4", description=text)
                 )
-            raise HostFailure(_dns_error(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}"))
+            raise HostFailure(
+                _make_dns_error_result(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}")
+            )
         if not route.is_configured and not self.options.delivery_allow_private:
             resolved = self._filter_allowed(route, resolved, all_resolved=timeout_error is None)
         return self._order_targets(route, resolved)
@@ -261,7 +265,9 @@ class Router:
         if own_preferences:
             resolved = [(host, addresses) for host, addresses in resolved if host.preference < min(own_preferences)]
             if not resolved and all_resolved:
-                raise HostFailure(_dns_error(554, "5.4.6", f"mail for {route.site} loops back to this host"))
+                raise HostFailure(
+                    _make_dns_error_result(554, "5.4.6", f"mail for {route.site} loops back to this host")
+                )
         is_private = self._network.is_private
         allowed: list[_ResolvedHost] = [
             (host, [ip for ip in addresses if not is_private(ip)]) for host, addresses in resolved
@@ -269,8 +275,10 @@ class Router:
         if any(addresses for _, addresses in allowed):
             return allowed
         if not all_resolved:
-            raise HostFailure(_dns_timeout(f"DNS lookup timed out for some MX hosts of {route.site}"))
-        raise HostFailure(_dns_error(550, "5.4.4", f"the MX hosts of {route.site} have only private addresses"))
+            raise HostFailure(_make_dns_timeout_result(f"DNS lookup timed out for some MX hosts of {route.site}"))
+        raise HostFailure(
+            _make_dns_error_result(550, "5.4.4", f"the MX hosts of {route.site} have only private addresses")
+        )
 
     def _order_targets(self, route: Route, resolved: list[_ResolvedHost]) -> list[Target]:
         targets = []
@@ -292,7 +300,7 @@ def _normalize_preferences(hosts: Sequence[MxHost]) -> tuple[MxHost, ...]:
     return tuple(host._replace(preference=ranks[host.preference]) for host in ordered)
 
 
-def _override_route(override: DnsOverride, port: int, security: Security | None) -> Route:
+def _build_override_route(override: DnsOverride, port: int, security: Security | None) -> Route:
     numbered = enumerate(override.hosts)
     hosts = tuple(MxHost(preference, host.host, host.port) for preference, host in numbered)
     site = ",".join(sorted({f"{host.name}:{host.port}" if host.port else host.name for host in hosts}))
@@ -321,7 +329,7 @@ def build_smarthost_route(rule: RouteRule) -> Route:
     )
 
 
-def _message_route(smarthost: Smarthost) -> Route:
+def _build_message_route(smarthost: Smarthost) -> Route:
     credentials = None
     if smarthost.username is not None and smarthost.password is not None:
         credentials = SmarthostCredentials(smarthost.username, smarthost.password)
@@ -346,9 +354,9 @@ def is_ip(text: str) -> bool:
     return True
 
 
-def _dns_error(code: int, status: str, description: str) -> AttemptResult:
+def _make_dns_error_result(code: int, status: str, description: str) -> AttemptResult:
     return AttemptResult(state="dns", result="error", code=code, status=status, description=description, final=True)
 
 
-def _dns_timeout(description: str) -> AttemptResult:
+def _make_dns_timeout_result(description: str) -> AttemptResult:
     return AttemptResult(state="dns", result="timeout", code=451, status="4.4.3", description=description)

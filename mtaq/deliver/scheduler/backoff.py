@@ -36,7 +36,7 @@ EARLY_RETRY_S: dict[Overload, int] = {"concurrency": 2, "rate": 5}
 
 BACKOFFS = counter("mtaq_delivery_backoffs", "Times that a reply lowered a site's connection limit.", ("reason",))
 
-_CONCURRENCY = re.compile(
+_CONCURRENCY_REPLY_PATTERN = re.compile(
     r"(?:too many|concurrent|simultaneous|parallel|maximum|max\.?)(?: \w+){0,3} (?:connection|session)s"
     r"|(?:connection|session|thread|concurrency) (?:count )?limit",
     re.IGNORECASE,
@@ -57,7 +57,9 @@ def classify_overload(result: AttemptResult) -> Overload | None:
     detail = (result.status or "").partition(".")[2]
     if detail == "5.3" or _OTHER_LIMIT.search(result.description):
         return None
-    if (result.code, detail) == (432, "3.2") or _CONCURRENCY.search(result.description):  # 432: Microsoft 365
+    if (result.code, detail) == (432, "3.2") or _CONCURRENCY_REPLY_PATTERN.search(
+        result.description
+    ):  # 432: Microsoft 365
         return "concurrency"
     if result.status == "5.4.5":  # Gmail's daily limit
         return None
@@ -108,10 +110,10 @@ class ConnectionBackoff:
         """
         for result in results:
             if not result.stale and (overload := classify_overload(result)) is not None:
-                return self._lower(queue, overload, result)
+                return self._lower_limit(queue, overload, result)
         return 0
 
-    def _lower(self, queue: ReadyQueue, overload: Overload, result: AttemptResult) -> int:
+    def _lower_limit(self, queue: ReadyQueue, overload: Overload, result: AttemptResult) -> int:
         self.refresh(queue)
         connections = len(queue.connections) + queue.opening
         if not _shares_group(queue):

@@ -51,7 +51,7 @@ class Combiner:
             return False
         leader = queue.leaders.get(key)
         if leader is not None and self._can_follow(queue, leader, job, max_recipients):
-            self._follow(queue, leader, job, max_recipients)
+            self._follow_leader(queue, leader, job, max_recipients)
             return True
         queue.leaders[key] = job
         is_repeat = _note_repeat(queue, job, key)
@@ -78,7 +78,7 @@ class Combiner:
             and can_combine(job.transaction, [member.transaction for member in leader.members])
         )
 
-    def _follow(self, queue: ReadyQueue, leader: Job, job: Job, max_recipients: int) -> None:
+    def _follow_leader(self, queue: ReadyQueue, leader: Job, job: Job, max_recipients: int) -> None:
         lingering = self._lingering.get(leader)
         if lingering is None:
             queue.jobs.add_follower(leader, job)

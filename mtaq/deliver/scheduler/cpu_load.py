@@ -14,17 +14,17 @@ class CpuMonitor:
 
     def __init__(self) -> None:
         """Start measuring the calling thread; later calls must come from the same thread."""
-        self._demand_s, self._sampled_at = _cpu_demand_s(), time.monotonic()
+        self._demand_s, self._sampled_at = _measure_cpu_demand_s(), time.monotonic()
 
     def utilization(self) -> float:
         """Return the utilization since the last call; close to 1 means CPU-bound."""
-        demand_s, now = _cpu_demand_s(), time.monotonic()
+        demand_s, now = _measure_cpu_demand_s(), time.monotonic()
         fraction = (demand_s - self._demand_s) / max(now - self._sampled_at, 1e-6)
         self._demand_s, self._sampled_at = demand_s, now
         return fraction
 
 
-def _cpu_demand_s() -> float:
+def _measure_cpu_demand_s() -> float:
     try:
         running_ns, waiting_ns, _ = _SCHEDSTAT_PATH.read_text("ascii").split()
     except (OSError, ValueError):  # no schedstat on this system, so run queue time is unknown

@@ -55,7 +55,7 @@ class PathLimiter:
         limits, counters, now = self.limits, self.counters, self.counters.now()
         volume, key = limits.bytes_per_minute, b""
         if _is_active(volume):
-            key = _rate_key("spread", volume)  # spread the bytes over the minute to avoid a burst
+            key = _make_rate_key("spread", volume)  # spread the bytes over the minute to avoid a burst
             wait_s = max(
                 counters.volumes.peek(volume.counter, limit=int(volume.amount), count=size_bytes, now=now),
                 counters.rates.peek(key, now=now),
@@ -118,9 +118,9 @@ class PathLimiter:
         rate, volume = limits.messages_per_minute, limits.bytes_per_minute
         if _is_active(rate):
             burst_s = (self.burst - 1) * MINUTE_S / rate.amount
-            wait_s = rates.peek(_rate_key("messages", rate), now=now) - burst_s
+            wait_s = rates.peek(_make_rate_key("messages", rate), now=now) - burst_s
         if _is_active(volume):
-            wait_s = max(wait_s, rates.peek(_rate_key("spread", volume), now=now))
+            wait_s = max(wait_s, rates.peek(_make_rate_key("spread", volume), now=now))
         return max(wait_s, 0.0)
 
     def backlog_s(self) -> float:
@@ -140,7 +140,7 @@ class PathLimiter:
     def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
         if not _is_active(rate):
             return 0.0
-        key, per_minute = _rate_key(prefix, rate), rate.amount * 60 / MINUTE_S
+        key, per_minute = _make_rate_key(prefix, rate), rate.amount * 60 / MINUTE_S
         wait_s = self.counters.rates.acquire(key, per_minute=per_minute, burst=burst, now=now)
         if not wait_s:
             self.counters.volumes.add(key, now=now)  # only used to display usage
@@ -149,7 +149,7 @@ class PathLimiter:
 
 def recent_usage(counters: DeliveryCounters, name: str, limit: Limit) -> int | None:
     """Return the last minute's usage of the limit called *name*, or ``None`` if it is not a per-minute limit."""
-    keys = {name: _rate_key(prefix, limit) for name, prefix in _RATE_PREFIXES.items()} | {
+    keys = {name: _make_rate_key(prefix, limit) for name, prefix in _RATE_PREFIXES.items()} | {
         "bytes_per_minute": limit.counter
     }
     return counters.volumes.count(keys[name], now=counters.now()) if name in keys else None
@@ -158,7 +158,7 @@ def recent_usage(counters: DeliveryCounters, name: str, limit: Limit) -> int | N
 def limit_wait_s(counters: DeliveryCounters, name: str, limit: Limit) -> float:
     """Return the seconds until this limit allows another message or connection."""
     prefix = (_RATE_PREFIXES | {"bytes_per_minute": "spread"}).get(name)
-    return 0.0 if prefix is None else counters.rates.peek(_rate_key(prefix, limit), now=counters.now())
+    return 0.0 if prefix is None else counters.rates.peek(_make_rate_key(prefix, limit), now=counters.now())
 
 
 _RATE_PREFIXES = {"messages_per_minute": "messages", "connections_per_minute": "connections"}
@@ -168,7 +168,7 @@ def _is_active(limit: Limit | None) -> TypeGuard[Limit]:
     return limit is not None and limit.amount > 0
 
 
-def _rate_key(prefix: str, limit: Limit) -> bytes:
+def _make_rate_key(prefix: str, limit: Limit) -> bytes:
     """Return a rate counter's key. It includes the amount, so that raising a limit takes effect immediately."""
     return b"%b %r %b" % (prefix.encode(), limit.amount, limit.counter)
 

@@ -25,7 +25,7 @@ def site_rows(dispatcher: Dispatcher, offline: Sequence[tuple[str | None, str, f
     Args:
         offline: Tuples of source IP, skipped address or site, and remaining seconds.
     """
-    rows = [_site_row(queue, rules, dispatcher.options) for queue in dispatcher.queues()]
+    rows = [_build_site_row(queue, rules, dispatcher.options) for queue in dispatcher.queues()]
     rows += [{"offline": ip, "source": source, "seconds": round(remaining_s)} for source, ip, remaining_s in offline]
     return rows[:MAX_ROWS]
 
@@ -52,7 +52,7 @@ def connection_rows(dispatcher: Dispatcher, now: float) -> list[Row]:
     return rows[:MAX_ROWS]
 
 
-def _site_row(queue: ReadyQueue, rules: LiveRules, options: DeliverOptions) -> Row:
+def _build_site_row(queue: ReadyQueue, rules: LiveRules, options: DeliverOptions) -> Row:
     limits = queue.limiter.limits
     path = DeliveryPath("", queue.route.site, queue.source, route=queue.route.name)
     pause = pause_for(rules, path, tags=(), sender_domain="")

@@ -31,7 +31,7 @@ class CertificateFields(NamedTuple):
 def parse_certificate_fields(der: bytes) -> CertificateFields | None:
     """Parse a DER certificate; return ``None`` if it is malformed."""
     try:
-        _serial, _algorithm, (_, issuer), (_, validity), (_, subject), *_ = _tbs_fields(der)
+        _serial, _algorithm, (_, issuer), (_, validity), (_, subject), *_ = _parse_tbs_fields(der)
         _, (tag, not_after), *_ = _iter_der_elements(validity)
         return CertificateFields(_format_name(subject), _format_name(issuer), format_time(_parse_time(tag, not_after)))
     except (ValueError, IndexError):
@@ -41,7 +41,7 @@ def parse_certificate_fields(der: bytes) -> CertificateFields | None:
 def public_key_info(der: bytes) -> bytes | None:
     """Return the exact SubjectPublicKeyInfo bytes of a DER certificate, or ``None`` if it is malformed."""
     try:
-        _serial, _algorithm, _issuer, _validity, _subject, (tag, content), *_ = _tbs_fields(der)
+        _serial, _algorithm, _issuer, _validity, _subject, (tag, content), *_ = _parse_tbs_fields(der)
     except (ValueError, IndexError):
         return None
     length = len(content)
@@ -62,7 +62,7 @@ def peer_certificate_chain(session: ssl.SSLObject) -> list[bytes]:
     ]
 
 
-def _tbs_fields(der: bytes) -> list[tuple[int, bytes]]:
+def _parse_tbs_fields(der: bytes) -> list[tuple[int, bytes]]:
     """Return the TBSCertificate fields, excluding the version (RFC 5280 §4.1)."""
     (_, certificate), *_ = _iter_der_elements(der)
     (_, to_be_signed), *_ = _iter_der_elements(certificate)

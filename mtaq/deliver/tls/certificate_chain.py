@@ -91,7 +91,7 @@ class CertificatePathBuilder:
         for issuer in self._candidates:
             if issuer in path or issuer.subject != last.issuer or not self._consume_verification():
                 continue
-            key = _public_key(issuer)
+            key = _load_public_key(issuer)
             if key is None or not _is_signed_with(last, key):
                 continue
             if issuer in self._anchors:
@@ -104,7 +104,7 @@ class CertificatePathBuilder:
         return self._verifications_left >= 0
 
 
-def _public_key(certificate: x509.Certificate) -> IssuerKey | None:
+def _load_public_key(certificate: x509.Certificate) -> IssuerKey | None:
     try:
         key = certificate.public_key()
     except (ValueError, UnsupportedAlgorithm):
@@ -151,7 +151,7 @@ def validate_path(path: Sequence[x509.Certificate], names: Sequence[str], now: d
             return TlsProblem("validation-failure", "a certificate in the chain is not valid for this purpose")
         if not all(certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc for certificate in path):
             return TlsProblem("certificate-expired", "a certificate in the chain is expired or not yet valid")
-        leaf_names = _dns_names(leaf)
+        leaf_names = _list_dns_names(leaf)
         if not all(_satisfies_name_constraints(certificate, leaf_names) for certificate in authorities):
             return TlsProblem("certificate-not-trusted", "the certificate violates its CA's name constraints")
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
@@ -189,7 +189,7 @@ def _get_extension(certificate: x509.Certificate, extension_type: type[T]) -> T 
         return None
 
 
-def _dns_names(certificate: x509.Certificate) -> list[str]:
+def _list_dns_names(certificate: x509.Certificate) -> list[str]:
     """Return the certificate's DNS names, falling back to the common name (RFC 7672 §3.2.3)."""
     alt_names = _get_extension(certificate, x509.SubjectAlternativeName)
     names = alt_names.get_values_for_type(x509.DNSName) if alt_names is not None else []

@@ -32,7 +32,7 @@ _FULL, _SHA256, _SHA512 = range(3)
 #: Maximum TLSA records examined per host.
 MAX_RECORDS = 32
 
-_MISMATCH = TlsProblem("validation-failure", "no TLSA record matches the certificate")
+_TLSA_MISMATCH_PROBLEM = TlsProblem("validation-failure", "no TLSA record matches the certificate")
 
 
 class Tlsa(NamedTuple):
@@ -79,7 +79,7 @@ def verify_chain(
     if any(record.usage == DANE_EE and _matches(chain[0], record) for record in records):
         return None
     anchors = [record for record in records if record.usage == DANE_TA]
-    return _verify_with_anchors(chain, anchors, names, now) if anchors else _MISMATCH
+    return _verify_with_anchors(chain, anchors, names, now) if anchors else _TLSA_MISMATCH_PROBLEM
 
 
 def _matches(der: bytes, record: Tlsa) -> bool:
@@ -98,15 +98,15 @@ def _verify_with_anchors(
     if leaf is None:
         return TlsProblem("validation-failure", "the certificate is malformed")
     first_problem: TlsProblem | None = None
-    for path in _path_builder(chain[1:MAX_CHAIN], anchors).build_paths(leaf):
+    for path in _make_path_builder(chain[1:MAX_CHAIN], anchors).build_paths(leaf):
         problem = validate_path(path, names, now)
         if problem is None:
             return None
         first_problem = first_problem or problem
-    return first_problem or _MISMATCH
+    return first_problem or _TLSA_MISMATCH_PROBLEM
 
 
-def _path_builder(intermediates: Sequence[bytes], anchors: Sequence[Tlsa]) -> CertificatePathBuilder:
+def _make_path_builder(intermediates: Sequence[bytes], anchors: Sequence[Tlsa]) -> CertificatePathBuilder:
     # The server may omit a trust anchor that is published in full (RFC 7671 §5.2.2).
     full_certificates = [anchor.data for anchor in anchors if (anchor.selector, anchor.matching) == (0, _FULL)]
     keys = [load_key(anchor.data) for anchor in anchors if (anchor.selector, anchor.matching) == (1, _FULL)]

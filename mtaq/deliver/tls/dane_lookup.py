@@ -37,14 +37,14 @@ async def find_tlsa(host: str, port: int, lookup: DnsLookup) -> TlsaRecords | No
     """
     if is_ip(host):
         return None
-    for base in await _base_domains(host, lookup):
+    for base in await _list_tlsa_base_domains(host, lookup):
         answer = await _query(f"_{port}._tcp.{base}", "TLSA", lookup)
         if answer.status is DnsStatus.RECORDS and answer.secure:
             return TlsaRecords(base, tuple(Tlsa(*record) for record in answer.records))
     return None
 
 
-async def _base_domains(host: str, lookup: DnsLookup) -> tuple[str, ...]:
+async def _list_tlsa_base_domains(host: str, lookup: DnsLookup) -> tuple[str, ...]:
     """Return the candidate TLSA base domains in order of preference (RFC 7672 §2.2.2)."""
     answers = [await lookup(DnsQuery(host, "A")), await lookup(DnsQuery(host, "AAAA"))]
     successful = [answer for answer in answers if answer.status is not DnsStatus.FAILED]

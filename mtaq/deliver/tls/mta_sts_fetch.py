@@ -67,7 +67,7 @@ class PolicyFetcher:
             except (OSError, ValueError) as error:
                 failure = _fetch_error(f"{host}: {error or type(error).__name__}")
             else:
-                return _policy_body(host, response)
+                return _extract_policy_body(host, response)
         raise failure
 
     async def _resolve_allowed(self, host: str) -> list[str]:
@@ -89,7 +89,7 @@ class PolicyFetcher:
         )
 
 
-def _policy_body(host: str, response: HttpResponse) -> bytes:
+def _extract_policy_body(host: str, response: HttpResponse) -> bytes:
     if response.status != 200:
         raise _fetch_error(f"{host} returned HTTP {response.status}")
     media_type = response.headers.get("content-type", "").partition(";")[0].strip().lower()

@@ -107,10 +107,10 @@ class StsPolicyCache:
 
     async def _load_from_disk(self, domain: str) -> CachedPolicy | None:
         cached = await asyncio.to_thread(self._store.read, domain)
-        self._remember(domain, cached)
+        self._cache_policy(domain, cached)
         return cached
 
-    def _remember(self, domain: str, cached: CachedPolicy | None) -> None:
+    def _cache_policy(self, domain: str, cached: CachedPolicy | None) -> None:
         self._cache[domain] = (cached, self._clock())
         self._cache.move_to_end(domain)
         if len(self._cache) > MAX_DOMAINS:
@@ -149,7 +149,7 @@ class StsPolicyCache:
             return self._record_failure(domain, record_id, "sts-policy-invalid", str(error))
         FETCHES.labels("ok").inc()
         self._failures.pop(domain, None)
-        self._remember(domain, cached)
+        self._cache_policy(domain, cached)
         try:
             await asyncio.to_thread(self._store.write, cached)
         except OSError as error:

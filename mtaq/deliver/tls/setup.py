@@ -127,11 +127,13 @@ class TlsManager:
             await self._reporter.session_counter.load()
             if self._is_first:
                 self._reporter.may_send()  # warn about a missing DKIM key before reports are due
-            self._tasks.append(asyncio.create_task(self._repeat(self._reporter.run_once, FLUSH_INTERVAL_S)))
+            self._tasks.append(asyncio.create_task(self._run_periodically(self._reporter.run_once, FLUSH_INTERVAL_S)))
         if self._is_first:
-            self._tasks.append(asyncio.create_task(self._repeat(self._refresh_policies, POLICY_REFRESH_INTERVAL_S)))
+            self._tasks.append(
+                asyncio.create_task(self._run_periodically(self._refresh_policies, POLICY_REFRESH_INTERVAL_S))
+            )
 
-    async def _repeat(self, action: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    async def _run_periodically(self, action: Callable[[], Awaitable[None]], interval_s: float) -> None:
         while True:
             await asyncio.sleep(interval_s)
             try:

@@ -37,7 +37,8 @@ def check_expiry(observation: Observation) -> Iterator[Problem]:
     """Report certificates and DKIM keys that expire within two weeks."""
     renew = "Renew it, for example with `certbot renew`."
     expiring = [
-        (each.path, f"The certificate {each.path}", each.expires_at, renew) for each in observation.certificates
+        (certificate.path, f"The certificate {certificate.path}", certificate.expires_at, renew)
+        for certificate in observation.certificates
     ]
     expiring += [
         (f"DKIM key {key.id}", f"DKIM key {key.id}", key.expires_at, "Publish a new key; see `mtaq dkim --help`.")

@@ -45,12 +45,12 @@ def check_inbox(observation: Observation) -> Iterator[Problem]:
 
 def _is_inbox_behind(observation: Observation, ready: int) -> bool:
     mail, now = observation.mail, observation.now
-    arrivals = [each for each in mail.arrivals if observation.settings.queues.rabbitmq_inbox in each.queues]
+    arrivals = [arrival for arrival in mail.arrivals if observation.settings.queues.rabbitmq_inbox in arrival.queues]
     since = max(now - MAX_INBOX_AGE_S, mail.arrivals_since)
-    recent = sum(each.recipients for each in arrivals if each.at >= since)
+    recent = sum(arrival.recipients for arrival in arrivals if arrival.at >= since)
     if mail.arrivals_since > now - MAX_INBOX_AGE_S:  # only the last few seconds were read, so compare with their rate
         return ready * max(now - since, 1.0) > recent * MAX_INBOX_AGE_S > 0
-    return ready > recent and sum(each.recipients for each in arrivals) > recent
+    return ready > recent and sum(arrival.recipients for arrival in arrivals) > recent
 
 
 def check_outbox(observation: Observation) -> Iterator[Problem]:

@@ -133,14 +133,14 @@ def _describe_error(error: Exception) -> str:
     return str(error) or f"no response within {TIMEOUT_S:g} s"
 
 
-def _embedded_directory(settings: Settings) -> Path | None:
+def _find_embedded_queue_directory(settings: Settings) -> Path | None:
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
     return address.path if isinstance(address, EmbeddedAddress) else None
 
 
 async def _read_depths(settings: Settings) -> QueueStatus:
     try:
-        directory = _embedded_directory(settings)
+        directory = _find_embedded_queue_directory(settings)
         if directory is not None and not directory.exists():  # connecting would create it
             return QueueStatus({})
         # The outer timeout ends the wait for a hung broker to confirm that the connection is closed.
@@ -157,7 +157,7 @@ def _read_rules(settings: Settings) -> dict[str, list[Any]]:
     with contextlib.closing(Database(settings.database_address)) as database:
         database.open()
         rules, now = database.read(RULE_TYPES)[1], datetime.now(UTC)
-    return {name: [rule for rule in found if not rule.is_expired(now)] for name, found in rules.items()}
+    return {name: [rule for rule in rules_of_type if not rule.is_expired(now)] for name, rules_of_type in rules.items()}
 
 
 async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
@@ -184,7 +184,7 @@ def measure_disks(settings: Settings) -> list[Disk]:
     store = settings.storage.storage_address
     directories = {
         "data-directory": Path(settings.process.data_directory),
-        "rabbitmq-address": _embedded_directory(settings),
+        "rabbitmq-address": _find_embedded_queue_directory(settings),
         "storage-address": Path(store.location) if store is not None and store.kind == "dir" else None,
     }
     disks: dict[int, Disk] = {}

@@ -65,7 +65,10 @@ def check_broker(observation: Observation) -> Iterator[Problem]:
     # Idle workers do not write to the embedded queue, so we may notice first. Another user may just lack permission.
     is_unreachable = error and (observation.processes.supervisors is not None if embedded else not states)
     if failing or is_unreachable or (incident and not states):
-        state = next((_BROKER_STATES[each] for each in _BROKER_STATES if each in failing), "is unavailable")
+        state = next(
+            (_BROKER_STATES[broker_state] for broker_state in _BROKER_STATES if broker_state in failing),
+            "is unavailable",
+        )
         reason = as_sentence(error if incident is None else incident.reason)
         yield Problem(
             rule="away broker", severity=ERROR, title=f"{name} {state}",

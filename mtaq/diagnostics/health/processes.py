@@ -14,7 +14,7 @@ from mtaq.telemetry.incidents import Incident
 
 TIMEOUT_S = 5.0
 #: A supervisor opens its control socket within this time.
-_STARTUP_S = 30.0
+_STARTUP_GRACE_S = 30.0
 
 
 class WorkerHealth(NamedTuple):
@@ -81,6 +81,6 @@ async def _query(supervisor: RunningSupervisor) -> dict[str, Any] | None:
 
 def _is_starting_or_gone(supervisor: RunningSupervisor) -> bool:
     try:
-        return time.time() - supervisor.socket.with_suffix(".pid").stat().st_mtime < _STARTUP_S
+        return time.time() - supervisor.socket.with_suffix(".pid").stat().st_mtime < _STARTUP_GRACE_S
     except FileNotFoundError:
         return True

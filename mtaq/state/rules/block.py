@@ -68,7 +68,7 @@ class BlockList:
         return None
 
     def _insert(self, block: Block) -> None:
-        version, bits, prefix = _network_key(block.network)
+        version, bits, prefix = _make_network_key(block.network)
         self._tables[version].setdefault(bits, {})[prefix] = block
 
     def _find_covering(self, ip: str) -> tuple[Block, ...]:
@@ -82,7 +82,7 @@ class BlockList:
 
 
 @functools.lru_cache(maxsize=50_000)  # most networks are unchanged when the list is rebuilt
-def _network_key(text: str) -> tuple[int, int, int]:
+def _make_network_key(text: str) -> tuple[int, int, int]:
     """Return a network's IP version, number of host bits, and prefix as an integer."""
     network = normalize_network(text)
     bits = network.max_prefixlen - network.prefixlen
@@ -94,7 +94,7 @@ def _sort_key(block: Block) -> tuple[int, int, int]:
     return network.version, int(network.network_address), network.prefixlen
 
 
-def _row(block: Block) -> Row:
+def _format_row(block: Block) -> Row:
     return {
         "network": block.network,
         "expires": block.expires_at,
@@ -114,7 +114,7 @@ RuleType(
     key_fields=("network",),
     format_added=lambda block, is_new: f"blocked {block.network}",
     empty_text="no blocked networks",
-    row=_row,
+    row=_format_row,
     sort_key=_sort_key,
     used_inbound=True,
     is_bounded=False,

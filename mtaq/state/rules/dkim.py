@@ -180,7 +180,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     return values | parse_key_fields(pem)
 
 
-def _row(key: DkimKey) -> Row:
+def _format_row(key: DkimKey) -> Row:
     return {
         "domain": key.domain,
         "selector": key.selector,
@@ -198,7 +198,7 @@ RuleType(
     add_help="import a DKIM private key; replaces any key with the same domain and selector",
     singular_name="DKIM key",
     empty_text="no DKIM keys",
-    row=_row,
+    row=_format_row,
     arguments={
         "key": argument(
             "--key", "FILE", None, "an RSA or Ed25519 private key in PEM format; - reads standard input", required=True

@@ -68,13 +68,13 @@ def flood_pattern_for(
     provider = None if path.site is None or path.is_smarthost else find_mailbox_provider(path.site)
     if provider is None or _has_own_throttle(rules, path):
         return None
-    return next(iter(_preset_index(provider).find(code, status, text, path)), None)
+    return next(iter(_build_preset_index(provider).find(code, status, text, path)), None)
 
 
 def _has_own_throttle(rules: LiveRules, path: DeliveryPath) -> bool:
     table: Throttles | None = rules.tables.get("throttles")
     throttles = [] if table is None else table.find_matching(rules.with_pools(path), rules.now())
-    return any(not each.automatic and (each.scope.site or each.scope.domain) for each in throttles)
+    return any(not throttle.automatic and (throttle.scope.site or throttle.scope.domain) for throttle in throttles)
 
 
 def preset_flood_patterns(provider: MailboxProvider) -> list[FloodPattern]:
@@ -94,7 +94,7 @@ def preset_flood_patterns(provider: MailboxProvider) -> list[FloodPattern]:
 
 
 @cache
-def _preset_index(provider: MailboxProvider) -> ReplyRules[FloodPattern]:
+def _build_preset_index(provider: MailboxProvider) -> ReplyRules[FloodPattern]:
     return ReplyRules(preset_flood_patterns(provider))
 
 
@@ -123,7 +123,7 @@ def describe_effect(pattern: FloodPattern) -> str:
     return "; ".join(effects) + (", all sources" if pattern.one_for_sources else "")
 
 
-def _row(pattern: FloodPattern) -> Row:
+def _format_row(pattern: FloodPattern) -> Row:
     return {
         "position": str(pattern.position),
         "reply": str(pattern.reply),
@@ -140,6 +140,6 @@ RuleType(
     add_help="pause or temporarily throttle delivery to a site when it sends a matching reply",
     singular_name="flood pattern",
     empty_text="no flood patterns",
-    row=_row,
+    row=_format_row,
     test=build_reply_test("flood_patterns"),
 )

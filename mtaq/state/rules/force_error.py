@@ -89,7 +89,7 @@ def _specificity_key(pattern: str) -> tuple[int, int]:
     return (3 if "@" in pattern else 2), -len(pattern)
 
 
-def _row(error: ForcedError) -> Row:
+def _format_row(error: ForcedError) -> Row:
     return {
         "recipients": error.pattern,
         "sender": format_sender(error.sender_domain),
@@ -106,5 +106,5 @@ RuleType(
     add_help="fail or defer mail to these recipients with a fixed reply, without sending it",
     singular_name="forced error",
     empty_text="no forced errors",
-    row=_row,
+    row=_format_row,
 )

@@ -62,7 +62,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _row(pause: Pause) -> Row:
+def _format_row(pause: Pause) -> Row:
     return {
         **pause.scope.row(),
         "tag": pause.tag,
@@ -80,7 +80,7 @@ RuleType(
     add_help="pause delivery of matching messages until the pause expires or is lifted with `mtaq resume`",
     singular_name="pause",
     empty_text="nothing is paused",
-    row=_row,
+    row=_format_row,
     arguments={"all": argument("--all", "", None, "pause all delivery", action="store_true")},
     convert_arguments=_convert_arguments,
 )

@@ -77,7 +77,7 @@ def response_for(
     )
 
 
-def _row(pattern: ResponsePattern) -> Row:
+def _format_row(pattern: ResponsePattern) -> Row:
     effects: list[str] = [pattern.action] if pattern.action is not None else []
     effects += [f"after {pattern.delay_s} s"] if pattern.delay_s is not None else []
     effects += [f"+{tag}" for tag in pattern.add_tags]
@@ -100,6 +100,6 @@ RuleType(
     add_help="retry, fail or modify a message when a server sends a matching reply",
     singular_name="response pattern",
     empty_text="no response patterns",
-    row=_row,
+    row=_format_row,
     test=build_reply_test("response_patterns"),
 )

@@ -277,7 +277,7 @@ def _test(rules: LiveRules, values: Mapping[str, Any]) -> Mapping[str, Any]:
     }
 
 
-def _row(rule: RewriteRule) -> Row:
+def _format_row(rule: RewriteRule) -> Row:
     changes = [f"recipient {rule.new_recipient}"] if rule.new_recipient is not None else []
     changes += [f"envelope {rule.new_envelope or '<>'}"] if rule.new_envelope is not None else []
     changes += [f"{name}={json.dumps(value)}" for name, value in mask_properties(rule.properties).items()]
@@ -299,7 +299,7 @@ RuleType(
     add_help="rewrite messages with matching addresses; replaces any rule with the same conditions",
     singular_name="rewrite rule",
     empty_text="no rewrite rules",
-    row=_row,
+    row=_format_row,
     test=RuleTestCommand(
         "show how a message would be rewritten; exit status 1 if no rule applies",
         "no rule applies",

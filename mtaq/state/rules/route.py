@@ -169,8 +169,11 @@ class RouteRule(Rule):
 
     def rank(self, domain_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]) -> _Rank | None:
         """Return a sort key that is lowest for the most specific route, or ``None`` if a condition fails."""
-        domain_rank, sender_rank = _first_match(domain_keys, self.domains), _first_match(sender_keys, self.senders)
-        if domain_rank is None or sender_rank is None or _first_match(tags, self.tags) is None:
+        domain_rank, sender_rank = (
+            _find_first_match(domain_keys, self.domains),
+            _find_first_match(sender_keys, self.senders),
+        )
+        if domain_rank is None or sender_rank is None or _find_first_match(tags, self.tags) is None:
             return None
         return domain_rank, sender_rank, not self.tags, self.name
 
@@ -178,7 +181,7 @@ class RouteRule(Rule):
 _Rank = tuple[int, int, bool, str]
 
 
-def _first_match(keys: Sequence[str], accepted: Sequence[str]) -> int | None:
+def _find_first_match(keys: Sequence[str], accepted: Sequence[str]) -> int | None:
     if not accepted:
         return _ANY
     return next((index for index, key in enumerate(keys) if key in accepted), None)
@@ -191,7 +194,9 @@ def default_route(options: DeliverOptions) -> RouteRule:
         addresses = parse_smarthosts(options.smarthost)[:MAX_HOSTS]
         names = (*LoginSettings.__slots__, "security", "replace_sender", "fallback")
         values = {name: getattr(options, f"smarthost_{name}") for name in names}
-        values["hosts"] = tuple(str(each._replace(port=each.port or options.smarthost_port)) for each in addresses)
+        values["hosts"] = tuple(
+            str(address._replace(port=address.port or options.smarthost_port)) for address in addresses
+        )
     return RouteRule(name=DEFAULT_ROUTE, created_at=utc_now(), **values)
 
 
@@ -258,7 +263,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _row(route: RouteRule) -> Row:
+def _format_row(route: RouteRule) -> Row:
     conditions = (("to", route.domains), ("from", route.senders), ("tag", route.tags))
     uses_oauth2 = route.oauth2_client_id or route.oauth2_token_file
     return {
@@ -281,7 +286,7 @@ RuleType(
     singular_name="route",
     empty_text="no named routes",
     id_metavar="NAME",
-    row=_row,
+    row=_format_row,
     convert_arguments=_convert_arguments,
     test=RuleTestCommand(
         "show the named route that a message would take; exit status 1 if none matches",

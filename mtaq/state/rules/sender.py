@@ -269,7 +269,7 @@ def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     return rows
 
 
-def _row(rule: SenderPermission) -> Row:
+def _format_row(rule: SenderPermission) -> Row:
     return {
         "account": str(rule.account),
         "senders": " ".join(rule.allowed_senders) or "any",
@@ -287,7 +287,7 @@ RuleType(
     add_help="set the allowed senders and quota of an SMTP AUTH user or API token; replaces its earlier rule",
     singular_name="sender permission",
     empty_text="no sender permissions; users and tokens may send as anyone, without a quota",
-    row=_row,
+    row=_format_row,
     sort_key=lambda rule: rule.account,
     test=RuleTestCommand(
         "show whether a user or token may send as these addresses; exit status 1 if any is not allowed",

@@ -21,7 +21,7 @@ class Source(Rule):
         return self.ip
 
 
-def _names_by_ip(sources: Iterable[Source]) -> dict[str, str]:
+def _index_names_by_ip(sources: Iterable[Source]) -> dict[str, str]:
     return {source.ip: source.ehlo_name for source in sources}
 
 
@@ -33,7 +33,7 @@ def _sort_key(source: Source) -> tuple[int, int]:
 RuleType(
     name="sources",
     rule_class=Source,
-    table=_names_by_ip,
+    table=_index_names_by_ip,
     command="source",
     add_command="set",
     add_help="set the EHLO name of a source IP",

@@ -58,7 +58,7 @@ class Limits:
             raise ValueError("a burst of 0 would block all mail; expected at least 1")
 
     def __str__(self) -> str:
-        values = {each.name.replace("_", " "): getattr(self, each.name) for each in fields(self)}
+        values = {data_field.name.replace("_", " "): getattr(self, data_field.name) for data_field in fields(self)}
         return ", ".join(f"{name} {value}" for name, value in values.items() if value is not None)
 
 
@@ -160,11 +160,11 @@ def find_mailbox_provider(site: str) -> MailboxProvider | None:
 def mailbox_preset(site: str | None) -> PresetThrottle | None:
     """Return the default limits for direct delivery to *site*, if it belongs to a large mailbox provider."""
     provider = None if site is None else find_mailbox_provider(site)
-    return None if provider is None else _provider_preset(provider)
+    return None if provider is None else _make_provider_preset(provider)
 
 
 @cache
-def _provider_preset(provider: MailboxProvider) -> PresetThrottle:
+def _make_provider_preset(provider: MailboxProvider) -> PresetThrottle:
     return build_preset(provider.name, provider.limits)
 
 
@@ -228,7 +228,7 @@ def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: Delivery
     """Merge *throttles*, which must be ordered as by ``_insert_preset``."""
     limits: dict[str, Limit] = {}
     for throttle in throttles:
-        suffix = _counter_suffix(throttle, path)
+        suffix = _make_counter_suffix(throttle, path)
         is_account = isinstance(throttle, PresetThrottle) and bool(throttle.account)
         for name in EffectiveLimits.__slots__:
             amount = getattr(throttle.limits, name)
@@ -241,7 +241,7 @@ def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: Delivery
     return EffectiveLimits(**limits) if limits else NO_LIMITS
 
 
-def _counter_suffix(throttle: Throttle | PresetThrottle, path: DeliveryPath) -> str:
+def _make_counter_suffix(throttle: Throttle | PresetThrottle, path: DeliveryPath) -> str:
     """Return the counter key suffix that separates sources and destinations under this throttle."""
     if isinstance(throttle, PresetThrottle):
         source, destination = "" if throttle.account else path.source or "", throttle.account
@@ -301,7 +301,7 @@ def _explain_limit(rules: LiveRules, path: DeliveryPath, name: str, winner: Row)
         yield overridden_limit | {"because": reason, **throttle.scope.row()}
 
 
-def _row(throttle: Throttle) -> Row:
+def _format_row(throttle: Throttle) -> Row:
     together = {(True, False): "sources", (False, True): "destinations", (True, True): "both"}
     return {
         **throttle.scope.row(),
@@ -319,7 +319,7 @@ RuleType(
     add_help="limit the rate or connections to a destination; replaces any throttle with the same scope",
     singular_name="throttle",
     empty_text="no throttles",
-    row=_row,
+    row=_format_row,
     arguments={
         "together": argument(
             "--together",

@@ -54,23 +54,23 @@ def hash_token(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def _by_digest(tokens: Iterable[ApiToken]) -> dict[str, ApiToken]:
+def _index_by_digest(tokens: Iterable[ApiToken]) -> dict[str, ApiToken]:
     return {token.sha256: token for token in tokens}
 
 
-def _row(token: ApiToken) -> Row:
+def _format_row(token: ApiToken) -> Row:
     return {"name": token.name, "scopes": ", ".join(token.scopes), "added": token.created_at}
 
 
 RuleType(
     name="tokens",
     rule_class=ApiToken,
-    table=_by_digest,
+    table=_index_by_digest,
     command="token",
     add_help="register an existing API token by its digest; replaces any token with the same name",
     singular_name="token",
     empty_text="no API tokens",
-    row=_row,
+    row=_format_row,
     id_metavar="NAME",
     name_field="name",
     sort_key=lambda token: token.name,

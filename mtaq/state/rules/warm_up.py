@@ -12,7 +12,7 @@ from mtaq.state.rule_set import LiveRules
 from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable
 from mtaq.state.values import MAX_ITEMS, parse_count, parse_day
 
-_GROWTH = {"double": 2.0, "steady": 1.5, "gentle": 1.2}
+_GROWTH_FACTORS = {"double": 2.0, "steady": 1.5, "gentle": 1.2}
 
 
 def _parse_steps(text: str) -> tuple[int, ...]:
@@ -21,7 +21,7 @@ def _parse_steps(text: str) -> tuple[int, ...]:
 
 def _parse_factor(text: str) -> float:
     try:
-        return _GROWTH[text] if text in _GROWTH else float(text)
+        return _GROWTH_FACTORS[text] if text in _GROWTH_FACTORS else float(text)
     except ValueError:
         raise ValueError(f"{text!r} is not a growth factor; expected a number, double, steady or gentle") from None
 
@@ -110,7 +110,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     return {"starts_on": today} | values | {"steps": (*steps, 0) if "then_unlimited" in values else steps}
 
 
-def _row(warm_up: WarmUp) -> Row:
+def _format_row(warm_up: WarmUp) -> Row:
     today = cap_on(datetime.now(UTC).date(), warm_up)
     return {
         **warm_up.scope.row(),
@@ -128,7 +128,7 @@ RuleType(
     add_help="gradually raise the daily volume of a new source IP, or of each IP in a pool",
     singular_name="warm-up",
     empty_text="no warm-up schedules",
-    row=_row,
+    row=_format_row,
     arguments={
         "first": argument("--first", "N", parse_count, "the cap on the first day (instead of --steps)"),
         "growth": argument(
