@@ -113,7 +113,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
             )
         elif name in ("message.accepted", "message.dropped"):
             accepted[message_id] = record
-            if trace := _trace_id_of(record):
+            if trace := _get_trace_id(record):
                 accepted.setdefault(trace, record)
         elif name in ("message.refused", "session.refused"):
             rejected.append(record)
@@ -121,13 +121,13 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
             messages.setdefault(message_id, []).append(record)
         elif record.get("forward_path"):
             without_id.append(record)
-    traces = [_rejection_trace(record) for record in rejected]
+    traces = [_build_rejection_trace(record) for record in rejected]
     traces += [_build_trace("", None, [record], {}) for record in without_id]
     untraced = {id(record): dict(enumerate(_recipients(record), 1)) for record in accepted.values()}
     for message_id, events in messages.items():
         if not any(event.get("forward_path") for event in events):
             continue  # transaction-level events, such as those of hooks
-        inbound = accepted.get(transaction_id_of(message_id)) or accepted.get(_trace_id_of(events[0]))
+        inbound = accepted.get(transaction_id_of(message_id)) or accepted.get(_get_trace_id(events[0]))
         if inbound is not None:
             _mark_traced(untraced[id(inbound)], message_id, str(events[-1].get("forward_path")))
         common = messages.get(transaction_id_of(message_id), []) if message_id != transaction_id_of(message_id) else []
@@ -157,7 +157,7 @@ def transaction_id_of(message_id: str) -> str:
     return before if before and number.isdecimal() else message_id
 
 
-def _trace_id_of(record: Record) -> str:
+def _get_trace_id(record: Record) -> str:
     """Return the W3C trace ID, which is preserved when a script changes the message ID."""
     return str(record.get("traceparent") or "")[3:35]
 
@@ -175,11 +175,11 @@ def _build_trace(
     recipient: str = "",
 ) -> MessageTrace:
     events = sorted(events, key=event_time)
-    steps = [] if inbound is None else [_inbound_step(inbound)]
+    steps = [] if inbound is None else [_build_inbound_step(inbound)]
     for event in events:
-        if "shape" in event and (script_step := _script_step(event, inbound)) is not None:
+        if "shape" in event and (script_step := _build_script_step(event, inbound)) is not None:
             steps.append(script_step)
-        steps.append(_event_step(event, transcripts))
+        steps.append(_build_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
     sources = [*reversed(events), inbound or {}]
     last = _find_deciding_event(events)
@@ -188,7 +188,7 @@ def _build_trace(
         subject=_first_value(sources, "subject"),
         sender=_first_value(sources, "reverse_path"),
         recipient=recipient or _first_value([event for event in sources if event is not inbound], "forward_path"),
-        outcome=_outcome_of(last or {}),
+        outcome=_get_outcome(last or {}),
         headline="",
         answer="",
         steps=steps,
@@ -216,7 +216,7 @@ def _find_deciding_event(events: Sequence[Record]) -> Record | None:
     return last
 
 
-def _outcome_of(last: Record) -> str:
+def _get_outcome(last: Record) -> str:
     return NOTE_OUTCOMES.get(str(last.get("event"))) or str(last.get("outcome") or "waiting")
 
 
@@ -227,7 +227,7 @@ def _first_value(records: Iterable[Record], name: str) -> str:
 # Steps.
 
 
-def _inbound_step(record: Record) -> TraceStep:
+def _build_inbound_step(record: Record) -> TraceStep:
     client = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
     login = f", authenticated as {record['user']}" if record.get("user") else ""
     parts = [f"From {client}{login}." if client else "From a file."]
@@ -248,7 +248,7 @@ def _inbound_step(record: Record) -> TraceStep:
     return TraceStep(event_time(record), "message.accepted", "Received", " ".join(parts))
 
 
-def _script_step(event: Record, inbound: Record | None) -> TraceStep | None:
+def _build_script_step(event: Record, inbound: Record | None) -> TraceStep | None:
     """Describe the consumer script's processing, or return ``None`` if there is no sign of a script."""
     started_ms, _, finished_ms = str(event.get("script") or "").partition("-")
     started_at = event_time(event) - timedelta(milliseconds=float(event.get("duration_ms") or 0))
@@ -271,6 +271,7 @@ def _script_step(event: Record, inbound: Record | None) -> TraceStep | None:
     else:
         return None
     if inbound is not None:
+        at = max(at, event_time(inbound))  # a fast script can finish before the acceptance is logged
         has_header_changes = any(
             each.name.startswith("header ") for each in changed
         )  # header changes also alter the content size
@@ -290,7 +291,7 @@ def _describe_change(change: Difference) -> str:
     return f"set {name} to {change.after}" if change.name != "content" else f"changed the content to {change.after}"
 
 
-def _event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Line]]) -> TraceStep:
+def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Line]]) -> TraceStep:
     at, name = event_time(event), str(event.get("event"))
     if event.get("outcome") in _TONES and "state" in event:
         number = event.get("attempt")
@@ -305,8 +306,8 @@ def _event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Li
         return TraceStep(at, name, title, f"{until}: {explanation}.", "held")
     if name in _NOTE_STEPS:
         title, text = _NOTE_STEPS[name]
-        by = f" by {event['user']}" if event.get("user") else ""
-        return TraceStep(at, name, title, text.format(by=by, queue=event.get("queue")))
+        user_suffix = f" by {event['user']}" if event.get("user") else ""
+        return TraceStep(at, name, title, text.format(by=user_suffix, queue=event.get("queue")))
     reason = f" {event['reason']}." if event.get("reason") else ""
     if name == "message.returned":
         return TraceStep(
@@ -342,7 +343,7 @@ def _describe_attempt(event: Record) -> str:
     return f"{text}."
 
 
-def _rejection_trace(record: Record) -> MessageTrace:
+def _build_rejection_trace(record: Record) -> MessageTrace:
     """Build the single-step trace of a rejected message, which has no ID."""
     client = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
     reason = f" {record['reason']}." if record.get("reason") not in (None, record.get("reply_text")) else ""

@@ -52,7 +52,7 @@ def find_messages(
     messages = [build_message_row(row, now, has_archive=has_archive, inbox=inbox) for row in page.rows]
     oldest = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
     return MessageList(
-        headline=_headline(messages, page, query, is_first_page=not cursor),
+        headline=_build_headline(messages, page, query, is_first_page=not cursor),
         query=str(query),
         tokens=[
             Token(word=_FILTER_NAMES.get(term.kind, "text"), value=term.value, hides=term.negated)
@@ -71,7 +71,7 @@ def find_messages(
 _FILTER_NAMES: dict[str, Any] = {word: word for word in FILTERS}
 
 
-def _headline(rows: Sequence[MessageRow], page: Page, query: Query, *, is_first_page: bool) -> Headline:
+def _build_headline(rows: Sequence[MessageRow], page: Page, query: Query, *, is_first_page: bool) -> Headline:
     """Summarize the results. On later pages, the summary covers only the remaining, older messages."""
     counts, older = page.counts, "" if is_first_page else "older "
     total, delivered, is_truncated = counts["all"], counts["delivered"], bool(page.truncated_counts)
@@ -113,7 +113,7 @@ def _suggest_queries(index: MailIndex, query: Query, domains: Sequence[str] | No
             hints.append(" ".join(map(str, (*query.terms[:position], corrected, *query.terms[position + 1 :]))))
         name, at, domain = term.value.partition("@")
         if term.kind in ("to", "address") and at and name and domain:
-            candidates = _similar_recipients(index, term.value, name, domains)
+            candidates = _find_similar_recipients(index, term.value, name, domains)
             hints += [f"to:{each}" for each in get_close_matches(term.value, candidates, n=3, cutoff=0.8)]
     if query.since is not None or query.until is not None:
         hints.append(" ".join(str(term) for term in query.terms if term.kind not in TIME_FILTERS))
@@ -129,7 +129,7 @@ def _correct_keyword(term: Term) -> Term | None:
     return term._replace(value=value) if kind is None else term._replace(kind=kind, value=value)
 
 
-def _similar_recipients(index: MailIndex, address: str, name: str, domains: Sequence[str] | None) -> set[str]:
+def _find_similar_recipients(index: MailIndex, address: str, name: str, domains: Sequence[str] | None) -> set[str]:
     """Return indexed recipients that share a prefix with *address*, preferring longer prefixes."""
     [visible] = build_conditions(Query(()), domains) or [Condition("1")]
     where = f"recipient >= ? AND recipient < ? || '~' AND {visible.sql}"

@@ -31,7 +31,7 @@ _NO_TRACE_REASONS = (
 #: The suffix of a message whose ID was later reused.
 _ARCHIVE_SUFFIX = re.compile(r"\.0[0-9]+$")
 
-_SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
+_TRANSCRIPT_SIDES: dict[str, Any] = {">": "ours", "<": "theirs", "=": "note"}
 
 
 def find_trace(
@@ -52,7 +52,7 @@ def find_trace(
     history = HistorySearch(directory, timeout_s=SEARCH_TIMEOUT_S, time_range=(started_at, ended_at + LOG_DELAY_MARGIN))
     records = history.find([transaction_id_of(row["id"])])
     if is_limited_to_own_mail(caller):  # other mail may have the same ID, or one that contains it
-        records = [each for each in records if str(each.get("forward_path")).lower() == row["recipient"]]
+        records = [record for record in records if str(record.get("forward_path")).lower() == row["recipient"]]
     traces = build_traces(records if domains is None else filter_trace(records, domains, row["sender"]))
     ids = (row["id"], _ARCHIVE_SUFFIX.sub("", row["id"]))
     match = next((trace for id in ids for trace in traces if trace.message_id == id), None)
@@ -67,7 +67,7 @@ def find_trace(
         )
         return MessageStory(headline=note, message=message, spans=[], steps=[]), []
     response = MessageStory(
-        headline=Headline(text=match.headline, tone=message.tone), message=message, spans=_time_per_stage(match),
+        headline=Headline(text=match.headline, tone=message.tone), message=message, spans=_sum_time_per_stage(match),
         steps=[_convert_step(step) for step in match.steps],
     )  # fmt: skip
     return response, list(match.steps)
@@ -90,12 +90,12 @@ _WAIT_LABELS: dict[str, tuple[str, Tone]] = {
 }
 
 
-def _time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
+def _sum_time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
     """Total the time per stage. Each interval is attributed to the step that precedes it."""
     spans: dict[str, TimeSpan] = {}
-    for before, after in zip(trace.steps, trace.steps[1:], strict=False):
-        text, tone = _WAIT_LABELS.get(before.tone, ("Processing", "plain"))
-        seconds = (after.at - before.at).total_seconds()
+    for previous_step, next_step in zip(trace.steps, trace.steps[1:], strict=False):
+        text, tone = _WAIT_LABELS.get(previous_step.tone, ("Processing", "plain"))
+        seconds = (next_step.at - previous_step.at).total_seconds()
         previous = spans.get(text)
         spans[text] = TimeSpan(text=text, seconds=seconds + (previous.seconds if previous else 0.0), tone=tone)
     return [span for span in spans.values() if span.seconds > 0]
@@ -116,9 +116,9 @@ def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialog
     step = next((step for step in steps if step.attempt == attempt), None)
     if step is None:
         return None
-    deciding = _find_deciding_line(step)
+    deciding_line = _find_deciding_line(step)
     lines = [
-        DialogueLine(ms=ms, side=_SIDES[mark], text=text, is_deciding=position == deciding)
+        DialogueLine(ms=ms, side=_TRANSCRIPT_SIDES[mark], text=text, is_deciding=position == deciding_line)
         for position, (ms, mark, text) in enumerate(step.dialogue)
     ]
     note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."

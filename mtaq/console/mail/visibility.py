@@ -45,7 +45,7 @@ def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool, limit: i
     if not is_exact and not id.isascii():  # that search has no index
         return []
     conditions = build_conditions(Query(() if is_exact else (Term("id", id.lower()),)), caller.domains)
-    clauses = [(each.sql, each.values) for each in conditions]
+    clauses = [(condition.sql, condition.values) for condition in conditions]
     if is_exact:
         clauses.append(("id = ? AND id = ? COLLATE BINARY", (id, id)))
     if is_limited_to_own_mail(caller):
