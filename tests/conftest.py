@@ -22,10 +22,10 @@ pytest_plugins = ["tests.support.workers"]
 
 LONG = bool(os.environ.get("LONG"))
 
-#: Leaves time for a wait to fail with its own message.
-TIMEOUT_S = PATIENCE_S + 10
+#: A backstop. A wait fails earlier with its own message, and a busy machine must not reach this.
+TIMEOUT_S = 4 * PATIENCE_S
 #: For tests outside the default run that generate load or boot their own servers.
-SLOW_TIMEOUT_S = 300
+SLOW_TIMEOUT_S = 600
 LONG_TIMEOUT_S = 7200
 
 # Every run tries the same examples, whatever the machine's speed. --long tries more, and new ones.
