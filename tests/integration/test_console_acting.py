@@ -133,6 +133,6 @@ def test_recipients_of_what_was_found_get_nothing_more(relay: Town) -> None:
 
     def is_held() -> bool:
         relay.send("old@clinic.example")
-        return any("moved away" in row["answer"] for row in relay.ask("messages?query=to:old@clinic.example")["rows"])
+        return any(row["status"] == "suppressed" for row in relay.ask("messages?query=to:old@clinic.example")["rows"])
 
     wait_until(is_held, "the entry to hold")

@@ -187,5 +187,5 @@ def test_users(check: Check) -> None:
 
 def test_every_example_is_run() -> None:
     """Each block of the guide is one that a test above runs."""
-    assert len(blocks(TEXT)) == 9
-    assert len(re.findall("^```", TEXT, flags=re.MULTILINE)) == 2 * (9 + 3 + 2 + 3)
+    assert len(blocks(TEXT)) == 10  # test_legacy_devices.py covers the last one
+    assert len(re.findall("^```", TEXT, flags=re.MULTILINE)) == 2 * (10 + 3 + 2 + 3)

@@ -24,6 +24,7 @@ from mtaq.config.storage import StorageOptions, storage_address
 from mtaq.model.times import format_time
 from mtaq.net.tls import client_context
 from mtaq.state.rules.pool import Pool, PoolMember
+from mtaq.state.rules.route import RouteRule
 from mtaq.store.content import MessageStore, open_message_store
 from mtaq.store.directory import prepare_directory
 from tests.support.delivery import NAMES, START, World, options, outbox_json, set_entries, surroundings
@@ -160,6 +161,15 @@ async def _pool(folder: Path) -> None:
         bulk = Pool(created_at=START, name="bulk", members=(PoolMember("127.0.0.6"),))
         set_entries(here.world.control, "pools", bulk)
         assert (await here.deliver(pool="bulk"))[0]["remote-ip"] == "127.0.0.6"
+
+
+@case("route")
+async def _route(folder: Path) -> None:
+    async with scene(folder) as here:
+        hosts = (f"127.0.0.1:{here.sink.port}",)
+        news = RouteRule(created_at=START, name="news", hosts=hosts, replace_sender="news@example.org")
+        set_entries(here.world.control, "routes", news)
+        assert (await here.deliver(route="news"))[0]["reverse-path"] == "news@example.org"
 
 
 @case("tags")

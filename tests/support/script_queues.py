@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import sys
 import uuid
 from collections.abc import AsyncIterator, Iterable
@@ -16,7 +17,7 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client.message import TRIES_HEADER
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S, until
 from tests.support.queues import Inbox
 
 PROJECT = Path(__file__).parents[2]
@@ -66,6 +67,8 @@ class ScriptQueues:
         )  # fmt: skip
         try:
             yield process
+            if status == 0:  # a restarted script may have had nothing left to do, and still be starting
+                await until(lambda: process.returncode is not None or _catches_sigterm(process.pid))
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
             async with asyncio.timeout(PATIENCE_S):
@@ -75,6 +78,14 @@ class ScriptQueues:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
+
+
+def _catches_sigterm(pid: int) -> bool:
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return False
+    return bool(int(status.partition("SigCgt:")[2].split()[0], 16) >> (signal.SIGTERM - 1) & 1)
 
 
 @contextlib.asynccontextmanager

@@ -30,7 +30,7 @@ _TIME_MARGIN_S = 120.0
 ROW_COLUMNS = "messages.*, (SELECT name FROM sites WHERE sites.id = site) AS site_name"
 
 
-class Page(NamedTuple):
+class ResultPage(NamedTuple):
     """One page of search results.
 
     Attributes:
@@ -128,7 +128,9 @@ def state_of(outcome: str) -> int | None:
     return STATES.index(outcome) if outcome in STATES else None
 
 
-def find_page(index: MailIndex, query: Query, domains: Sequence[str] | None, outcome: str, cursor: int | None) -> Page:
+def find_page(
+    index: MailIndex, query: Query, domains: Sequence[str] | None, outcome: str, cursor: int | None
+) -> ResultPage:
     """Return a page of the matches with *outcome*, and the counts of all outcomes.
 
     Each outcome is counted on its own if need be, so that a few failures never hide behind many deliveries.
@@ -146,7 +148,7 @@ def find_page(index: MailIndex, query: Query, domains: Sequence[str] | None, out
     truncated = [STATES[state] for state, result in sorted(results.items()) if result.stopped_at is not None]
     counts = {name: count for name, count in counts.items() if count or STATES.index(name) <= REFUSED}
     numbers = page.numbers[:PAGE_SIZE]
-    return Page(
+    return ResultPage(
         index.query(
             f"SELECT {ROW_COLUMNS} FROM messages WHERE number IN ({','.join(map(str, numbers))}) ORDER BY 1 DESC"
         ),

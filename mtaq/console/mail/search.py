@@ -12,7 +12,7 @@ from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.query import Condition, build_conditions
 from mtaq.console.mail.scan import PAGE_SIZE as PAGE_SIZE
-from mtaq.console.mail.scan import Page, find_page
+from mtaq.console.mail.scan import ResultPage, find_page
 from mtaq.console.mail.status import build_message_row
 from mtaq.console.problems import parse_cursor
 from mtaq.console.schemas import Headline, MessageList, MessageRow, Token
@@ -71,7 +71,7 @@ def find_messages(
 _FILTER_NAMES: dict[str, Any] = {word: word for word in FILTERS}
 
 
-def _build_headline(rows: Sequence[MessageRow], page: Page, query: Query, *, is_first_page: bool) -> Headline:
+def _build_headline(rows: Sequence[MessageRow], page: ResultPage, query: Query, *, is_first_page: bool) -> Headline:
     """Summarize the results. On later pages, the summary covers only the remaining, older messages."""
     counts, older = page.counts, "" if is_first_page else "older "
     total, delivered, is_truncated = counts["all"], counts["delivered"], bool(page.truncated_counts)

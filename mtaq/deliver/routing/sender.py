@@ -16,7 +16,7 @@ _FROM, _SENDER, _REPLY_TO = (
     re.compile(b"^" + name + _VALUE, re.IGNORECASE | re.MULTILINE) for name in (b"From", b"Sender", b"Reply-To")
 )
 #: A display name: everything before the angle bracket, unless it is part of a list, group or comment.
-_DISPLAY_NAME = re.compile(rb'\s*+((?:"(?:[^"\\]|\\.)*+"|\([^()\\]*+\)|[^"(<,:;@])++)<', re.DOTALL)
+_DISPLAY_NAME = re.compile(rb'\s*+((?>(?:"(?:[^"\\]|\\.)*+"|\([^()\\]*+\)|[^"(<,:;@])+))<', re.DOTALL)
 
 
 def replace_sender(transaction: Transaction, address: str) -> Transaction:

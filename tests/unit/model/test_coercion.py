@@ -127,7 +127,7 @@ def test_a_password_that_was_a_number_is_masked() -> None:
 
 def test_every_property_has_its_reader() -> None:
     """A property that the table gets, and ``spellings`` does not, would be read more strictly than the others."""
-    assert set(_COERCERS) == {row.name for row in OUTBOX} - {*CONTENT_PROPERTIES, *STORED_PROPERTIES}
+    assert set(_COERCERS) == {row.name for row in OUTBOX} - {*CONTENT_PROPERTIES, *STORED_PROPERTIES, "route"}
 
 
 JSON = st.recursive(

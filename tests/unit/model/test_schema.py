@@ -100,6 +100,7 @@ FULL_OUTBOX: dict[str, Any] = {
     "smtputf8": False,
     "requiretls": True,
     "pool": "bulk",
+    "route": "news",
     "tags": ["spring"],
     "dsn": {"notify": "SUCCESS,FAILURE", "ret": "HDRS", "orcpt": "rfc822;grace@example.com", "envid": "q-1"},
     "connection": {"local-ip": "192.0.2.10"},

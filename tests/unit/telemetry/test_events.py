@@ -76,6 +76,10 @@ def passed():
                 named[event] |= {keyword.arg for keyword in node.keywords if keyword.arg}
                 if event == "BUG" or any(keyword.arg is None for keyword in node.keywords):
                     possible[event] |= strings | checks | {"error", "traceback"}
+        if any(isinstance(node, ast.Name) and node.id == "record_events" for node in nodes):
+            for event in constants:  # written to the history as complete records
+                named.setdefault(event, set())
+                possible[event] |= {*Fields.__annotations__}
     return named, possible
 
 
