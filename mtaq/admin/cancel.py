@@ -69,7 +69,7 @@ class CancelRequest(NamedTuple):
 
     @property
     def command(self) -> str:
-        """The equivalent command."""
+        """The equivalent ``mtaq cancel`` command line."""
         selection = [f"--id {shlex.quote(id)}" for id in self.ids] or [shlex.quote(str(self.query))]
         return " ".join(["mtaq cancel", *(["--bounce"] if self.bounce else ()), *selection])
 
@@ -182,9 +182,14 @@ class _Canceller:
             with contextlib.suppress(BrokerError, TimeoutError):  # the workers also poll
                 await self._broker.broadcast(exchange, b"changed", timeout_s=_NOTIFY_TIMEOUT_S)
         records = (
-            {"message_id": each.id, "reverse_path": each.sender, "forward_path": each.recipient, "user": self._user}
-            for each in new
-            if each.id and not each.is_consumed
+            {
+                "message_id": queued_message.id,
+                "reverse_path": queued_message.sender,
+                "forward_path": queued_message.recipient,
+                "user": self._user,
+            }
+            for queued_message in new
+            if queued_message.id and not queued_message.is_consumed
         )
         await asyncio.to_thread(record_events, self._settings, MESSAGE_CANCELLED, records, at=at)
 
@@ -250,12 +255,12 @@ class _Canceller:
         report = self.report
         deleted_keys = {key for record in self._deleted if record["message_id"] for key in _keys_matching(record)}
         report.messages += [
-            CancelledMessage(each.id, each.recipient, "consumed" if each.is_consumed else "cancelled")
-            for each in self.pending
-            if _key_of(each) not in deleted_keys
+            CancelledMessage(message.id, message.recipient, "consumed" if message.is_consumed else "cancelled")
+            for message in self.pending
+            if _key_of(message) not in deleted_keys
         ]
         report.messages += [CancelledMessage(r["message_id"], r["forward_path"], "deleted") for r in self._deleted]
-        if any(not each.id or each.id.startswith(SYNTHETIC_ID_PREFIX) for each in self.pending):
+        if any(not message.id or message.id.startswith(SYNTHETIC_ID_PREFIX) for message in self.pending):
             report.cautions.append(_INEXACT_CAUTION)
         if report.messages and not self._dry_run:
             entry = f"{len(report.messages):,} cancelled: {self._request.command}"

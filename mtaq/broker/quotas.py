@@ -117,7 +117,7 @@ class QuotaStore:
         """Count all *recipients*, or none of them.
 
         Raises:
-            QuotaExceeded: They do not fit.
+            QuotaExceeded: The recipients would exceed the quota.
         """
         minute = self._get_current_minute()
         await self._execute(_Operation("charge", quota, minute, recipients))

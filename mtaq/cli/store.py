@@ -49,7 +49,7 @@ def _check(args: argparse.Namespace) -> int:
         objects.delete([name])
         if not matches:
             raise ContentLost("the message store returned different data than was written")
-        sizes = [each.size_bytes for each in objects.list_objects() if "~" not in each.name]
+        sizes = [stored_object.size_bytes for stored_object in objects.list_objects() if "~" not in stored_object.name]
         return len(sizes), sum(sizes), store.read_id()
 
     count, size_bytes, store_id = _run_with_store(args, work)

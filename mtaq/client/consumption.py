@@ -227,7 +227,7 @@ class Consumption:
             properties = orjson.loads(delivery.body)
             if isinstance(properties, dict):
                 return self._build_message(delivery, properties)
-            reason = "a JSON object is expected"
+            reason = "expected a JSON object"
         except orjson.JSONDecodeError as error:
             reason = f"not JSON: {error}"
         await self.dead_letter(Message(delivery, {}, self.handle_failure), reason)

@@ -81,14 +81,17 @@ class PrefetchBuffer:
                 self._adapter = asyncio.create_task(self._adapt_prefetch_count())
 
     def _compute_reduced_count(self) -> int:
-        """Return the count that fits the limit. A restart redelivers messages, so it must at least halve the count."""
+        """Return a prefetch count that fits the byte limit.
+
+        Restarting the consumer redelivers messages, so the count changes only if it would at least be halved.
+        """
         if self._size_bytes <= MAX_BUFFERED_BYTES:
             return self._count
         count = max(2, self._deliveries.qsize() * MAX_BUFFERED_BYTES // self._size_bytes)
         return count if count <= self._count // 2 else self._count
 
     async def _adapt_prefetch_count(self) -> None:
-        """Lower the count while messages are large, and return once it is restored."""
+        """Lower the prefetch count while messages are large, and return once the count is restored."""
         while not self._stopping:
             self._wakeup.clear()
             if (count := self._compute_reduced_count()) < self._count:

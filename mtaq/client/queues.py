@@ -326,7 +326,10 @@ class Queues:
         )
         if self._store is not None and len(encode_json(messages[0])) > OFFLOAD_THRESHOLD_BYTES:
             shared = await offload_content(messages[0], self._store)  # once for all recipients
-            messages = [shared | {name: each[name] for name in ("recipient", "message-id")} for each in messages]
+            messages = [
+                shared | {name: queued_message[name] for name in ("recipient", "message-id")}
+                for queued_message in messages
+            ]
         for start in range(0, len(messages), _MAX_CONCURRENT_PUBLISHES):
             chunk = messages[start : start + _MAX_CONCURRENT_PUBLISHES]
             publishes = (self.publish(outbox, message, delay=delay) for message in chunk)

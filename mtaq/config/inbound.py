@@ -139,8 +139,8 @@ class ReceiveOptions:
         optional(absolute_path), "", per_port=True, reload=True, rfc="RFC 8446 §4.3.2",
         example="/etc/mtaq/clients-ca.pem",
         doc="PEM file of CAs for client certificate authentication. A client with a certificate from one of these "
-            "CAs is authenticated. Clients without a certificate can still connect; one from another CA fails the "
-            "handshake. Reloaded like `smtp-certificate`.")
+            "CAs is authenticated. Clients without a certificate can still connect; a certificate from another "
+            "CA fails the handshake. Reloaded like `smtp-certificate`.")
     smtp_auth: tuple[AuthBackendConfig, ...] = option(
         auth_backends, "", unit="space-separated backends, tried in order", per_port=True, reload=True,
         secret=mask_auth_backends, rfc="RFC 4954", example="file:///etc/mtaq/users",

@@ -17,10 +17,10 @@ class SpoolOptions:
     spool_directory: str | None = option(
         optional(absolute_path), "", example="/var/spool/mtaq",
         doc="Directory scanned every second for messages, one per file. Recipients are read from `To`, `Cc` and "
-            "`Bcc`. It must be owned by the user that mtaq runs as.")
+            "`Bcc`. The directory must be owned by the user that mtaq runs as.")
     spool_fail_directory: str | None = option(
         optional(absolute_path), "", default_doc="left in place", example="/var/spool/mtaq-failed",
-        doc="Directory for permanently rejected files. Each gets a `.reason` file with the error.")
+        doc="Directory for permanently rejected files. Each file gets a `.reason` file with the error.")
     spool_delay: int = option(
         seconds_or_zero, "0", unit="seconds", example="5",
         doc="How long a file must be unmodified before it is picked up. Use this if writers do not rename "

@@ -64,4 +64,4 @@ class StateOptions:
     cluster_exchange: str | None = option(
         optional(queue_name), "mtaq.cluster",
         doc="RabbitMQ exchange that processes use to announce rule changes and to discover others delivering from "
-            "the same outbox. If empty, or with the embedded queue, they poll for changes.")
+            "the same outbox. If empty, or with the embedded queue, processes poll for changes.")

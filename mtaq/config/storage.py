@@ -190,8 +190,8 @@ class StorageOptions:
             "regardless.")
     storage_queues: tuple[str, ...] = option(
         _parse_queue_names, "", unit="queue names, `,`", example="review",
-        doc="Your own RabbitMQ queues that hold messages with stored content. The sweep reads them as well as mtaq's "
-            "queues.")
+        doc="Your own RabbitMQ queues that hold messages with stored content. The sweep that deletes unused "
+            "content reads them as well as mtaq's queues.")
     storage_timeout: int = option(
         seconds, "20", unit="seconds", doc="Timeout for reading or writing one chunk of content.")
     storage_reschedule: int = option(

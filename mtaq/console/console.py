@@ -391,7 +391,10 @@ class Console:
     async def remove_rule(self, type_name: str, id: str, *, dry_run: bool = False) -> Effect | None:
         """Remove a rule or preview its removal. Return ``None`` if it does not exist."""
         rule_type = RULE_TYPES[type_name]
-        rule = next((each for each in (await self._rules.read(type_name))[type_name] if each.id == id), None)
+        rule = next(
+            (stored_rule for stored_rule in (await self._rules.read(type_name))[type_name] if stored_rule.id == id),
+            None,
+        )
         if rule is None:
             return None
         if not dry_run:

@@ -54,7 +54,7 @@ def count_copies(message: OutboxMessage, content: bytes) -> int | None:
 def is_combinable(message: OutboxMessage) -> bool:
     """Return false if the last attempt was deferred after the content, for a reason that may be one recipient's.
 
-    Otherwise a single broken mailbox would keep all of them deferred until they expire.
+    Otherwise a single broken mailbox would keep all recipients deferred until they expire.
     """
     last = message.properties["results"][-1] if message.attempts else None
     if not isinstance(last, Mapping) or last.get("state") not in ("data", "message"):

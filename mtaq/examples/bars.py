@@ -12,7 +12,7 @@ STYLE = 'font-family="sans-serif" font-size="14"'
 
 def _text(x: int, y: int, words: str, attributes: str = "") -> str:
     """Return an SVG text element, replacing characters that are unprintable or invalid in XML."""
-    clean = "".join(each if each.isprintable() else "\ufffd" for each in words[:60])
+    clean = "".join(char if char.isprintable() else "\ufffd" for char in words[:60])
     return f'<text x="{x}" y="{y}" {attributes}>{escape(clean)}</text>'
 
 

@@ -11,19 +11,22 @@ CHARTS = BOUNCES, DMARC = "Notices about mail to", "DMARC reports about mail fro
 
 def counts(report: dict[str, Any]) -> Iterator[tuple[str, str, int, int, int]]:
     """Yield chart, domain, and how many messages passed, failed and were delayed."""
-    for one in report.get("recipients", []) if report["type"] == "dsn" else []:
-        address, action = one.get("final-recipient") or report.get("verp", ""), one.get("action")
+    for recipient_status in report.get("recipients", []) if report["type"] == "dsn" else []:
+        address, action = (
+            recipient_status.get("final-recipient") or report.get("verp", ""),
+            recipient_status.get("action"),
+        )
         yield BOUNCES, address.rpartition("@")[2].lower(), 0, int(action == "failed"), int(action == "delayed")
-    for one in report["feedback"].get("record", []) if report["type"] == "dmarc" else []:
-        checked, number = one["row"]["policy_evaluated"], min(int(one["row"]["count"]), 10**9)
+    for record in report["feedback"].get("record", []) if report["type"] == "dmarc" else []:
+        checked, number = record["row"]["policy_evaluated"], min(int(record["row"]["count"]), 10**9)
         passed = number if "pass" in (checked.get("dkim"), checked.get("spf")) else 0
-        yield DMARC, one["identifiers"]["header_from"].lower(), passed, number - passed, 0
+        yield DMARC, record["identifiers"]["header_from"].lower(), passed, number - passed, 0
 
 
 def rows(message: Message) -> list[tuple[object, ...]]:
     """Return a report's counts, or no rows if it is malformed."""
     identity = hashlib.sha256(message.consumed.body).digest()
     try:
-        return [(identity, place, *each) for place, each in enumerate(counts(message["report"]))]
+        return [(identity, place, *count_row) for place, count_row in enumerate(counts(message["report"]))]
     except (KeyError, TypeError, ValueError, AttributeError):
         return []

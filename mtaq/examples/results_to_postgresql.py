@@ -25,8 +25,8 @@ CREATE INDEX ON mtaq_results (time)"""
 INSERT = f"INSERT INTO mtaq_results VALUES ({', '.join(['%s'] * 12)}) ON CONFLICT DO NOTHING"  # noqa: S608 - no values
 
 
-def row(message: Message) -> list[object]:
-    """Return the columns. A repeated result is identical byte for byte."""
+def build_row(message: Message) -> list[object]:
+    """Return the table row for a delivery result. A repeated result is identical byte for byte."""
     result, identity = DeliveryResult.from_message(message), hashlib.sha256(message.consumed.body).digest()
     domain, properties = result.recipient.rpartition("@")[2].lower(), orjson.dumps(dict(result.properties)).decode()
     result_columns = (result.recipient, domain, result.state, result.code, result.category, result.text, result.attempt)
@@ -38,6 +38,9 @@ def row(message: Message) -> list[object]:
         properties.replace("\\u0000", "\\ufffd"),
     )
     return [identity, *(value.replace("\0", "\ufffd") if isinstance(value, str) else value for value in values)]
+
+
+row = build_row  # the released name
 
 
 def main() -> None:
@@ -54,7 +57,7 @@ def main() -> None:
         queues.stop_on_signals()
         for batch in queues.consume(args.queue, batch=500):
             with batch:
-                rows = [row(message) for message in batch]
+                rows = [build_row(message) for message in batch]
                 try:
                     with database.transaction(), database.cursor() as cursor:
                         cursor.executemany(INSERT, rows)

@@ -80,7 +80,7 @@ def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = F
     """
     for operation in edits:
         if operation not in _OPERATIONS:
-            raise BadMessage(f"headers.{operation}: one of {', '.join(_OPERATIONS)} is expected")
+            raise BadMessage(f"headers.{operation}: expected one of {', '.join(_OPERATIONS)}")
     end = header_end(content)
     section = _HeaderSection(content[:end])
     for name in _names_to_remove(edits):
@@ -110,7 +110,7 @@ def _iter_new_fields(
         return
     location = f"headers.{operation}"
     if not isinstance(headers, Mapping):
-        raise BadMessage(f"{location}: an object of names and values is expected")
+        raise BadMessage(f"{location}: expected an object of names and values")
     for name, values in headers.items():
         _validate_name(name, location)
         for value in values if isinstance(values, list) and not single else [values]:
@@ -122,7 +122,7 @@ def _iter_new_fields(
 
 def _validate_name(name: Any, location: str) -> str:
     if not isinstance(name, str):
-        raise BadMessage(f"{location}: a header name or an array of names is expected")
+        raise BadMessage(f"{location}: expected a header name or an array of names")
     if not _is_name(name):
         raise BadMessage(f"{location}: {name[:80]!r} is not a valid header name")
     return name
@@ -139,7 +139,7 @@ def make_field(name: str, value: Any, *, location: str, smtputf8: bool) -> bytes
         BadMessage: *value* is not a string, or contains a control character or a word too long to fold.
     """
     if not isinstance(value, str):
-        raise BadMessage(f"{location}: a string is expected")
+        raise BadMessage(f"{location}: expected a string")
     if _find_control(value):
         raise BadMessage(f"{location}: a header cannot contain line breaks or control characters")
     if not smtputf8 and not value.isascii():

@@ -41,7 +41,7 @@ class CheckReport:
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return ``checks[]``."""
-        return [item for items in self.items.values() for item in items]
+        return [item for check_items in self.items.values() for item in check_items]
 
     def verdicts(self) -> list[Verdict]:
         """Return the Authentication-Results entries, in ``checks[]`` order."""

@@ -103,8 +103,8 @@ class CheckRunner:
         return InconclusiveResult(check, "timed out") if task.cancelled() else task.result()
 
     def _record_results(self, report: CheckReport, origin: Origin) -> None:
-        for check, items in report.items.items():
-            for item in items:
+        for check, check_items in report.items.items():
+            for item in check_items:
                 result = item[check]
                 _result_counter(check, result if result in _KNOWN_RESULTS else "other").inc()
                 if result == "temperror":

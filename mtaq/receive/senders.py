@@ -47,7 +47,7 @@ class SenderGuard:
     async def check_recipient(
         self, quota: Quota, accepted: Sequence[Address], recipient: Address
     ) -> MessageRejected | None:
-        """Return a rejection if *recipient* does not fit into *quota* together with the transaction's others."""
+        """Return a rejection if *recipient* would exceed *quota* together with the transaction's other recipients."""
         try:
             usage = await self._quotas.usage(quota)
         except (BrokerError, ConfigError) as error:
@@ -82,7 +82,7 @@ class SenderGuard:
         """Count *recipients* against the quota of *user*; return ``None`` if there is no quota.
 
         Raises:
-            MessageRejected: They do not fit, or cannot be counted.
+            MessageRejected: The recipients exceed the quota, or cannot be counted.
         """
         quota = self.quota(user)
         if quota is None:

@@ -186,7 +186,15 @@ class Supervisor:
         workers, now = [worker for worker in self.workers if worker.handles_mail], time.monotonic()
         incidents = [incident for worker in workers for incident in worker.last_report.get("incidents", ())]
         return {
-            "workers": [[each.role, each.number, each.state(now), each.last_report.get("broker")] for each in workers],
+            "workers": [
+                [
+                    worker_process.role,
+                    worker_process.number,
+                    worker_process.state(now),
+                    worker_process.last_report.get("broker"),
+                ]
+                for worker_process in workers
+            ],
             "incidents": [*self._events.incidents.snapshot(), *incidents],
         }
 

@@ -140,9 +140,9 @@ class FaultInjector:
 
     def next_fault(self, stage: str, context: FaultContext) -> Fault | None:
         """Return the fault for this occurrence of *stage*, or ``None``."""
-        for counter in self._rules.get(stage, ()):
-            if all(condition(context) for condition in counter.rule.conditions) and counter.is_due(self._rng):
-                return counter.rule.fault
+        for counted_rule in self._rules.get(stage, ()):
+            if all(condition(context) for condition in counted_rule.rule.conditions) and counted_rule.is_due(self._rng):
+                return counted_rule.rule.fault
         return None
 
 

@@ -75,7 +75,7 @@ class Progress:
 
     Attributes:
         completed: The cancellations whose messages have a final outcome.
-        drained: By request, when delivery had seen all mail that was queued before it.
+        drained: For each cancel request, the time by which delivery had seen all mail queued before the request.
     """
 
     completed: Counter[CancellationKey] = field(default_factory=Counter)

@@ -169,7 +169,10 @@ class Database:
                 before = self._load_rules_before_change(connection, rule_type, [rule.id for rule in group], now)
                 new_rules += store.put(connection, RULE_TYPES[rule_type], group, now=now)
                 self.audit_changes(
-                    connection, rule_type, [RuleChange(each.id, before.get(each.id), each) for each in group], now
+                    connection,
+                    rule_type,
+                    [RuleChange(grouped_rule.id, before.get(grouped_rule.id), grouped_rule) for grouped_rule in group],
+                    now,
                 )
         return new_rules
 

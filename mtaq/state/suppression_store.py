@@ -173,7 +173,8 @@ class SuppressionStore:
             with self._write_transaction(now) as (connection, version):
                 wanted_keys = {tuple(_key(key).values()): key for key in batch}
                 existing = {
-                    tuple(_key(each).values()): each for each in _find(connection, batch, ~suppressions.c.removed)
+                    tuple(_key(stored_suppression).values()): stored_suppression
+                    for stored_suppression in _find(connection, batch, ~suppressions.c.removed)
                 }
                 tombstone = {
                     "removed": True,

@@ -227,7 +227,7 @@ def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Rec
     if header_id:
         entry["header_id"] = clean_header_id(header_id)
     if detail.counts:
-        entry["counts"] = [[*each] for each in detail.counts]
+        entry["counts"] = [[*count_row] for count_row in detail.counts]
     if detail.properties is not None:
         fields = field_names(detail.header_prefix) if detail.fields is None else [*detail.fields]
         entry["shape"] = build_shape(detail.properties, detail.size_bytes, fields)

@@ -96,7 +96,7 @@ class HistorySearch:
             started_at = file_start_time(path)
             if self._time_range is not None and started_at is not None:
                 share, _, process = path.name.split(".")[:3]
-                since, until = (each.replace(tzinfo=None) for each in self._time_range)
+                since, until = (bound.replace(tzinfo=None) for bound in self._time_range)
                 ended_at = next_start.get((share, process))
                 next_start[share, process] = started_at
                 if started_at > until or (ended_at is not None and ended_at < since):

@@ -15,7 +15,7 @@ _MAX_FIELD_CHARS = 300
 
 
 class _Tracking(NamedTuple):
-    """The event that ends an incident, and the field that distinguishes concurrent ones. Both are optional."""
+    """The event that ends an incident, and the field that distinguishes concurrent incidents. Both are optional."""
 
     end_event: str = ""
     subject_field: str = ""
@@ -45,13 +45,14 @@ INCIDENT_EVENTS = frozenset({*_TRACKED_EVENTS, *_INCIDENT_BY_END_EVENT})
 
 
 class Incident(NamedTuple):
-    """A logged failure that has not ended.
+    """An outage or failure that a process has logged, with no recovery event since.
 
     Attributes:
-        subject: What failed, if the event can concern several things.
+        event: The name of the log event that reported the failure.
+        subject: The affected file, route, site or worker role; empty if the event has no subject.
         since: The Unix time of the first occurrence.
         at: The Unix time of the latest occurrence.
-        fields: Some log fields of the latest occurrence.
+        fields: The reason, error and SMTP reply that were logged with the latest occurrence.
     """
 
     event: str

@@ -273,9 +273,11 @@ def _build_script_step(event: Record, inbound: Record | None) -> TraceStep | Non
     if inbound is not None:
         at = max(at, event_time(inbound))  # a fast script can finish before the acceptance is logged
         has_header_changes = any(
-            each.name.startswith("header ") for each in changed
+            change.name.startswith("header ") for change in changed
         )  # header changes also alter the content size
-        parts = [_describe_change(each) for each in changed if not (has_header_changes and each.name == "content")]
+        parts = [
+            _describe_change(change) for change in changed if not (has_header_changes and change.name == "content")
+        ]
         text = f"{text} It {join_with_and(parts) if parts else 'changed nothing'}.".strip()
     return TraceStep(at, "script", title, text, changed=changed)
 

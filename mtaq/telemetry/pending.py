@@ -49,7 +49,7 @@ class PendingMessage(NamedTuple):
 
     @classmethod
     def from_record(cls, record: Record) -> PendingMessage:
-        """Build it from history fields."""
+        """Build a pending message from history fields."""
         id, recipient, sender, tags = (
             str(record.get(name) or "") for name in ("message_id", "forward_path", "reverse_path", "tags")
         )

@@ -88,7 +88,7 @@ def compose_mime(
     html, text = properties.get("html"), properties.get("text")
     for name, value in (("html", html), ("text", text)):
         if value is not None and not isinstance(value, str):
-            raise BadMessage(f"mime.{name}: a string is expected; layout blocks are not supported")
+            raise BadMessage(f"mime.{name}: expected a string; layout blocks are not supported")
     if properties.get("dkim"):
         raise BadMessage("mime.dkim: not supported; set dkim at the top level of the message")
     files = tuple(_parse_attachments(properties.get("attachments"), renderer, fetch))
@@ -136,11 +136,11 @@ def _render_headers(
             raise BadMessage("mime.from: an address is missing")
     subject = merged.get("subject", "")
     if not isinstance(subject, str):
-        raise BadMessage("mime.subject: a string is expected")
+        raise BadMessage("mime.subject: expected a string")
     yield "Subject", renderer.render_field("Subject", subject, "mime.subject")
     headers = merged.get("headers") or {}
     if not isinstance(headers, Mapping):
-        raise BadMessage("mime.headers: an object of names and values is expected")
+        raise BadMessage("mime.headers: expected an object of names and values")
     for name, values in headers.items():
         normalized = name.lower()
         if _is_field_name(name) is None or normalized in _RESERVED_HEADERS or normalized.startswith("content-"):
@@ -149,7 +149,7 @@ def _render_headers(
             raise BadMessage(f"mime.headers.{name}: set mime.{normalized}, or use the top-level `headers` property")
         for value in values if isinstance(values, list) else [values]:
             if not isinstance(value, str | int | float):
-                raise BadMessage(f"mime.headers.{name}: a string is expected")
+                raise BadMessage(f"mime.headers.{name}: expected a string")
             yield name, renderer.render_field(name, str(value), f"mime.headers.{name}")
     if unsubscribe := merged.get("unsubscribe"):
         yield "List-Unsubscribe", ", ".join(_format_unsubscribe_uris(unsubscribe, renderer))
@@ -159,7 +159,7 @@ def _format_unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str
     """Format addresses and URLs for ``List-Unsubscribe`` (RFC 2369)."""
     for target in value if isinstance(value, list) else [value]:
         if not isinstance(target, str):
-            raise BadMessage("mime.unsubscribe: an address or a link is expected")
+            raise BadMessage("mime.unsubscribe: expected an address or a link")
         uri = quote_url(renderer.render_header(target, "mime.unsubscribe").strip("<> "))
         yield f"<{uri}>" if ":" in uri else f"<mailto:{uri}>"
 
@@ -171,20 +171,20 @@ def _render_mailboxes(value: Any, renderer: TextRenderer, location: str) -> list
     if isinstance(value, Mapping):
         name, address = value.get("name") or "", value.get("address") or value.get("email")
         if not isinstance(name, str) or not isinstance(address, str):
-            raise BadMessage(f"{location}: name and address are expected")
+            raise BadMessage(f"{location}: expected name and address")
         name = renderer.render_header(decode_words(name), location)
         return [format_mailbox(name, renderer.render_header(address, location), location)]
     if value is None or value == "":
         return []
     if not isinstance(value, str):
-        raise BadMessage(f"{location}: an address is expected")
+        raise BadMessage(f"{location}: expected an address")
     return parse_mailboxes(renderer.render_addresses(decode_address_header(value), location), location)
 
 
 def _parse_attachments(value: Any, renderer: TextRenderer, fetch: Fetch | None) -> Iterator[MimeAttachment]:
     if not isinstance(value, list):
         if value:
-            raise BadMessage("mime.attachments: an array is expected")
+            raise BadMessage("mime.attachments: expected an array")
         return
     if len(value) > MAX_PARTS:
         raise BadMessage(f"mime.attachments: at most {MAX_PARTS} are allowed")
@@ -194,9 +194,11 @@ def _parse_attachments(value: Any, renderer: TextRenderer, fetch: Fetch | None) 
 
 def _parse_attachment(value: Any, renderer: TextRenderer, fetch: Fetch | None, location: str) -> MimeAttachment:
     if not isinstance(value, Mapping):
-        raise BadMessage(f"{location}: an object is expected")
+        raise BadMessage(f"{location}: expected an object")
     item = {
-        _ATTACHMENT_ALIASES.get(_normalize_key(key), str(key)): each for key, each in value.items() if each is not None
+        _ATTACHMENT_ALIASES.get(_normalize_key(key), str(key)): field_value
+        for key, field_value in value.items()
+        if field_value is not None
     }
     _reject_unknown(item, _ATTACHMENT_PROPERTIES, location)
     name, content_id, declared_type = (
@@ -219,7 +221,7 @@ def _parse_attachment(value: Any, renderer: TextRenderer, fetch: Fetch | None, l
 def _get_string(item: Mapping[str, Any], key: str, location: str) -> str:
     value = item.get(key)
     if value is not None and not isinstance(value, str):
-        raise BadMessage(f"{location}.{key}: a string is expected")
+        raise BadMessage(f"{location}.{key}: expected a string")
     return value or ""
 
 
@@ -237,7 +239,7 @@ def _load_attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch |
     try:
         return base64.b64decode("".join(data.split()), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise BadMessage(f"{location}.data: base64 is expected; use text for plain text") from error
+        raise BadMessage(f"{location}.data: expected base64; use text for plain text") from error
 
 
 def _build_body(text: str | None, html: str | None, files: tuple[MimeAttachment, ...]) -> bytes:

@@ -84,7 +84,7 @@ class ExpressionParser:
         token = self.accept(kind, *choices)
         if token is None:
             actual = self._tokens[self._position][1]
-            raise BadMessage(f"{' or '.join(choices) or kind} is expected, not {actual[:20] or 'the end'!r}")
+            raise BadMessage(f"expected {' or '.join(choices) or kind}, found {actual[:20] or 'the end'!r}")
         return token
 
     def expect_end(self, value: Evaluator) -> Evaluator:

@@ -68,7 +68,10 @@ def apply_modifier(context: RenderContext, name: str, value: Any, arguments: lis
 
 
 def _escape_arguments(name: str, arguments: list[Any]) -> list[Any]:
-    """Escape arguments that come from the data, because the result of modifying HTML is not escaped again."""
+    """HTML-escape a modifier's string arguments, except literals written in the template.
+
+    A modifier applied to HTML returns HTML, which is not escaped again, so template variables must be escaped here.
+    """
     first = 1 if name == "regex_replace" else 0  # a pattern never reaches the output
     return arguments[:first] + [
         to_html(item) if isinstance(item, str) and not isinstance(item, Literal) else item for item in arguments[first:]

@@ -172,7 +172,7 @@ class Template:
         if kind == "shown":
             match = _match_assignment(body)
             return self._compile_output(body) if match is None else self._compile_assign(match[1], match[2])
-        raise BadMessage(f"{{{kind}{body[:80]}}} is not expected here")
+        raise BadMessage(f"unexpected tag {{{kind}{body[:80]}}}")
 
     def _compile_output(self, source: str) -> Writer:
         value, formatter = self._compile_expression(source), self._formatter
@@ -222,7 +222,7 @@ class Template:
         elif (match := _match_foreach_as(source)) is not None:
             key, name, values = match[2], match[3], self._compile_expression(match[1])
         else:
-            raise BadMessage(f"{{foreach{source[:80]}}}: {{foreach $item in $list}} is expected")
+            raise BadMessage(f"{{foreach{source[:80]}}}: expected {{foreach $item in $list}}")
         write, end_tag, _ = self._compile_block(tokens, "foreachelse", "/foreach")
         else_writer = self._compile_block(tokens, "/foreach")[0] if end_tag == "foreachelse" else None
 
@@ -248,7 +248,7 @@ class Template:
 
 
 def _explain_not_iterable(value: Any) -> str:
-    return f"data has no {value.name}" if isinstance(value, Undefined) else "an array is expected"
+    return f"data has no {value.name}" if isinstance(value, Undefined) else "expected an array"
 
 
 def _combine_writers(writers: list[Writer]) -> Writer:

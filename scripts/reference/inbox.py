@@ -54,7 +54,7 @@ _CONNECTION = (
                 "The client certificate, if one was presented. `smtp-tls-client-ca` requests it.",
                 properties=(
                     Property("subject", TEXT, "The certificate's subject.", True),
-                    Property("verified", BOOLEAN, "Whether it was signed by one of those CAs.", True),
+                    Property("verified", BOOLEAN, "Whether a CA in `smtp-tls-client-ca` signed the certificate.", True),
                 ),
             ),
         ),
@@ -87,7 +87,7 @@ CONTENT = (
 )
 STORED_HEADER = (
     Property("mime-header", TEXT, "With `key`: the headers to send instead of the stored ones."),
-    Property("mime-header-base64", BASE64, "The same headers in base64, if they are not valid UTF-8."),
+    Property("mime-header-base64", BASE64, "The `mime-header` headers in base64, if they are not valid UTF-8."),
 )
 
 _ATTACHMENT = (
@@ -97,7 +97,7 @@ _ATTACHMENT = (
     Property("sha256", TEXT, "The hexadecimal SHA-256 digest of the decoded content.", True),
     Property("disposition", string_enum(("attachment", "inline")), "The Content-Disposition, if any."),
     Property("cid", TEXT, "The Content-ID without angle brackets, if any."),
-    Property("container", TEXT, "The name of the `winmail.dat` (TNEF) file that contained it, if any."),
+    Property("container", TEXT, "The name of the `winmail.dat` (TNEF) file that held the attachment, if any."),
 )
 
 EXTRACTED = (
@@ -199,7 +199,12 @@ _REFUSED = (
     Property("code", {"type": "integer", "minimum": 500, "maximum": 599}, "The SMTP reply code.", True),
     Property("status", TEXT, "The enhanced status code; empty if the reply had none.", True),
     Property("reason", TEXT, "The reason, in more detail than the client received.", True),
-    Property("stage", string_enum(STAGES), "The command, or the content, hook or check stage, that rejected it.", True),
+    Property(
+        "stage",
+        string_enum(STAGES),
+        "The stage that rejected the message: an SMTP command, content validation, a hook or an `smtp-check` check.",
+        True,
+    ),
 )
 
 INBOX: tuple[Property, ...] = (

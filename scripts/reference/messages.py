@@ -37,7 +37,7 @@ Consumers should ignore unknown properties: later versions may add properties, b
 | `delivery_mode` | 2 (persistent), unless `rabbitmq-persistent` is off |
 | `message_id` | a new UUID for each publish; a publish repeated after a crash keeps its UUID |
 | `correlation_id` | the `message-id` of the JSON |
-| `timestamp` | when it was published |
+| `timestamp` | when the message was published |
 | `type` | `mtaq.inbox.v1`, `mtaq.report.v1`, `mtaq.outbox.v1`, `mtaq.dsn.v1` or `mtaq.result.v1` |
 | `app_id` | `mtaq` |
 | `priority` | the message's priority; results and retries inherit it |

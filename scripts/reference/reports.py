@@ -20,7 +20,9 @@ _RECIPIENT = (
 _ORIGINAL = (
     Property("message-id", TEXT, "The Message-ID header, unparsed."),
     Property(
-        "mtaq-id", TEXT, "mtaq's `message-id` without the recipient number, from the topmost `Received:` with one."
+        "mtaq-id",
+        TEXT,
+        "mtaq's `message-id` without the recipient number, from the topmost `Received:` header that has such an ID.",
     ),
     Property("from", TEXT, "The decoded From header."),
     Property("to", TEXT, "The decoded To header."),

@@ -74,7 +74,7 @@ ATTEMPT: tuple[Property, ...] = (
         OBJECT,
         "The server's certificate; present only if the connection was encrypted.",
         properties=(
-            Property("verified", BOOLEAN, "Whether it was checked and is valid for the hostname.", True),
+            Property("verified", BOOLEAN, "Whether the certificate was verified as valid for the hostname.", True),
             Property("subject", TEXT, "The certificate's subject."),
             Property("issuer", TEXT, "The certificate's issuer."),
             Property("notafter", TIME, "The expiry time, in UTC."),
@@ -113,7 +113,7 @@ _QUEUES = (
 
 _HEADER_EDITS = (
     Property("remove", NAME_OR_NAMES, "The names of headers to remove."),
-    Property("replace", VALUES, "Name → value: replaces the first such header, or appends it if there is none."),
+    Property("replace", VALUES, "Name → value: replaces the first header with that name, or appends one."),
     Property("update", VALUES, "Name → value: replaces the first such header, only if there is one."),
     Property("prepend", LISTS, "Name → value or values: added before the existing headers."),
     Property("append", LISTS, "Name → value or values: added after the existing headers."),
@@ -198,7 +198,9 @@ _ATTACHMENT = (
 _STRUCTURE = (
     Property("from", _ADDRESS, "`Ann <ann@example.com>`, or an object with `name` and `address`; default: `envelope`."),
     Property("to", _ADDRESS, "One address in the same format as `from`, or an array of them; default: `recipient`."),
-    Property("cc", _ADDRESS, "Same format as `to`. These only set headers: the message is sent only to `recipient`."),
+    Property(
+        "cc", _ADDRESS, "Same format as `to`. `to` and `cc` only set headers: the message is sent only to `recipient`."
+    ),
     Property("reply-to", _ADDRESS, "Same format as `to`."),
     Property("subject", TEXT, "The subject."),
     Property("text", TEXT, "The plain-text body."),

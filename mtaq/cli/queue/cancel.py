@@ -94,7 +94,9 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
         for event in events:
             if event.get("event") == "message.accepted" and (id := event.get("message_id")) in request.ids:
                 ids.update(f"{id}.{number}" for number, _ in enumerate(split_recipients(event), 1))
-        records = [each for each in fold_pending(events, utc_now(), inbox, outbox) if each.get("message_id") in ids]
+        records = [
+            message for message in fold_pending(events, utc_now(), inbox, outbox) if message.get("message_id") in ids
+        ]
     else:
         records = list(filter(query.matches, fold_pending(read_history(directory), utc_now(), inbox, outbox)))
     return [PendingMessage.from_record(record) for record in records]
@@ -112,7 +114,11 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
             print(f"{'would delete' if dry_run else 'deleted'} {deleted} dead letters")
         if consumed:
             print(f"a script has consumed {consumed} more; they are cancelled if they reach the outbox")
-    problems = [f"{each.id} is not queued" for each in report.messages if each.result == "not_queued"]
+    problems = [
+        f"{queued_message.id} is not queued"
+        for queued_message in report.messages
+        if queued_message.result == "not_queued"
+    ]
     for problem in [*problems, *report.cautions, *report.warnings]:
         print(sanitize_text(f"mtaq cancel: {problem}"), file=sys.stderr)
     if report.warnings:

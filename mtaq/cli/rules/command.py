@@ -63,7 +63,7 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
     add_arguments(add_subparser, arguments)
     add_arguments(add_subparser, rule_type.arguments)
     add_arguments(
-        add_subparser, {name: each for name, each in common_arguments.items() if name not in rule_type.exclude}
+        add_subparser, {name: argument for name, argument in common_arguments.items() if name not in rule_type.exclude}
     )
     add_command(commands, "list", lambda args: _list(args, rule_type), "list all active rules")
     summary = "remove rules; exit status 1 if any is not found"

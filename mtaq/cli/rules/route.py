@@ -40,7 +40,9 @@ def _list_providers(args: argparse.Namespace) -> int:
             "direct to": provider.name,
             "mx hosts": ", ".join(provider.sites),
             "limits": str(Limits(**provider.limits)),
-            "backoff": "; ".join(f"{each.reply}: {describe_effect(each)}" for each in preset_flood_patterns(provider)),
+            "backoff": "; ".join(
+                f"{pattern.reply}: {describe_effect(pattern)}" for pattern in preset_flood_patterns(provider)
+            ),
         }
         for provider in mailbox_providers()
     ]

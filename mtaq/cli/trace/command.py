@@ -81,7 +81,9 @@ def _run_trace(args: argparse.Namespace) -> int:
         print(json.dumps(report, indent=2, ensure_ascii=False, default=datetime.isoformat))
     else:
         notes = [
-            f"{each['message-id']} for {each['recipient']} is waiting in {_format_location(each)}" for each in queued
+            f"{queued_message['message-id']} for {queued_message['recipient']} "
+            f"is waiting in {_format_location(queued_message)}"
+            for queued_message in queued
         ]
         print_traces(traces, [*notes, *(f"{name} is on the suppression list" for name in suppressed)])
         if history.is_truncated:
@@ -96,7 +98,7 @@ def _run_trace(args: argparse.Namespace) -> int:
 
 
 def _trace_to_json(trace: MessageTrace) -> dict[str, Any]:
-    steps = [step._asdict() | {"changed": [each._asdict() for each in step.changed]} for step in trace.steps]
+    steps = [step._asdict() | {"changed": [change._asdict() for change in step.changed]} for step in trace.steps]
     return trace._asdict() | {"steps": steps}
 
 

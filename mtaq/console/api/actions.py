@@ -98,7 +98,9 @@ def _add_rule_routes(rule_type: RuleType) -> None:
     """Register the add, remove and test routes of a rule type."""
     path, noun = f"/{rule_type.name.replace('_', '-')}", rule_type.singular_name or rule_type.command.replace("-", " ")
     fields: dict[str, Any] = {
-        name: _build_field(each) for name, each in rule_arguments(rule_type).items() if name not in _GENERATED_FIELDS
+        name: _build_field(argument)
+        for name, argument in rule_arguments(rule_type).items()
+        if name not in _GENERATED_FIELDS
     }
     body: Any = create_model(
         f"New{rule_type.rule_class.__name__}",
@@ -125,7 +127,9 @@ def _add_rule_routes(rule_type: RuleType) -> None:
         return effect
 
     if rule_type.test is not None:
-        test_fields: dict[str, Any] = {name: _build_field(each) for name, each in rule_type.test.arguments.items()}
+        test_fields: dict[str, Any] = {
+            name: _build_field(argument) for name, argument in rule_type.test.arguments.items()
+        }
         test_model: Any = create_model(
             f"Test{rule_type.rule_class.__name__}", __config__=ConfigDict(extra="forbid"), **test_fields
         )

@@ -61,10 +61,10 @@ async def _stream(request: Request, events: AsyncIterator[bytes]) -> StreamingRe
 
     async def generate() -> AsyncIterator[bytes]:
         yield first
-        async for each in events:
+        async for event in events:
             if not request.state.has_access():
                 return
-            yield each
+            yield event
 
     return StreamingResponse(generate(), media_type="text/event-stream", headers={"Cache-Control": "no-store"})
 

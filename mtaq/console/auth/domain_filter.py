@@ -34,7 +34,10 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
             filtered.append(record)
         elif record.get("event") == "message.accepted" and (record.get("reverse_path") or "").lower() == sender:
             # Placeholders keep the positions, from which the recipients' message IDs are derived.
-            masked = [each if _is_visible(each, domains) else f"(hidden-{n})" for n, each in enumerate(recipients, 1)]
+            masked = [
+                recipient if _is_visible(recipient, domains) else f"(hidden-{n})"
+                for n, recipient in enumerate(recipients, 1)
+            ]
             filtered.append({**record, "forward_path": " ".join(masked)})
         elif (visible := filter_event(record, domains)) is not None:
             filtered.append(visible)

@@ -67,7 +67,7 @@ def _check_message(permissions: Permissions, injection: Injection, settings: Set
 
     Raises:
         FieldError: The token may not send it.
-        BadMessage: It cannot be rendered.
+        BadMessage: The message's template cannot be rendered.
     """
     message = decode_outbox(injection.queue_message.body)
     sender, recipient = parse_envelope(message, settings.deliver)

@@ -76,7 +76,9 @@ class HealthMonitor:
         if state.workers(int(now)):  # they report over the broker from another run-directory
             problems = [problem for problem in problems if problem.check != "stopped"]
         self.problems = errors_first([*problems, *check_trends(state, now)])
-        self._first_seen_at = {each.rule: self._first_seen_at.get(each.rule, now) for each in self.problems}
+        self._first_seen_at = {
+            found_problem.rule: self._first_seen_at.get(found_problem.rule, now) for found_problem in self.problems
+        }
 
     def queue_status(self) -> QueueStatus:
         """Return the queue depths; they are unknown while the broker is unavailable."""

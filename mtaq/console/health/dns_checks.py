@@ -84,14 +84,14 @@ class DnsMonitor:
         rules = self._state.rules.get("dkim_keys", ())
         keys = {(key.id, key.pem): key for key in rules if isinstance(key, DkimKey)}
         names = list(self.addresses().items())
-        self._dkim_results = {each: self._dkim_results[each] for each in keys if each in self._dkim_results}
+        self._dkim_results = {key_id: self._dkim_results[key_id] for key_id in keys if key_id in self._dkim_results}
         self._ptr_results = {name: self._ptr_results[name] for name in names if name in self._ptr_results}
         now, interval_s = utc_now(), max(RECHECK_INTERVAL_S, len(keys) + len(names))
 
         def is_due(ptr_result: DkimRecordStatus | PtrStatus | None) -> bool:
             return ptr_result is None or ptr_result.at is None or (now - ptr_result.at).total_seconds() >= interval_s
 
-        due_keys = [key for each, key in keys.items() if is_due(self._dkim_results.get(each))][:_BATCH_SIZE]
+        due_keys = [key for key_id, key in keys.items() if is_due(self._dkim_results.get(key_id))][:_BATCH_SIZE]
         due_names = [name for name in names if is_due(self._ptr_results.get(name))][:_BATCH_SIZE]
         records = await asyncio.gather(*map(self._check_dkim, due_keys))
         ptr_result = await asyncio.gather(*(self._check_ptr(ip, ehlo_name) for ip, ehlo_name in due_names))

@@ -115,10 +115,10 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
     for ip, ehlo_name in dns.addresses().items():
         status, counts = dns.ptr_status(ip, ehlo_name), state.traffic.source_counts(ip)
         text, tone = _PTR_LABELS[status.state]
-        first_attempts = sum(each.total("first", now, HOUR_S) for each in counts)
-        first_delivered = sum(each.total("first_delivered", now, HOUR_S) for each in counts)
+        first_attempts = sum(ip_counts.total("first", now, HOUR_S) for ip_counts in counts)
+        first_delivered = sum(ip_counts.total("first_delivered", now, HOUR_S) for ip_counts in counts)
         pools = [
-            each.name for each in state.rules.get("pools", ()) if isinstance(each, Pool) and _is_pool_member(each, ip)
+            pool.name for pool in state.rules.get("pools", ()) if isinstance(pool, Pool) and _is_pool_member(pool, ip)
         ]
         rows.append(
             AddressRow(
@@ -130,7 +130,7 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
                 name=status.name,
                 looked_at=status.at,
                 pools=pools,
-                per_minute=sum(each.total("delivered", now, 60) for each in counts),
+                per_minute=sum(ip_counts.total("delivered", now, 60) for ip_counts in counts),
                 first_try=first_delivered / first_attempts if first_attempts else None,
                 warm_ups=_describe_warm_ups(state, ip, pools),
             )

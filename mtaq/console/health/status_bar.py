@@ -36,12 +36,12 @@ def build_page_frame(state: ConsoleState, alerts: Sequence[Concern] | None, view
 
 
 def _summarize_cluster(instances: Sequence[InstanceState], alerts: Sequence[Concern] | None) -> tuple[str, Tone]:
-    live_instances = [each for each in instances if not each.silent]
+    live_instances = [instance for instance in instances if not instance.silent]
     if not live_instances:
         return "the relay is not responding", "lost"
     if len(live_instances) < len(instances):
         return f"{len(live_instances)} of {len(instances)} hosts responding", "later"
-    processes = pluralize(sum(each.processes for each in live_instances), "process", "processes")
+    processes = pluralize(sum(instance.processes for instance in live_instances), "process", "processes")
     summary = f"{pluralize(len(live_instances), 'host')}, {processes}"
     if alerts is None:
         return summary, "plain"

@@ -88,8 +88,8 @@ class MailActions:
         results = await resend_messages(
             self._state.queues.broker, self._state.settings, rows, unfinished=waiting, dry_run=dry_run
         )
-        sent = [each for each in results if each.new_id]
-        skip_reasons = Counter(_skip_reason(each, rows[each.id]) for each in results if not each.new_id)
+        sent = [resend for resend in results if resend.new_id]
+        skip_reasons = Counter(_skip_reason(resend, rows[resend.id]) for resend in results if not resend.new_id)
         if not sent:
             raise FieldError(
                 "ids",
@@ -97,7 +97,7 @@ class MailActions:
                 409,
             )
         sentences = [Chip(text=_describe_resent(sent, rows, dry_run=dry_run), tone="plain")]
-        duplicates = sum(rows[each.id].outcome == "delivered" for each in sent)
+        duplicates = sum(rows[resend.id].outcome == "delivered" for resend in sent)
         if duplicates:
             text = spell_count(duplicates, "of them was", "of them were") if len(sent) > 1 else "It was"
             sentences.append(Chip(text=f"{text} already delivered and will arrive twice.", tone="later"))
@@ -112,9 +112,9 @@ class MailActions:
         ]
         if dry_run:
             sentences.append(Chip(text="Sending cannot be undone."))
-        command = f"mtaq resend {' '.join(each.id for each in sent)}"
+        command = f"mtaq resend {' '.join(resend.id for resend in sent)}"
         return await self._audit(
-            Effect(sentences=sentences, command=command, done=not dry_run, ids=[each.new_id for each in sent])
+            Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in sent])
         )
 
     async def suppress(

@@ -29,7 +29,7 @@ _FINAL_CATCH_UP_TIMEOUT_S = 30.0
 async def cancel_selected(
     state: ConsoleState, queries: MessageQueries, selection: MessageSelection, *, bounce: bool, dry_run: bool
 ) -> CancelEffect:
-    """Cancel the selected messages that are still queued, or preview that.
+    """Cancel the selected messages that are still queued, or preview the cancellation.
 
     Raises:
         FieldError: The viewer may not cancel mail, or the selection has both IDs and search terms, or neither.
@@ -59,12 +59,12 @@ async def cancel_selected(
     )
     if not is_current[-1]:
         report.warnings.append("The search index is still catching up, so more messages may match.")
-    affected = [each for each in report.messages if each.result in ("cancelled", "deleted")]
+    affected = [message for message in report.messages if message.result in ("cancelled", "deleted")]
     return CancelEffect(
         sentences=_describe(report, bounce=bounce, dry_run=dry_run),
         command=request.command,
         done=not dry_run,
-        ids=[each.id for each in affected],
+        ids=[message.id for message in affected],
         count=len(affected),
         results=[CancelResult(id=id, recipient=recipient, result=result) for id, recipient, result in report.messages],
     )

@@ -200,7 +200,10 @@ class Indexer:
             self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY}", row)
 
     def _find_synthetic_id(self, record: Record, row: Row) -> str:
-        """Return an ID for a message without one. Unless it is new, that of a waiting message with its envelope."""
+        """Return an ID for a message that has none.
+
+        Unless the message is new, reuse the ID of a waiting message with the same envelope.
+        """
         existing_row = None if "shape" in record else self._db.execute(_FIND_WITHOUT_ID, row).fetchone()
         return str(existing_row[0]) if existing_row is not None else f"{SYNTHETIC_ID_PREFIX}{int(row['last'] * 1e6)}"
 

@@ -61,7 +61,14 @@ class Scanner:
         conditions = build_conditions(query, domains)
         self._where = " AND ".join(condition.sql for condition in conditions) or "1"
         self._values = [value for condition in conditions for value in condition.values]
-        self._selective = next((each for each in conditions if each.is_selective or self._is_selective(each)), None)
+        self._selective = next(
+            (
+                search_condition
+                for search_condition in conditions
+                if search_condition.is_selective or self._is_selective(search_condition)
+            ),
+            None,
+        )
         self._lowest = 0 if query.since is None else index.first_since(query.since.timestamp() - _TIME_MARGIN_S)
         bounds = [index.query("SELECT coalesce(max(number), 0) + 1 FROM messages")[0][0]]
         if query.until is not None:
@@ -97,7 +104,7 @@ class Scanner:
             upper = lower
 
     def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
-        """Count the matches in *state*, or in any if it is ``None``, and find a page plus one of them."""
+        """Count the matches in *state* (``None`` for any state), and fetch one page of them plus one row."""
         numbers: list[int] = []
         counts: Counter[int] = Counter()
         for batch, (clauses, values, rest) in enumerate(self._iter_batches(state), 1):

@@ -114,7 +114,7 @@ def _suggest_queries(index: MailIndex, query: Query, domains: Sequence[str] | No
         name, at, domain = term.value.partition("@")
         if term.kind in ("to", "address") and at and name and domain:
             candidates = _find_similar_recipients(index, term.value, name, domains)
-            hints += [f"to:{each}" for each in get_close_matches(term.value, candidates, n=3, cutoff=0.8)]
+            hints += [f"to:{suggestion}" for suggestion in get_close_matches(term.value, candidates, n=3, cutoff=0.8)]
     if query.since is not None or query.until is not None:
         hints.append(" ".join(str(term) for term in query.terms if term.kind not in TIME_FILTERS))
     return hints

@@ -78,9 +78,9 @@ class Chart:
     share_top: float = field(init=False)
 
     def __post_init__(self) -> None:
-        values = [value for each in self.rates for value in each.values if value is not None]
+        values = [value for series in self.rates for value in series.values if value is not None]
         object.__setattr__(self, "top", round_up(max(values, default=0)))
-        sums = [sum(filter(None, values)) for values in zip(*(each.values for each in self.shares), strict=True)]
+        sums = [sum(filter(None, values)) for values in zip(*(series.values for series in self.shares), strict=True)]
         object.__setattr__(self, "share_top", min(max(round_up(max(sums, default=0) * 100), 5), 100) / 100)
 
     @property
@@ -169,8 +169,8 @@ class Chart:
         return [
             (
                 format_time(self.first + index * self.step),
-                [each.values[index] for each in self.rates],
-                [each.values[index] for each in self.shares],
+                [series.values[index] for series in self.rates],
+                [series.values[index] for series in self.shares],
             )
             for index in range(self.steps)
         ]

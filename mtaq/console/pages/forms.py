@@ -61,7 +61,7 @@ def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
     return (
         specs
         | dict(rule_type.arguments)
-        | {name: each for name, each in common_specs.items() if name not in rule_type.exclude}
+        | {name: argument for name, argument in common_specs.items() if name not in rule_type.exclude}
     )
 
 
@@ -240,7 +240,9 @@ def _format_value(value: Any, separator: str) -> str:
     if value is True:
         return "on"
     if isinstance(value, Mapping):
-        return "\n".join(f"{name}={'' if each is None else json.dumps(each)}" for name, each in value.items())
+        return "\n".join(
+            f"{name}={'' if field_value is None else json.dumps(field_value)}" for name, field_value in value.items()
+        )
     if isinstance(value, Sequence) and not isinstance(value, str):
         return ("," if value and isinstance(value[0], int) else separator).join(map(_format_item, value))
     return "<>" if value == "" else str(value)

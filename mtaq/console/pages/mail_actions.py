@@ -56,7 +56,7 @@ async def preview_cancel(request: Request, id: Id = "", query: str = "", outcome
         effect = await request.app.state.console.cancel(selection, bounce=False, dry_run=True)
     except FieldError as error:
         return await _render_confirmation(request, selection, None, error, "")
-    has_effect = any(each.result != "not_queued" for each in effect.results)
+    has_effect = any(cancel_result.result != "not_queued" for cancel_result in effect.results)
     button = ("Cancel message" if id else "Cancel messages") if has_effect else ""
     return await _render_confirmation(request, selection, effect, None, button, offers_bounce=True)
 

@@ -53,12 +53,12 @@ def list_operations(document: Mapping[str, Any]) -> Iterator[Operation]:
         for method, operation in methods.items():
             parameters = [
                 Parameter(
-                    each["name"],
-                    _describe_type(each["schema"]),
-                    each.get("description", ""),
-                    bool(each.get("required")),
+                    parameter["name"],
+                    _describe_type(parameter["schema"]),
+                    parameter.get("description", ""),
+                    bool(parameter.get("required")),
                 )
-                for each in operation.get("parameters", ())
+                for parameter in operation.get("parameters", ())
             ]
             if "requestBody" in operation:
                 parameters += _fields(operation["requestBody"]["content"], schemas)
@@ -77,8 +77,8 @@ def _fields(content: Mapping[str, Any], schemas: Mapping[str, Any]) -> list[Para
     model = schemas.get(name, {})
     required = model.get("required", ())
     return [
-        Parameter(field, _describe_type(each), each.get("description", ""), field in required)
-        for field, each in model.get("properties", {}).items()
+        Parameter(field, _describe_type(field_schema), field_schema.get("description", ""), field in required)
+        for field, field_schema in model.get("properties", {}).items()
     ]
 
 
@@ -87,7 +87,7 @@ def _describe_type(schema: Mapping[str, Any]) -> str:
     if "$ref" in schema:
         return str(schema["$ref"]).rpartition("/")[2]
     if "anyOf" in schema:
-        return " or ".join(dict.fromkeys(_describe_type(each) for each in schema["anyOf"]))
+        return " or ".join(dict.fromkeys(_describe_type(alternative) for alternative in schema["anyOf"]))
     if "enum" in schema:
         return f"one of {', '.join(map(str, schema['enum']))}"
     if schema.get("type") == "array":

@@ -23,7 +23,8 @@ async def reports(request: Request, kind: str = "failures") -> Response:
     console = request.app.state.console
     report = await console.report(kind if kind in REPORTS else "failures")
     kinds = [
-        (name, link(request, "reports", {"kind": each}), each == report.kind) for each, name in REPORT_LABELS.items()
+        (name, link(request, "reports", {"kind": report_kind}), report_kind == report.kind)
+        for report_kind, name in REPORT_LABELS.items()
     ]
     return render_page(request, "reports.html", await console.frame(), "reports", report=report, kinds=kinds)
 

@@ -121,8 +121,8 @@ async def render_rule_page(
         texts = prefilled if edited is None else form_values(rule_type, edited)
     columns = _columns(listing)
     tabs = [
-        {"name": name, "href": link(request, group, {"kind": each}), "is_current": each == rule_type.name}
-        for each, name in PAGES[group].tabs.items()
+        {"name": name, "href": link(request, group, {"kind": tab_key}), "is_current": tab_key == rule_type.name}
+        for tab_key, name in PAGES[group].tabs.items()
     ]
     return render_page(
         request,

@@ -44,7 +44,9 @@ async def create_dkim(request: Request) -> Response:
     """Generate a DKIM key and start signing with it."""
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     rule_type, console = RULE_TYPES["dkim_keys"], request.app.state.console
-    parsed = parse_arguments({name: each for name, each in rule_arguments(rule_type).items() if name != "key"}, form)
+    parsed = parse_arguments(
+        {name: argument for name, argument in rule_arguments(rule_type).items() if name != "key"}, form
+    )
     algorithm: Any = form.get("algorithm")
     if algorithm not in get_args(Algorithm):
         parsed.errors["algorithm"] = f"Expected one of {', '.join(get_args(Algorithm))}."
@@ -52,7 +54,7 @@ async def create_dkim(request: Request) -> Response:
         return await _render_dkim_page(request, form, parsed.errors)
     key_fields = parse_key_fields(await asyncio.to_thread(generate, algorithm))
     key = rule_type.build_rule(parsed.values | key_fields, utc_now())
-    if any(each.id == key.id for each in await console.keys()):
+    if any(stored_key.id == key.id for stored_key in await console.keys()):
         error_message = f"The key {key.id} already exists. Choose another selector, or remove that key first."
         return await _render_dkim_page(request, form, {"selector": error_message})
     await console.change_rules(rule_type.name, [key])

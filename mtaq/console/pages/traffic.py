@@ -52,8 +52,8 @@ def _build_period_links(request: Request, selected: Span, route: str, **parts: s
     """Return the chart's period selector as (label, URL, is selected) tuples."""
     names: dict[Span, str] = {"hour": "Hour", "day": "Day"}
     return [
-        (name, link(request, route, {} if each == "hour" else {"span": each}, **parts), each == selected)
-        for each, name in names.items()
+        (name, link(request, route, {} if span_key == "hour" else {"span": span_key}, **parts), span_key == selected)
+        for span_key, name in names.items()
     ]
 
 
@@ -108,11 +108,16 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
     frame = await console.frame()
     if answer is None:
         return render_page(
-            request, "not_found.html", frame, "sites", 404, what=f"No mail went to {site} in the last hour."
+            request, "not_found.html", frame, "sites", 404, what=f"No mail was sent to {site} in the last hour."
         )
     limit = {"new": "1", "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
     throttle_id = next(
-        (each.throttle for each in answer.limits if each.throttle and each.set_for != "everything"), None
+        (
+            site_limit.throttle
+            for site_limit in answer.limits
+            if site_limit.throttle and site_limit.set_for != "everything"
+        ),
+        None,
     )
     return render_page(
         request,

@@ -149,11 +149,11 @@ def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, A
             group,
             [
                 _build_menu_item_context(request, item, frame, menu_key)
-                for item in items
+                for item in menu_items
                 if _is_accessible(request, item, frame)
             ],
         )
-        for group, items in MENU
+        for group, menu_items in MENU
     ]
     theme = request.cookies.get("theme", "")
     return {

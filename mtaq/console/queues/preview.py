@@ -93,7 +93,7 @@ def _build_preview(queued: ScannedMessage, *, include_content: bool) -> QueuedMe
 def _truncate_strings(value: Any) -> Any:
     """Truncate the long strings in a JSON value."""
     if isinstance(value, dict):
-        return {name: _truncate_strings(each) for name, each in value.items()}
+        return {name: _truncate_strings(element) for name, element in value.items()}
     if isinstance(value, list):
-        return [_truncate_strings(each) for each in value]
+        return [_truncate_strings(element) for element in value]
     return f"{value[:MAX_VALUE_CHARS]}…" if isinstance(value, str) and len(value) > MAX_VALUE_CHARS else value

@@ -62,7 +62,9 @@ class RuleService:
             headline=Headline(text=_format_headline(rule_type, len(rules))),
             rows=[format_rule_row(rule_type, rule) for rule in rules],
             fields=list_input_fields(rule_type),
-            test=None if rule_type.test is None else [_build_field(*each) for each in rule_type.test.arguments.items()],
+            test=None
+            if rule_type.test is None
+            else [_build_field(*named_argument) for named_argument in rule_type.test.arguments.items()],
         )
 
     async def read(self, *type_names: str) -> Mapping[str, Sequence[Rule]]:
@@ -119,7 +121,10 @@ class RuleService:
         _, contents = await self._with_database(lambda database: database.read())
         result = rule_type.test.run(build_live_rules(contents, utc_now), values)
         results = [result] if isinstance(result, Mapping) else list(result)
-        return [{"id": each.id, **rule_type.row(each)} if isinstance(each, Rule) else each for each in results]
+        return [
+            {"id": matched_rule.id, **rule_type.row(matched_rule)} if isinstance(matched_rule, Rule) else matched_rule
+            for matched_rule in results
+        ]
 
     async def _with_database(self, work: Callable[[Database], T]) -> T:
         def run_query() -> T:
@@ -182,9 +187,9 @@ def list_input_fields(rule_type: RuleType) -> list[EntryField]:
     all_arguments = (
         arguments
         | dict(rule_type.arguments)
-        | {name: each for name, each in common_arguments.items() if name not in rule_type.exclude}
+        | {name: argument for name, argument in common_arguments.items() if name not in rule_type.exclude}
     )
-    return [_build_field(name, each) for name, each in all_arguments.items()]
+    return [_build_field(name, argument) for name, argument in all_arguments.items()]
 
 
 def _build_field(name: str, argument: Argument) -> EntryField:

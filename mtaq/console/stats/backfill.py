@@ -1,7 +1,8 @@
 """Restore from the message history the last hour's statistics that the console did not receive.
 
-Processes count only while a console is connected, and a killed console loses what it had not saved. Each frame says
-which interval it covers, so the missing intervals are known exactly for every process.
+Processes count events only while a console is connected, and a killed console loses its unsaved statistics. Each frame
+of statistics that a process sends says which interval it covers, so the missing intervals are known exactly for
+every process.
 """
 
 from __future__ import annotations

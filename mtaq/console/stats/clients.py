@@ -26,7 +26,7 @@ async def list_clients(state: ConsoleState) -> ClientList:
     sessions = await _fetch_sessions(Path(state.settings.process.run_directory))
     rejections = state.traffic.rejections.recent(int(time.time()))
     blocks = BlockList(rule for rule in state.rules.get("blocks", ()) if isinstance(rule, Block))
-    rejection_count = sum(each.count for each in rejections)
+    rejection_count = sum(rejection.count for rejection in rejections)
     if sessions is None:
         text = "The relay is not responding, so connected clients are unknown."
     else:
@@ -42,10 +42,10 @@ async def list_clients(state: ConsoleState) -> ClientList:
         sessions_total=None if sessions is None else len(sessions),
         refused=[
             RefusedClient(
-                client=each.client, reason=each.reason, times=each.count,
-                last_at=datetime.fromtimestamp(each.last_at, UTC), block=_find_block_id(blocks, each.client),
+                client=rejection.client, reason=rejection.reason, times=rejection.count,
+                last_at=datetime.fromtimestamp(rejection.last_at, UTC), block=_find_block_id(blocks, rejection.client),
             )
-            for each in rejections[:MAX_ROWS]
+            for rejection in rejections[:MAX_ROWS]
         ],
         refused_total=len(rejections),
     )  # fmt: skip

@@ -39,7 +39,7 @@ def inbox_in_rate(state: ConsoleState, now: int) -> int | None:
 
 
 def out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int | None:
-    """Return how many messages left a queue in the last minute, which is known if it kept up or was left alone."""
+    """Return how many messages left a queue in the last minute, if its consumer kept up or consumed nothing."""
     depth, growth = current_depth(state, name), state.queues.growth(name or "")
     if depth is None or growth is None or in_rate is None:
         return None

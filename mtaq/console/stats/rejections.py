@@ -43,5 +43,5 @@ class RejectionTracker:
 
     def recent(self, now: int) -> list[ClientRejections]:
         """Return recent rejections, most frequent first."""
-        recent = [each for each in self._rejections.values() if now - each.last_at <= RETENTION_S]
+        recent = [rejection for rejection in self._rejections.values() if now - rejection.last_at <= RETENTION_S]
         return sorted(recent, key=lambda each: (-each.count, each.client, each.reason))

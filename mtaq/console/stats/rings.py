@@ -37,8 +37,8 @@ class RingBuffer:
         if step <= self.newest:
             return
         empty = array("I", bytes(4 * self._columns))
-        for each in range(max(self.newest + 1, step - self.steps + 1), step + 1):
-            offset = each % self.steps * self._columns
+        for step_number in range(max(self.newest + 1, step - self.steps + 1), step + 1):
+            offset = step_number % self.steps * self._columns
             self.values[offset : offset + self._columns] = empty
         self.newest = step
 
@@ -46,7 +46,9 @@ class RingBuffer:
         """Return the values of the last *steps* complete buckets, oldest first."""
         self._advance_to(now // self.step_s)
         end, count = now // self.step_s, min(steps or self.steps - 1, self.steps - 1)
-        return [self.values[each % self.steps * self._columns + column] for each in range(end - count, end)]
+        return [
+            self.values[step_number % self.steps * self._columns + column] for step_number in range(end - count, end)
+        ]
 
     def current(self, column: int) -> int:
         """Return the value of the current, incomplete bucket."""

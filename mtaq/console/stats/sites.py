@@ -203,7 +203,7 @@ def _build_headline(
         return Headline(text=f"{name} is accepting mail.", more=detail, tone="gone")
     if backlog is not None and backlog.total:
         return Headline(text=f"Mail is queued for {name}.", more=detail, tone="later")
-    return Headline(text=f"No mail went to {name} in the last hour.", more=detail)
+    return Headline(text=f"No mail was sent to {name} in the last hour.", more=detail)
 
 
 _TONES: dict[str, Tone] = {"delivered": "gone", "deferred": "later", "failed": "lost"}

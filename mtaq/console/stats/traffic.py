@@ -40,7 +40,7 @@ def _columns() -> Iterator[tuple[tuple[str, bool], list[int]]]:
     for event, name in _EVENTS.items():
         yield (event, False), [ALL_COUNTERS.index(name)]
         first = [name, "first", "first_delivered"] if name == "delivered" else [name, "first"]
-        yield (event, True), [ALL_COUNTERS.index(each) for each in first]
+        yield (event, True), [ALL_COUNTERS.index(counter_name) for counter_name in first]
 
 
 _COLUMNS = dict(_columns())

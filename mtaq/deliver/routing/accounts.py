@@ -111,7 +111,7 @@ class SmarthostAccounts:
         """Run *authenticate*, unless another connection's login is rejected first.
 
         Args:
-            will_refresh: Whether the caller answers a rejection with a new token, so that it does not count yet.
+            will_refresh: Whether the caller answers a rejection with a new token, so the rejection does not count yet.
 
         Raises:
             HostFailure: The login failed.

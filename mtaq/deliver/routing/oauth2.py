@@ -145,7 +145,7 @@ class TokenSource:
         words = "".join(char if char.isprintable() else " " for char in reason[:MAX_ERROR_CHARS]).split()
         text = " ".join(
             "***"
-            if any(contains_fragment(word, form) for each in secrets for form in _list_encoded_variants(each))
+            if any(contains_fragment(word, form) for secret in secrets for form in _list_encoded_variants(secret))
             else word
             for word in words
         )

@@ -316,7 +316,10 @@ def build_smarthost_route(rule: RouteRule) -> Route:
         credentials = SmarthostCredentials(rule.username, rule.password)
     return Route(
         ",".join(sorted({address.host for address in addresses})),
-        tuple(MxHost(rank, each.host, None if each.port == port else each.port) for rank, each in enumerate(addresses)),
+        tuple(
+            MxHost(rank, host_address.host, None if host_address.port == port else host_address.port)
+            for rank, host_address in enumerate(addresses)
+        ),
         port,
         is_configured=True,
         is_smarthost=True,

@@ -95,7 +95,7 @@ class ConnectionBackoff:
         self._on_backoff = on_backoff
 
     def refresh(self, queue: ReadyQueue) -> None:
-        """Update ``backoff_limit`` from the shared table."""
+        """Update ``backoff_limit`` from the shared rate table."""
         remaining_s = self._counters.rates.peek(_key(queue), now=self._counters.now())
         steps = math.ceil(remaining_s / RECOVERY_INTERVAL_S)
         queue.backoff_limit = float(max(1, RECOVERED_CONNECTIONS - steps)) if steps else math.inf
@@ -103,7 +103,7 @@ class ConnectionBackoff:
             queue.group.backoff_limit = queue.backoff_limit
 
     def react(self, queue: ReadyQueue, results: Sequence[AttemptResult]) -> int:
-        """Lower the limit if one of a connection's *results* reports overload.
+        """Lower the connection limit if one of a connection's *results* reports overload.
 
         Returns:
             The site's number of connections, including this one, or 0 if there was no overload.

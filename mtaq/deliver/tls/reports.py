@@ -1,9 +1,9 @@
 """Publish daily TLS reports to the domains that request them (RFC 8460 §4.1, §5).
 
-Every process counts sessions (``session_counts``). After the day ends, the process holding the lock merges the counts
-and publishes the reports as outbox JSON; on other queues the parsed report is included for consumer scripts. Progress
-is recorded per domain after the confirm, so a crash or outage loses no report and duplicates at most one. Unpublished
-reports are dropped after three days.
+Every process counts its outbound TLS sessions (``session_counts``). After the day ends, one process takes a file lock,
+merges the counts and publishes the reports as outbox JSON. If the destination queue is not the outbox, the JSON also
+includes the parsed report, for consumer scripts. Each domain is recorded as done after the broker's publisher confirm,
+so a crash or outage loses no report and duplicates at most one. Unpublished reports are dropped after three days.
 """
 
 from __future__ import annotations

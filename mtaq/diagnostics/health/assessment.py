@@ -78,7 +78,11 @@ def assess(observation: Observation) -> list[Problem]:
     """Return all problems, errors first."""
     problems = [problem for check in CHECKS for problem in check(observation)]
     if any(problem.check in ("route", "token") for problem in problems):  # these explain deferrals at AUTH
-        problems = [each for each in problems if not each.rule.startswith(("stuck auth", "destination auth"))]
+        problems = [
+            found_problem
+            for found_problem in problems
+            if not found_problem.rule.startswith(("stuck auth", "destination auth"))
+        ]
     return errors_first(problems)
 
 

@@ -101,8 +101,8 @@ def check_pauses(observation: Observation) -> Iterator[Problem]:
     pauses = [pause for pause in pauses if not _is_route_pause(pause)]
     if not pauses:
         return
-    total = next((each for each in pauses if describe_pause(each) == "all mail"), None)
-    since = min(each.created_at for each in pauses).timestamp()
+    total = next((active_pause for active_pause in pauses if describe_pause(active_pause) == "all mail"), None)
+    since = min(active_pause.created_at for active_pause in pauses).timestamp()
     if total is None and len(pauses) > 1:
         subjects = "; ".join(sorted(map(describe_pause, pauses))[:3]) + ("; and more" if len(pauses) > 3 else "")
         yield Problem(
@@ -190,7 +190,7 @@ def check_backoff(observation: Observation) -> Iterator[Problem]:
 def check_flood_throttles(observation: Observation) -> Iterator[Problem]:
     """Report the throttles that flood patterns have added."""
     throttles = [rule for rule in observation.rules.get("throttles", ()) if isinstance(rule, Throttle)]
-    for throttle in [each for each in throttles if each.automatic][:MAX_THROTTLES]:
+    for throttle in [flood_throttle for flood_throttle in throttles if flood_throttle.automatic][:MAX_THROTTLES]:
         yield Problem(
             rule=f"flood {throttle.scope.site or throttle.id}", severity=WARNING,
             title=" ".join(["Mail", *_describe_scope(throttle.scope), "is throttled"]),

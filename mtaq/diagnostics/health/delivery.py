@@ -38,19 +38,31 @@ _CAUSES = {
 def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
     """Report deferred mail by cause: for the whole relay if nothing is delivered, otherwise by site."""
     attempts = observation.mail.attempts
-    last_success_at = max((each.at for each in attempts if each.outcome == "delivered"), default=0.0)
-    first_tried_at = {_identify(each): each.at for each in attempts if each.number == 1 and each.outcome == "deferred"}
+    last_success_at = max(
+        (recent_attempt.at for recent_attempt in attempts if recent_attempt.outcome == "delivered"), default=0.0
+    )
+    first_tried_at = {
+        _identify(recent_attempt): recent_attempt.at
+        for recent_attempt in attempts
+        if recent_attempt.number == 1 and recent_attempt.outcome == "deferred"
+    }
     by_cause: dict[str, list[Attempt]] = {}
     for attempt in _find_stuck(observation):
         by_cause.setdefault(_CAUSES.get(attempt.state, "local"), []).append(attempt)
     for cause, stuck in by_cause.items():
         # Mail that was already failing when other mail was delivered says nothing about the relay as a whole.
-        new = [each for each in stuck if first_tried_at.get(_identify(each), 0.0) >= last_success_at]
+        new = [
+            recent_attempt
+            for recent_attempt in stuck
+            if first_tried_at.get(_identify(recent_attempt), 0.0) >= last_success_at
+        ]
         if cause == "reply" and len(new) < MIN_MESSAGES:
-            new = [each for each in new if each.number > 1]  # one deferral is usually greylisting
+            new = [
+                recent_attempt for recent_attempt in new if recent_attempt.number > 1
+            ]  # one deferral is usually greylisting
         is_outage = len(new) >= MIN_MESSAGES or cause == "auth" or _is_smarthost(observation, stuck[0].site)
         if new and observation.now - last_success_at >= MIN_SILENCE_S:
-            since = min(first_tried_at.get(_identify(each), each.at) for each in new)
+            since = min(first_tried_at.get(_identify(recent_attempt), recent_attempt.at) for recent_attempt in new)
             yield _build_problem(observation, f"stuck {cause}", cause, stuck, is_error=is_outage, since=since)
             continue
         by_site: dict[str, list[Attempt]] = {}
@@ -81,7 +93,7 @@ def _find_stuck(observation: Observation) -> list[Attempt]:
         destinations = [attempt.site] if attempt.site else []
         if attempt.state != "auth":  # another route may serve the same domain
             destinations.append(f"@{attempt.domain}")
-        is_resolved = any(furthest_stage.get(each, 0) > stage for each in destinations)
+        is_resolved = any(furthest_stage.get(attempt_destination, 0) > stage for attempt_destination in destinations)
         is_latest = _identify(attempt) not in seen
         if attempt.outcome == "deferred" and is_latest and not is_resolved and _is_queued(attempt, observation):
             stuck.append(attempt)
@@ -107,7 +119,7 @@ def _build_problem(
     is_error: bool,
     since: float | None = None,
 ) -> Problem:
-    sites = {each.site for each in stuck}
+    sites = {attempt.site for attempt in stuck}
     site = stuck[0].site if len(sites) == 1 else ""
     title, fix = _describe_cause(cause, observation, site, len(sites), is_general=since is not None)
     if cause == "auth" and "OAuth2 token" in stuck[0].reply:
@@ -124,7 +136,7 @@ def _build_problem(
 def _describe_cause(
     cause: str, observation: Observation, site: str, site_count: int, *, is_general: bool
 ) -> tuple[str, str]:
-    """Return the title and the next step."""
+    """Return the problem's title and its suggested fix."""
     options = observation.settings.deliver
     target = site.partition(",")[0].removeprefix("@") if site else f"{site_count} sites"
     retry = "Then retry with `mtaq flush --all`."

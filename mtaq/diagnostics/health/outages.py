@@ -51,7 +51,7 @@ def check_processes(observation: Observation) -> Iterator[Problem]:
 
 
 def check_broker(observation: Observation) -> Iterator[Problem]:
-    """Report a broker outage that the workers or we have noticed."""
+    """Report a broker outage that the workers or the health probe have noticed."""
     workers, error = observation.processes.workers, observation.queues.error
     states = [worker.broker for worker in workers if worker.state == "running"]
     failing = [state for state in states if state != "up"]
@@ -106,7 +106,11 @@ def check_storage(observation: Observation) -> Iterator[Problem]:
 
 def check_tokens(observation: Observation) -> Iterator[Problem]:
     """Report the routes for which no OAuth2 token can be obtained."""
-    failures = {each.subject: each for each in observation.processes.incidents if each.event == "delivery.token_failed"}
+    failures = {
+        open_incident.subject: open_incident
+        for open_incident in observation.processes.incidents
+        if open_incident.event == "delivery.token_failed"
+    }
     for route, incident in failures.items():
         if observation.now - incident.at < _TOKEN_FAILURE_TTL_S:
             yield Problem(

@@ -47,7 +47,9 @@ class ProcessHealth:
 
     def latest(self, event: str) -> Incident | None:
         """Return the most recent incident for *event*."""
-        return max((each for each in self.incidents if each.event == event), key=lambda each: each.at, default=None)
+        return max(
+            (incident for incident in self.incidents if incident.event == event), key=lambda each: each.at, default=None
+        )
 
 
 async def query_processes(run_directory: Path) -> ProcessHealth:

@@ -1,6 +1,6 @@
 """Read the latest delivery attempts and arrivals from the end of the message history.
 
-The amount is limited by size rather than by age, so that a quiet relay is judged by the last mail that it handled.
+Reading is limited by size rather than by age, so that a quiet relay is judged by the last mail that it handled.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Attempt(NamedTuple):
 
     Attributes:
         outcome: ``delivered``, ``deferred`` or ``failed``; ``removed`` stands for a removal from the queue.
-        state: The stage at which it ended, as in results.
+        state: The stage at which the attempt ended, as in results.
         site: Empty if the attempt ended before routing.
         scope: The ``concerns`` log field.
         next_at: When a deferred message is retried.

@@ -43,7 +43,9 @@ class Pause(Rule):
         return hash_rule_id("pause", self.scope, self.tag, self.sender_domain, self.automatic, *route)
 
 
-CONDITIONS = {name: each for name, each in declared_arguments(Pause).items() if name not in declared_arguments(Rule)}
+CONDITIONS = {
+    name: argument for name, argument in declared_arguments(Pause).items() if name not in declared_arguments(Rule)
+}
 """The arguments that select the messages to pause."""
 
 

@@ -53,7 +53,7 @@ RuleType(
     test=RuleTestCommand(
         "show the TLS level for a destination; exit status 1 if no rule matches",
         "no TLS rule matches; delivery-security applies",
-        {name: each for name, each in path_arguments(needs_domain=True).items() if name in ("domain", "site")},
+        {name: argument for name, argument in path_arguments(needs_domain=True).items() if name in ("domain", "site")},
         _test,
     ),
 )
