@@ -23,4 +23,4 @@ def test_source_ips_are_listed(relay: Town, page: Page) -> None:
     relay.send("ann@example.com")
     wait_until(lambda: relay.ask("addresses")["rows"][0]["first_try"], "a first attempt to be counted")
     page.goto("/sources")
-    expect(page.get_by_role("region", name="Source IPs")).to_contain_text("127.0.0.1")
+    expect(page.get_by_role("region", name="Source IPs", exact=True)).to_contain_text("127.0.0.1")

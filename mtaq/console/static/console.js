@@ -24,7 +24,7 @@ async function copy(button) {
     field.remove();
     button.focus();
   }
-  const label = button.primaryChild, before = label.data;
+  const label = button.firstChild, before = label.data;
   label.data = "Copied ";
   announcer.textContent = "Copied";
   setTimeout(() => { label.data = before; }, 1500);
