@@ -24,8 +24,6 @@ LONG = bool(os.environ.get("LONG"))
 
 #: A backstop. A wait fails earlier with its own message, and a busy machine must not reach this.
 TIMEOUT_S = 4 * PATIENCE_S
-#: For tests outside the default run that generate load or boot their own servers.
-SLOW_TIMEOUT_S = 600
 LONG_TIMEOUT_S = 7200
 
 # Every run tries the same examples, whatever the machine's speed. --long tries more, and new ones.
@@ -145,8 +143,6 @@ def limit_duration(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S), append=False)
     elif markers.isdisjoint({"rabbitmq", "peers", "extended"}):
         item.add_marker(pytest.mark.timeout(TIMEOUT_S))
-    elif markers & {"slow", "faults", "extended"}:
-        item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -21,7 +21,7 @@ from tests.support.load import Load
 from tests.support.patience import PATIENCE_S
 from tests.support.script_queues import ScriptQueues, mail, script_queues
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SCRIPT = """
 import sys, time
