@@ -171,7 +171,7 @@ class ClientSession:
         if not self.ready:
             raise LocalProtocolError("a transaction cannot begin now")
         if transaction.prepare_for_peer is not None:
-            raise LocalProtocolError("a transaction must be signed before it begins")
+            raise LocalProtocolError("the message must be prepared for this server before the transaction begins")
         self._transaction = transaction
         self.replies = [None] * len(transaction.forward_paths)
         self._recipients_answered = self._recipients_accepted = 0

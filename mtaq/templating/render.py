@@ -110,7 +110,7 @@ def _make_message_id_left(message_id: str, message: OutboxMessage) -> str:
     try:
         seed = orjson.dumps([message_id, message.recipient, message.template, message.data])
     except TypeError as error:
-        raise BadMessage("mime or data is nested too deeply") from error
+        raise BadMessage('the "mime" or "data" property is nested too deeply') from error
     return f"{_UNSAFE_ID_CHARS.sub('-', message_id)[:40].strip('-')}.{hashlib.sha256(seed).hexdigest()[:16]}".lstrip(
         "."
     )

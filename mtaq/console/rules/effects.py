@@ -57,4 +57,4 @@ def _describe_traffic(state: ConsoleState, rule_type: RuleType, scope: Scope, no
         return Chip(
             text=f"Stops {rate_text} within {PROPAGATION_DELAY_S} s and holds {waiting:,} already queued.", tone="held"
         )
-    return Chip(text=f"Affects {rate_text} within {PROPAGATION_DELAY_S} s.")
+    return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s and affects {rate_text}.")
