@@ -1,7 +1,8 @@
 """Validate a hook's changes to a message.
 
-Anything may change except the properties recorded by the SMTP server, which are restored. Changes that later stages
-could not parse raise ``HookFailure``: deferring the mail is better than dead-lettering it after accepting it.
+Anything may change except the properties recorded by the SMTP server, which are restored. A change that later stages
+could not parse raises ``HookFailure``, which defers the mail. Otherwise the message would be accepted and then
+dead-lettered.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ def _normalize_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _select_content_properties(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
-    """Return the content properties, preferring the one that the hook modified."""
+    """Return the content properties that the hook modified, or the original ones if it modified none."""
     present = {name: changed[name] for name in content_property_names(original) if changed.get(name) is not None}
     new = {name: value for name, value in present.items() if value is not original.get(name)}
     new = {name: value for name, value in new.items() if value != original.get(name)}

@@ -1,8 +1,8 @@
 """Run an aiosmtpd handler as ``smtp-hook``, with aiosmtpd's types and calling conventions.
 
 The handler's rejections are sent to the client, and its changes to the envelope (sender, recipients, content) are
-applied. Bookkeeping that it omits, such as ``rcpt_tos.append``, is done for it. If it returns no reply, the mail is
-deferred.
+applied. If the handler does not update the envelope itself (with ``rcpt_tos.append``, for example), mtaq does so. If it
+returns no reply, the mail is deferred.
 
 As in aiosmtpd, the handler runs on an event loop in its own thread, so it may block.
 """
@@ -100,7 +100,7 @@ class AiosmtpdSession(HookBackend):
         return HookResponse("accept", await self._handle_command(point, data["argument"]))
 
     def _update_client(self, client: Mapping[str, Any]) -> None:
-        """Copy the client's details into ``session``, starting a new one after STARTTLS (RFC 3207 §4.2)."""
+        """Copy the client's details into ``session``. After STARTTLS, a new ``Session`` is used (RFC 3207 §4.2)."""
         if client["secure"] is not bool(self.session.ssl):
             self.session = Session(self.loop)
             self.session.ssl = {"ssl_object": None}

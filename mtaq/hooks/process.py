@@ -1,8 +1,8 @@
 """Run a hook program in the calling thread, with limits on its output.
 
 Uses ``subprocess`` because uvloop's subprocesses leak our sockets to the child. The program leads a process group,
-which is killed when it exits or times out. That happens before the PID is reaped, so no child survives and no unrelated
-process is hit.
+which is killed when it exits or times out. This stops its children too. The group is killed before the program is
+reaped, while its PID cannot yet be reused by an unrelated process.
 """
 
 from __future__ import annotations

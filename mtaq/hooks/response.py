@@ -1,7 +1,8 @@
 """Validate a hook's response and convert it to a ``Decision``.
 
-Reply text is sanitized rather than rejected, so a line break can neither inject a reply nor override a clear decision.
-An ambiguous response raises ``HookFailure``, which defers the mail; it is never accepted or bounced.
+Reply text is sanitized, so that a line break in it cannot inject another reply. Such text is not treated as an error,
+because the hook's decision is still clear. An ambiguous response raises ``HookFailure``, which defers the mail; the
+mail is never accepted or bounced on such a response.
 """
 
 from __future__ import annotations

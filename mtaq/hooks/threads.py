@@ -1,7 +1,7 @@
 """Run blocking hook code in threads that can be abandoned.
 
-Threads cannot be killed, so an abandoned one keeps its slot until it finishes. A hanging hook can therefore exhaust
-only its own pool. The threads are daemons and do not block shutdown.
+Threads cannot be killed, so an abandoned one keeps its slot until it finishes. A hanging hook can use up the slots of
+its own pool, but does not affect other pools. The threads are daemons and do not block shutdown.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def _start_thread(function: Callable[[], T]) -> asyncio.Future[T]:
 
 
 async def run_isolated(work: Awaitable[T]) -> T:
-    """Await *work* in a task of its own, which is cancelled but not waited for when the caller is."""
+    """Await *work* in a separate task.
+
+    If the caller is cancelled, that task is cancelled too, but the caller does not wait for it to finish.
+    """
 
     async def inner() -> T:
         try:

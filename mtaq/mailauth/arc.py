@@ -1,8 +1,8 @@
 """Validate an ARC chain (RFC 8617 §5.2).
 
-``arc_chain.find_chain`` parses and hashes; ``check_arc`` fetches the keys and verifies. The newest set goes first,
-because no other keys are needed if it fails. ``pass`` means that every hop sealed what it received, not that any hop is
-honest; the consumer decides which sealers to trust.
+``arc_chain.find_chain`` parses and hashes; ``check_arc`` fetches the keys and verifies. The newest ARC set is verified
+first: if it fails, the other keys need not be fetched. ``pass`` means that every hop sealed what it received, not that
+any hop is honest; the consumer decides which sealers to trust.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ class ArcResult:
         return [item if self.reason is None else item | {"reason": self.reason}]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the Authentication-Results entry. There, ``oldest-pass=0`` means all verify (RFC 8617 §5.2)."""
+        """Return the Authentication-Results entry.
+
+        In that header, ``oldest-pass=0`` means that every ARC-Message-Signature verifies (RFC 8617 §5.2).
+        """
         properties: tuple[tuple[str, str], ...] = ()
         if self.oldest_pass:
             oldest = self.oldest_pass if self.oldest_pass > 1 else 0

@@ -2,8 +2,8 @@
 
 This module does no I/O. The caller supplies the chain validation status, determined before the message was modified,
 either on receipt or by ``mtaq.mailauth.arc.check_arc``. Sealing must come last, after DKIM signing. Tags are sorted
-alphabetically and signature values are not folded, so that seals are reproducible across implementations: a seal covers
-the whitespace in earlier signatures.
+alphabetically and signature values are not folded, so that other implementations can reproduce our seals. Folding
+matters because a seal also signs the whitespace in earlier signatures.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Remove incoming Authentication-Results headers that claim to be ours (RFC 8601 §5).
 
 Downstream programs trust headers with our authserv-id, and they all parse them differently. A header is therefore
-removed if any parser could read it as ours: in any case, with comments or folding before the ID, with a quoted ID, with
-a version, or in U-labels or A-labels. An unparsable header is removed if it contains our ID anywhere. Other hosts'
-headers are kept, as is ``ARC-Authentication-Results``, which its seal authenticates (RFC 8617 §4.1.1). All other bytes
-are unchanged.
+removed if any parser could read it as ours: in upper or lower case, with comments or folding before the ID, with a
+quoted ID, with a version, or in U-labels or A-labels. An unparsable header is removed if it contains our ID anywhere.
+Other hosts' headers are kept, as is ``ARC-Authentication-Results``, which its seal authenticates (RFC 8617 §4.1.1). All
+other bytes are unchanged.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ _IGNORED_CHARS_PATTERN = re.compile(r'[\x00- \x7f"\\()]+')
 
 
 class _Field(NamedTuple):
-    """A header's offsets and value. ``line_end`` replaces a header that starts in the middle of a line."""
+    """A header's offsets and value.
+
+    If the header starts in the middle of a line, ``line_end`` is inserted in its place when it is removed.
+    """
 
     start: int
     end: int

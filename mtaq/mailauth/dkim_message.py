@@ -41,7 +41,11 @@ class SignedMessage:
     """
 
     def __init__(self, content: bytes, stored: StoredBody | None = None) -> None:
-        """Parse *content*. With *stored*, it holds only the headers, and the body is read once per hash mode."""
+        """Parse *content*.
+
+        If *stored* is given, *content* holds only the headers. The body is then read from the message store, once for
+        each canonicalization mode.
+        """
         end, self._body_start = _find_header_end(content)
         section = content[: min(end, MAX_HEADER_BYTES)]
         self._content = content

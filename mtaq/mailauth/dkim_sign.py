@@ -1,9 +1,9 @@
 """Create DKIM-Signature headers (RFC 6376 §5, RFC 8463, RFC 8616 §5).
 
 This module does no I/O; ``mtaq.deliver`` selects the keys. A message must not be modified after signing. Headers that
-relays change or remove are not signed (RFC 6376 §5.4.1); for other names, every occurrence is. ``From`` is oversigned,
-so that nobody can add a second one for mail clients to display (RFC 6376 §8.15). Domains are written as A-labels, which
-every verifier understands.
+relays change or remove are not signed (RFC 6376 §5.4.1); if a header is signed, all its occurrences are. ``From`` is
+oversigned, so that nobody can add a second one for mail clients to display (RFC 6376 §8.15). Domains are written as
+A-labels, which every verifier understands.
 """
 
 from __future__ import annotations
@@ -132,7 +132,11 @@ def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> b
 def select_signed_names(
     message: SignedMessage, names: Iterable[bytes], oversigned: Collection[bytes] | None
 ) -> tuple[bytes, ...]:
-    """Return the ``h=`` names: each occurrence of *names*, plus one if *oversigned* (``None`` means all present)."""
+    """Return the header names for the ``h=`` tag.
+
+    Each of *names* is listed once per occurrence in *message*, and once more if it is in *oversigned*. If *oversigned*
+    is ``None``, every one of *names* that occurs in the message is oversigned.
+    """
     selected: list[bytes] = []
     for name in dict.fromkeys(names):
         count = min(message.count(name), MAX_FIELDS)

@@ -2,8 +2,8 @@
 
 The inputs are the SPF and DKIM results; DNS is queried only for policies. The disposition is what the policy requests,
 and the operator decides whether to enforce it. A DNS failure gives ``temperror``, with no policy applied (RFC 9989
-§5.3.6). A message with no identifiable author is outside the standard (§4.4, §11.5) and could be used to bypass DMARC,
-so it gives ``permerror`` with the disposition ``reject``.
+§5.3.6). The standard does not cover a message with no identifiable author (§4.4, §11.5). Because such a message could
+be used to bypass DMARC, it gives ``permerror`` with the disposition ``reject``.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Every domain after an ``@`` outside quotes and comments counts: for ``a@b.test <c@d.test>``, mail clients differ in
 which address they display, so both must be checked. Ambiguous input is reported as a problem (RFC 9989 §11.5). Display
-names are not evaluated (RFC 9989 §11.4), but one that poses as the address is a problem. Work is bounded.
+names are not evaluated (RFC 9989 §11.4), but a display name that could be mistaken for the address is also reported as
+a problem. Parsing time is limited for any input.
 """
 
 from __future__ import annotations
@@ -238,7 +239,10 @@ def _iter_addresses(tokens: list[_Token]) -> Iterator[Address]:
 
 
 def _join_local_part(words: list[_Token]) -> str:
-    """Join the words before an ``@``. Those not separated by a dot keep a space, so that they match no mailbox."""
+    """Join the words before an ``@`` into a local part.
+
+    Words that are not separated by a dot are joined with a space, so that the result cannot match a real mailbox.
+    """
     text, previous = b"", b"."
     for _, word in words:
         text += word if b"." in (word, previous) else b" " + word

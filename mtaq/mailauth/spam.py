@@ -1,7 +1,7 @@
 """A spam filter's result, formatted for ``checks[]`` and Authentication-Results.
 
-The filter clients are in ``mtaq.spam``. The operator runs the filter, but its output is still limited, because rule
-names may come from third-party rule sets.
+The filter clients are in ``mtaq.spam``. Although the operator runs the filter, its rule names may come from third-party
+rule sets. They are therefore validated, and their number is limited.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ class IdentityResult:
     """The SPF result for one identity.
 
     Attributes:
-        evaluate: The result (RFC 7208 §2.6).
+        result: The result (RFC 7208 §2.6).
         domain: The checked domain as lowercase A-labels; empty if the identity has none.
         mechanism: The matching directive as published, if any.
         explanation: The domain's ``exp=`` text for a ``fail``, as one line of printable ASCII.

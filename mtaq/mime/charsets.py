@@ -138,7 +138,10 @@ def find_html_charset(html: bytes) -> str | None:
 
 
 def find_message_charset(content: bytes) -> str | None:
-    """Return the first legacy charset that a message names anywhere: the best guess for its unlabelled text."""
+    """Return the first legacy charset named anywhere in a message.
+
+    This is the best guess for text in that message that declares no charset.
+    """
     labels = ((match[1] or match[2]).decode() for match in _find_labels(content, 0, _MAX_MESSAGE_SCAN_BYTES))
     return next(filter(_is_legacy_charset, itertools.islice(labels, 100)), None)
 
@@ -151,8 +154,8 @@ def _is_legacy_charset(label: str) -> bool:
 def decode(data: bytes, charset: str | None = None, *, fallback: str | None = None) -> str:
     """Decode *data* with *charset*.
 
-    If the charset is missing, unknown or ASCII (often a wrong label), the data is recognized by a byte order mark, as
-    ISO-2022-JP or as UTF-8. Otherwise it is decoded with *fallback*, or as Windows-1252.
+    If the charset is missing, unknown or ASCII (often a wrong label), the encoding is detected by checking for a byte
+    order mark, ISO-2022-JP and UTF-8. If none matches, *fallback* is used, or else Windows-1252.
     """
     codec = find_codec(charset) if charset else None
     for mark, marked_codec in _BYTE_ORDER_MARKS:

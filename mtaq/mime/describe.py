@@ -32,8 +32,8 @@ def parse_full(content: bytes) -> dict[str, Any]:
 
     ``text`` and ``html``, if present, are the decoded and concatenated parts that are not attachments. ``attachments``
     lists all other parts with ``type``, ``size`` and ``sha256``, and optionally ``filename``, ``disposition`` and
-    ``cid``. Files inside a TNEF container follow it, with its name in ``container``. ``truncated`` is true if anything
-    was omitted.
+    ``cid``. Files inside a TNEF container are listed after the container, and have its name in ``container``.
+    ``truncated`` is true if anything was omitted.
     """
     summary = _BodySummary(content)
     for entity in _iter_leaves(content, summary):

@@ -107,7 +107,10 @@ class _Converter:
             yield to_base64(body, CRLF) + self._final_crlf(entity)
 
     def _final_crlf(self, entity: Entity) -> bytes:
-        """Return CRLF at the end of the message only; elsewhere it belongs to the next delimiter."""
+        """Return CRLF if *entity* ends the message, otherwise empty bytes.
+
+        The line break after any other part belongs to the next boundary delimiter.
+        """
         return CRLF if entity.end == len(self._content) else b""
 
     def _convert_multipart(self, entity: Entity, media_type: str, depth: int) -> Iterator[bytes]:

@@ -3,8 +3,8 @@
 Headers are folded at existing whitespace, which is transparent to clients and relaxed DKIM (RFC 5322 §2.2.3). Body
 parts are re-encoded losslessly. As a last resort, lines are split with CRLF and a space, as Postfix does.
 
-Signed or encrypted bodies are left alone: most servers accept long lines, but all would see a broken signature. Our own
-signing happens afterwards.
+Signed or encrypted bodies are left alone, because changing them would always break the signature, whereas most servers
+accept long lines. Our own signing happens afterwards.
 """
 
 from __future__ import annotations

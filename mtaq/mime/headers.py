@@ -78,7 +78,8 @@ def find_special_headers(content: bytes) -> list[bytes]:
 
     This single scan lets later steps skip unnecessary work. ``x-mq-`` represents any line with that prefix, and
     ``authentication-results`` is reported if the name appears anywhere, even obfuscated. Only the first
-    ``MAX_TRACE_BYTES`` are scanned; for larger headers, those two are always reported.
+    ``MAX_TRACE_BYTES`` are scanned; if the header section is larger, those two names are always reported, since they
+    may occur in the unscanned part.
     """
     section = b"\n" + content[: header_end(content, MAX_TRACE_BYTES)].lower()
     names: list[bytes] = _SPECIAL_HEADERS.findall(section)

@@ -105,7 +105,8 @@ def build_missing_headers(
 ) -> dict[str, bytes]:
     """Return the ``date`` and ``message-id`` headers that *content* lacks, each with its CRLF.
 
-    A header whose absence is DKIM-signed (RFC 6376 §5.4) is omitted, since adding it would break the signature.
+    A missing header is not added if a DKIM signature lists it in ``h=`` (RFC 6376 §5.4), since adding it would break
+    the signature.
 
     Args:
         names: The result of ``find_special_headers``.

@@ -1,6 +1,7 @@
 """Vendor extensions of East Asian charsets, which mail clients read but Python's codecs reject.
 
-Each is a codec error handler, so standard text is decoded at full speed.
+Each extension is implemented as a codec error handler. It runs only for bytes that the codec rejects, so standard text
+is decoded at full speed.
 """
 
 from __future__ import annotations
@@ -72,7 +73,10 @@ _ERROR_HANDLERS = {
 
 
 def decode_with_extensions(data: bytes, codec: str) -> str:
-    """Decode *data* with a Python *codec*, replacing only what no vendor defines."""
+    """Decode *data* with a Python *codec* and its vendor extensions.
+
+    Only bytes that neither of them defines become replacement characters.
+    """
     if codec == "iso2022-jp-ext":
         data = _SHIFTED_KANA.sub(b"\x1b(I\\1\x1b(B", data)
     return data.decode(codec, _ERROR_HANDLERS.get(codec, "replace"))

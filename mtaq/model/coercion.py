@@ -230,7 +230,7 @@ def _coerce_dkim(value: Any) -> Any:
 
 
 def _coerce_data(value: Any) -> Any:
-    """Keep empty ``data``, which still enables templating; ``[]`` is PHP's empty map."""
+    """Coerce ``data``, treating ``[]`` as PHP's empty map. Empty data is kept, because it still enables templating."""
     return {} if value in ([], {}) else None if _is_blank(value) else value
 
 

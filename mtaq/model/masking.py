@@ -39,7 +39,8 @@ def unmask_properties(properties: Mapping[str, Any], stored: Mapping[str, Any]) 
     """Replace masked values, which an editor sends back, with the *stored* originals.
 
     Raises:
-        ValueError: A masked value was changed. Restoring it could send the password to another host.
+        ValueError: A property is new or was edited, but still contains the mask. Restoring the secret could then send
+            it to another host.
     """
     result = dict(properties)
     for name in _SECRET_PROPERTIES:

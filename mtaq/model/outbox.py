@@ -71,7 +71,10 @@ def decode_outbox(body: bytes) -> OutboxMessage:
 
 
 def _parse_stored_content(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
-    """Return the inline headers and the key. Without inline headers, the key covers the whole content."""
+    """Return the inline headers and the message store key.
+
+    If there are no inline headers, the stored object holds the whole message.
+    """
     text, header = properties["key"], get_stored_header(properties)
     try:
         key = parse_key(text if isinstance(text, str) else "")

@@ -83,7 +83,8 @@ class Column(NamedTuple):
     Attributes:
         name: The canonical name, used in error messages.
         synonyms: Equivalent names.
-        fallback_names: Used only if there is no better match: next to ``email``, ``address`` is a postal address.
+        fallback_names: Names used only if there is no better match. For example, ``address`` is a postal address if the
+            file also has an ``email`` column.
         ambiguous_pattern: Regular expression for ambiguous names, which are rejected.
     """
 
@@ -98,7 +99,8 @@ class Row(NamedTuple):
 
     Attributes:
         line: The 1-based line number.
-        cells: One per requested column, empty if the file lacks it; with ``all_columns``, then the row as written.
+        cells: One per requested column, empty if the file lacks that column. With ``all_columns``, these are followed
+            by all cells of the row in their original order.
         error: The parse error, or empty.
     """
 
@@ -448,7 +450,11 @@ class _KeyPosition(NamedTuple):
 
 
 def _check_encoding(line: _Line) -> None:
-    """Reject undecodable text, and guessed text that Western and Central European code pages read differently."""
+    """Raise ``ValueError`` if *line* may have been decoded incorrectly.
+
+    That is the case if it has undecodable bytes, or if its encoding was guessed and the Western and Central European
+    code pages give different text.
+    """
     if "\ufffd" in line.text or (
         line.is_encoding_guessed and line.text.encode(_FALLBACK_ENCODING).decode("cp1250", "replace") != line.text
     ):

@@ -3,8 +3,9 @@
 ``mtaq.limits.clients`` defines what counts as one client. Counts are shared by an instance's processes; the resulting
 blocks apply to all instances.
 
-A device that keeps retrying an outdated password is not guessing, and others may share its IP address. Repeating a
-failed login therefore locks out only that username at that address; blocking the address takes different attempts.
+A device that keeps retrying an outdated password is not guessing, and others may share its IP address. Repeating the
+same failed login therefore locks out only that username at that IP address. The whole address is blocked only after
+failures with several different credentials.
 """
 
 from __future__ import annotations
@@ -36,7 +37,11 @@ class AbuseTracker:
         self._now = now
 
     def is_locked_out(self, ip: str, user: str, *, max_failures: int) -> bool:
-        """Return whether the client has reached the limit, either for *user* or with different credentials."""
+        """Return whether *user* is locked out at *ip*.
+
+        That is the case once the client has failed *max_failures* times as *user*, or has failed with that many
+        different credentials.
+        """
         keys = _make_counter_key(b"login ", ip), _make_user_key(ip, user)
         return any(self._counts.count(key, now=self._now()) >= max_failures for key in keys)
 
@@ -70,8 +75,8 @@ class AbuseTracker:
 def is_abuse(final_reply: Reply, client: ConnectionInfo) -> bool:
     """Return whether a session that ended with *final_reply* counts towards blocking its client.
 
-    Health probes talk early or speak HTTP. They come from this host or its LAN (a Docker gateway, a Kubernetes node),
-    and share their IP address with real senders.
+    Sending data before the greeting or speaking HTTP does not count if the client is on this host or its LAN. Health
+    probes do both, and their IP address (a Docker gateway, a Kubernetes node) is shared with real senders.
     """
     if final_reply in (codes.NOT_HTTP, codes.EARLY_TALKER):
         return client.remote_ip != client.local_ip and not is_internal(client.remote_ip)

@@ -1,9 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
 """Accept TCP connections, assign connection slots, and read PROXY headers.
 
-A client over the connection limit waits briefly for a slot and then gets a 421. Only the first waiting client is
-accepted, to measure its wait; the rest stay in the kernel backlog. On implicit TLS ports, rejected clients are closed
-before the handshake.
+A client over the connection limit waits briefly for a slot and then gets a 421. Only the first waiting client's
+connection is accepted, so that its waiting time can be measured. The others stay in the kernel backlog. On implicit TLS
+ports, rejected clients are closed before the handshake.
 
 A trusted proxy must start with a valid PROXY header or is silently disconnected. Direct plaintext clients that send
 data before the greeting are flagged as early talkers.
@@ -58,14 +58,17 @@ class HandshakeOptions(NamedTuple):
 
 
 def is_tls_established(transport: asyncio.BaseTransport | None) -> bool:
-    """Return whether the handshake completed; the event loop also returns normally after a disconnect."""
+    """Return whether the TLS handshake completed.
+
+    This must be checked because the event loop raises no error if the client disconnects during the handshake.
+    """
     return transport is not None and transport.get_extra_info("ssl_object") is not None
 
 
 def discard_early_input(client: socket.socket) -> bool:
     """Discard input sent before the greeting and return whether there was any (RFC 5321 §4.3.1).
 
-    Unread input would turn our close into a reset and cut off the reply.
+    Closing a socket that has unread input sends a TCP reset, which could keep the client from reading our reply.
     """
     try:
         # The ioctl costs half as much as an empty read, which raises an exception.

@@ -57,7 +57,11 @@ class ReceiveWorker:
     def __init__(
         self, settings: Settings, listeners: Sequence[Listener], events: EventLog, *, number: int, secret: bytes
     ) -> None:
-        """Set up worker *number*. All workers share *secret*, which hides whether a SCRAM user exists."""
+        """Set up worker *number*.
+
+        All workers share *secret*, from which the SCRAM salts of unknown users are derived. If the salts differed
+        between workers, a client could tell that a user does not exist.
+        """
         self._settings = settings
         self._listeners = listeners
         self._events = events
@@ -198,7 +202,10 @@ class ReceiveWorker:
         )
 
     def _store_threshold(self, settings: Settings) -> float:
-        """Return the size above which content is stored; smaller content fits the broker in any encoding."""
+        """Return the size above which content goes to the message store.
+
+        The threshold is low enough that smaller content fits the broker's size limit in any encoding.
+        """
         if self._store is None:
             return math.inf
         return advertised_size(2 * settings.storage.storage_threshold, broker_max_bytes(settings)) // 2

@@ -104,7 +104,8 @@ class PortPolicy:
     ) -> Reply | None:
         """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``.
 
-        An automatic *block* is transient, because innocent clients may share the IP address and must not bounce mail.
+        An automatic *block* gives a transient rejection, because legitimate clients may share the IP address and a
+        permanent one would bounce their mail.
         """
         block = block if self.options.smtp_protection else None
         if block is not None and not block.automatic:
@@ -131,8 +132,8 @@ class PortPolicy:
     def is_internal_client(self, remote_ip: str, *, authenticated: bool) -> bool:
         """Return whether the client is authenticated or on one of the operator's networks.
 
-        Only these clients are offered DSN, which could be abused to mail third parties, and have their content
-        repaired, which could otherwise enable SMTP smuggling.
+        Only these clients are offered DSN, because others could abuse it to send mail to third parties. Likewise, only
+        their content is repaired, because repairing untrusted content could enable SMTP smuggling.
         """
         return authenticated or self._range_is_trusted or self.options.smtp_extract_range.contains(remote_ip)
 

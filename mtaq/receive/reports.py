@@ -1,7 +1,7 @@
 """Detect and parse reports (DSN, ARF, DMARC, TLS-RPT) in mail to local addresses.
 
-Ordinary mail costs only a quick check. Candidates are parsed by ``mtaq.reports`` in a few threads at most, because
-decompression uses memory. A parsing failure never rejects the message.
+Ordinary mail costs only a quick check. Possible reports are parsed by ``mtaq.reports`` in threads. Only a few run at
+once, to limit the memory used for decompression. A parsing failure never rejects the message.
 """
 
 from __future__ import annotations
@@ -85,7 +85,10 @@ class ReportReader:
 
 
 async def _read_first_block(stored: StoredBody | None) -> bytes:
-    """Return the first block of a stored body; the report part precedes any returned message."""
+    """Return the first block of a stored body.
+
+    One block is enough, because the report part comes before any returned message.
+    """
     if stored is None:
         return b""
     async for block in stored.stream():

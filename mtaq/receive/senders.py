@@ -1,7 +1,8 @@
 """Enforce sender permissions and quotas (``mtaq sender``) for authenticated SMTP clients.
 
-MAIL and RCPT are checked so that a client learns of a problem early. The binding checks come after the content, because
-``x-mq-envelope`` can replace the sender and concurrent sessions share a quota. Hooks run later and are not restricted.
+MAIL and RCPT are checked so that a client learns of a problem early. The final checks run after the content has been
+received, because ``x-mq-envelope`` can replace the sender and concurrent sessions share a quota. Hooks run later and
+are not restricted.
 """
 
 from __future__ import annotations
@@ -106,7 +107,10 @@ def _has_unread_headers(message: ReceivedMessage) -> bool:
 
 
 def _make_violation_rejection(violation: Violation, stage: Stage) -> MessageRejected:
-    """Reject with 553 at MAIL, like Postfix; after the content, 553 is not a valid reply (RFC 5321 §4.3.2)."""
+    """Build the rejection for a sender permission violation.
+
+    At MAIL the code is 553, as in Postfix. After the content, 553 is not valid (RFC 5321 §4.3.2), so 550 is used.
+    """
     return MessageRejected(
         reply(553 if stage == "mail" else 550, "5.7.1", violation.text), stage=stage, reason=str(violation)
     )

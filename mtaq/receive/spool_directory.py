@@ -1,8 +1,9 @@
 """File operations on the spool directory.
 
-A file is claimed by renaming it into ``.taken``, so it is processed once, its name can be reused, and it survives a
-crash. A lock file there limits the directory to one process. Anything but a regular file is reported once and left
-alone; symlinks are not followed. All methods block, and raise ``OSError`` if the directory is unusable.
+A file is claimed by renaming it into ``.taken``, which keeps it from being processed twice and frees its name for a new
+file. A claimed file stays on disk, so it survives a crash. A lock file in ``.taken`` admits only one process.
+Anything but a regular file is reported once and left alone; symlinks are not followed. All methods block, and raise
+``OSError`` if the directory is unusable.
 """
 
 from __future__ import annotations

@@ -54,7 +54,10 @@ async def run_checks(message: ReceivedMessage, context: SessionContext, runner: 
 
 
 def apply_mq_headers(message: ReceivedMessage, context: SessionContext) -> dict[str, Any]:
-    """Convert ``x-mq-*`` headers to properties and return those, or strip the headers if the client is untrusted."""
+    """Convert ``x-mq-*`` headers to message properties, and return those properties.
+
+    Depending on ``extraction_mode``, the headers may instead be stripped or left in place. The result is then empty.
+    """
     options, connection = context.policy.options, context.connection
     mode = extraction_mode(options, remote_ip=connection.remote_ip, user=connection.user)
     if mode == "strip":
@@ -102,7 +105,10 @@ async def update_extracted(message: ReceivedMessage, parse_mode: str) -> None:
 
 
 def add_missing_headers(message: ReceivedMessage, context: SessionContext, names: Collection[bytes]) -> None:
-    """Add missing Date and Message-ID headers for trusted clients; large providers require them (RFC 6409 §8)."""
+    """Add missing Date and Message-ID headers to mail from trusted clients (RFC 6409 §8).
+
+    Large mailbox providers require these headers.
+    """
     policy, connection = context.policy, context.connection
     if context.spool is None and not policy.is_internal_client(
         connection.remote_ip, authenticated=connection.user is not None

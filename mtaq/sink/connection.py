@@ -98,7 +98,10 @@ class SinkConnection(asyncio.Protocol):
             self._transport.close()
 
     def _reset_idle_timer(self) -> None:
-        """Restart the idle timer, but only once half of it has elapsed, to keep the cost per read low."""
+        """Restart the idle timer if more than half of the timeout has elapsed.
+
+        Restarting it on every read would be too slow.
+        """
         if (
             self._idle_timer is None
             or self._idle_timer.when() < asyncio.get_running_loop().time() + self._sink.options.timeout_s / 2

@@ -26,7 +26,10 @@ RATE_LIMITED = reply(451, "4.7.1", "too many messages in a minute from your addr
 
 
 class ClientLimits:
-    """Enforces the limits of one address. ``accepted`` counts all connections, and ``open`` open ones by client."""
+    """Enforces the limits of one address.
+
+    ``accepted`` is the total number of connections so far. ``open`` counts each client's open connections.
+    """
 
     def __init__(self, profile: Profile) -> None:
         self.accepted = 0
@@ -100,7 +103,7 @@ class SinkHost:
         return not self.faults and self.profile.is_plain and not self.record.log_all and self.context is None
 
     def accept_message(self, get_info: Callable[[], SinkSessionInfo], message_number: MessageComplete) -> Reply:
-        """Store *message_number* and return the reply. If it cannot be written, the client is told to retry."""
+        """Store the message and return the reply. If it cannot be written, the client is told to retry."""
         try:
             self.record.store_message(get_info, message_number.transaction, message_number.content)
         except OSError as error:

@@ -156,7 +156,10 @@ class SinkWire:
         raise SessionEnded("client")
 
     async def _stall_without_reading(self) -> None:
-        """Stop reading until the client disconnects. Unread data hides the EOF, so the TCP state is polled instead."""
+        """Stop reading, and wait until the client disconnects.
+
+        The EOF cannot be seen while there is unread data before it, so the TCP state is polled instead.
+        """
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]  # typed as a write transport
         deadline = asyncio.get_running_loop().time() + MAX_STALL_S
         with self._dup_socket() as sock:

@@ -51,7 +51,8 @@ class Transaction:
         ret: The sender's RET parameter, if any.
         envid: The sender's decoded ENVID parameter, if any.
         dsn: NOTIFY and ORCPT per recipient; may be shorter than *forward_paths*.
-        copies: How many recipients the message was submitted for; ``None`` for an unknown number of several.
+        copies: How many recipients the message was submitted for; ``None`` if there were several but the number is
+            unknown.
         is_combinable: Whether it may share a transaction with identical messages.
     """
 
@@ -188,7 +189,10 @@ def find_incompatibility(transaction: Transaction, peer: PeerExtensions) -> Repl
 
 
 def should_use_bdat(transaction: Transaction, peer: PeerExtensions) -> bool:
-    """Return whether to use BDAT: for binary content, or content lacking the final CRLF that DATA would add."""
+    """Return whether to use BDAT instead of DATA.
+
+    BDAT is used for binary content, and for content without a final CRLF, because DATA would add one.
+    """
     if transaction.body == "binarymime":
         return True
     content = transaction.content

@@ -70,8 +70,9 @@ def is_too_many_recipients(reply: Reply) -> bool:
 def is_recipient_limit(reply: Reply) -> bool:
     """Return whether a RCPT reply that follows an accepted recipient signals the recipient limit.
 
-    RFC 5321 §4.5.3.1.10 specifies 452, or 552 from old servers. A full mailbox uses the same codes; ambiguous cases are
-    resolved by retrying the recipient first in the next transaction.
+    RFC 5321 §4.5.3.1.10 specifies 452, or 552 from old servers. Servers use the same codes for a full mailbox. If the
+    reply is ambiguous, the recipient is retried as the first one of the next transaction, where the limit cannot be the
+    cause.
     """
     return is_too_many_recipients(reply) or (reply.code in (452, 552) and reply.status is None)
 
@@ -397,7 +398,10 @@ class ClientSession:
         self.pending.append(_BLOCK)
 
     def _on_block(self, reply: Reply) -> None:
-        """Handle a reply during content transfer. A rejection counts, but the connection cannot be reused."""
+        """Handle a reply that arrives while content is still being sent.
+
+        A rejection applies to every recipient that has no reply yet. The connection cannot be reused afterwards.
+        """
         if reply.code < 400:
             raise RemoteProtocolError("the remote server accepted content before it was complete")
         self.sending_content = False

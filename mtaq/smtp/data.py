@@ -208,7 +208,10 @@ class DataContent(IncomingContent):
         return stop
 
     def _find_end(self, data: bytes, start: int) -> int:
-        """Return the offset after the first CRLF.CRLF, or -1. Usually that is the first line starting with a dot."""
+        """Return the offset after the first CRLF.CRLF, or -1 if there is none.
+
+        The search starts at the first line that begins with a dot, which is usually the terminator itself.
+        """
         dot = data.find(b"\r\n.", start)
         if dot < 0:
             return -1

@@ -14,7 +14,8 @@ Choices that the standards leave open (see docs/reference/standards.md):
   repaired. BODY=BINARYMIME is exempt.
 - Data pipelined after STARTTLS is discarded.
 - A BDAT with an unparsable size ends the session, since its chunk would be read as commands.
-- Malformed addresses and rejected recipients do not count toward the error limit; mailing lists contain them.
+- Malformed addresses and rejected recipients do not count toward the error limit, because legitimate mailing lists
+  contain such addresses.
 - AUTH is neither advertised nor accepted without TLS, unless ``SessionOptions.plaintext_auth`` is set.
 """
 

@@ -1,7 +1,8 @@
 """The ``hardcoded://`` backend: users and passwords listed in the configuration.
 
 This is the only backend with plaintext passwords, and so the only one that supports SCRAM. Neither responses nor timing
-reveal which users exist: salts are derived as for unknown users, and all keys are derived together on first use.
+reveal which users exist: salts are derived in the same way for known and unknown users, and the keys of all users are
+derived together on first use.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The ``ldap(s)://`` backend: a simple bind as ``uid=<user>,base_dn`` (RFC 4513 §5.1.3).
 
-Each login uses one connection for a bind and an unbind, BER-encoded here (RFC 4511 §5.1). Empty passwords are rejected
-again as a precaution, since servers report success for them (RFC 4513 §5.1.2).
+Each login uses one connection for a bind and an unbind, BER-encoded here (RFC 4511 §5.1). The authenticator already
+rejects empty passwords, but this backend checks again, because LDAP servers report success for a bind with an empty
+password (RFC 4513 §5.1.2).
 """
 
 from __future__ import annotations

@@ -100,7 +100,10 @@ class AccessRequest:
         self.packet = unsigned[:start] + hmac.digest(secret, unsigned, "md5") + unsigned[start + 16 :]
 
     def is_valid_reply(self, datagram: bytes) -> bool:
-        """Return whether *datagram* is a complete, authentic reply. An Access-Challenge counts, as a rejection."""
+        """Return whether *datagram* is a complete, authentic reply.
+
+        An Access-Challenge is a valid reply, and is treated as a rejection.
+        """
         if len(datagram) < _HEADER.size:
             return False
         code, packet_id, length, authenticator = _HEADER.unpack_from(datagram)

@@ -1,7 +1,7 @@
 """An Rspamd client, using the ``/checkv2`` HTTP API.
 
-The result follows Rspamd's action rather than the score. Only ``reject`` counts as ``spam``; mail that it would tag or
-greylist is ``ham``, with the ``action`` in the JSON. ``receive.check_rejection`` acts on ``soft reject``.
+The result follows Rspamd's action rather than the score. Only ``reject`` counts as ``spam``; mail that Rspamd would tag
+or greylist is ``ham``, with the ``action`` in the JSON. ``receive.check_rejection`` acts on ``soft reject``.
 """
 
 from __future__ import annotations

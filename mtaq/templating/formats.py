@@ -41,7 +41,10 @@ def format_number(
 
 
 def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %Y") -> str:
-    """Format a time in UTC. Unparsable text is returned unchanged, but a number that is no date is rejected."""
+    """Format a date or time in UTC.
+
+    Unparsable text is returned unchanged, but a number that does not represent a date is rejected.
+    """
     text, clock = to_text(value).strip(), context.variables.get("smarty")
     if text.lower() == "now" and isinstance(clock, dict):
         value = clock.get("now")

@@ -106,7 +106,11 @@ def check_template(message: OutboxMessage, *, now: datetime) -> None:
 
 
 def _make_message_id_left(message_id: str, message: OutboxMessage) -> str:
-    """Return a unique left side for ``Message-ID``; scripts may reuse one ``message-id`` for a whole mailing."""
+    """Return a unique value for the part of ``Message-ID`` before the ``@``.
+
+    Scripts may reuse one ``message-id`` for a whole mailing, so a hash that covers the recipient, template and data is
+    appended.
+    """
     try:
         seed = orjson.dumps([message_id, message.recipient, message.template, message.data])
     except TypeError as error:

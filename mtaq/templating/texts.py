@@ -78,7 +78,11 @@ class TextRenderer:
         return self._render(text, _format_header_value, location)
 
     def render_field(self, name: str, text: str, location: str) -> str:
-        """Render the complete value of a header other than an address header, so that the data stays text."""
+        """Render the complete value of a header that is not an address header.
+
+        The result is escaped where necessary, so that mail clients do not decode substituted data as encoded-words. In
+        URL headers, the URLs are percent-encoded.
+        """
         if name.lower() in _URL_HEADERS:
             return _ANGLE_BRACKETED_PATTERN.sub(
                 lambda url: f"<{quote_url(url[1].rstrip())}>", self.render_header(text, location)
@@ -122,9 +126,11 @@ def _get_css_inliner() -> Any:
 
 
 def _strip_important(tag: re.Match[str]) -> str:
-    """Remove ``!important`` from inline styles: Outlook ignores such declarations, and they defeat ``@media``.
+    """Remove ``!important`` from inline styles.
 
-    Those declarations are moved last, so that a ``padding`` cannot override an important ``padding-left``.
+    Outlook ignores inline declarations that have it, and in other clients they override ``@media`` rules. The affected
+    declarations are moved to the end so that they keep their precedence: otherwise a later ``padding`` would override a
+    ``padding-left`` that was important.
     """
     declarations = sorted(
         _CSS_DECLARATION_PATTERN.findall(tag[2]),

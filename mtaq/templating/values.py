@@ -57,7 +57,7 @@ class WorkLimitExceeded(BadMessage):
 
 
 class WorkBudget:
-    """The work that all texts of one message may still take."""
+    """The remaining rendering budget, in characters processed, shared by all templates of one message."""
 
     __slots__ = ("remaining",)
 
@@ -72,7 +72,7 @@ class WorkBudget:
 
 
 class RenderContext:
-    """The variables of one text, and the budget of its message."""
+    """The variables for rendering one template, and the work budget of its message."""
 
     __slots__ = ("is_html", "spend", "variables")
 
@@ -121,7 +121,7 @@ def to_decimal_text(text: str) -> str | None:
 
 
 def to_int(value: Any) -> int:
-    """Convert a modifier's argument to an integer. Raises ``BadMessage`` if it is none."""
+    """Convert a modifier's argument to an integer. Raises ``BadMessage`` if it is not a number or is too large."""
     number = to_number(value)
     if number is None or abs(number) > 10**9:
         raise BadMessage("the argument must be a whole number")
