@@ -115,7 +115,7 @@ async def cancel_messages(
         find_pending: Returns the selected messages that are unfinished according to the history.
 
     Raises:
-        StateUnavailable: The database is unreachable. Repeat the request, since it may have been partly applied.
+        StateUnavailable: The database is unreachable. The request may have been partly applied, so retry it.
         BrokerError: The queues cannot be read, and nothing was cancelled.
     """
     started_at, canceller = time.monotonic(), _Canceller(broker, settings, request, author, dry_run=dry_run)
@@ -157,7 +157,7 @@ class _Canceller:
         return requested - found - {transaction_id_of(id) for id in found - requested if id}
 
     async def cancel(self, found: Iterable[PendingMessage]) -> None:
-        """Cancel those of the messages *found* that neither this request nor an earlier one has cancelled."""
+        """Cancel the messages in *found*, skipping any that this request or an earlier one has already cancelled."""
         copies: Counter[CancellationKey] = Counter()
         new: list[PendingMessage] = []
         for message in sorted(found, key=lambda message: not message.is_cancelled):
@@ -288,13 +288,16 @@ def _key_of(message: PendingMessage) -> CancellationKey:
 
 
 def _keys_matching(record: Record) -> tuple[CancellationKey, CancellationKey]:
-    """Return the keys that select a queued message that has an ID."""
+    """Return the cancellation keys that match *record*: its ID with its own recipient, and with any recipient."""
     id = record["message_id"]
     return cancellation_key(id, record["forward_path"], "", ()), (id, ANY_RECIPIENT)
 
 
 def _can_match_queued(query: Query | None) -> bool:
-    """Return whether *query* can be checked against a queued message. Excluded text might be in a server's reply."""
+    """Return whether *query* can be checked against a queued message.
+
+    Negated text terms cannot be checked, because the text might appear in a server's reply rather than in the message.
+    """
     return query is not None and all(
         term.kind in _ENVELOPE_TERMS | _CONTENT_TERMS and not (term.negated and term.kind == "text")
         for term in query.terms

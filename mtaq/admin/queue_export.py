@@ -33,7 +33,10 @@ _NO_STORE = "its content belongs in a message store, but storage-address is not 
 
 
 def format_export_line(queued: ScannedMessage, origin: str, now: datetime, stored: Mapping[str, bytes]) -> bytes:
-    """Encode a message and its *stored* objects. A message without an ID gets one, so that imports can be repeated."""
+    """Encode a message and its *stored* objects.
+
+    A message without an ID is assigned one, so that importing the file again can detect it as a duplicate.
+    """
     line: dict[str, Any] = {
         "from": origin,
         "id": queued.publish_id or str(uuid.uuid4()),

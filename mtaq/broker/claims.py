@@ -10,7 +10,7 @@ loss:
 - *twins* (possible duplicates) marks keys that may have a duplicate, so that an unflagged copy also checks the
   journal. It is cleared when one eighth full.
 - *equal* counts identical messages without an ID.
-- *here* records the keys consumed on this host. In this table and the previous one, the newest key wins a collision.
+- *here* records the keys consumed on this host. In *equal* and *here*, a new key overwrites a colliding one.
 """
 
 from __future__ import annotations

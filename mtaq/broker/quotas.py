@@ -1,8 +1,9 @@
 """Durable, host-wide recipient counts for sender quotas.
 
 The shared rate tables may lose updates and are reset by a reboot, so quotas use SQLite: checking and charging are one
-transaction, across all processes that share the directory. Counts are kept per minute, and a minute counts until its
-end has left the window, so a limit is never exceeded and frees up at most a minute late.
+transaction, across all processes that share the directory. Counts are kept in one-minute buckets, and a bucket counts
+until all of it has left the window. A limit is therefore never exceeded, but used quota may be released up to a minute
+late.
 
 The database is created on first use. Disk errors raise ``BrokerUnavailable`` and are retried automatically.
 """

@@ -136,7 +136,10 @@ class SqliteFile:
 
     @contextlib.contextmanager
     def _write_lock(self) -> Iterator[None]:
-        """Hold the write lock. The next writer waits holding the turnstile, so it cannot be overtaken."""
+        """Hold the write lock.
+
+        The next writer holds a second lock (the turnstile) while it waits, so that other writers cannot overtake it.
+        """
         deadline = time.monotonic() + self._lock_timeout_s
         self._acquire(_TURNSTILE_LOCK, deadline)
         try:

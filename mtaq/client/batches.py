@@ -1,7 +1,7 @@
 """Batch consumption: the messages of a batch are acknowledged together or not at all.
 
-A failed batch is split in half repeatedly until the failing messages are isolated. Only those use up a try and can end
-in the dead-letter queue.
+A failed batch is split in half repeatedly until the failing messages are isolated. Only those messages have the failure
+counted against their ``tries`` and can be dead-lettered.
 """
 
 from __future__ import annotations

@@ -77,7 +77,10 @@ class Consumption:
         store: MessageStore | None = None,
         forward: Callable[[Publication], Awaitable[None]] | None = None,
     ) -> None:
-        """*put* publishes retries and dead letters unchanged; *forward* publishes what the script forwards."""
+        """Prepare to consume *queue*.
+
+        *put* publishes retries and dead letters unchanged. *forward* publishes the messages that the script forwards.
+        """
         self._publish = put
         self._store = store
         self._broker = broker
@@ -181,7 +184,7 @@ class Consumption:
         await self._window.drain()
 
     def raise_forward_error(self) -> None:
-        """Raise the error of the forward that stopped this consumer, unless it has been raised already."""
+        """Raise the error from the failed ``forward`` that stopped this consumer, unless it was already raised."""
         error, self._unraised_error = self._unraised_error, None
         if error is not None:
             raise error

@@ -1,6 +1,6 @@
 """The window of forwarded messages that are waiting for their publisher confirms.
 
-The original is acknowledged only after every copy is confirmed, so a crash can repeat a publish but never lose one.
+The original is acknowledged only after every copy is confirmed, so a crash can duplicate a message but never lose one.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
 
 
 class _Completed:
-    """The result of ``forward``, which has nothing to wait for but may be awaited like ``publish``."""
+    """An awaitable that completes immediately, so that ``forward`` may be awaited like ``publish``."""
 
     def __await__(self) -> Generator[None, None, None]:
         yield from ()
@@ -282,8 +282,8 @@ class Message(MutableMapping[str, Any]):
         """Return the AMQP message_id for the next publish of this message, or ``None`` to generate one.
 
         The ID depends on the consumed message, both queues, the envelope and the number of such copies so far. A script
-        that processes the message again therefore repeats the ID, whatever else it changes, and delivery sends only one
-        of the copies.
+        that processes the message again therefore produces the same ID, whatever else it changes, and delivery sends
+        only one of the copies.
         """
         origin = self.origin
         if not origin:

@@ -48,7 +48,7 @@ _MAX_CONCURRENT_PUBLISHES = 100
 async def connect(
     address: str, *, timeout_s: float = 30.0, verify: bool = True, storage: str | None = None
 ) -> AsyncIterator[Queues]:
-    """Connect to the broker for the duration of the block. Its end waits until forwarded messages are confirmed.
+    """Connect to the broker for the duration of the block. On exit, wait until forwarded messages are confirmed.
 
     Args:
         address: ``amqp(s)://user:password@host/vhost`` (comma-separated for a cluster), or
@@ -351,7 +351,7 @@ class Queues:
             await consumption.aclose()
 
     def raise_forward_error(self) -> None:
-        """Raise the error of a rejected forward that no loop has raised."""
+        """Raise the error from a rejected ``forward``, unless a consumer loop has already raised it."""
         for consumption in self._consumptions:
             consumption.raise_forward_error()
 

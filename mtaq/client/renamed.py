@@ -1,4 +1,4 @@
-"""Keep the released names of renamed keyword arguments working."""
+"""Backward compatibility for renamed keyword arguments."""
 
 from __future__ import annotations
 

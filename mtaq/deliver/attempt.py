@@ -387,8 +387,8 @@ def _select_failure(failures: Sequence[AttemptResult], postponements: Sequence[P
     """Pick the failure to report when no source IP worked, preferring a rejection to a bind error.
 
     Raises:
-        Postponed: Some source IPs only have to wait and none was rejected. A rejection takes precedence because it may
-            clear before the wait ends.
+        Postponed: Some source IPs only have to wait and none was rejected. A rejection is reported instead of
+            postponing, because it may clear before the wait ends.
     """
     rejection = next(filter(is_ip_blocked, failures), None)
     if rejection is not None:

@@ -116,7 +116,10 @@ class DsnPlanner:
 
 
 def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
-    """Return whether *message* is a DSN that failed permanently. It has no sender to notify."""
+    """Return whether *message* is a DSN that failed permanently.
+
+    Such a failure cannot be bounced, because a DSN has the null sender.
+    """
     if outcome["outcome"] != "failed" or message.envelope or outcome["result"]["description"] == CANCELLED_DESCRIPTION:
         return False
     return _REPORT_HEADER.search(message.content, 0, body_start(message.content)) is not None

@@ -51,7 +51,10 @@ def complete_cancellation(rules: LiveRules, message: OutboxMessage, seen_at: dat
 
 
 async def close_when_drained(table: CancellationTable, rules: LiveRules, broker: Broker, outbox: str) -> None:
-    """Exempt new mail from *table* once the outbox has been empty. Call this after a sweep that applied *table*."""
+    """Wait until the outbox has drained, then stop applying the cancellations in *table* to new mail.
+
+    Call this after a sweep of the delay queues has applied *table*.
+    """
     await asyncio.sleep(SHORT_DELAY_S)
     is_drained = False
     while not is_drained:

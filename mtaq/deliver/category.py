@@ -1,8 +1,8 @@
 """Classify a failed attempt: its ``category``, and whether it concerns the message, recipient, host or site.
 
 Unambiguous status codes rank first, then the reply text, other status codes, and the reply code. The first matching
-table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those need a reply that is about
-the recipient. ``tests/conformance`` checks the tables against real bounces.
+table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those categories are assigned
+only if the reply is about the recipient. ``tests/conformance`` checks the tables against real bounces.
 """
 
 from __future__ import annotations
@@ -171,7 +171,10 @@ _CODE_CATEGORIES = {
 
 
 def failure_category(result: AttemptResult, sender: str = "", recipient: str = "") -> str | None:
-    """Return the failure category, or ``None`` for success. The addresses show which one a reply is about."""
+    """Return the failure category, or ``None`` for success.
+
+    *sender* and *recipient* are used to tell which of the two addresses a reply is about.
+    """
     if result.result == "accepted":
         return None
     if result.state == "dns":

@@ -34,9 +34,9 @@ _AMBIGUOUS_CATEGORIES = ("policy", "other")
 
 
 def count_copies(message: OutboxMessage, content: bytes) -> int | None:
-    """Return how many recipients *message* was submitted for, or ``None`` if there were an unknown number of several.
+    """Return how many recipients *message* was submitted for; ``None`` means more than one, but the count is unknown.
 
-    This is only a hint whether identical messages are worth waiting for. When in doubt, it is 1.
+    The result is only a hint for deciding whether to wait for identical messages, so it defaults to 1 when in doubt.
     """
     if message.template is not None:
         return 1
@@ -52,9 +52,10 @@ def count_copies(message: OutboxMessage, content: bytes) -> int | None:
 
 
 def is_combinable(message: OutboxMessage) -> bool:
-    """Return false if the last attempt was deferred after the content, for a reason that may be one recipient's.
+    """Return whether *message* may share a transaction with other recipients.
 
-    Otherwise a single broken mailbox would keep all recipients deferred until they expire.
+    It may not if its last attempt was deferred after the content was sent, for a reason that may concern only one
+    recipient. Otherwise a single broken mailbox would keep all recipients deferred until they expire.
     """
     last = message.properties["results"][-1] if message.attempts else None
     if not isinstance(last, Mapping) or last.get("state") not in ("data", "message"):
@@ -65,11 +66,12 @@ def is_combinable(message: OutboxMessage) -> bool:
 def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable | None:
     """Return a cheap key that is equal for transactions that ``can_combine``, or ``None`` if this one must go alone.
 
-    Servers reject bounces with several recipients, and one non-ASCII address would require SMTPUTF8 for all of them.
+    Bounces are sent alone, because servers reject bounces with several recipients. So is mail with a non-ASCII address,
+    which would make SMTPUTF8 necessary for all recipients.
 
     Args:
-        across_domains: Whether the server is a smarthost. The MX hosts of Google and Microsoft serve many domains, but
-            only one per transaction.
+        across_domains: Whether recipient domains may be mixed. This is true only for smarthosts, because the MX hosts
+            of Google and Microsoft accept only one domain per transaction.
     """
     recipient, content, stored = transaction.forward_paths[0], transaction.content, transaction.stored
     if not transaction.is_combinable or transaction.reverse_path is None or not recipient.is_ascii:
@@ -153,9 +155,10 @@ class Resend(NamedTuple):
 
 
 def plan_resend(results: Sequence[AttemptResult]) -> Resend:
-    """Return the recipients to send again at once, given the *results* of a transaction with several.
+    """Return the recipients to retry immediately, given the *results* of a multi-recipient transaction.
 
-    None of them has received the message. Each resend has fewer recipients than this transaction, so resending ends.
+    None of them has received the message. Each resend has fewer recipients than this transaction, so the process always
+    terminates.
     """
     total = len(results)
     failed = [index for index, result in enumerate(results) if result.result != "accepted"]
@@ -187,10 +190,11 @@ def _reports_recipient_count(result: AttemptResult) -> bool:
 
 
 def _find_over_limit(results: Sequence[AttemptResult]) -> list[int]:
-    """Return the positions of the recipients that may have been rejected at RCPT for their position.
+    """Return the indexes of the recipients that may have been rejected for exceeding the server's recipient limit.
 
-    The first recipient cannot be over a limit, so a limit reply counts only after a different one. Servers word their
-    limits freely, so after an accepted recipient, no rejection is final unless it blames the mailbox or domain.
+    The first recipient cannot be over a limit, so a "too many recipients" reply counts only if an earlier recipient got
+    a different reply. The wording of such replies varies, so once a recipient has been accepted, any permanent
+    rejection counts too, unless it blames the mailbox or domain.
     """
     indexes = []
     follows_other = follows_accepted = False

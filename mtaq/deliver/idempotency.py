@@ -80,7 +80,10 @@ def _make_owner_id(delivery: QueueDelivery, key: bytes, message: OutboxMessage) 
 
 
 def _may_be_redelivery(delivery: QueueDelivery) -> bool:
-    """Return whether this may be a redelivery. Otherwise, identical JSON without an ID is a separate message."""
+    """Return whether this may be a redelivery.
+
+    If it is not, a message without an ID counts as a new message even if its JSON is identical to an earlier one.
+    """
     return delivery.redelivered or bool(delivery.headers.get(REDELIVERED_HEADER))
 
 

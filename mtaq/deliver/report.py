@@ -95,7 +95,10 @@ class DeliveryLogger:
             )
 
     def log_scheduled(self, claimed: ClaimedMessage, until: datetime) -> None:
-        """Log a message that its sender scheduled for later. A retry that returned early keeps its status."""
+        """Log a message that its sender scheduled for later.
+
+        Nothing is logged for a retry that returned early, so that its status remains deferred.
+        """
         message = claimed.message
         if not message.attempts:
             self._events.write(

@@ -453,7 +453,8 @@ def _truncate_id(message_id: str) -> str:
 def _derive_publish_id(claimed: ClaimedMessage, outcome: Outcome, purpose: bytes) -> str:
     """Derive a deterministic AMQP ``message_id`` from an outcome's identity.
 
-    Copies with a stable ID may differ in their JSON, and so may their retries and DSNs, whose IDs must be stable too.
+    If the message's own ID has ``STABLE_ID_PREFIX``, so does the derived ID. Duplicates of such a message may differ in
+    their JSON, so their retries and DSNs must also be recognized by ID alone.
     """
     digest = hashlib.sha256(id_seed(claimed.key, outcome) + purpose).digest()[:16]
     if claimed.delivery.publish_id.startswith(STABLE_ID_PREFIX):

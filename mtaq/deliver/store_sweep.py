@@ -111,7 +111,10 @@ async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]
 
 
 def _collect_garbage(store: MessageStore, unreferenced: set[str], retention: Retention, now: datetime) -> SweepResult:
-    """Apply the retention rule to a fresh listing: content may have been rewritten while the queues were read."""
+    """Apply the retention rule to the stored objects.
+
+    The store is listed again, because content may have been rewritten while the queues were being read.
+    """
     result = SweepResult()
     for entry in group_entries(store.backend.list_objects()):
         action = retention.decide(entry, referenced=entry.name not in unreferenced, now=now)

@@ -1,7 +1,7 @@
 """A sliding window counter with fixed-size buckets.
 
-One extra bucket is kept, so the count never underestimates but may include events up to 1/12 of the window too old. A
-client may use its whole allowance at once; a client with a steady rate gets 12/13 of it.
+One extra bucket is kept, so the count never underestimates but may include events that left the window up to 1/12 of
+its length ago. A client may use its whole allowance at once; a client with a steady rate gets 12/13 of it.
 """
 
 from __future__ import annotations

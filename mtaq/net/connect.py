@@ -98,7 +98,10 @@ class TcpStream(asyncio.Protocol):
             self._loop.call_later(TIMEOUT_GRACE_S, _fail_with_timeout, self._read_waiter)
 
     def wait_readable(self) -> asyncio.Future[None]:
-        """Return a future that resolves when ``read`` would not block, unless a reader gives up first."""
+        """Return a future that resolves when ``read`` would not block.
+
+        The future is shared with ``read``, so a pending read that times out or is cancelled also fails or cancels it.
+        """
         if self._read_waiter is None or self._read_waiter.done():
             self._read_waiter = self._loop.create_future()
             if self._buffer or self._at_eof or self._error is not None:

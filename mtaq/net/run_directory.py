@@ -1,7 +1,7 @@
 """Registration of the supervisors and workers that share a ``run-directory``.
 
-The processes may be in different containers, where process IDs repeat and signals cannot be sent. They are therefore
-identified by file locks, which the kernel releases when their holder dies.
+The processes may be in different containers, where process IDs are not unique and signals cannot be sent. They are
+therefore identified by file locks, which the kernel releases when their holder dies.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ def find_supervisors(run_directory: Path) -> list[RunningSupervisor]:
 
 
 class WorkerNumbers:
-    """The worker numbers of one role. They name history and report files, so they must be unique across supervisors."""
+    """Reserves the worker numbers of one role.
+
+    The numbers appear in the names of history and report files, so they must be unique across supervisors.
+    """
 
     def __init__(self, run_directory: Path, role: str) -> None:
         self._file = SharedFile(run_directory / f"workers-{role}", MAX_WORKERS, used_ranges=[(0, MAX_WORKERS)])

@@ -119,7 +119,10 @@ class ConnectionSlots:
         return self._claim(slot, _make_tag(client_key(client_ip)), limit)
 
     def claim_for(self, slot: int, counter: bytes, limit: int) -> bool:
-        """Like ``claim``, for an arbitrary *counter* key. It must not be 8 bytes long, which denotes a client."""
+        """Like ``claim``, for an arbitrary *counter* key.
+
+        The key must not be 8 bytes long, because that length is reserved for client keys.
+        """
         return self._claim(slot, _make_tag(counter), limit)
 
     def _claim(self, slot: int, tag: bytes, limit: int) -> bool:

@@ -56,7 +56,10 @@ async def _open(
 
 
 def _make_invalid_hostname_error(host: str, error: ValueError) -> OSError:
-    """Convert an invalid-hostname error to ``OSError``. Certificate errors are already both types."""
+    """Convert an invalid-hostname error to ``OSError``.
+
+    Certificate errors need no conversion, because they are both a ``ValueError`` and an ``OSError``.
+    """
     return error if isinstance(error, OSError) else OSError(errno.EINVAL, f"{host!r} is not a valid hostname")
 
 
@@ -107,7 +110,10 @@ async def udp_exchange(
 
 
 async def _connect_udp(host: str, port: int) -> socket.socket:
-    """Return a plain UDP socket connected to *host*. uvloop leaks its own sockets if cancelled during setup."""
+    """Return a plain UDP socket connected to *host*.
+
+    The event loop's datagram endpoints are avoided, because uvloop leaks their sockets if cancelled during setup.
+    """
     try:
         address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except ValueError as error:

@@ -201,7 +201,7 @@ async def watch_broker(control: ControlChannel, service: ReceiveWorker | Deliver
 
 
 async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Settings, events: EventLog, role: str) -> None:
-    """Once the service is up, look for processes that use another database or store."""
+    """Once the service is up, look for processes that use a different database or message store."""
     from mtaq.state.peers import PeerWatch
 
     while service.broker_state is not BrokerState.UP:  # noqa: ASYNC110 - the state has no event to wait for

@@ -1,6 +1,7 @@
 """Storage backend for S3, Google Cloud Storage, Azure and WebDAV, using obstore.
 
-Only one upload part is in memory at a time. obstore's errors echo the request, so only their first line is kept.
+Only one upload part is in memory at a time. Only the first line of an obstore error is kept, because the rest echoes
+the request.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ class BucketBackend:
             raise ConfigError(_summarize_error(error), key="storage-address") from error
 
     def identity(self) -> bytes:
-        """Return the store's identity. It initially derives from the address, so concurrent first starts agree."""
+        """Return the store's identity.
+
+        A new store's identity is derived from its address, so that processes initializing it concurrently agree.
+        """
         path = f"{_PREFIX}/{MARKER_NAME}"
         with contextlib.suppress(ContentLost), _translate_errors(MARKER_NAME):
             return bytes(self._store.get(path).bytes())

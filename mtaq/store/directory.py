@@ -56,7 +56,10 @@ class DirectoryBackend:
         self._depth = depth
 
     def identity(self) -> bytes:
-        """Return the marker's content or, if an earlier release left it empty, its timestamp."""
+        """Return the store's identity: the content of its marker file.
+
+        Earlier releases left that file empty, in which case its modification time is used.
+        """
         marker = Path(self._directory, MARKER_NAME)
         try:
             status = marker.stat()
@@ -128,7 +131,10 @@ class DirectoryBackend:
                         os.unlink(path)
 
     def _is_managed(self, directory: str, name: str) -> bool:
-        """Return whether mtaq wrote this file. A script's file may also be named by 32 hex digits."""
+        """Return whether mtaq wrote this file.
+
+        The name alone is not enough, because a script may also name a file with 32 hex digits.
+        """
         if not is_managed_name(name) or self._path(name).parent != Path(directory):
             return False
         return self._depth > 0 or "~" in name or origin_store_id(name) is not None

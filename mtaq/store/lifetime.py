@@ -3,8 +3,9 @@
 Scripts can copy a message's ``key`` freely, so references cannot be counted. Instead, the sweep reads the queues and
 deletes old content that no message mentions.
 
-A RabbitMQ scan misses messages that are unacknowledged or moving between queues. There, unreferenced content first gets
-a marker object, ``NAME~unused~TIMESTAMP``, and is deleted only if no sweep finds a reference during the grace period.
+A RabbitMQ scan misses messages that are unacknowledged or moving between queues. With RabbitMQ, unreferenced content
+therefore first gets a marker object, ``NAME~unused~TIMESTAMP``, and is deleted only if no sweep finds a reference
+during the grace period.
 """
 
 from __future__ import annotations

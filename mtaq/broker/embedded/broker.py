@@ -168,7 +168,8 @@ class EmbeddedBroker:
     async def read_all(self, visit: Callable[[bytes], None]) -> None:
         """Call *visit* with the body of every message in every queue, including delayed and unacknowledged ones.
 
-        A message that is passed on meanwhile is not missed: its copy is published before the ack, with a higher id.
+        A message that is republished during the read is not missed, because its copy is published before the ack, with
+        a higher id.
         """
         after: int | None = 0
         while after is not None:

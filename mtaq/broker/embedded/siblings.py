@@ -23,7 +23,10 @@ _FIND_PREVIOUS = """
 
 
 def count_following_siblings(connection: sqlite3.Connection, queue: int, share: int, limit: int) -> int:
-    """Return how many ready messages, at most *limit*, directly follow the first *share* as siblings of the last."""
+    """Return how many extra messages to fetch so that a batch of *share* messages does not split a submission.
+
+    These are the ready siblings that directly follow the last message of the batch, up to *limit*.
+    """
     cursor = connection.execute(_LIST_READY, (queue, min(limit, MAX_SIBLINGS) + 1, share - 1))
     last_id, count = "", 0
     for _, properties in cursor:

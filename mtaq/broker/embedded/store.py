@@ -384,7 +384,10 @@ class QueueStore:
     def _compute_fair_share(
         self, connection: sqlite3.Connection, subscription: Subscription, queue_id: int, credit: int, *, is_outbox: bool
     ) -> int:
-        """Return this process's share of a short queue, scheduling another poll in case the rest is not taken."""
+        """Return how many messages this process may fetch from a short queue, leaving the rest to other consumers.
+
+        Another poll is scheduled in case they do not fetch the rest.
+        """
         consumer_count = tables.count_consumers(connection, subscription.queue)
         if consumer_count <= 1:
             return credit

@@ -4,9 +4,9 @@ AMQP cannot browse a queue: a scan consumes messages and requeues them, and Rabb
 Above the delivery limit it drops or dead-letters the message. Our queues are declared with a very high limit, but a
 policy can lower it, and other queues default to 20.
 
-So a scan *renews* a message whose count is getting high: it publishes a copy, which starts again at zero, and
-acknowledges the original after the confirm. The copy goes to the back of the queue, so this is avoided when the
-management API shows that the limit is far away.
+A scan therefore republishes a message whose delivery count is getting high (the code calls this *renewing*): it
+publishes a copy, whose count starts at zero, and acknowledges the original after the confirm. The copy goes to the back
+of the queue, so this is avoided when the management API shows that the limit is far away.
 """
 
 from __future__ import annotations
@@ -43,13 +43,16 @@ _is_delay_queue = re.compile(r".*\.delay\.\d+").fullmatch
 
 
 def delivery_count(properties: ContentProperties) -> int:
-    """Return how often a message has been requeued. Classic queues do not count, and have no limit."""
+    """Return how often a message has been requeued.
+
+    This is 0 for classic queues, which have neither a delivery count nor a delivery limit.
+    """
     count = properties.headers.get("x-delivery-count")
     return count if isinstance(count, int) else 0
 
 
 class DeliveryLimitGuard:
-    """Decides when scanned messages need renewing, and publishes the copies."""
+    """Decides when scanned messages must be republished to reset their delivery count, and republishes them."""
 
     def __init__(self, link: AmqpLink, topology: Topology, address: RabbitMQAddress, options: BrokerOptions) -> None:
         self._api = ManagementApi.locate(address, options.management_url, verify=options.verify)
@@ -59,7 +62,7 @@ class DeliveryLimitGuard:
         self._suspended_until: dict[str, float] = {}
 
     async def renewal_count(self, queue: str) -> float:
-        """Return the delivery count at which messages in *queue* must be renewed.
+        """Return the delivery count at which messages in *queue* must be republished to reset that count.
 
         Raises:
             BrokerUnavailable: The queue cannot be scanned safely.
@@ -97,7 +100,10 @@ class DeliveryLimitGuard:
         return True
 
     def check_preview_allowed(self, queue: str) -> None:
-        """Raise ``BrokerUnavailable`` if a message in *queue* recently could not be renewed."""
+        """Raise ``BrokerUnavailable`` if republishing a message in *queue* failed recently.
+
+        Its delivery count was not reset, so further previews could push it over the delivery limit.
+        """
         if self._is_suspended(queue):
             raise BrokerUnavailable(
                 f"previews of {queue} are suspended for up to an hour: its messages could not be republished, "

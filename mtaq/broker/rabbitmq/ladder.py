@@ -5,8 +5,8 @@ significant bit first (``0.0.1.0.1``). Exchange *n* routes to its queue if bit *
 *n-1*, which also receives the queue's expired messages. All messages in a queue have the same TTL, so there is no
 head-of-line blocking. Rung 0 leads to the target queue.
 
-Urgent delays are rounded up to an even number, and the word ``urgent`` replaces the lowest bit. Exchange 0 routes it to
-the urgent queue.
+Urgent delays are rounded up to an even number, and the word ``urgent`` replaces the lowest bit. Exchange 0 routes such
+messages to the urgent queue.
 
 This module only computes names and keys, for ``topology`` and ``publish``.
 """

@@ -2,8 +2,8 @@
 """Publishing with publisher confirms.
 
 A process shares a few confirm channels, each with a bounded window. Large bodies use a separate channel, because they
-block it while being written. Frames bypass aiormq (``broker.rabbitmq.confirms``). A publish with an uncertain result is
-never retried here; the caller decides.
+block their channel while being written. Frames bypass aiormq (``broker.rabbitmq.confirms``). A publish with an
+uncertain result is never retried here; the caller decides.
 """
 
 from __future__ import annotations
@@ -206,7 +206,10 @@ class Publisher:
 
 
 async def _await_until(deadline: float, awaitable: Awaitable[T]) -> T:
-    """Await *awaitable* until *deadline*. Used for rare waits; confirms share a single timer."""
+    """Await *awaitable* until *deadline*.
+
+    This creates a timer per call, so it is used only for rare waits. Publisher confirms share a single timer instead.
+    """
     async with asyncio.timeout_at(deadline):
         return await awaitable
 
@@ -233,8 +236,8 @@ class _WindowedChannel:
     def full_windows(self) -> int:
         """Return the channel's load, in whole windows.
 
-        All channels with spare capacity return 0, so one fills before the next is used. A busy channel gets more
-        confirms per frame.
+        All channels with spare capacity return 0, so one fills before the next is used. This is more efficient, because
+        a busy channel gets more confirms per frame.
         """
         return 0 if self._in_flight < self._window else 1 + len(self._waiters) // self._window
 

@@ -283,7 +283,10 @@ class _Scan:
                     await scan_channel.close()
 
     async def _stop_if_renewing(self) -> None:
-        """Cancel the consumer, or each ack would fetch another message that needs renewing."""
+        """Cancel the consumer if this scan has republished messages to reset their delivery count.
+
+        Otherwise each ack would fetch another message that also has to be republished.
+        """
         if self._renewed and not self._channels[-1].is_closed:
             await self._channels[-1].stop()
 
@@ -344,7 +347,7 @@ class _Scan:
             self._changed.set()
 
     def _keep_in_queue(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
-        """Leave a message in the queue, renewing it if it is approaching the delivery limit."""
+        """Leave a message in the queue, republishing it if it is approaching the delivery limit."""
         if delivery_count(delivery.properties) < self._renewal_count:
             scan_channel.hold(delivery, schedule)
         else:

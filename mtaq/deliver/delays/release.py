@@ -70,7 +70,10 @@ class ReleasePolicy:
         )
 
     def next_expiry(self) -> datetime | None:
-        """Return when the next limit expires. Pauses are excluded because paused mail already tracks their expiry."""
+        """Return when the next limit expires.
+
+        Pauses are excluded, because paused mail is already scheduled to return shortly after its pause expires.
+        """
         expiry_times = [
             rule.expires_at
             for rule in self._snapshot.values()

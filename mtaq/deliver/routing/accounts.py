@@ -1,9 +1,9 @@
 """Protect smarthost accounts: supply their credentials, and stop trying after a rejected login or an exhausted quota.
 
-Providers lock an account after repeated failed logins. A process therefore tries unproven credentials on one
-connection at a time, and remembers a rejection per host until the next probe is due. If no host accepts the login, an
-automatic ``Pause`` holds the route's mail in all processes. Its expiry is the next probe; changing the route or
-restarting lifts it.
+Providers lock an account after repeated failed logins. A process therefore tries unproven credentials on one connection
+at a time, and remembers a rejection per host until the next probe is due. If no host accepts the login, an automatic
+``Pause`` holds the route's mail in all processes. The login is tried again when the pause expires; changing the route
+or restarting lifts the pause early.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class SmarthostAccounts:
         """Run *authenticate*, unless another connection's login is rejected first.
 
         Args:
-            will_refresh: Whether the caller answers a rejection with a new token, so the rejection does not count yet.
+            will_refresh: Whether the caller will retry with a new token, in which case a rejection is not recorded.
 
         Raises:
             HostFailure: The login failed.
@@ -157,7 +157,10 @@ class SmarthostAccounts:
     # Pauses.
 
     def handle_failure(self, route: Route, path: DeliveryPath, result: AttemptResult) -> AttemptResult:
-        """Pause *route* after a rejected login or its provider's quota reply; return *result*, made transient if so."""
+        """Pause *route* if *result* is a rejected login or the provider's quota reply.
+
+        Returns *result*, with a quota reply changed to a transient failure.
+        """
         if is_login_rejected(result):
             cause = "the login was rejected"
         elif _is_quota_reply(route, result):
@@ -199,7 +202,10 @@ class SmarthostAccounts:
         )
 
     def should_fail_over(self, name: str) -> bool:
-        """Return whether mail should skip the route called *name*. An operator's pause holds the mail instead."""
+        """Return whether mail should skip the route called *name*.
+
+        Only an automatic pause causes failover. If an operator paused the route, its mail waits instead.
+        """
         return self.is_paused(name) and not any(
             isinstance(pause, Pause) and pause.route == name and not pause.automatic
             for pause in self._rules.filter_active(self._rules.list_rules("pauses"))

@@ -43,7 +43,9 @@ class SlowLookupLimiter:
     async def run(
         self, domain: str, lookup: Callable[[], Coroutine[Any, Any, T]], parked: ParkingState | None = None
     ) -> T:
-        """Return the result of *lookup*. It may be called twice, so it should coalesce concurrent requests.
+        """Return the result of *lookup*.
+
+        *lookup* may be called twice, so it should coalesce concurrent requests.
 
         Args:
             parked: State saved when the message was last parked.

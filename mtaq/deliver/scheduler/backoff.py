@@ -4,7 +4,8 @@ A concurrency reply lowers the site's connection limit by one, which converges o
 rate reply halves it. The limit then recovers by one connection per ``RECOVERY_INTERVAL_S``. The rejected message is
 deferred as usual, but retried early.
 
-All processes share the limit as a single time in the rate table: the time at which it will have recovered completely.
+Processes share the limit through one timestamp in the rate table: the time at which the limit will have fully
+recovered.
 """
 
 from __future__ import annotations
@@ -69,8 +70,8 @@ def classify_overload(result: AttemptResult) -> Overload | None:
 def early_retry_s(result: AttemptResult, message: OutboxMessage, options: DeliverOptions) -> int | None:
     """Return the retry delay after an overload reply, or ``None`` if the normal schedule applies.
 
-    The message's ``retries`` and response patterns take precedence. Early retries use at most half of a limited number
-    of attempts, so that a short overload cannot bounce mail.
+    The message's ``retries`` and response patterns take precedence. If the number of attempts is limited, early retries
+    use at most half of them, so that a short overload cannot bounce mail.
     """
     if result.final or result.changes is not None or result.retry_after_s is not None or message.retries_s:
         return None

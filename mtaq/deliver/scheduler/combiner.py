@@ -30,7 +30,7 @@ class _Lingering:
 
 
 class Combiner:
-    """The jobs of one process that others can still follow.
+    """Groups the identical jobs of one process so that they share a transaction.
 
     Args:
         admit: Called with a leader that has finished lingering.
@@ -45,7 +45,10 @@ class Combiner:
         self._lingering_count = 0
 
     def collect(self, queue: ReadyQueue, job: Job, max_recipients: int) -> bool:
-        """Let *job* follow a leader or linger; return false if the caller should admit it to *queue* now."""
+        """Attach *job* to an identical job, or hold it briefly while its copies arrive.
+
+        Returns false if neither applies, in which case the caller should admit it to *queue* now.
+        """
         key = job.fingerprint = fingerprint(job.transaction, across_domains=queue.route.is_smarthost)
         if key is None:
             return False
@@ -115,7 +118,10 @@ def _gap_s(job: Job) -> float:
 
 
 def _note_repeat(queue: ReadyQueue, job: Job, key: Hashable) -> bool:
-    """Return whether the queue's previous large message looked the same and arrived a moment ago."""
+    """Return whether *job* has the same fingerprint as the queue's previous large message and closely follows it.
+
+    A large *job* is also recorded for the next comparison.
+    """
     if job.size_bytes < MIN_REPEAT_BYTES:
         return False
     previous_key, previous_at = queue.last_large_message

@@ -169,7 +169,10 @@ def _is_active(limit: Limit | None) -> TypeGuard[Limit]:
 
 
 def _make_rate_key(prefix: str, limit: Limit) -> bytes:
-    """Return a rate counter's key. It includes the amount, so that raising a limit takes effect immediately."""
+    """Return a rate counter's key.
+
+    The key includes the limit's value, so that a raised limit gets a fresh counter and takes effect immediately.
+    """
     return b"%b %r %b" % (prefix.encode(), limit.amount, limit.counter)
 
 

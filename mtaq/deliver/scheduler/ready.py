@@ -279,7 +279,7 @@ class ReadyQueue:
         backoff_limit: A lower connection limit after the site reported overload; see ``backoff``.
         leaders: The latest unfinished job with each fingerprint.
         lingering: Leaders that are waiting for followers before they enter ``jobs``.
-        last_large_message: Its fingerprint, and when it arrived.
+        last_large_message: The fingerprint and arrival time of the most recent large message.
         server_max_recipients: The recipient limit that the site's replies revealed; 0 if none.
     """
 
@@ -392,7 +392,10 @@ class ReadyQueue:
         return self.job_count < self.capacity
 
     def forget(self, job: Job) -> None:
-        """Forget a job that has finished. If it was cancelled, so are its followers, which would never be sent."""
+        """Stop tracking a finished job.
+
+        If it was cancelled, its followers are cancelled too, because they would otherwise never be sent.
+        """
         if self.leaders.get(job.fingerprint) is job:
             del self.leaders[job.fingerprint]
         for follower in job.followers:

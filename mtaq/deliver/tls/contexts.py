@@ -13,8 +13,8 @@ _OP_LEGACY_SERVER_CONNECT = 0x4
 def smtp_client_context(*, verified: bool) -> ssl.SSLContext:
     """Create a context that can negotiate TLS 1.2 with older mail servers. Loading the CAs is slow, so reuse it.
 
-    Python's default cipher list lacks the RSA key exchange and SHA-1 MAC suites, and OpenSSL 3 rejects servers without
-    RFC 5746. Renegotiation stays disabled, and modern suites stay preferred.
+    The defaults are relaxed because Python's cipher list lacks the RSA key exchange and SHA-1 MAC suites, and OpenSSL 3
+    rejects servers without RFC 5746. Renegotiation stays disabled, and modern suites stay preferred.
     """
     context = client_context(verified=verified)
     context.options |= _OP_LEGACY_SERVER_CONNECT

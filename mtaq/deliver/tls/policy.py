@@ -241,7 +241,7 @@ class TlsPolicies:
     async def _extra_certificate_names(self, domain: str, route: Route, resolver: Resolver) -> tuple[str, ...]:
         """Return *domain* as an acceptable certificate name if any host uses DANE-TA (RFC 7672 §3.2.2).
 
-        Such connections cannot be shared with other domains.
+        The accepted names then depend on *domain*, so the connection cannot be shared with other domains.
         """
         lookups = [find_tlsa(host.name, host.port or route.port, resolver.lookup) for host in route.hosts]
         try:

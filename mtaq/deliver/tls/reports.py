@@ -107,7 +107,11 @@ class TlsReporter:
             self._events.write(TLS_REPORT_HELD, reason=str(error))
 
     def may_send(self) -> bool:
-        """Return whether reports can be sent, logging if not. Only the outbox needs a key; scripts sign their own."""
+        """Return whether reports can be sent, and log the reason if not.
+
+        Reports must be DKIM-signed, so publishing them to the outbox requires a DKIM key. Any other queue needs no key,
+        because the script that consumes it is responsible for signing.
+        """
         destination = self.destination
         if not destination.is_outbox or self._is_signed(destination.submitter.contact):
             return True
