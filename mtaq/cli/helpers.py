@@ -1,8 +1,8 @@
 """Helpers shared by commands: registration, rule database access with timeouts, and table output.
 
-Commands write to the database directly, then notify the running processes through the broker. Those also poll, so a
-failed notification is ignored. When run as root, a command first switches to ``user`` so that the instance can write
-any files it creates.
+Commands write to the database directly, then notify the running processes through the broker. The processes also poll
+the database, so a failed notification is ignored. When run as root, a command first switches to ``user`` so that the
+instance can write any files it creates.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def update_database(
 
 
 def missing_config_warning(settings: Settings) -> str | None:
-    """Return a warning if no setting was given, since the change then probably targets the wrong database."""
+    """Return a warning if no setting was given: a change would then go to the default database, probably by mistake."""
     if settings.raw_values:
         return None
     return f"no configuration was found, so this changes {settings.process.data_directory}; specify one with --config"

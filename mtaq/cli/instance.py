@@ -87,7 +87,10 @@ def _reload_supervisor(supervisor: RunningSupervisor) -> int:
 
 
 def _status(args: argparse.Namespace) -> int:
-    """Print the health assessment. The exit status only reflects readiness, so that a pause causes no restart."""
+    """Print the health assessment.
+
+    The exit status reflects only readiness, so that a monitor does not restart mtaq because delivery is paused.
+    """
     settings = load_or_exit(args)
     supervisors = supervisors_or_exit(Path(settings.process.run_directory))
     if not supervisors and not args.json:

@@ -24,7 +24,10 @@ def create_console_user(data_directory: Path) -> None:
 
 
 def import_old_volume(data_directory: Path, old_volume: Path) -> None:
-    """Merge the volume that ``receive`` had in older releases. Only once, so that deleted rules stay deleted."""
+    """Merge the separate volume that ``receive`` had in older releases into the data directory.
+
+    The merge runs only once, because repeating it would restore rules that have since been deleted.
+    """
     marker = data_directory / "receive-volume-imported"
     if marker.exists() or not any(old_volume.iterdir()):
         return

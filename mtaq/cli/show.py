@@ -103,7 +103,7 @@ async def _count_parked(settings: Settings, broker: Broker) -> Mapping[str, Coun
 
 
 def _merge_site_rows(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counter[str]]) -> list[dict[str, Any]]:
-    """Return one row per site and source IP. Parked counts appear in each site's first row."""
+    """Return one row per site and source IP. A site's count of delayed messages appears in its first row."""
     merged: dict[tuple[str, str], dict[str, Any]] = {}
     offline = [row for row in rows if "offline" in row]
     for row in rows:

@@ -78,7 +78,7 @@ def check_archive(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def check_relay(draft: DraftSettings, problems: ConfigProblems) -> None:
-    """Check that ports which relay only for authenticated clients offer authentication."""
+    """Check that authentication is offered on ports that relay only for authenticated clients."""
     for port, options in draft.enabled_ports():
         if options.smtp_relay == "authenticated" and not options.smtp_auth and not options.smtp_tls_client_ca:
             problem = f"port {port} offers no authentication; expected smtp-auth or smtp-tls-client-ca as well"
@@ -158,7 +158,7 @@ def check_extract(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def check_rejects(draft: DraftSettings, problems: ConfigProblems) -> None:
-    """Check that the checks used for rejections and result headers are enabled."""
+    """Check that every message check used to reject mail or to add a result header is also enabled."""
     for port, options in draft.enabled_ports():
         for check in options.smtp_check_reject:
             if check not in options.smtp_check:

@@ -18,7 +18,10 @@ from mtaq.config.values import absolute_path, optional, split_list
 
 Role = Literal["view", "operate", "admin"]
 ROLES: tuple[Role, ...] = get_args(Role)
-"""In order of privilege: read-only; manage rules and queues and send mail; also manage tokens and keys."""
+"""The console roles, least privileged first.
+
+The first is read-only. The second can manage rules and queues and send mail. The third can also manage tokens and keys.
+"""
 
 _is_domain = re.compile(r"(?!-)[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63})+").fullmatch
 

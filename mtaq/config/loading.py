@@ -86,8 +86,8 @@ def _raise_if_errors(problems: ConfigProblems) -> None:
 def check_merged(settings: Settings) -> None:
     """Check that a partially applied reload does not create an open relay.
 
-    The old and new files can each be safe while their mix is not: a wider ``smtp-range`` applies immediately, but the
-    inbox stays the outbox until a restart.
+    The old and new files can each be safe while their mix is not: a wider ``smtp-range`` applies immediately, while
+    separating the inbox from the outbox takes a restart.
 
     Raises:
         ConfigErrors: The merged settings are an open relay.

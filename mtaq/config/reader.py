@@ -111,7 +111,10 @@ def _unquote(assignment: Assignment, raw_value: str, problems: ConfigProblems) -
 
 
 def _comment_may_be_value(assignment: Assignment, raw_value: str) -> bool:
-    """Return whether the comment may be part of the value. Except in secrets, ``#`` plus a space is a comment."""
+    """Return whether text that was stripped as a comment may have been meant as part of the value.
+
+    A ``#`` followed by a space is assumed to start a real comment, unless the value is a secret.
+    """
     if raw_value == assignment.text or (OPTIONS[assignment.key].secret is None and re.search(r"\s#(\s|$)", raw_value)):
         return False
     try:
@@ -157,7 +160,10 @@ def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> li
 
 
 def _is_service_link(variable: str, text: str) -> bool:
-    """Recognize a service variable. A service named mtaq-smtp sets ``MTAQ_SMTP_PORT``, so the value matters too."""
+    """Return whether *variable* was set by Kubernetes or Docker to describe a service, rather than to configure mtaq.
+
+    A service named mtaq-smtp sets ``MTAQ_SMTP_PORT``, which is also a configuration key, so the value is checked too.
+    """
     is_url = variable.endswith("_PORT") and text.startswith(("tcp://", "udp://", "sctp://"))
     return is_url or _SERVICE_LINK.fullmatch(variable) is not None
 
@@ -227,7 +233,7 @@ def read_command_line(overrides: Sequence[str], problems: ConfigProblems) -> lis
 def _parse_assignment(
     name: str, text: str, source: str, line: int | None, problems: ConfigProblems, *, display_name: str | None = None
 ) -> Iterator[Assignment]:
-    """Yield the assignment for *name*, or record a finding. *display_name* is the operator's spelling."""
+    """Yield the assignment for *name*, or record a problem. *display_name* is the key as the operator wrote it."""
     match = _NAME.fullmatch(name)
     if match is None:
         problems.error("invalid option name; expected `key: value`", source=source, line=line, key=display_name)

@@ -127,11 +127,11 @@ class LoginSettings:
 
     @classmethod
     def read_from(cls, source: object, prefix: str = "") -> LoginSettings:
-        """Collect the attributes of *source* that have these names after *prefix*."""
+        """Build the settings from *source*, whose attributes are named *prefix* plus the field name."""
         return cls(**{name: getattr(source, prefix + name) for name in cls.__slots__})
 
     def resolve(self, prefix: str = "") -> OAuth2Login | None:
-        """Validate the settings, and return the OAuth2 login unless a password or no login is used.
+        """Validate the settings and return the OAuth2 login, or ``None`` if a password or no authentication is used.
 
         Args:
             prefix: Precedes the names of settings in error messages.

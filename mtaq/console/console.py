@@ -424,7 +424,7 @@ class Console:
         return [dict(row) for row in await self._rules.test(type_name, parsed.values)]
 
     async def _notify_workers(self) -> None:
-        """Notify the workers of a rule change. They also poll, so failures are ignored."""
+        """Notify the workers of a rule change. A failure is ignored, because the workers also poll the database."""
         exchange = self.settings_now.state.cluster_exchange
         if exchange is not None:
             with contextlib.suppress(BrokerError, TimeoutError):

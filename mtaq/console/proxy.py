@@ -1,7 +1,7 @@
 """Reverse proxy support: the sub-path of ``www-url``, and the ``X-Forwarded-*`` headers of ``www-proxies``.
 
 Routes and permission checks always see paths without the sub-path; links and redirects add it with ``public_path``.
-ASGI's ``root_path`` is not used: the router would strip it a second time, after the permission check.
+ASGI's ``root_path`` is not used, because the router would strip the sub-path a second time, after the permission check.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ QUERY_TIMEOUT_S = 2.0
 async def read_settings_in_force(initial: Settings) -> Settings:
     """Return the console's *initial* settings with the reloadable values that the relay now uses.
 
-    The relay is asked because a console in a container of its own is not part of a reload.
+    The values come from the relay, because a console that runs in its own container is not reloaded with it.
     """
     with contextlib.suppress(OSError):
         for supervisor in find_supervisors(Path(initial.process.run_directory)):

@@ -13,7 +13,10 @@ _LOCAL_STATES = ("", "process", "suppression", "storage", "rewrite", "dns")
 
 
 async def check_outbound(settings: Settings, mail: RecentMail) -> AsyncIterator[Finding]:
-    """Without a smarthost, count the attempts that connected. The health assessment reports the failures."""
+    """Report how many recent delivery attempts reached an MX host, unless a smarthost is used.
+
+    Failed attempts are reported by the health assessment.
+    """
     states = [attempt.state for attempt in mail.attempts if attempt.state not in _LOCAL_STATES]
     connected = sum(state not in ("bind", "connect") for state in states)
     if settings.deliver.smarthost is None and not states:

@@ -71,7 +71,10 @@ def _find_policy_risks(queue: QueueInfo) -> Iterator[str]:
     policy, arguments = queue.get("effective_policy_definition") or {}, queue.get("arguments") or {}
 
     def policy_limit(name: str) -> int | None:
-        """Return the policy's value if it takes effect: the lower of policy and argument wins."""
+        """Return the policy's value for the limit *name*, or ``None`` if it is unset or has no effect.
+
+        RabbitMQ applies the lower of the policy's value and the queue argument.
+        """
         value, argument = policy.get(name), arguments.get(f"x-{name}")
         return None if value is None or (argument is not None and argument <= value) else int(value)
 

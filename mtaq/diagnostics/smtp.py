@@ -126,7 +126,7 @@ async def probe_smtp(
 
 
 async def _authenticate(client: aiosmtplib.SMTP, credentials: SmarthostCredentials) -> None:
-    """Make one attempt. ``SMTP.login`` would try every mechanism, which can lock the account."""
+    """Authenticate with a single attempt, since ``SMTP.login`` tries every mechanism and can lock the account."""
     peer = PeerExtensions(auth=frozenset(map(str.upper, client.server_auth_methods)))
     commands = build_auth_commands(credentials.user, credentials.password, peer, credentials.is_token)
     if commands is None:

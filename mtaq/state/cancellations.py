@@ -4,9 +4,10 @@ Finding a message in a long queue takes time, so a cancellation is saved in the 
 worker loads it within two seconds and fails the message when it next sees it. The cancellation is then deleted, so a
 corrected message may reuse the ID.
 
-A message may finish before its cancellation arrives, which must not then hit later mail with the same key. Queued
-messages carry no publish time, so a worker waits until delivery has seen all mail that was queued at the time. From
-then on, the cancellation applies only to messages first seen earlier.
+If a message finishes before its cancellation arrives, the unused cancellation must not affect later mail with the same
+key. Queued messages carry no publish time that would tell the two apart. A worker therefore waits until delivery has
+seen all mail that was queued when the cancellation was requested. After that point, the cancellation applies only to
+messages that were first seen before it.
 
 The table is created on first use, so it needs no schema migration.
 """

@@ -1,7 +1,7 @@
 """Merges the data directory of an ``mtaq receive`` into that of an ``mtaq deliver``.
 
-The source is only read, and an interrupted merge can be repeated. If both have a rule with the same ID, the one that
-was in effect wins.
+The source is only read, and an interrupted merge can be repeated. If both have a rule with the same ID, the version
+from the role that applied it is kept: ``receive`` for local addresses and blocks, otherwise ``deliver``.
 """
 
 from __future__ import annotations

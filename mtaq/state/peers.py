@@ -62,7 +62,10 @@ class Peer(NamedTuple):
         return self.outbox in (other.outbox, other.inbox) or self.inbox == other.outbox
 
     def mismatched_keys(self, other: Peer) -> list[str]:
-        """Return the configuration keys that lead to different places, if the two handle the same mail."""
+        """Return the configuration keys that point the two processes at different databases or stores.
+
+        The list is empty if they do not share queues.
+        """
         if not self.shares_queues(other):
             return []
         ids = {"database-address": (self.database, other.database), "storage-address": (self.store, other.store)}
@@ -119,7 +122,7 @@ async def find_peers(settings: Settings) -> set[Peer]:
 
 
 class PeerWatch:
-    """Announces one role of one supervisor, and logs each mismatched peer once."""
+    """Announces the database and store IDs for one role of a supervisor, and logs each mismatched peer once."""
 
     def __init__(self, settings: Settings, broker: Broker, events: EventLog, role: str) -> None:
         self._settings = settings

@@ -3,8 +3,8 @@
 Each rule type defines its own lookup functions, such as ``pause_for`` in ``rules/pause.py``. Indexes are built at load
 time, so lookup cost does not depend on the number of rules. Expiry is checked at lookup time.
 
-Automatic rules apply locally at once and stay in ``unsaved`` until they reach the database. Adding the same rule
-repeatedly, as a flood of replies does, only extends its expiry occasionally.
+Automatic rules apply locally at once and stay in ``unsaved`` until they reach the database. A flood of replies may add
+the same rule many times, so its expiry is extended only occasionally rather than on every addition.
 """
 
 from __future__ import annotations

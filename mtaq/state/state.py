@@ -79,8 +79,8 @@ class State:
             ttl_s: The maximum interval between full reloads.
             poll_s: The interval between checks for changes.
             announce: Notifies other processes of a change; may raise ``BrokerError``.
-            for_delivery: Whether to load delivery rules as well as inbound ones. Other processes should hold neither
-                the private keys nor a large suppression list.
+            for_delivery: Whether to load delivery rules as well as inbound ones. Only delivery needs the private keys
+                and the suppression list, which may be large.
         """
         self._database = database
         self._events = events

@@ -232,7 +232,7 @@ def _build_upsert(connection: Connection) -> Insert:
 
 
 def _delete_expired(connection: Connection, now: datetime) -> None:
-    """Delete old tombstones and expired rows. Readers detect expiry themselves, so it needs no tombstone."""
+    """Delete old tombstones and expired rows. Expired rows need no tombstone, as readers check expiry themselves."""
     is_expired = suppressions.c.expires_at <= format_time(now)
     max_purged_query = select(func.max(suppressions.c.version)).where(is_expired, suppressions.c.removed)
     last = connection.execute(max_purged_query).scalar_one()

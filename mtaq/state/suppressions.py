@@ -4,7 +4,7 @@ The list can have millions of entries and changes while mail is flowing. Address
 dictionary whose integer values pack the expiry and a reason index. This takes 130 bytes per entry and creates no work
 for the garbage collector. The few wildcards are matched separately.
 
-For the same reason a suppression is not a ``Rule``, and the list is loaded in pages. Incremental changes apply
+Because of the list's size, a suppression is not a ``Rule``, and the list is loaded in pages. Incremental changes apply
 immediately; during a full reload the old list stays in use until the new one is complete.
 """
 
@@ -227,7 +227,7 @@ class SuppressionReader:
         return page.is_last
 
     def verify_count(self, expected_count: int, now: datetime) -> None:
-        """Drop expired suppressions, and force a full reload unless *expected_count* remain."""
+        """Drop expired suppressions, then force a full reload if the number left differs from *expected_count*."""
         self._current.remove_expired(now)
         self._publish()
         if len(self._current) != expected_count:

@@ -51,7 +51,7 @@ CREATE_CHANGE_LOG = (
     " author VARCHAR(300) NOT NULL, way VARCHAR(20) NOT NULL, kind VARCHAR(40) NOT NULL, what TEXT NOT NULL,"
     " entry_before TEXT, entry_after TEXT)"
 )
-"""Not part of any migration, so older versions can still open the database."""
+"""Creates the audit log table. It is not a migration, so that older versions can still open the database."""
 
 _metadata = MetaData()
 
@@ -68,7 +68,7 @@ shared_rules = Table(
 )
 """The shared table for all rule types except suppressions and those in ``DEDICATED_TABLES``.
 
-*entry* holds the rule as JSON (see ``serialization``); the other columns duplicate some of its fields.
+*entry* holds the rule as JSON (see ``rows``); the other columns duplicate some of its fields.
 """
 
 DEDICATED_TABLES = {

@@ -100,7 +100,8 @@ class Event(NamedTuple):
         level: ``DEBUG``, ``INFO``, ``WARNING`` or ``ERROR``.
         description: The text for the reference.
         fields: The space-separated names of its fields.
-        share: The history share that records it regardless of ``log-level``; empty if it is not recorded.
+        share: The part of the message history (see ``history.SHARES``) that records the event regardless of
+            ``log-level``; empty if it is not recorded.
     """
 
     name: str

@@ -2,9 +2,9 @@
 """Write the on-disk message history used by ``mtaq trace``, ``mtaq tail`` and the console.
 
 Each process appends to its own files in ``data-directory/history`` from a background thread, at least once a second and
-independently of the application log. Mail never waits: unwritable events are dropped. The disk budget is split into
-shares, with separate ones for rejections (which untrusted clients can cause) and for the short-lived transcripts of
-delivered messages.
+independently of the application log. Events that cannot be written are dropped, so the history never delays mail. The
+disk budget is split into shares, with separate ones for rejections (which untrusted clients can cause) and for the
+short-lived transcripts of delivered messages.
 
 Files are JSON lines named ``<share>.<start time>.<process>.jsonl``; ``telemetry.history_files`` reads them.
 """

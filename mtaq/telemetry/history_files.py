@@ -1,7 +1,7 @@
 """Search and follow the message history written by ``telemetry.history``.
 
 Files are scanned newest first, within result and time limits. There is no index, since scanning a gigabyte for one
-message is cheaper than indexing them all. Files deleted during a scan are skipped.
+message is cheaper than indexing every message. Files deleted during a scan are skipped.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class HistorySearch:
         """Return the events that contain any of *texts*, ignoring ASCII case, in chronological order.
 
         Args:
-            matches: Has the last word, before the limit applies. It also sees every line that is not ASCII, and all
-                lines if one of *texts* is empty.
+            matches: A filter that decides which events are returned, applied before *limit*. Besides the lines that
+                contain one of *texts*, it receives every non-ASCII line, or all lines if one of *texts* is empty.
         """
         if matches is not None and "" in texts:
             texts = ["event"]  # a field of every event

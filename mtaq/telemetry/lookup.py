@@ -60,7 +60,10 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
 
 
 def search_strings(query: Query) -> list[str]:
-    """Return strings such that every event matching *query* contains at least one, or is not ASCII."""
+    """Return the substrings with which to prefilter the history for *query*.
+
+    Every matching event either contains one of them or has non-ASCII text.
+    """
     for kind in _FILTERS_BY_SELECTIVITY:
         values = [term.value for term in query.terms if term.kind == kind and not term.negated]
         if kind in ("id", "address"):

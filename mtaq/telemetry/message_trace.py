@@ -1,4 +1,4 @@
-"""Build message traces from log events: a timeline, a status summary and a reply for the customer.
+"""Build message traces from log events: a timeline, a status summary and an explanation for customers.
 
 A trace never claims that a message reached an inbox; mtaq only knows that a server accepted it. This module does no
 I/O, and missing event fields just shorten the text.
@@ -80,7 +80,7 @@ class MessageTrace(NamedTuple):
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped``, ``purged``, ``consumed``,
             ``unknown`` or ``waiting``.
         headline: The delivery status in one sentence.
-        answer: The status as a reply that can be sent to the sender or recipient.
+        answer: A non-technical explanation of the status, for the sender or recipient.
         steps: The steps in chronological order.
     """
 
@@ -141,7 +141,10 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
 
 
 def _mark_traced(untraced: dict[int, str], message_id: str, address: str) -> None:
-    """Remove a message's recipient from *untraced*, by number if possible, since a script may change the address."""
+    """Remove a message's recipient from *untraced*.
+
+    The recipient number is tried before the address, because a consumer script may have changed the address.
+    """
     number = message_id.rpartition(".")[2]
     if transaction_id_of(message_id) != message_id and untraced.pop(int(number), None) is not None:
         return

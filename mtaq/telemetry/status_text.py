@@ -90,7 +90,7 @@ def build_headline(trace: MessageTrace, last: Record | None) -> str:
 
 
 class MessageStatus(NamedTuple):
-    """The delivery status details needed for a customer reply.
+    """The delivery status details needed for the non-technical explanation for customers.
 
     Attributes:
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused`` (rejected by the SMTP server), ``dropped`` (by
@@ -136,7 +136,7 @@ def status_of(trace: MessageTrace, last: Record | None) -> MessageStatus:
 
 
 def failure_cause(event: Mapping[str, Any]) -> str:
-    """Return why mtaq chose not to send a message (cancelled, repeated or suppressed), or an empty string."""
+    """Return why mtaq chose not to send a message (cancelled, duplicate or suppressed), or an empty string."""
     if event.get("state") == "suppression":
         return SUPPRESSED
     return str(event["reason"]) if event.get("reason") in (CANCELLED, REPEATED) else ""

@@ -46,8 +46,10 @@ MAX_COUNTS = 5000
 MAX_NOTES = 50
 
 CounterKey = tuple[str, str, str, str]
-"""Event name, site, source IP, and a detail: ``first`` (a first attempt), the reason for a wait or rejection, or the
-queues of an accepted message."""
+"""The key of an event counter: event name, site, source IP and a detail.
+
+The detail is ``first`` for a first attempt, the reason for a delay or rejection, or the queues of an accepted message.
+"""
 
 
 class Tally:

@@ -105,7 +105,7 @@ def _make_span_context(trace: str, span: int) -> SpanContext:
 
 
 def _derive_span_id(record: Record, label: str) -> int:
-    """Return a deterministic span ID, so that a repeated event does not create a second span."""
+    """Return a deterministic span ID, so that a duplicate event does not create a second span."""
     digest = sha256(f"{record['traceparent']} {record.get('message_id')} {label}".encode()).digest()
     return int.from_bytes(digest[:8]) or 1
 

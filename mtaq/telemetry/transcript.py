@@ -75,7 +75,7 @@ def transcript_lines(chunks: Sequence[Chunk], *, include_opening: bool) -> list[
 
 
 def pack_transcript(chunks: Sequence[Chunk]) -> list[tuple[float, Direction, str]]:
-    """Convert chunks to JSON values without splitting lines, since most transcripts are never read."""
+    """Convert chunks to JSON values. Splitting them into lines is deferred, since most transcripts are never read."""
     return [
         (at, direction, data if isinstance(data, str) else data.decode("latin-1"))
         for at, direction, data in _flatten(chunks, include_opening=False)

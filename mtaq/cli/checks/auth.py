@@ -99,4 +99,4 @@ async def _query_backends(backend_configs: Sequence[AuthBackendConfig], user: st
 
 
 def _ignore_outage(_backend: str, _reason: str) -> None:
-    """Ignore backend outages, which are printed with the verdicts anyway."""
+    """Do nothing: a backend outage is already printed with that backend's verdict."""

@@ -88,7 +88,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
 
 
 def _add_assessment(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
-    """File each problem under its topic, replacing what the checks say about the same thing."""
+    """Add each health problem to the findings of its topic, without reporting anything twice."""
     problems = assess(observation)
     rules = {problem.rule for problem in problems}
     findings["disk"] = [

@@ -1,4 +1,4 @@
-"""``mtaq queue export`` and ``mtaq queue import``; ``mtaq.admin.queue_export`` has the format.
+"""``mtaq queue export`` and ``mtaq queue import``; the file format is defined in ``mtaq.admin.queue_export``.
 
 An export removes nothing. An import skips messages that are already queued, so it can be repeated after a crash.
 """

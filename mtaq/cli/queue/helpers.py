@@ -88,7 +88,10 @@ async def count_messages(broker: Broker, queue: str) -> int:
 
 
 async def scan_all(broker: Broker, queue: str, choose: ScanSelector, *, to: str | None = None) -> ScanCounts:
-    """Scan delayed messages first and ready ones second, so that none is missed by becoming due in between."""
+    """Scan a queue's delayed messages, then its ready ones.
+
+    In this order, a message that becomes due during the scan is not missed.
+    """
     total = ScanCounts()
     depth = (await broker.depths([queue]))[queue]
     if depth is not None and depth.delayed:

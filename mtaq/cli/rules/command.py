@@ -87,7 +87,10 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
 
 
 def _read_secret(path: str) -> str:
-    """Read a secret from a file or standard input. Errors omit *path*, which may be the secret by mistake."""
+    """Read a secret from a file or standard input.
+
+    Errors omit *path*, in case the user passed the secret itself instead of a file name.
+    """
     try:
         with contextlib.nullcontext(sys.stdin) if path == "-" else Path(path).open(encoding="utf-8-sig") as file:
             text = file.read(MAX_SECRET_LENGTH + 3)

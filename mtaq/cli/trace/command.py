@@ -1,4 +1,4 @@
-"""``mtaq trace``: show the history of a message and a reply for the customer."""
+"""``mtaq trace``: show the history of a message and a non-technical explanation for customers."""
 
 from __future__ import annotations
 

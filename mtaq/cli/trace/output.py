@@ -1,6 +1,6 @@
 """Terminal output for message traces: a summary line for each, then the newest in full.
 
-The last line is the reply for the customer.
+The last line is the non-technical explanation for customers.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ SECURITY_HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-"""Subjects, HELO names and replies are untrusted, so pages may run only the console's own scripts."""
+"""Headers that let pages run only the console's own scripts, since they show untrusted text such as subjects."""
 
 _is_event_stream = re.compile(r"/api/v1/(live|tail)").fullmatch
 _is_localhost = re.compile(r"(localhost|127\.[0-9.]+|\[::1\])(:[0-9]+)?").fullmatch
@@ -119,7 +119,10 @@ class AccessMiddleware:
         return None
 
     def _is_expected_host(self, host: str) -> bool:
-        """Return whether *host* is localhost or that of ``www-url``. Proxies often drop the port."""
+        """Return whether *host* is localhost or the host of ``www-url``.
+
+        The port is ignored, because proxies often drop it.
+        """
         public_host = self._options.public_host
         return bool(_is_localhost(host)) or (
             public_host is not None and _remove_port("", host.lower()) == _remove_port("", public_host)

@@ -11,7 +11,10 @@ from mtaq.smtpauth.users_file import PasswordFileBackend
 
 
 class Credentials:
-    """Looks users up without a password. Remote backends cannot do that, so only their configuration counts."""
+    """Looks up a user's stored credentials without needing the password.
+
+    Remote backends do not allow such a lookup, so their configuration is fingerprinted instead.
+    """
 
     def __init__(self, backends: Sequence[AuthBackendConfig]) -> None:
         self._backends = backends

@@ -11,9 +11,9 @@ Record = Mapping[str, Any]
 
 
 def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None:
-    """Return the event without foreign recipients, or ``None`` if it is not about *domains*.
+    """Return the event without the recipients outside *domains*, or ``None`` if it does not involve *domains*.
 
-    The sender's domain sees all recipients. *domains* is ``None`` for an unrestricted user.
+    If the sender is in *domains*, all recipients are kept. *domains* is ``None`` for an unrestricted user.
     """
     if domains is None or _is_visible(str(record.get("reverse_path") or ""), domains):
         return record
@@ -25,7 +25,10 @@ def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None
 
 
 def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str) -> list[dict[str, Any]]:
-    """Remove foreign recipients, with their attempts and SMTP transcripts, from the events of *sender*'s message."""
+    """Remove the recipients outside *domains* from the events of *sender*'s message.
+
+    Their delivery attempts and SMTP transcripts are removed too.
+    """
     filtered: list[Record] = []
     hidden_attempts = set()
     for record in records:

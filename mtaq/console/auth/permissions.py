@@ -18,9 +18,9 @@ _SELF_SERVICE_PATHS = re.compile(r"/(logout|preferences)")
 
 _INJECT_PATHS = re.compile(r"(/api/v1)?/inject")
 _STATUS_PATHS = re.compile(r"/api/v1/messages/.+")
-"""Paths that a token with only ``send`` may read. Each must limit it to the messages that it injected."""
+"""Paths that a token with only the ``send`` scope may read. Each must show only the messages that token injected."""
 _ADMIN_PATHS = re.compile(r"(/api/v1)?/(tokens|dkim-keys|signing/keys|routes|sender-permissions)(/.*)?")
-"""Credentials, and the limits on what their holders may send."""
+"""Paths for administrators: they manage credentials and the limits on what each user or token may send."""
 _DOMAIN_USER_PATHS = re.compile(
     r"(/api/v1)?/(messages(/.*|\.csv)?|tail|frame|keys|preferences|logout)|/login|/static/.*"
 )

@@ -57,7 +57,7 @@ class Sessions:
         """End a session, including all copies of its cookie.
 
         Raises:
-            OSError: The logout could not be stored, and only holds until a restart.
+            OSError: The logout could not be stored, so the cookie becomes valid again after a restart.
         """
         session = self._verify(cookie, now)
         if session is None:

@@ -126,10 +126,11 @@ def cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[
 
 
 def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
-    """Compare a breakdown from the history with the broker's *total*. No count is ever scaled.
+    """Reconcile the message counts in *parts*, which come from the history, with the broker's *total*.
 
-    Messages that only the broker knows, such as those of other hosts, are added as ``unknown``. If the history lists
-    clearly more than there are, it has missed a removal, and all are ``unknown``.
+    Counts are never scaled. Messages that only the broker knows of, such as those from other hosts, are added as
+    ``unknown``. If the history counts clearly more messages than the broker, it has missed a removal and cannot be
+    trusted, so the whole total is reported as ``unknown``.
     """
     if total is None:
         return dict(parts)

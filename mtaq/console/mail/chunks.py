@@ -15,7 +15,7 @@ _LINE_START_BYTES = 200
 def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> tuple[dict[str, bytes], bool]:
     """Return unread lines by file name, and whether more remain.
 
-    No file is read beyond the second at which another file's chunk ends.
+    To keep events in time order, all chunks are cut at the timestamp where the earliest incomplete one ends.
     """
     unread = [(path, positions.get(path.name, 0)) for path in paths]
     starts = [

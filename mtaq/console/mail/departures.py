@@ -99,7 +99,7 @@ class DepartureWatcher:
                 await self._record(MESSAGE_MISSING, await self._query(_IN_OUTBOX, before, BATCH_SIZE), {})
 
     async def _record_rejected_by_script(self) -> None:
-        """Record the dead letters that ``mtaq.client`` made of messages on which a script failed."""
+        """Record the messages that ``mtaq.client`` dead-lettered because the consumer script failed on them."""
         dead, records = self._state.settings.queues.rabbitmq_dead, []
 
         def collect(queued: ScannedMessage) -> None:

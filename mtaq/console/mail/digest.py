@@ -57,7 +57,10 @@ class MailDigest:
 
 
 def _find_sites_by_domain(index: MailIndex) -> dict[str, str]:
-    """Return the latest site of recently used domains. Mail that is paused before its MX lookup names its domain."""
+    """Map recently used recipient domains to their latest site.
+
+    This is needed for mail that was paused before its MX lookup, which is recorded with a domain instead of a site.
+    """
     rows = index.query(
         "SELECT recipient, name FROM messages CROSS JOIN sites ON sites.id = site WHERE host IS NOT NULL"
         " ORDER BY number DESC LIMIT 10000"

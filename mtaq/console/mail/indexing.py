@@ -1,7 +1,7 @@
 """Turn history events into the rows of the message index.
 
 Events may arrive in any order: newer values win and missing ones are filled in. A row's *state* is its API ``outcome``,
-and its *cause* refines that to a status.
+and the state and *cause* together determine the status shown.
 """
 
 # ruff: noqa: S608 - statements are built from constants, and all values are bound
@@ -189,7 +189,10 @@ class Indexer:
             self._db.execute(f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY}", row)
 
     def _update(self, statement: str, row: Row) -> bool:
-        """Run *statement* for a message, following a script's change of recipient. Return whether it applied."""
+        """Run *statement* on a message's row, and return whether a row was updated.
+
+        If no row matches, the consumer script may have changed the recipient, so update the recipient and try again.
+        """
         db = self._db
         if db.execute(statement, row).rowcount:
             return True
@@ -263,7 +266,7 @@ class Indexer:
 
 
 def _merge_event(row: Row, event: Row) -> None:
-    """Do what ``_UPDATE_ATTEMPT_SQL`` does to a row that has not been inserted yet."""
+    """Merge *event* into a row that has not been inserted yet, as ``_UPDATE_ATTEMPT_SQL`` does for stored rows."""
     for name in _ATTEMPT_COLUMNS:
         row[name] = event[name]
     for name in ("attempts", "tags", "keeps_content"):

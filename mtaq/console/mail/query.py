@@ -10,7 +10,10 @@ from mtaq.telemetry.query import Query, Term, fold_case, group_terms
 
 
 def state_sql(state: int) -> str:
-    """Return the condition for a state. SQLite uses a partial index only if its condition is repeated."""
+    """Return the SQL condition that selects *state*.
+
+    It includes the partial index's own condition, because SQLite does not use that index otherwise.
+    """
     return f"state = {state}" if state == DELIVERED else f"(state <> {DELIVERED} AND state = {state})"
 
 
@@ -85,7 +88,10 @@ def _build_equals_condition(column: str, value: str) -> Condition:
 
 
 def _match_id(value: str) -> Condition:
-    """Match a message or transaction ID, which are one index range. The index ignores only ASCII case."""
+    """Match a message ID, or a transaction ID and all its messages, with a single index range scan.
+
+    The index ignores case only for ASCII, so other IDs are compared without it.
+    """
     if not value.isascii():
         return Condition("fold_case(id) = ?", (fold_case(value),))
     sql = "(id >= ? AND id < ? || '/' AND substr(id, ?, 1) IN ('', '.'))"
@@ -97,7 +103,10 @@ def _match_subject(value: str) -> Condition:
 
 
 def _fold(column: str, value: str) -> str:
-    """Return *column* for comparing with *value*. LIKE ignores only ASCII case, but is much faster than Python."""
+    """Return the SQL expression for comparing *column* with *value*, ignoring case.
+
+    Case is folded in Python only where necessary: LIKE is much faster, but ignores only ASCII case.
+    """
     return column if value.isascii() else f"fold_case({column})"
 
 

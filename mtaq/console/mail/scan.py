@@ -1,4 +1,4 @@
-"""Run search conditions against the message index, within a time budget or to the end."""
+"""Run search conditions against the message index, with or without a time limit."""
 
 # ruff: noqa: S608 - statements are built from constants and row numbers, and all values are bound
 
@@ -140,7 +140,8 @@ def find_page(
 ) -> ResultPage:
     """Return a page of the matches with *outcome*, and the counts of all outcomes.
 
-    Each outcome is counted on its own if need be, so that a few failures never hide behind many deliveries.
+    If the scan stops early, each outcome is counted separately, so that a few failures are still found among many
+    deliveries.
     """
     scanner, wanted_state = Scanner(index, query, domains, cursor), state_of(outcome)
     page = scanner.scan(wanted_state, time.perf_counter() + BUDGET_S, min_batches=_MIN_BATCHES)

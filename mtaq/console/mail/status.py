@@ -1,4 +1,4 @@
-"""Describe a message's delivery status, for listings and for the customer reply."""
+"""Describe a message's delivery status, for listings and for the non-technical explanation for customers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mtaq.telemetry.status_text import SUPPRESSED, MessageStatus, build_customer
 
 
 class _Display(NamedTuple):
-    """How a status is shown. *outcome* selects the customer reply; see ``MessageStatus``."""
+    """How a status is shown. *outcome* selects the non-technical explanation for customers; see ``MessageStatus``."""
 
     label: str
     tone: Tone
@@ -74,7 +74,10 @@ def last_change_of(row: sqlite3.Row) -> float:
 
 
 def is_in_inbox(queue: str | None, inbox: str | None) -> bool:
-    """Return whether a row's *queue* names the inbox. A cancellation cannot keep other mail from its script."""
+    """Return whether a row's *queue* includes the inbox.
+
+    Mail that is waiting for a consumer script can be cancelled only if it is in the inbox.
+    """
     return inbox in (queue or "").split()
 
 

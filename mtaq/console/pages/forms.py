@@ -20,7 +20,7 @@ from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_
 from mtaq.state.values import parse_ip, parse_property
 
 _SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
-"""The fields that stand for either of two arguments."""
+"""The form fields that set one of two arguments, such as ``from`` for either a source IP or a pool."""
 _SCOPE_HELP = {"from": "a source IP or pool name", "to": "a recipient domain or MX host; *.example.com for subdomains"}
 #: The field of a warm-up's argument ``to``, whose own name is taken by the destination.
 _FINAL_CAP = "final_cap"

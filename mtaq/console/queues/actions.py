@@ -33,7 +33,9 @@ def require_broker(state: ConsoleState) -> None:
 
 
 async def inject(state: ConsoleState, message: dict[str, object], key: str, *, dry_run: bool) -> Effect:
-    """Publish *message* to the outbox. Messages with the same caller, *key* and recipient are sent once.
+    """Publish *message* to the outbox.
+
+    *key* is an idempotency key: messages with the same caller, key and recipient are sent only once.
 
     Raises:
         FieldError: The message is invalid.

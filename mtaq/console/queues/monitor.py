@@ -97,7 +97,8 @@ def total_depth(depth: QueueDepth | None) -> int:
 def age_of_oldest(count: int, arrivals: Sequence[int], step_s: int) -> int | None:
     """Estimate the age in seconds of the oldest of *count* messages in a FIFO queue.
 
-    This is the time in which the last *count* messages arrived, or ``None`` if *arrivals* is too short.
+    The queue holds the last *count* arrivals, so the age is the time since the first of them. Return ``None`` if
+    *arrivals* does not go back that far.
 
     Args:
         arrivals: The number of arrivals per step, oldest first.

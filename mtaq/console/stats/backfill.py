@@ -1,8 +1,8 @@
-"""Restore from the message history the last hour's statistics that the console did not receive.
+"""Rebuild the statistics that the console missed in the last hour, using the message history.
 
-Processes count events only while a console is connected, and a killed console loses its unsaved statistics. Each frame
-of statistics that a process sends says which interval it covers, so the missing intervals are known exactly for
-every process.
+Statistics are missed because processes count events only while a console is connected, and because a killed console
+loses what it has not saved. Each frame (batch of counters) that a process sends states the interval it covers, so the
+gaps are known exactly for every process.
 """
 
 from __future__ import annotations

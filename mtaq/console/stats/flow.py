@@ -1,4 +1,7 @@
-"""Rates and ages of the queues. Brokers report only depths, so a figure is ``None`` unless it follows from them."""
+"""Message rates and ages for the queues.
+
+Brokers report only queue depths, so a figure is ``None`` when it cannot be derived from them.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,10 @@ def inbox_in_rate(state: ConsoleState, now: int) -> int | None:
 
 
 def out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int | None:
-    """Return how many messages left a queue in the last minute, if its consumer kept up or consumed nothing."""
+    """Return how many messages left a queue in the last minute, or ``None`` if that is unknown.
+
+    It is known in two cases: the queue stayed empty (*in_rate*), or it grew and has no consumer (0).
+    """
     depth, growth = current_depth(state, name), state.queues.growth(name or "")
     if depth is None or growth is None or in_rate is None:
         return None

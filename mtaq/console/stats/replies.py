@@ -106,13 +106,16 @@ class ReplyStats:
                 del self._sites[site]
 
     def _evict_least_active(self) -> None:
-        """Evict the least active quarter of the sites at once, because finding them is slow."""
+        """Evict the least active quarter of the sites. Ranking the sites is slow, so many are evicted at once."""
         quietest_sites = sorted(self._sites, key=lambda name: sum(map(sum, self._sites[name].values())))
         for name in quietest_sites[: MAX_SITES // 4]:
             del self._sites[name]
 
     def for_site(self, site: str, now: float = 0.0) -> dict[ReplyKey, int]:
-        """Return the reply counts of *site* for the hour before *now* or the latest attempt, most frequent first."""
+        """Return the reply counts of *site* for the last hour, most frequent first.
+
+        The hour ends at *now* or at the latest attempt, whichever is later.
+        """
         with self._lock:
             self._advance_to(int(now // SLOT_S))
             totals = {key: sum(counts) for key, counts in self._sites.get(site, {}).items()}

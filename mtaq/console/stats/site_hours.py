@@ -23,7 +23,11 @@ CREATE TABLE site_failures (
   number INTEGER NOT NULL, PRIMARY KEY (site, code, enhanced, answer, hour)
 ) WITHOUT ROWID;
 """
-"""Hours count from the Unix epoch; a site or code of 0 means none. Queries group by site, so it leads the key."""
+"""The tables of hourly counts.
+
+Hours are numbered from the Unix epoch, and a site or code of 0 means none. The site comes first in the primary key
+because queries group by it.
+"""
 
 HOUR_S = 3600
 #: Older hours are merged into daily rows.

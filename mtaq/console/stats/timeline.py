@@ -67,7 +67,10 @@ class Timeline:
         self._events.append(_TimelineEvent(at, f"{node} restarted", None))
 
     def add_rule_changes(self, rules: _RulesByType, now: float) -> None:
-        """Record how *rules* differ from the last call. Automatic rules are skipped; they have log events."""
+        """Record the rule changes since the last call.
+
+        Automatic rules are skipped, because their log events already put them on the timeline.
+        """
         for type_name, labels in _RULE_LABELS.items():
             previous_rules = {rule.id: rule for rule in self._rules.get(type_name, ()) if not rule.automatic}
             after = {rule.id: rule for rule in rules.get(type_name, ()) if not rule.automatic}

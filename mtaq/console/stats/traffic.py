@@ -20,7 +20,7 @@ from mtaq.telemetry.tally import REJECTION_EVENTS
 K = TypeVar("K")
 
 SITE_COUNTERS = ("delivered", "deferred", "failed", "held", "first", "first_delivered")
-"""The per-site counters. ``held`` counts parked messages and ``first`` counts first attempts."""
+"""The per-site counters. ``held`` counts the messages that mtaq itself delayed, and ``first`` counts first attempts."""
 ALL_COUNTERS = (*SITE_COUNTERS, "received", "refused", "sessions")
 """The overall counters."""
 
@@ -89,7 +89,7 @@ class CountedIntervals:
 
     Attributes:
         counted_until: The end of the last frame, by process.
-        saved_at: The same for other processes: when the counters that were restored at startup had been saved.
+        saved_at: When the counters restored at startup were saved. Used for processes not in ``counted_until``.
         missing: The process, start and end of each interval that is still to be counted.
     """
 
@@ -109,7 +109,10 @@ class _TopCounters(Generic[K]):
         self._rebalanced_at = 0
 
     def track(self, key: K, number: int, at: int) -> TimeSeriesCounters | None:
-        """Return the counters of *key*. If there is no room for it, count it as a candidate and return ``None``."""
+        """Return the counters of *key*, or ``None`` if there is no room to track it.
+
+        An untracked key is counted as a candidate, so that ``rebalance`` can admit it later.
+        """
         counts = self.counts.get(key)
         if counts is None:
             if len(self.counts) < self._capacity:

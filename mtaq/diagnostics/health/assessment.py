@@ -71,7 +71,7 @@ CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
     check_expiry,
     outages.check_recent_failures,
 )
-"""Causes come before their consequences, because the first error becomes the dashboard's headline."""
+"""The health checks, ordered so that causes precede consequences: the first error is the dashboard's headline."""
 
 
 def assess(observation: Observation) -> list[Problem]:

@@ -168,7 +168,7 @@ def _describe_cause(
 
 
 def check_rejections(observation: Observation) -> Iterator[Problem]:
-    """Report that the latest messages were all rejected, other than for a wrong address."""
+    """Report if the latest messages were all rejected for reasons other than an invalid recipient address."""
     rejected = []
     for attempt in reversed(observation.mail.attempts):
         if attempt.outcome == "delivered" or observation.now - attempt.at > REJECTION_TTL_S:

@@ -91,9 +91,9 @@ async def observe(
     rules: Rules | None = None,
     previous: Observation | None = None,
 ) -> Observation:
-    """Observe the relay.
+    """Gather the current state of the relay.
 
-    A caller that does so continuously saves requests by passing the *queues* and *rules* that it already tracks, and
+    A caller that polls continuously can avoid requests by passing the *queues* and *rules* that it already tracks, and
     its *previous* observation.
     """
     observation = Observation(settings=settings, now=time.time(), rules=rules or {})

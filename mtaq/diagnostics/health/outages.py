@@ -25,7 +25,7 @@ _RECENT_FAILURES = {
     "delivery.held": (120, "The broker is rejecting results or retries", "Check the length limits of its queues."),
     "worker.died": (60, "A worker crashed and was restarted", "See `worker.died` in the log."),
 }
-"""For events without a counterpart that reports recovery: how many seconds they are shown, the title and the fix."""
+"""Failure events that have no matching recovery event, mapped to (seconds to show the problem, title, fix)."""
 
 
 def check_processes(observation: Observation) -> Iterator[Problem]:
