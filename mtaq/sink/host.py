@@ -102,10 +102,10 @@ class SinkHost:
         """Whether the fast path can be used: no TLS, faults, limits or detailed logging."""
         return not self.faults and self.profile.is_plain and not self.record.log_all and self.context is None
 
-    def accept_message(self, get_info: Callable[[], SinkSessionInfo], message_number: MessageComplete) -> Reply:
+    def accept_message(self, get_info: Callable[[], SinkSessionInfo], message: MessageComplete) -> Reply:
         """Store the message and return the reply. If it cannot be written, the client is told to retry."""
         try:
-            self.record.store_message(get_info, message_number.transaction, message_number.content)
+            self.record.store_message(get_info, message.transaction, message.content)
         except OSError as error:
             print(f"not stored: {error}", file=sys.stderr)
             return codes.TRY_LATER
