@@ -78,7 +78,7 @@ class UpstreamResolvers:
         self._limiter = limiter
         self._rotate = rotate
         self._trust_ad = trust_ad
-        self._next = 0
+        self._rotation_offset = 0
 
     async def query(self, name: dns.name.Name, record_type: RecordType) -> TimedAnswer:
         """Resolve the absolute *name*, following CNAMEs (RFC 1034 §3.6.2)."""
@@ -149,8 +149,8 @@ class UpstreamResolvers:
     def _candidates(self) -> deque[tuple[str, int]]:
         candidates = deque(self._servers)
         if self._rotate:
-            self._next = (self._next + 1) % len(self._servers)
-            candidates.rotate(-self._next)
+            self._rotation_offset = (self._rotation_offset + 1) % len(self._servers)
+            candidates.rotate(-self._rotation_offset)
         return candidates
 
     async def _query_server(

@@ -27,7 +27,7 @@ MAX_SITES = 5
 #: How long a series of permanent rejections is reported.
 REJECTION_TTL_S = 3600.0
 
-_STAGES = {state: position for position, state in enumerate(get_args(State))}
+_STAGE_ORDER = {state: position for position, state in enumerate(get_args(State))}
 _CAUSES = {
     "dns": "dns", "bind": "bind", "connect": "connect", "handshake": "tls", "starttls": "tls", "intro": "greeting",
     "ehlo": "greeting", "auth": "auth", "mailfrom": "reply", "rcptto": "reply", "data": "reply", "message": "reply",
@@ -89,7 +89,7 @@ def _find_stuck(observation: Observation) -> list[Attempt]:
     stuck, seen = [], set()
     furthest_stage: dict[str, int] = {}  # the furthest stage that later attempts reached, by site and by @domain
     for attempt in reversed(observation.mail.attempts):
-        stage = len(_STAGES) if attempt.outcome == "delivered" else _STAGES.get(attempt.state, 0)
+        stage = len(_STAGE_ORDER) if attempt.outcome == "delivered" else _STAGE_ORDER.get(attempt.state, 0)
         destinations = [attempt.site] if attempt.site else []
         if attempt.state != "auth":  # another route may serve the same domain
             destinations.append(f"@{attempt.domain}")
