@@ -54,6 +54,8 @@ async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: st
                 await asyncio.to_thread(trial.wait_for_deliveries, 200 if LONG else 20)
                 if victim == "broker":
                     await asyncio.to_thread(trial.kill_broker)
+                    if script.poll() is not None:  # it was still starting, and found no broker
+                        script = start_script(address)
                     continue
                 assert script.poll() is None
                 script.kill()

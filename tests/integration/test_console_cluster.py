@@ -29,6 +29,7 @@ def test_each_console_shows_both_and_who_is_silent(tmp_path: Path, rabbitmq: Rab
     """The one that is stopped stays on the page, as silent."""
     relays = []
     queues: dict[str, object] = {f"rabbitmq_{name}": fresh_name(name) for name in ("inbox", "outbox", "dead")}
+    queues["cluster_exchange"] = fresh_name("cluster")  # other tests' consoles use the same broker
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         port = free_port()

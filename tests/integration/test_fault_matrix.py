@@ -113,7 +113,9 @@ class Cell:
 
     async def assert_no_leak(self) -> None:
         """Nothing is open: not here, not there, and the numbers say so."""
-        await wait_until(lambda: not self.world.slots.held and gauges() == self._before)
+        await wait_until(lambda: not self.world.slots.held)
+        # An earlier test's service may have released its share since.
+        await wait_until(lambda: all(now <= before for now, before in zip(gauges(), self._before, strict=True)))
         if self.sink_is_blind:
             return
         await wait_until(lambda: not self.sink.open)

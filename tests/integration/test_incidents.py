@@ -332,7 +332,7 @@ def test_rabbitmq_down(tmp_path: Path) -> None:
         site.send()
         node.ctl("stop_app")
         site.expect("away broker", cause="RabbitMQ", step="start")
-        assert site.api("now")["waiting"] is None
+        poll(lambda: site.api("now")["waiting"] is None, "the backlog to be unknown")
         node.ctl("start_app")
         site.start_script()
         site.expect_healthy()

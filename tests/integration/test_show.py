@@ -272,8 +272,8 @@ def test_trace(whole: Whole) -> None:
     whole.change("force-error", "add", "traced.example", "--code", "450", "--text", "try later")
     whole.inject("one@traced.example")
     wait_until(lambda: whole.waiting() >= 1, "it to wait")
+    wait_until(lambda: "Attempt 1: deferred" in whole.run("trace", "id-one@traced.example"), "the history")
     told = whole.run("trace", "id-one@traced.example", "--queues")
-    assert "Attempt 1: deferred" in told
     assert "450 4.0.0 try later" in told
     assert "one@traced.example is delayed" in told
     whole.change("suppress", "add", "one@traced.example")

@@ -33,18 +33,18 @@ class Slots:
 
     def __init__(self, count: int) -> None:
         self._free = list(range(count))
-        self.held_count: set[int] = set()
+        self.held: set[int] = set()
 
-    def take(self) -> int | None:
+    def acquire(self) -> int | None:
         """Take one."""
         if not self._free:
             return None
-        self.held_count.add(slot := self._free.pop())
+        self.held.add(slot := self._free.pop())
         return slot
 
     def release(self, slot: int) -> None:
         """Give one back; twice is an error."""
-        self.held_count.remove(slot)
+        self.held.remove(slot)
         self._free.append(slot)
 
 
@@ -176,7 +176,7 @@ async def test_a_client_that_nobody_can_serve_is_let_go(door: Door) -> None:
     door.early = None  # type: ignore[assignment]  # the greeter fails
     with door.knock(HONEST, b"") as client:
         assert await is_closed(client)
-        assert door.slots.held_count == set()
+        assert door.slots.held == set()
 
 
 async def test_who_is_gone_has_not_spoken(door: Door) -> None:
@@ -201,7 +201,7 @@ async def test_a_proxy_without_a_right_header_is_closed(door: Door, words: bytes
     with door.knock(PROXY, words) as client:
         assert await is_closed(client)
         assert (await door.refused.get())[0] == PROXY
-        assert door.slots.held_count == set()
+        assert door.slots.held == set()
 
 
 @pytest.mark.plain
@@ -211,7 +211,7 @@ async def test_a_silent_proxy_is_closed_in_time(door: Door, monkeypatch: pytest.
     with door.knock(PROXY, V1[:20]) as client:
         assert await is_closed(client)
         assert await door.refused.get() == (PROXY, "timed out waiting for the PROXY header")
-        assert door.slots.held_count == set()
+        assert door.slots.held == set()
 
 
 async def test_waiting_for_a_header_takes_a_slot(door: Door) -> None:
@@ -220,7 +220,7 @@ async def test_waiting_for_a_header_takes_a_slot(door: Door) -> None:
         await door.early.get()
         client.send(b"x")
         assert (await door.served.get())[0] is None
-        assert len(door.slots.held_count) == 2
+        assert len(door.slots.held) == 2
 
 
 @pytest.mark.plain
@@ -243,7 +243,7 @@ async def test_a_reader_that_is_stopped_frees_its_slot(door: Door) -> None:
         await asyncio.sleep(0)
         opening.cancel()
         assert await is_closed(client)
-        assert door.slots.held_count == set()
+        assert door.slots.held == set()
 
 
 def test_how_long_a_client_waits_is_known_from_the_kernel() -> None:
@@ -261,7 +261,7 @@ async def full_door() -> AsyncIterator[Door]:
     """A port whose only slot is taken, where clients wait for long."""
     door = Door(Slots(1), wait_s=3600)
     door.open()
-    assert door.slots.take() == 0
+    assert door.slots.acquire() == 0
     yield door
     door.acceptor.stop()
 
@@ -347,7 +347,7 @@ async def test_no_handshake_with_a_client_that_may_not_connect(secure_door: Door
     with secure_door.knock(PROXY, V1.replace(b"192.0.2.1", b"192.0.2.9") + outgoing.read()) as client:
         assert await is_closed(client)
         assert [ip for ip, _ in secure_door.asked] == ["192.0.2.9"]
-        assert secure_door.slots.held_count == set()
+        assert secure_door.slots.held == set()
         assert secure_door.refused.empty()
 
 
@@ -368,6 +368,6 @@ async def test_a_burst_is_shared_with_other_processes(door: Door) -> None:
             clients.enter_context(door.knock(HONEST, b""))
         wait_until(lambda: listener.backlog_length(door.sock) == 10, "all to be connected")
         door.acceptor._on_readable()
-        assert (len(door.slots.held_count), listener.backlog_length(door.sock)) == (6, 4)
+        assert (len(door.slots.held), listener.backlog_length(door.sock)) == (6, 4)
         for _ in range(10):
             await door.early.get()
