@@ -46,7 +46,7 @@ def dns() -> Iterator[DnsServer]:
 def examine(relay: Relay, status: int) -> Symptoms:
     """Run the verb, which ends with *status*, and return what it found, by topic."""
     found, ended = _examined(relay)
-    assert ended == status, found
+    assert ended == status, json.dumps([row for rows in found.values() for row in rows if row["mark"] != "right"])
     return found
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 
 from mtaq.cli.checks.output import print_finding
@@ -70,8 +70,9 @@ def _run_doctor(args: argparse.Namespace) -> int:
 
 
 async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
-    """Run the health assessment and all checks concurrently, and return the findings by topic, in display order."""
-    observe_task = asyncio.create_task(observe(settings))
+    """Run the health assessment and then all checks concurrently. Return the findings by topic, in display order."""
+    # First and alone: on a busy host, the other checks' imports would use up its short timeouts.
+    observation = await observe(settings)
     checks = {
         "instance": check_instance(settings),
         "broker": check_broker(settings),
@@ -79,12 +80,12 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
         "dns": check_resolver(settings),
         "names": _check_reverse_dns(settings),
         "ports": check_ports(settings),
-        "way out": _check_delivery(settings, observe_task),
+        "way out": _check_delivery(settings, observation),
         "certificates": check_certificates(settings),
         "clock": check_clock(settings),
     }
     findings = dict(zip(checks, await asyncio.gather(*map(_collect_findings, checks.values())), strict=True))
-    return _add_assessment(findings, await observe_task)
+    return _add_assessment(findings, observation)
 
 
 def _add_assessment(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
@@ -116,13 +117,13 @@ async def _check_reverse_dns(settings: Settings) -> AsyncIterator[Finding]:
         yield finding
 
 
-async def _check_delivery(settings: Settings, observe_task: Awaitable[Observation]) -> AsyncIterator[Finding]:
+async def _check_delivery(settings: Settings, observation: Observation) -> AsyncIterator[Finding]:
     rules = await asyncio.to_thread(
         lambda: read_database_if_available(settings, lambda database: database.read(ROUTE_RULE_TYPES)[1])
     )
     async for finding in check_routes(settings, rules or {}):
         yield finding
-    async for finding in check_outbound(settings, (await asyncio.shield(observe_task)).mail):
+    async for finding in check_outbound(settings, observation.mail):
         yield finding
 
 
