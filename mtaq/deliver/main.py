@@ -15,6 +15,8 @@ from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.broker.journal import Journal
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
+from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.lease import Lease, read_instance_id
 from mtaq.config import Settings
 from mtaq.config.process import GRACE_S
 from mtaq.deliver.contents import ContentLoader
@@ -57,6 +59,17 @@ class DeliveryWorker:
         self._broker = create_broker(settings, f"deliver {number}", settle_within_s=MAX_ACK_DELAY_S)
         self._state = state_for(settings, self._broker, events, for_delivery=True)
         self._hostnames = Hostnames(self._state)
+        self._database: SharedDatabase | None = None
+        self._lease: Lease | None = None
+        if is_clustered(settings):
+            self._database = SharedDatabase(settings.database_address, events)
+            self._lease = Lease(
+                self._database,
+                instance=read_instance_id(Path(settings.process.run_directory)),
+                role="deliver",
+                broker=self._broker,
+                exchange=settings.state.cluster_exchange,
+            )
         directory = Path(settings.process.data_directory) / "journal"
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._journal = Journal(directory, on_state=self._log_journal_state)
@@ -100,6 +113,8 @@ class DeliveryWorker:
         await asyncio.gather(connect_with_retry(self._broker, self._events), self._state.start())
         if self._settings.state.cluster_exchange:
             self._broker.subscribe(self._settings.state.cluster_exchange, self._on_broadcast)
+        if self._lease is not None:
+            await self._lease.start()
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
@@ -194,6 +209,10 @@ class DeliveryWorker:
         await self._broker.close()
         await self._journal.close()
         await self._idempotency_keys.close()
+        if self._lease is not None:
+            await self._lease.stop()
+        if self._database is not None:
+            await self._database.close()
         if self._store is not None:
             await self._store.close()
         self._claims.close()
@@ -201,6 +220,8 @@ class DeliveryWorker:
         self._counters.close()
 
     def _on_broadcast(self, body: bytes) -> None:
+        if self._lease is not None and self._lease.handle_broadcast(body):
+            return
         self._state.on_change_notification(body)
         self._peers.handle_announcement(body)
 

@@ -15,15 +15,12 @@ from urllib.parse import quote, unquote, urlsplit
 from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from mtaq.model.errors import ConfigError
-from mtaq.model.extras import describe_missing_extra
+from mtaq.cluster.database import parse_postgresql_address
 from mtaq.net.counters import boot_id
 
 #: Timeouts for connecting or acquiring a lock, and for one statement.
 CONNECT_TIMEOUT_S = 5
 STATEMENT_TIMEOUT_S = 10
-
-_CONFIG_KEY = "database-address"
 
 
 def sqlite_path(address: str) -> Path | None:
@@ -113,23 +110,9 @@ def _create_sqlite_engine(path: Path) -> Engine:
 
 
 def _create_postgresql_engine(address: str) -> Engine:
-    try:
-        import psycopg
-        from psycopg.conninfo import conninfo_to_dict
-    except ImportError as error:
-        raise ConfigError(describe_missing_extra("postgresql"), key=_CONFIG_KEY) from error
-    defaults = {
-        "connect_timeout": CONNECT_TIMEOUT_S,
-        "tcp_user_timeout": STATEMENT_TIMEOUT_S * 1000,
-        "application_name": "mtaq",
-    }
-    try:
-        parameters: dict[str, Any] = defaults | conninfo_to_dict(address)
-    except psycopg.ProgrammingError:
-        # The driver's message contains the address, including the password.
-        raise ConfigError(
-            "invalid address; expected postgresql://user:password@host:port/database", key=_CONFIG_KEY
-        ) from None
+    parameters = {"tcp_user_timeout": STATEMENT_TIMEOUT_S * 1000} | parse_postgresql_address(address)
+    import psycopg
+
     engine = create_engine(
         "postgresql+psycopg://",
         # Disable prepared statements: a connection pooler may run each transaction on a different backend.

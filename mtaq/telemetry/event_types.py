@@ -457,6 +457,13 @@ CLUSTER_MISMATCH = Event(
     "Another process uses the same queues but a different rule database or message store; `mismatch` says which.",
     "peer_node role mismatch",
 )
+CLUSTER_LOST = Event(
+    "cluster.lost", ERROR, "PostgreSQL is unavailable; the local journal and the last share of limits apply.", "reason"
+)
+CLUSTER_RESTORED = Event("cluster.restored", INFO, "PostgreSQL has recovered, and state is shared again.", "")
+CLUSTER_STATEMENT_FAILED = Event(
+    "cluster.statement_failed", ERROR, "PostgreSQL rejected a statement. Each kind of error is logged once.", "reason"
+)
 CERTIFICATE_RENEWED = Event(
     "certificate.renewed", INFO, "A changed certificate or key was reloaded for new sessions.", "file"
 )

@@ -1,0 +1,1 @@
+"""State that several hosts share through PostgreSQL, so that they behave as one relay."""
