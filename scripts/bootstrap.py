@@ -31,6 +31,8 @@ TEST_PACKAGES = {
     "freeradius": ["freeradius"],
     "jq": ["jq"],
     "postgresql": ["postgres", "/usr/lib/postgresql/*/bin/postgres"],
+    "pgbouncer": ["pgbouncer"],
+    "iproute2": ["ip"],
     "curl": ["curl"],
     "msmtp": ["msmtp"],
     "openssl": ["openssl"],

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -72,6 +73,7 @@ class Mail:
         content: Dots removed.
         secure: It came by TLS.
         client_ip: Where it came from.
+        accepted_at: By the monotonic clock.
     """
 
     connection: int
@@ -79,6 +81,7 @@ class Mail:
     content: bytes
     secure: bool
     client_ip: str
+    accepted_at: float = field(default_factory=time.monotonic, compare=False)
 
 
 class FakeMx:

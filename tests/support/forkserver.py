@@ -42,6 +42,7 @@ _STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "TZ", "LD_", "MALLOC_", "OPENSSL_
 _UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "uid", "gid", "gids")
 _SUPERVISOR_COMMANDS = {"run", "receive", "deliver"}
 _PR_SET_CHILD_SUBREAPER = 36
+_CLONE_NEWNET = 0x40000000
 _MAX_FDS = 250
 
 _popen: Any = subprocess.Popen
@@ -63,6 +64,7 @@ class Request:
     umask: int
     file_limit: tuple[int, int]
     blocked_signals: set[int]
+    network_namespace: str
     settle_queues: bool
 
 
@@ -105,6 +107,7 @@ class Client:
             umask=_read_umask() if call["umask"] < 0 else call["umask"],
             file_limit=resource.getrlimit(resource.RLIMIT_NOFILE),
             blocked_signals=set(signal.pthread_sigmask(signal.SIG_BLOCK, ())),
+            network_namespace=f"/proc/{threading.get_native_id()}/ns/net",
             settle_queues=self.settle_queues,
         )
         with self._lock:
@@ -225,6 +228,7 @@ def _run(request: Request, fds: list[int], pid_pipe: int) -> NoReturn:
         if request.process_group >= 0:
             os.setpgid(0, request.process_group)
         resource.setrlimit(resource.RLIMIT_NOFILE, request.file_limit)
+        _join_network(request.network_namespace)
         os.write(pid_pipe, b"%d" % os.getpid())
         _install_fds(dict(zip(request.fds, fds, strict=True)))
         _apply(request)
@@ -244,6 +248,14 @@ def _run(request: Request, fds: list[int], pid_pipe: int) -> NoReturn:
             sys.stderr.flush()
             sys.stdout.flush()
         os._exit(status)
+
+
+def _join_network(path: str) -> None:
+    """Move to the network namespace at *path*, unless this process is already in it."""
+    with contextlib.suppress(PermissionError):  # a caller that cannot be inspected has no privileges to switch
+        if os.readlink(path) != os.readlink("/proc/self/ns/net"):
+            with open(path, "rb") as namespace:
+                assert _libc.setns(namespace.fileno(), _CLONE_NEWNET) == 0
 
 
 def _install_fds(fds: Mapping[int, int]) -> None:
