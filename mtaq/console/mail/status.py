@@ -64,7 +64,9 @@ _HOLD_LABELS = {
     "full": "busy site",
     "warm-up": "warm-up cap",
     "storage": "message store unavailable",
+    "database": "database unavailable",
 }
+_RETRYABLE_CAUSES = ("full", "storage", "database")
 _OUTCOMES: Any = STATES
 
 
@@ -144,7 +146,7 @@ def _list_actions(row: sqlite3.Row, status: Status, has_archive: bool, inbox: st
     is_local = status == "awaiting_script" and not is_in_inbox(row["queue"], inbox)
     is_cancellable = row["state"] == WAITING and status != "cancelling" and not is_local
     applies: dict[MessageAction, object] = {
-        "retry": has_id and (status == "deferred" or (status == "held" and row["cause"] in ("full", "storage"))),
+        "retry": has_id and (status == "deferred" or (status == "held" and row["cause"] in _RETRYABLE_CAUSES)),
         "cancel": is_cancellable or (has_id and status == "dead_letter"),
         "resend": has_id and (status == "dead_letter" or is_archived or (has_result and row["keeps_content"])),
         "suppress": "@" in row["recipient"] and status != "suppressed",

@@ -40,7 +40,7 @@ class MessageRow(ResponseModel):
     """The group that `status` belongs to."""
     status: Status
     hold_reason: str | None
-    """Why a `held` message is waiting: `pause`, `throttle`, `full`, `warm-up` or `storage`."""
+    """Why a `held` message is waiting: `pause`, `throttle`, `full`, `warm-up`, `storage` or `database`."""
     updated_at: datetime
     """When the status last changed."""
     next_attempt_at: datetime | None

@@ -38,6 +38,7 @@ _HOLD_LABELS = {
     "warm-up": "Warm-up",
     "scheduled": "Scheduled",
     "storage": "Message store",
+    "database": "Database",
 }
 _EMPTY_COUNTS = TimeSeriesCounters(SITE_COUNTERS, ((60, 60), (144, 600)))
 

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
+from typing import Literal, get_args
 
 from mtaq.model.times import format_time, parse_time
 
 #: ``throttle``: rate-limited. ``full``: a slow site's ready queue is full, or file descriptors ran out. ``pause``:
 #: paused by an operator or flood pattern. ``warm-up``: the daily cap is reached. ``storage``: the message store is
-#: unavailable.
-ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage"]
-PARKING_REASONS: tuple[ParkingReason, ...] = ("throttle", "full", "pause", "warm-up", "storage")
+#: unavailable. ``database``: the cluster's database is unavailable.
+ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage", "database"]
+PARKING_REASONS: tuple[ParkingReason, ...] = get_args(ParkingReason)
 
 UNTIL_HEADER = "parked-until"
 REASON_HEADER = "parked-reason"
@@ -58,6 +58,7 @@ class Postponed(Exception):
         site: The destination site, if known.
         source: The source IP, if known.
         route: The name of the route on which the message is paused, if any.
+        headers: Further AMQP headers for the parked copy.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Postponed(Exception):
         site: str = "",
         source: str | None = None,
         route: str | None = None,
+        headers: Headers | None = None,
     ) -> None:
         super().__init__(f"{reason}, {wait_s:.1f} s")
         self.wait_s = wait_s
@@ -77,6 +79,7 @@ class Postponed(Exception):
         self.site = site
         self.source = source
         self.route = route
+        self.headers = headers or {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +123,7 @@ def build_parking_headers(
 ) -> dict[str, str | int | bool]:
     """Return the headers for parking a message until *until*; *previous* is its last parking state."""
     headers: dict[str, str | int | bool] = {
+        **postponed.headers,
         UNTIL_HEADER: format_time(until),
         REASON_HEADER: postponed.reason,
         SITE_HEADER: postponed.site[:_MAX_SITE_CHARS],

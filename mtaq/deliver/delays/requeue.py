@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import orjson
 
-from mtaq.deliver.delays.parking import PARKING_REASONS, REASON_HEADER, SITE_HEADER, SOURCE_HEADER
+from mtaq.deliver.delays.parking import PARKING_REASONS, REASON_HEADER, SITE_HEADER, SOURCE_HEADER, ParkingReason
 from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScannedMessage, copy_for_republish
 from mtaq.smtp.grammar import parse_mailbox
@@ -24,7 +24,7 @@ REQUEUE_HEADER = "forward"
 #: Headers added to unselected messages that a scan has to republish.
 REPUBLISH_HEADERS = {REDELIVERED_HEADER: True}
 
-DelayReason = Literal["throttle", "full", "pause", "warm-up", "storage", "retry", "scheduled", "other"]
+DelayReason = Literal[ParkingReason, "retry", "scheduled", "other"]
 DELAY_REASONS: tuple[DelayReason, ...] = (*PARKING_REASONS, "retry", "scheduled", "other")
 """Why mail is waiting. ``scheduled``: delayed by its sender. ``other``: it was claimed by another process."""
 
