@@ -319,6 +319,7 @@ async def test_while_the_broker_is_away_the_message_waits(
 
 def sync_steps(address: str, names: dict[str, str]) -> Iterator[str]:
     """A plain script: fails once on each message, then passes it on."""
+    forwarded = 0
     with plain.connect(address) as queues:
         for message in queues.consume(names["inbox"], tries=2, dead=names["dead"], pauses_s=[0.1]):
             with message:
@@ -326,7 +327,8 @@ def sync_steps(address: str, names: dict[str, str]) -> Iterator[str]:
                 if message.tries == 0:
                     raise ValueError
                 queues.publish(names["outbox"], message)
-                if message["number"] == 1:
+                forwarded += 1
+                if forwarded == 2:
                     queues.stop()
 
 
@@ -336,8 +338,8 @@ async def test_the_synchronous_twin_does_the_same(address: str, names: dict[str,
         for number in range(2):
             await put(broker, names["inbox"], inbox_json(number=number))
         steps = await asyncio.to_thread(list, sync_steps(address, names))
-        assert steps == ["0 try 0", "1 try 0", "0 try 1", "1 try 1"]
-        assert [orjson.loads(m.body)["number"] for m in await take(broker, names["outbox"], 2)] == [0, 1]
+        assert sorted(steps) == ["0 try 0", "0 try 1", "1 try 0", "1 try 1"]  # retries can overtake each other
+        assert sorted(orjson.loads(m.body)["number"] for m in await take(broker, names["outbox"], 2)) == [0, 1]
 
 
 async def lines_of(process: asyncio.subprocess.Process, count: int) -> list[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -30,6 +31,22 @@ UNIT_S = 2.0**-23
 DAY_S = 86400.0
 
 
+class FlyingClock:
+    """97 days pass in a second, but only during a trip, and at most *max_trip_s* however busy the machine is."""
+
+    def __init__(self, max_trip_s: float) -> None:
+        self._max_trip_s = max_trip_s
+        self._trip_began = (START, math.inf)
+
+    def start_trip(self) -> None:
+        self._trip_began = (self(), asyncio.get_running_loop().time())
+
+    def __call__(self) -> datetime:
+        time, loop_time = self._trip_began
+        elapsed_s = max(0.0, asyncio.get_running_loop().time() - loop_time) / UNIT_S
+        return time + timedelta(seconds=min(elapsed_s, self._max_trip_s))
+
+
 class Hurried:
     """Queues in which time flies; counts what is published to the outbox.
 
@@ -38,7 +55,8 @@ class Hurried:
         lose_confirms: So many publishes are stored, and said not to be.
     """
 
-    def __init__(self, broker: Broker, outbox: str) -> None:
+    def __init__(self, broker: Broker, outbox: str, clock: FlyingClock) -> None:
+        self._clock = clock
         self.delays_s: list[float] = []
         self.lose_confirms = 0
         self._broker = broker
@@ -48,6 +66,7 @@ class Hurried:
         """Publish, with a delay that is as much shorter as time flies."""
         if queue == self._outbox:
             self.delays_s.append(delay_s)
+            self._clock.start_trip()
         await self._broker.publish(queue, parcel, timeout_s=timeout_s, delay_s=delay_s * UNIT_S)
         if self.lose_confirms:
             self.lose_confirms -= 1
@@ -56,16 +75,6 @@ class Hurried:
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> Consumer:
         """Consume."""
         return self._broker.consume(queue, prefetch=prefetch, on_message=on_message)
-
-
-class FlyingClock:
-    """97 days pass in a second."""
-
-    def __init__(self) -> None:
-        self._began = asyncio.get_running_loop().time()
-
-    def __call__(self) -> datetime:
-        return START + timedelta(seconds=(asyncio.get_running_loop().time() - self._began) / UNIT_S)
 
 
 @pytest.fixture(params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
@@ -86,7 +95,8 @@ async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirm
     outbox, success = fresh_name("outbox"), fresh_name("success")
     names = type(NAMES)(ehlo_name=NAMES.ehlo_name, outbox=outbox, dead="dead", success=success)
     await broker.declare([QueueSpec(name=outbox, ladder=True), QueueSpec(name=success)])
-    queues, clock = Hurried(broker, outbox), FlyingClock()
+    clock = FlyingClock(max_trip_s=(120 if isinstance(broker, RabbitMQBroker) else 400) * DAY_S)
+    queues = Hurried(broker, outbox, clock)
     queues.lose_confirms = lost_confirms
     journal = Journal(tmp_path / "journal")
     await journal.start()
@@ -111,8 +121,7 @@ async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirm
         assert len(mx.mail) == 1
     assert sent_at >= due_at
     assert arrived.empty()
-    # A busy machine takes a second for every 97 days.
-    assert queues.delays_s[0] == pytest.approx(365 * DAY_S, abs=DAY_S * 180)
+    assert queues.delays_s[0] == pytest.approx(365 * DAY_S, abs=DAY_S)
     if isinstance(broker, RabbitMQBroker) and not lost_confirms:
         assert len(queues.delays_s) >= 2, "the longest trip is 97 days"
         assert all(later < earlier for earlier, later in zip(queues.delays_s, queues.delays_s[1:], strict=False))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -9,12 +10,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from playwright.sync_api import Browser, ConsoleMessage, Page, ViewportSize, sync_playwright
+from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Error, Page, ViewportSize, sync_playwright
 
 from tests.support.instance import ROOT
 from tests.support.patience import PATIENCE_S
 
 AXE = ROOT / ".venv" / "peers" / "node_modules" / "axe-core" / "axe.min.js"
+
+_CLOSE_TIMEOUT_S = 15.0
 
 WIDE: ViewportSize = {"width": 1440, "height": 900}
 PHONE: ViewportSize = {"width": 390, "height": 844}
@@ -63,7 +66,15 @@ def reader(
         yield page
         assert not complaints, complaints
     finally:
-        context.close()
+        _close_context(context, page)
+
+
+def _close_context(context: BrowserContext, page: Page) -> None:
+    """Close *context*. Chromium sometimes never answers, and ``close`` has no timeout; the browser's own close has."""
+    with contextlib.suppress(Error):
+        page.goto("about:blank")  # ends a navigation or event stream that is still running
+    with contextlib.suppress(TimeoutError):
+        context._sync(asyncio.wait_for(context._impl_obj.close(reason=None), _CLOSE_TIMEOUT_S))
 
 
 def barriers(page: Page, **choice: object) -> list[dict[str, Any]]:

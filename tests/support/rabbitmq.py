@@ -244,7 +244,7 @@ class RabbitNode:
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_CONF_ENV_FILE": str(self.directory / "rabbitmq-env.conf"),
             "RABBITMQ_CONFIG_FILE": str(self.directory / "rabbitmq"),
-            "RABBITMQ_ADVANCED_CONFIG_FILE": str(self.directory / "advanced"),
+            "RABBITMQ_ADVANCED_CONFIG_FILE": str(self.directory / "advanced.config"),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self.directory / "enabled_plugins"),
             "RABBITMQ_MNESIA_BASE": str(self.directory / "mnesia"),
             "RABBITMQ_LOG_BASE": str(self.directory / "log"),
@@ -296,6 +296,8 @@ def _write_cookie(directory: Path) -> None:
 def _write_settings(directory: Path, ports: dict[str, int], more: str) -> None:
     (directory / "rabbitmq-env.conf").touch()
     (directory / "enabled_plugins").write_text("[].\n")
+    # A message that expires while the node is booting finds no route yet. By default it is retried after 3 minutes.
+    (directory / "advanced.config").write_text("[{rabbit, [{dead_letter_worker_publisher_confirm_timeout, 20000}]}].\n")
     (directory / "rabbitmq.conf").write_text(
         f"listeners.tcp.1 = 127.0.0.1:{ports['amqp']}\n"
         "disk_free_limit.absolute = 1MB\n"
