@@ -36,7 +36,7 @@ async def requeue_dead(
         BrokerUnavailable: The connection was lost. Messages moved before that stay moved.
     """
     if source == outbox or is_outbox_subqueue(source, outbox):
-        raise BadMessage("that is the outbox itself; see mtaq flush")
+        raise BadMessage("cannot requeue from the outbox; to retry deferred mail, use mtaq flush")
     destinations = [outbox]
     selected = 0
 

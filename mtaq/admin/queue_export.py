@@ -83,7 +83,7 @@ def parse_export_line(text: bytes) -> ExportedMessage:
     try:
         line = json.loads(text)
         if not _MESSAGE_PROPERTIES.isdisjoint(line.keys()):
-            raise BadMessage("a plain message, not a line of mtaq queue export; use mtaq inject")
+            raise BadMessage("this line is a plain message, not output of mtaq queue export; use mtaq inject")
         stored = {name: base64.b64decode(data, validate=True) for name, data in line.get("stored", {}).items()}
         body = base64.b64decode(line["body-base64"]) if "body-base64" in line else line["body"].encode()
         headers, priority = line.get("headers", {}), line.get("priority", 0)

@@ -29,9 +29,9 @@ MAX_SCANNED = 20_000
 #: Total size of the messages held in memory at once.
 MAX_BATCH_BYTES = 32_000_000
 
-_STILL_QUEUED = "it is still queued. To retry a deferred message now, use `mtaq flush --id`"
+_STILL_QUEUED = "the message is still queued. To retry a deferred message now, use `mtaq flush --id`"
 _CONTENT_GONE = (
-    "its content is gone. Content is kept only in archive queues and in results with `keepmime`, "
+    "the content is gone. Content is kept only in archive queues and in results with `keepmime`, "
     "until they are consumed"
 )
 #: Properties that describe the original delivery and must not carry over.
@@ -92,7 +92,7 @@ async def resend_messages(
             results.append(ResendResult(id, injection.message_id, note))
     not_found = _CONTENT_GONE
     if truncated:
-        not_found = f"it is not among the first {MAX_SCANNED:,} messages of {' or '.join(truncated)}"
+        not_found = f"the message is not among the first {MAX_SCANNED:,} messages of {' or '.join(truncated)}"
     return [*results, *(ResendResult(id, note=reason or not_found) for id, reason in pending.items())]
 
 
@@ -148,9 +148,9 @@ async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> 
         raise BadMessage(_CONTENT_GONE)
     smarthost = properties.get("smarthost")
     if isinstance(smarthost, dict) and smarthost.get("password") is not None:
-        raise BadMessage("it used a per-message smarthost password, which is not kept in results")
+        raise BadMessage("the message had its own smarthost password, which is not kept in results")
     if properties.get("dkim"):
-        raise BadMessage("it used a per-message DKIM key, which is not kept in results")
+        raise BadMessage("the message had its own DKIM key, which is not kept in results")
     if is_stored(properties):
         await _check_stored_content(properties["key"], settings)
     message = {name: value for name, value in properties.items() if name not in _STALE_PROPERTIES}
@@ -160,11 +160,11 @@ async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> 
 async def _check_stored_content(key: Any, settings: Settings) -> None:
     store = open_message_store(settings.storage)
     if store is None:
-        raise BadMessage("its content is in a message store, but storage-address is not set")
+        raise BadMessage("the content is in a message store, but storage-address is not set")
     try:
         await store.check(parse_key(key))
     except (ContentLost, ValueError) as error:
-        raise BadMessage("its content is no longer in the message store") from error
+        raise BadMessage("the content is no longer in the message store") from error
     except StoreUnavailable as error:
         raise BadMessage("the message store is unavailable") from error
     finally:

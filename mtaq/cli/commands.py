@@ -42,17 +42,20 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         "reload": CliCommand("mtaq.cli.instance", "reload the configuration of the running instance"),
     },
     "Monitoring and queues": {
-        "status": CliCommand("mtaq.cli.instance", "show whether mtaq is ready, and any problems; exit status 0 or 69"),
+        "status": CliCommand(
+            "mtaq.cli.instance", "show whether mtaq is ready and list any problems; exits with 69 if it is not ready"
+        ),
         "doctor": CliCommand(
             "mtaq.cli.checks.doctor",
             "diagnose this installation and suggest fixes; exits with 1 if a check fails",
         ),
         "health": CliCommand(
-            "mtaq.cli.instance", "check that the running instance is ready; exit status 0 or 69 (requires metrics-port)"
+            "mtaq.cli.instance",
+            "check that the running instance is ready (requires metrics-port); exits with 69 if it is not",
         ),
         "show": CliCommand("mtaq.cli.show", "show current queues, destination sites and connections"),
         "trace": CliCommand(
-            "mtaq.cli.trace.command", "show the full history of a message; exit status 1 if it is not found"
+            "mtaq.cli.trace.command", "show the full history of a message; exits with 1 if it is not found"
         ),
         "tail": CliCommand("mtaq.cli.trace.tail", "follow message events live, optionally filtered"),
         "queue": CliCommand("mtaq.cli.queue.command", "list, inspect, move, purge, export and import queued messages"),
@@ -73,7 +76,7 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         "sink": CliCommand("mtaq.sink.main", "run a test SMTP server that accepts all mail and can simulate failures"),
         "check-auth": CliCommand(
             "mtaq.cli.checks.auth",
-            "test an SMTP AUTH login; exit status 0 accepted, 77 rejected, 75 backend unavailable",
+            "test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down",
         ),
         "check-domain": CliCommand(
             "mtaq.cli.checks.domain",
@@ -88,13 +91,13 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
         **{name: _RULE_COMMANDS.pop(name) for name in ("source", "pool", "warm-up", "throttle", "pause")},
         "resume": CliCommand(
             "mtaq.cli.rules.resume",
-            "resume paused delivery, by pause ID or conditions; exit status 1 if no pause matches",
+            "resume paused delivery, by pause ID or conditions; exits with 1 if no pause matches",
         ),
         "suppress": CliCommand("mtaq.cli.rules.suppress", "manage the suppression list"),
         **_RULE_COMMANDS,
     },
     "Help": {
-        "help": CliCommand("mtaq.cli.help", "show this list, or help for a command: mtaq help pool add"),
+        "help": CliCommand("mtaq.cli.help", "list all commands, or show help for one, as in `mtaq help pool add`"),
         "completion": CliCommand("mtaq.cli.help", "print a completion script for bash, zsh or fish"),
         "version": CliCommand("mtaq.cli.version", "print the version of mtaq, Python and the event loop"),
     },

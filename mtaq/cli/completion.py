@@ -59,12 +59,12 @@ def _collect_candidates(
 
 
 def render_bash() -> str:
-    """Return the script for bash."""
+    """Return the completion script for bash."""
     return _BASH_SCRIPT.replace("CASES\n", _render_cases(lambda candidate: candidate.text, "found='{}'"))
 
 
 def render_zsh() -> str:
-    """Return the script for zsh."""
+    """Return the completion script for zsh."""
 
     def format_candidate(candidate: CompletionCandidate) -> str:
         return _shell_quote(
@@ -77,7 +77,7 @@ def render_zsh() -> str:
 
 
 def render_fish() -> str:
-    """Return the script for fish."""
+    """Return the completion script for fish."""
     lines = []
     for prefix, candidates in candidates_by_prefix().items():
         joined = " ".join(

@@ -20,13 +20,13 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser = subparsers.add_parser("config", help="check, show and document the configuration")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     _add_settings_command(
-        commands, "check", _check, "validate the configuration and report all errors; exit status 78 if there are any"
+        commands, "check", _check, "validate the configuration and report all errors; exits with 78 if there are any"
     )
     _add_settings_command(
         commands, "show", _show, "print the effective values and where each came from; passwords are masked"
     )
     _add_static_command(commands, "example", _example, "print a configuration file with every key")
-    _add_static_command(commands, "docs", _print_docs, "print the reference of all keys")
+    _add_static_command(commands, "docs", _print_docs, "print the reference for all configuration keys")
 
 
 CommandHandler = Callable[[argparse.Namespace], int]

@@ -106,7 +106,7 @@ def update_database(
 
 
 def missing_config_warning(settings: Settings) -> str | None:
-    """Return a warning if no setting was given: a change would then go to the default database, probably by mistake."""
+    """Return a warning if there is no configuration, since a change would then go to the default database."""
     if settings.raw_values:
         return None
     return f"no configuration was found, so this changes {settings.process.data_directory}; specify one with --config"
@@ -228,7 +228,7 @@ def print_rows(rows: Sequence[Row], *, as_json: bool, empty_text: str) -> None:
 
 
 def print_removed(removed: Sequence[str], missing: Sequence[str], *, action: str, as_json: bool) -> int:
-    """Print the removed and the missing items, and return the exit status."""
+    """Print which items were removed and which were not found, and return the exit status."""
     if as_json:
         print(json.dumps({action: removed, "missing": missing}, indent=2))
     else:

@@ -48,7 +48,7 @@ def _write_file(path: Path, text: str) -> None:
 
 
 def main() -> None:
-    """Run both steps."""
+    """Create the console user and import the old volume."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data_directory", type=Path)
     parser.add_argument("old_volume", type=Path)

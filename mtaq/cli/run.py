@@ -171,7 +171,7 @@ def become_user(name: str | None) -> None:
         os.setgid(user.pw_gid)
         os.setuid(user.pw_uid)
     except OSError as error:
-        raise OSError(error.errno, f"cannot become user {name}: {error.strerror}") from error
+        raise OSError(error.errno, f"cannot switch to user {name}: {error.strerror}") from error
 
 
 def check_certificates(settings: Settings) -> None:

@@ -128,7 +128,7 @@ class Queues:
             BrokerError: A name is invalid, or the broker user may not declare queues.
         """
         if not all(isinstance(name, str) and name for name in queues):
-            raise ValueError("declare() takes non-empty queue names")
+            raise ValueError("declare() requires non-empty queue names")
         # The same arguments as a relay's defaults, so that it does not matter which of the two starts first.
         specs = [
             QueueSpec(name=name, ladder=name == "outbox", dead_letter_to=None if name == dead else dead)

@@ -96,7 +96,7 @@ def hook(text: str) -> HookTarget:
     """Parse a hook URL."""
     scheme, slashes, rest = text.partition("://")
     if not slashes or scheme not in _PARSERS:
-        raise ValueError(f"not a hook; {_EXPECTED_HOOK}")
+        raise ValueError(f"not a hook URL; {_EXPECTED_HOOK}")
     return _PARSERS[scheme](text, rest)
 
 
@@ -154,7 +154,9 @@ def hook_timeout(text: str) -> float:
     """Parse a hook timeout, which must not exceed the SMTP client timeout."""
     timeout_s = fractional_seconds(text)
     if timeout_s > MAX_TIMEOUT_S:
-        raise ValueError(f"{text!r} is longer than clients wait; expected at most {MAX_TIMEOUT_S} seconds")
+        raise ValueError(
+            f"{text!r} is longer than SMTP clients wait for a reply; expected at most {MAX_TIMEOUT_S} seconds"
+        )
     return timeout_s
 
 

@@ -154,8 +154,8 @@ class ReceiveOptions:
             "network unencrypted.")
     smtp_auth_failures: int = option(
         integer(1, 1_000_000), "5", reload=True,
-        doc="Failed logins within 10 minutes after which a client IP gets `421 4.7.0` for that username. If the "
-            "credentials all differed, the IP is blocked for 10 minutes.")
+        doc="Number of failed logins within 10 minutes after which a client IP gets `421 4.7.0` for that username. "
+            "If every attempt used different credentials, the IP is blocked for 10 minutes.")
     smtp_auth_required: bool = option(
         boolean, "false", per_port=True, reload=True, rfc="RFC 6409 §4.3",
         doc="Require authentication for all mail, even to local addresses; other clients get `530 5.7.0` at MAIL. "
@@ -182,12 +182,12 @@ class ReceiveOptions:
             "`message-id` apply only to trusted clients.")
     smtp_sender_domain: DomainRequirement = option(
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
-        doc="Check on the envelope sender's domain. `any` accepts everything; `qualified` requires a domain "
+        doc="How to validate the envelope sender's domain. `any` accepts everything; `qualified` requires a domain "
             "(except for `postmaster`); `resolvable` requires MX, A or AAAA records (`550 5.1.8`, or `451 4.4.3` "
             "on a DNS failure).")
     smtp_recipient_domain: DomainRequirement = option(
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
-        doc="Like `smtp-sender-domain`, for recipient domains (`550 5.1.2`).")
+        doc="How to validate recipient domains, as for `smtp-sender-domain`. Invalid ones get `550 5.1.2`.")
     smtp_probe_senders: tuple[Address, ...] = option(
         envelope_senders, "", unit="addresses, `;`", reload=True, example="double-bounce@relay.example.com",
         doc="Envelope senders used for address verification probes: RCPT is answered normally, but DATA gets `554 "
@@ -258,8 +258,8 @@ class ReceiveOptions:
         doc="This server's identifier in Authentication-Results. Incoming headers with this identifier or any "
             "port's `smtp-hostname` are removed, so servers that relay to each other need different names.")
     spamassassin_host: str = option(
-        host, "localhost", reload=True, doc="Host of SpamAssassin's spamd, for the `spam` check.")
-    spamassassin_port: int = option(port, "783", reload=True, doc="Port of spamd.")
+        host, "localhost", reload=True, doc="Host running SpamAssassin's spamd, used for the `spam` check.")
+    spamassassin_port: int = option(port, "783", reload=True, doc="Port of SpamAssassin's spamd.")
     rspamd_address: str | None = option(
         optional(service_url), "", reload=True, secret=mask_hooks, example="http://localhost:11333",
         doc="`http(s)://host:port` of Rspamd's normal worker. When set, the `spam` check uses Rspamd instead of spamd.")

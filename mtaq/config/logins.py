@@ -148,7 +148,7 @@ def _parse_hardcoded(_scheme: str, rest: str) -> HardcodedAuthConfig:
         if not user or not colon or not password or ":" in password:
             raise ValueError("expected hardcoded://user:password,user2:password2 (encode , as %2C and : as %3A)")
         if _percent_decode(user) in passwords:
-            raise ValueError("a user is given twice; expected one password per user")
+            raise ValueError("a user is listed twice; expected one password per user")
         passwords[_percent_decode(user)] = _percent_decode(password)
     return HardcodedAuthConfig(tuple(passwords.items()))
 
@@ -241,7 +241,7 @@ def _percent_decode(text: str) -> str:
     except UnicodeDecodeError:
         raise ValueError("invalid percent-encoded text; expected UTF-8") from None
     if _find_control(decoded):
-        raise ValueError("contains control characters; expected plain text")
+        raise ValueError("the value contains control characters; expected plain text")
     return decoded
 
 

@@ -55,7 +55,7 @@ def envelope_senders(text: str) -> tuple[Address, ...]:
     senders = []
     for item in split_list(text, ";"):
         if item == "<>":
-            raise ValueError("'<>' would match every bounce, not just probes; expected addresses")
+            raise ValueError("'<>' would match every bounce, not just probes; expected email addresses")
         senders.append(mailbox(item))
     return tuple(dict.fromkeys(senders))
 

@@ -251,7 +251,9 @@ def _parse_assignment(
     elif port_text is not None and port is None:
         problems.error("expected a port from 1 to 65535 after @", source=source, line=line, key=display_name)
     elif not text.isprintable():
-        problems.error("contains control characters; expected plain text", source=source, line=line, key=display_name)
+        problems.error(
+            "the value contains control characters; expected plain text", source=source, line=line, key=display_name
+        )
     else:
         _warn_if_deprecated(key, raw_key, display_name, source, line, problems)
         yield Assignment(key, port, text, source, line)

@@ -75,7 +75,7 @@ def _is_loopback(name: str) -> bool:
 def tenant(text: str) -> str:
     """Validate a Microsoft Entra tenant ID or domain."""
     if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9.-]{0,252}", text):
-        raise ValueError(f"{text!r} is not a tenant; expected its ID, or a domain like example.onmicrosoft.com")
+        raise ValueError(f"{text!r} is not a valid tenant; expected an ID or a domain like example.onmicrosoft.com")
     return text
 
 
@@ -152,11 +152,11 @@ class LoginSettings:
         if self.password is not None:
             raise LoginError("password", "both a password and OAuth2 are set; expected only one of them")
         if self.allow_plaintext_auth:
-            raise LoginError("allow-plaintext-auth", "OAuth2 requires verified TLS; expected no plaintext AUTH")
+            raise LoginError("allow-plaintext-auth", "OAuth2 requires verified TLS; remove this setting")
         if self.oauth2_token_file is None:
             return self._resolve_grant(self.username, oauth2_keys[0], prefix)
         if len(oauth2_keys) > 1:
-            raise LoginError(oauth2_keys[0], f"a token file is set; expected no {prefix}{oauth2_keys[0]}")
+            raise LoginError(oauth2_keys[0], f"cannot be combined with a token file; remove {prefix}{oauth2_keys[0]}")
         return OAuth2Login(user=self.username, token_file=self.oauth2_token_file)
 
     def _resolve_grant(self, user: str, setting: str, prefix: str) -> OAuth2Login:

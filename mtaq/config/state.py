@@ -20,7 +20,7 @@ def database_address(text: str) -> str:
         ValueError: The URL is invalid. It is not echoed, since it may contain a password.
     """
     if not text.isprintable() or " " in text:
-        raise ValueError(f"contains a space or control character; {_EXPECTED}")
+        raise ValueError(f"the URL contains a space or control character; {_EXPECTED}")
     try:
         parts = urlsplit(text)
     except ValueError:

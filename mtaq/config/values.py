@@ -115,7 +115,7 @@ def optional(parser: Callable[[str], T]) -> Callable[[str], T | None]:
 def credential(text: str) -> str:
     """Validate a username or password, rejecting control characters."""
     if not text.isprintable():
-        raise ValueError("contains control characters; expected plain text")
+        raise ValueError("the value contains control characters; expected plain text")
     return text
 
 

@@ -1,4 +1,4 @@
-"""Reject oversized request bodies with 413, from ``Content-Length`` and while reading."""
+"""Reject oversized request bodies with 413, checking both ``Content-Length`` and the bytes actually read."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ _match_ip_with_port = re.compile(r"\[(.+)\](?::[0-9]+)?|([0-9.]+):[0-9]+").fullm
 
 
 def public_path(request: HTTPConnection, path: str) -> str:
-    """Return *path*, which starts with a slash, below the sub-path of ``www-url``."""
+    """Prefix *path*, which starts with a slash, with the sub-path of ``www-url``."""
     return f"{request.scope.get(_BASE_PATH, '')}{path}"
 
 
@@ -75,7 +75,7 @@ class ProxyMiddleware:
         self._base_path = urlsplit(options.www_url or "").path
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on, without the sub-path and with the client's address."""
+        """Strip the sub-path, restore the client's address, and pass the request on."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return

@@ -72,7 +72,9 @@ class ContentLoader:
             assert key is not None
             if message.content:
                 if key.size_bytes is None:
-                    raise BadMessage("mime-header: not allowed with a key that mtaq did not create; use headers")
+                    raise BadMessage(
+                        "mime-header: allowed only with content that mtaq stored itself; use headers instead"
+                    )
                 await (self._check_once(self._store, key) if key.copies > 1 else self._store.check(key))
                 return replace(message, stored=self._store.body(key))
             header, key = await self._store.read_header(key)

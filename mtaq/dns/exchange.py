@@ -205,7 +205,7 @@ async def _parse_response(data: bytes, query: dns.message.QueryMessage) -> dns.m
     """
     if sum(_HEADER.unpack_from(data)[3:]) > MAX_RECORDS:
         if _parse(data, query, question_only=True) is not None:
-            raise InvalidDnsResponse("too many records")
+            raise InvalidDnsResponse("the DNS response has too many records")
         return None
     if len(data) <= EDNS_PAYLOAD:
         return _parse(data, query)

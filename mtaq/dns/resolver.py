@@ -136,7 +136,7 @@ class Resolver:
         if self._hosts.addresses(domain):
             return Resolved((MxHost(0, domain),))
         if answer.status is DnsStatus.FAILED:
-            raise answer.to_error(f"MX of {domain}")
+            raise answer.to_error(f"MX lookup for {domain}")
         if answer.status is DnsStatus.NO_NAME:
             raise NoSuchDomain(f"{domain} does not exist")
         await self.addresses(domain)
@@ -182,7 +182,7 @@ class Resolver:
             return Resolved(_sort_ipv6_first(ips), all(answer.secure for answer in answers))
         for answer in answers:
             if answer.status is DnsStatus.FAILED:
-                raise answer.to_error(f"addresses of {host}")
+                raise answer.to_error(f"address lookup for {host}")
         raise NoSuchDomain(f"{host} has no address")
 
     async def reverse(self, ip: str) -> str | None:

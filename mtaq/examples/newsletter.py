@@ -99,7 +99,9 @@ class Mailing:
                 self._dotted_numbers.setdefault(name, (line, cell))
             if name in self._comma_columns and name in self._dotted_numbers:
                 line, cell = self._dotted_numbers[name]
-                raise TableError(line, f"{name}: {cell} is ambiguous among decimal commas; write {cell},00")
+                raise TableError(
+                    line, f"{name}: {cell} is ambiguous in a column that uses decimal commas; write {cell},00"
+                )
 
 
 def _normalize(name: str) -> str:

@@ -43,7 +43,7 @@ def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
         HookFailure: *changes* is not an object.
     """
     if not isinstance(changes, dict):
-        raise HookFailure("changes is not an object")
+        raise HookFailure("the changes property is not an object")
     return {name: value for name, value in {**original, **changes}.items() if value is not None or name not in changes}
 
 
@@ -103,7 +103,7 @@ def _validate_recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool
 def _validate_address(text: Any, name: str, smtputf8: bool) -> str:
     """Validate an address. U-label domains are allowed without SMTPUTF8, since the JSON stores them that way."""
     if not isinstance(text, str):
-        raise HookFailure(f"{name}: an address is not a string")
+        raise HookFailure(f"{name}: each address must be a string")
     try:
         address = parse_mailbox(text, strict=False, smtputf8=True)
     except ValueError as error:
@@ -132,7 +132,7 @@ def _select_content_properties(changed: Mapping[str, Any], original: Mapping[str
     if set(new) <= set(HEADER_PROPERTIES):
         return _build_stored_content_properties(new, original["key"])
     if not set(new) <= set(CONTENT_PROPERTIES):
-        raise HookFailure("key is read-only: set mime to replace the content")
+        raise HookFailure("the key property is read-only: set mime to replace the content")
     if len(new) > 1:
         raise HookFailure("both mime and mime-base64 were changed: set only one of them")
     try:

@@ -80,7 +80,7 @@ def _resolve_action(fields: Mapping[str, Any], response: HookResponse) -> Action
         raise HookFailure("action must be accept, reject, defer or drop")
     allowed = {"accept": _ACTIONS, "reject": ("reject", "defer"), "drop": ("drop",)}[response.verdict]
     if action not in allowed:
-        raise HookFailure(f"the status means {response.verdict}, but the response's action is {action}")
+        raise HookFailure(f"the response's status means {response.verdict}, but its action is {action}")
     valid_action: Action = action
     return valid_action
 
@@ -130,7 +130,7 @@ def _expect_unchanged(fields: Mapping[str, Any], action: Action) -> None:
 def sanitize_reply_text(text: Any) -> str:
     """Reduce *text* to one line of printable ASCII that fits in a reply (RFC 5321 §4.2)."""
     if not isinstance(text, str):
-        raise HookFailure("the text is not a string")
+        raise HookFailure("the reply text is not a string")
     line = " ".join(text[: 2 * MAX_TEXT_LENGTH].split())
     return re.sub(r"[^ -~]", "?", line)[:MAX_TEXT_LENGTH]
 
@@ -142,9 +142,9 @@ def _extract_changed_message(
     if message is None and changes is None:
         return None
     if point not in CONTENT_POINTS:
-        raise HookFailure(f"there is no message to change at {point}")
+        raise HookFailure(f"the message cannot be changed at the {point} stage")
     if message is not None and changes is not None:
-        raise HookFailure("message and changes are mutually exclusive")
+        raise HookFailure("the message and changes properties are mutually exclusive")
     if changes is not None:
         message = apply_changes(data, changes)
     return validate_message(message, data)

@@ -59,4 +59,4 @@ async def parse_http_response(response: HttpResponse) -> HookResponse:
         return HookResponse(
             "reject", await decode_response(response.body) if media_type == "application/json" else None
         )
-    raise HookFailure(f"HTTP status {response.status}")
+    raise HookFailure(f"the hook returned HTTP status {response.status}")

@@ -228,7 +228,7 @@ class _Parser:
             name += self._next().text
         self._expect("=")
         if not name:
-            raise AuthresSyntaxError("a name is missing")
+            raise AuthresSyntaxError("a method or property name is missing")
         return name.lower()
 
     def _parse_value(self, description: str, *, allowed_kinds: tuple[str, ...] = ("run", ".", "=")) -> str:

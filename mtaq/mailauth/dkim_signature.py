@@ -168,10 +168,10 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
         raise TagError("unknown query method (q=)")
     body_hash = base64_tag(tags, "bh")
     if len(body_hash) != _SHA256_BYTES:
-        raise TagError("bh= is not a SHA-256 hash")
+        raise TagError("the body hash (bh=) is not a SHA-256 hash")
     signed_at_s, expires_at_s = number_tag(tags, "t", _TIME_DIGITS), number_tag(tags, "x", _TIME_DIGITS)
     if signed_at_s is not None and expires_at_s is not None and expires_at_s <= signed_at_s:
-        raise TagError("x= is not later than t=")
+        raise TagError("the expiry (x=) is not later than the signing time (t=)")
     return Signature(
         signature_id=signature_id,
         value=base64_tag(tags, "b"),
@@ -200,7 +200,7 @@ def parse_dkim_signature(tags: Mapping[str, str], signature_id: SignatureId) -> 
         VerificationError: The algorithm is obsolete, or the From header is not signed.
     """
     if required_tag(tags, "v") != "1":
-        raise TagError("v= is not 1")
+        raise TagError("unsupported signature version: v= is not 1")
     signature = parse_signature(tags, signature_id)
     if "i" not in tags:
         return signature

@@ -202,7 +202,7 @@ def _reject_disguised_address(tokens: list[_Token]) -> None:
             break
         previous = text
     if disguised:
-        raise _Malformed("a display name in the From header poses as an address")
+        raise _Malformed("a display name in the From header looks like an address")
 
 
 def _iter_domains(tokens: list[_Token]) -> Iterator[str]:

@@ -124,7 +124,7 @@ def _parse(text: str) -> SpfRecord:
             _add_modifier(modifiers, modifier[1].lower(), modifier[2])
         non_ip_terms += modifier is not None or directives[-1].mechanism not in ("ip4", "ip6")
         if non_ip_terms > MAX_NON_IP_TERMS:
-            raise SpfSyntaxError(f"more than {MAX_NON_IP_TERMS} terms other than ip4 and ip6")
+            raise SpfSyntaxError(f"the SPF record has more than {MAX_NON_IP_TERMS} terms other than ip4 and ip6")
     return SpfRecord(tuple(directives), modifiers.get("redirect"), modifiers.get("exp"))
 
 

@@ -70,7 +70,7 @@ class _Converter:
         """Yield the converted entity in chunks."""
         self._part_count += 1
         if depth > MAX_DEPTH or self._part_count > MAX_PARTS:
-            raise ConversionError("the MIME parts are too many or nested too deeply")
+            raise ConversionError("the message has too many MIME parts, or they are nested too deeply")
         entity = parse_entity(self._content, start, end)
         media_type = entity.media_type
         if media_type.startswith("multipart/") and entity.encoding in IDENTITY_ENCODINGS:
@@ -123,7 +123,7 @@ class _Converter:
             raise ConversionError("the MIME boundaries are ambiguous")
         body = self._content[entity.body_start : entity.end]
         if media_type in _PROTECTED_TYPES and not (_is_data_safe(body) and (body.isascii() or not self._seven_bit)):
-            raise ConversionError(f"it contains non-ASCII {media_type} content, which must not be modified")
+            raise ConversionError(f"the message contains non-ASCII {media_type} content, which must not be modified")
         yield from self._convert_children(boundaries, entity, boundary, depth)
 
     def _convert_children(self, boundaries: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:

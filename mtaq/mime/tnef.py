@@ -80,7 +80,7 @@ class _GuardedBytes(bytes):
     def __getitem__(self, key: Any) -> Any:
         self.reads += 1
         if self.reads > _MAX_READS or (isinstance(key, slice) and key.start is not None and key.start >= len(self)):
-            raise ValueError("no such property")
+            raise ValueError("the TNEF data is truncated or has too many properties")
         return super().__getitem__(key)
 
 

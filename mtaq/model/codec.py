@@ -78,7 +78,9 @@ def decode_content(properties: Mapping[str, Any]) -> bytes:
     text = properties.get("mime")
     if text is not None:
         if isinstance(text, dict):
-            raise BadMessage("mime: an object is not rendered until delivery; use mtaq render to preview it")
+            raise BadMessage(
+                "mime: this is a template, which is rendered only at delivery; preview it with mtaq render"
+            )
         if not isinstance(text, str):
             raise BadMessage(f"mime: expected a string, not {describe_json_type(text)}")
         return text.encode()

@@ -227,7 +227,7 @@ class Table:
         cell_count = len(cells)
         if cell_count > len(names) and (self._all_columns or any(cells[len(names) :])):
             raise ValueError(
-                f"{cell_count} columns; expected at most {len(names)}: "
+                f"the line has {cell_count} columns; expected at most {len(names)}: "
                 f"{','.join(names)} (a cell with commas needs quotes)"
             )
         if self._column_indexes:
@@ -305,7 +305,7 @@ class Table:
 
     def _split(self, text: str) -> list[str]:
         if len(text) >= MAX_LINE_LENGTH:
-            raise ValueError(f"longer than {MAX_LINE_LENGTH} characters")
+            raise ValueError(f"the line is longer than {MAX_LINE_LENGTH} characters")
         if self._separator is None:
             if _find_separator(text) is None:
                 return _split_cells(text, ",")

@@ -152,7 +152,7 @@ class TcpStream(asyncio.Protocol):
         if self._buffer:
             raise ConnectionAbortedError(errno.ECONNABORTED, "the peer sent plaintext after its reply to STARTTLS")
         if self._at_eof:
-            raise ConnectionResetError(errno.ECONNRESET, "the peer closed before the TLS handshake")
+            raise ConnectionResetError(errno.ECONNRESET, "the peer closed the connection before the TLS handshake")
         try:
             transport = await asyncio.get_running_loop().start_tls(
                 self._transport,
@@ -166,7 +166,7 @@ class TcpStream(asyncio.Protocol):
         except Exception as error:  # the loops raise ValueError for a bad name and RuntimeError for a closed transport
             raise OSError(errno.EPROTO, f"TLS handshake: {error}") from error
         if transport is None:
-            raise ConnectionResetError(errno.ECONNRESET, "the peer closed during the TLS handshake")
+            raise ConnectionResetError(errno.ECONNRESET, "the peer closed the connection during the TLS handshake")
         self._transport = transport
         transport.set_write_buffer_limits(high=WRITE_LIMIT)
 
@@ -205,7 +205,9 @@ class TcpStream(asyncio.Protocol):
                 exc if isinstance(exc, OSError) else ConnectionResetError(errno.ECONNRESET, _describe_error(exc))
             )
         elif self._error is None and self._writing_paused:
-            self._error = ConnectionResetError(errno.ECONNRESET, "the peer closed before everything was sent")
+            self._error = ConnectionResetError(
+                errno.ECONNRESET, "the peer closed the connection before everything was sent"
+            )
         self._at_eof = True
         self._wake_all()
 
@@ -238,7 +240,7 @@ async def connect(address: str, port: int, *, source: str | None = None) -> TcpS
 
     Raises:
         SourceUnusable: *source* cannot be bound.
-        OSError: The connection failed, or *source* is in a different address family.
+        OSError: The connection failed, or *source* is in a the address family differs.
     """
     loop = asyncio.get_running_loop()
     sock = _create_socket(address, source)
@@ -273,7 +275,7 @@ async def connect_by_name(host: str, port: int) -> TcpStream:
 def _create_socket(address: str, source: str | None) -> socket.socket:
     family = _family(address)
     if source is not None and _family(source) != family:
-        raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: different address family")
+        raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: the address family differs")
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)

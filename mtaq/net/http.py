@@ -143,7 +143,7 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
         elif isinstance(event, h11.EndOfMessage) and head is not None:
             return HttpResponse(head.status_code, _merge_headers(head), bytes(body))
         elif interim == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
-            raise BadResponse("no final HTTP response")
+            raise BadResponse("the server sent no final HTTP response")
         else:
             interim += 1
 

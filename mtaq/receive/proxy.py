@@ -109,13 +109,13 @@ def _parse_v1_length(data: bytearray) -> int | None:
     if end:
         return end
     if len(data) >= V1_MAX_BYTES:
-        raise MalformedHeader(f"no line ending within {V1_MAX_BYTES} bytes")
+        raise MalformedHeader(f"the PROXY header has no line ending within {V1_MAX_BYTES} bytes")
     return None
 
 
 def _parse_v2_length(data: bytearray) -> int | None:
     if len(data) > 12 and data[12] not in (_LOCAL, _PROXY):
-        raise MalformedHeader(f"unknown version and command {data[12]:#04x}")
+        raise MalformedHeader(f"unknown PROXY version and command {data[12]:#04x}")
     if len(data) < V2_FIXED_BYTES:
         return None
     payload_bytes = int.from_bytes(data[14:16], "big")
@@ -132,7 +132,7 @@ def _parse_header(header: bytes) -> ProxyHeader:
 def _parse_v1_header(line: bytes) -> ProxyHeader:
     match = _match_v1(line)
     if match is None:
-        raise MalformedHeader("malformed version 1 header")
+        raise MalformedHeader("malformed PROXY version 1 header")
     if match[1]:  # the rest of an UNKNOWN line must be ignored
         return ProxyHeader()
     family = IPv4Address if match[2] == b"TCP4" else IPv6Address

@@ -74,16 +74,16 @@ def parse_spool_file(content: bytes, *, extract: bool, strict: bool = True) -> S
         InvalidSpoolFile: The message is invalid or has no recipients.
     """
     if not _begins_with_field(content):
-        raise InvalidSpoolFile("does not begin with a header field")
+        raise InvalidSpoolFile("the file does not begin with a header field")
     if b"\0" in content:
-        raise InvalidSpoolFile("contains a NUL byte")
+        raise InvalidSpoolFile("the file contains a NUL byte")
     if has_long_header_line(content):
-        raise InvalidSpoolFile(f"has a header line longer than {MAX_HEADER_LINE_BYTES} bytes")
+        raise InvalidSpoolFile(f"the message has a header line longer than {MAX_HEADER_LINE_BYTES} bytes")
     if header_end(content, MAX_HEADER_BYTES + 1) > MAX_HEADER_BYTES:
         raise InvalidSpoolFile(f"the header section is longer than {MAX_HEADER_BYTES} bytes")
     headers = list(iter_fields(content))
     if len(headers) >= MAX_FIELDS:
-        raise InvalidSpoolFile(f"has {MAX_FIELDS} or more headers")
+        raise InvalidSpoolFile(f"the message has {MAX_FIELDS} or more headers")
     recipients = _parse_recipients(headers, strict=strict)
     envelope = _find_sender(headers, extract=extract, strict=strict)
     return SpooledContent(envelope, recipients, edit_headers(content, {"remove": "Bcc"}))
@@ -93,7 +93,7 @@ def _parse_recipients(headers: Iterable[Field], *, strict: bool) -> tuple[Addres
     try:
         mailboxes = recipients_from_headers(headers)
         if len(mailboxes) >= MAX_ADDRESSES:
-            raise InvalidSpoolFile(f"has {MAX_ADDRESSES} or more recipients")
+            raise InvalidSpoolFile(f"the message has {MAX_ADDRESSES} or more recipients")
         recipients = [parse_mailbox(text, strict=strict, smtputf8=True) for text in mailboxes]
     except ValueError as error:
         raise InvalidSpoolFile(f"invalid recipient address: {error}") from error

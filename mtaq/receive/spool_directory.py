@@ -175,10 +175,10 @@ class SpoolDirectory:
         try:
             fd = os.open(claimed.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         except PermissionError as error:
-            raise InvalidSpoolFile(f"cannot be read: {error.strerror}") from error
+            raise InvalidSpoolFile(f"the file cannot be read: {error.strerror}") from error
         except OSError as error:
             if error.errno in (errno.ELOOP, errno.ENXIO):
-                raise InvalidSpoolFile("is not a regular file") from error
+                raise InvalidSpoolFile("the path is not a regular file") from error
             raise
         try:
             before = os.fstat(fd)
@@ -197,9 +197,9 @@ class SpoolDirectory:
 
     def _read_content(self, fd: int, file_stat: os.stat_result) -> bytes:
         if not stat.S_ISREG(file_stat.st_mode):
-            raise InvalidSpoolFile("is not a regular file")
+            raise InvalidSpoolFile("the path is not a regular file")
         if file_stat.st_size > self._max_bytes:
-            raise InvalidSpoolFile(f"is larger than {self._max_bytes} bytes")
+            raise InvalidSpoolFile(f"the file is larger than {self._max_bytes} bytes")
         converter, blocks, remaining_bytes = LineEndingConverter(), [], self._max_bytes + 1
         while remaining_bytes > 0 and (block := os.read(fd, min(BLOCK_BYTES, remaining_bytes))):
             remaining_bytes -= len(block)
@@ -209,9 +209,9 @@ class SpoolDirectory:
             blocks.append(b"\r\n")
         content = b"".join(blocks)
         if not content.strip(b"\r\n"):
-            raise InvalidSpoolFile("is empty")
+            raise InvalidSpoolFile("the file is empty")
         if len(content) > self._max_bytes:
-            raise InvalidSpoolFile(f"is larger than {self._max_bytes} bytes with CRLF line endings")
+            raise InvalidSpoolFile(f"the file is larger than {self._max_bytes} bytes with CRLF line endings")
         return content
 
     def finish(self, claimed: SpoolFile) -> None:

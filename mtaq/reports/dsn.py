@@ -61,7 +61,7 @@ def parse_dsn(status: ReportPart, parts: Sequence[ReportPart], *, allow_no_recip
     ]
     properties: dict[str, Any] = _parse_fields(field_groups[0], _MESSAGE_FIELDS) if field_groups else {}
     if not recipients and not (allow_no_recipients and properties):
-        raise NotAReport("delivery status has no recipients")
+        raise NotAReport("the delivery status report has no recipients")
     properties["recipients"] = recipients
     if len(data) > MAX_GROUPS_BYTES or len(field_groups) == MAX_GROUPS:
         properties["truncated"] = True

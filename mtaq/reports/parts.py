@@ -70,4 +70,4 @@ def walk_parts(content: bytes) -> Iterator[ReportPart]:
             raise NotAReport("parts are nested too deeply")
         stack += [(*span, depth + 1) for span in reversed(children)]
     if stack:
-        raise NotAReport("too many parts")
+        raise NotAReport("the report has too many parts")

@@ -146,7 +146,7 @@ def _is_candidate(part: ReportPart) -> bool:
 
 def _parse_attachment(part: ReportPart, budget: UnpackBudget) -> Report:
     if part.media_type in _MACHINE_READABLE:
-        raise NotAReport("this part already failed to parse")
+        raise NotAReport("this MIME part has already failed to parse")
     chunks: Any = decompress(part.decode_body(), budget)
     head = next(chunks, b"")
     return (parse_tlsrpt if head.lstrip(_WHITESPACE_AND_BOM).startswith(b"{") else parse_aggregate)(

@@ -47,7 +47,7 @@ class UnpackBudget:
         """
         self._remaining_bytes -= len(chunk)
         if self._remaining_bytes < 0:
-            raise NotAReport("too large after decompression")
+            raise NotAReport("the report is too large after decompression")
         return chunk
 
 

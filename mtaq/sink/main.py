@@ -68,7 +68,7 @@ def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
         metavar="LINE",
         action="append",
         default=[],
-        help="one script line, applied after any script files; may be repeated",
+        help="a single rule or setting, applied after any --script files; may be repeated",
     )
     add(
         "--texts",
@@ -80,8 +80,19 @@ def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
     add("--reply", metavar="STAGE=ANSWER", action="append", default=[], help="short for --rule 'STAGE: ANSWER'")
     add("--drop", metavar="STAGE", action="append", default=[], help="short for --rule 'STAGE: drop'")
     add("--delay", metavar="STAGE=SECONDS", action="append", default=[], help="short for --rule 'STAGE: wait SECONDS'")
-    add("--percent", metavar="N", type=float, default=100.0, help="apply faults to N percent of matches; default: 100")
-    add("--seed", metavar="N", type=int, help="choose those matches at random with this seed, instead of evenly")
+    add(
+        "--percent",
+        metavar="N",
+        type=float,
+        default=100.0,
+        help="apply each fault to N percent of its matches; default: 100",
+    )
+    add(
+        "--seed",
+        metavar="N",
+        type=int,
+        help="with --percent, pick matches at random using this seed, instead of evenly",
+    )
 
 
 def _sink(args: argparse.Namespace) -> int:

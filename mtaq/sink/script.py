@@ -282,7 +282,7 @@ def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
 def _make_flag_modifier(name: str) -> Callable[[str], dict[str, Any]]:
     def parse(text: str) -> dict[str, Any]:
         if text:
-            raise ValueError(f"{text!r}: expected no value")
+            raise ValueError(f"{text!r}: this modifier takes no value")
         return {name: True}
 
     return parse

@@ -170,7 +170,7 @@ class ClientSession:
             LocalProtocolError: The session is not ``ready``, or the transaction has not been prepared for this server.
         """
         if not self.ready:
-            raise LocalProtocolError("a transaction cannot begin now")
+            raise LocalProtocolError("the session is not ready for a new transaction")
         if transaction.prepare_for_peer is not None:
             raise LocalProtocolError("the message must be prepared for this server before the transaction begins")
         self._transaction = transaction

@@ -229,7 +229,7 @@ def a_label_domain(domain: str) -> str:
     try:
         return idna.encode(domain).decode("ascii")
     except UnicodeError as error:
-        raise ValueError("the domain has no ASCII form") from error
+        raise ValueError("the domain cannot be converted to ASCII") from error
 
 
 def parse_address_literal(text: str) -> str:

@@ -102,7 +102,7 @@ class ServerExchange:
         """
         match = _match_client_first(client_first)
         if match is None:
-            raise ValueError("not a client-first-message")
+            raise ValueError("malformed SCRAM client-first-message")
         self._gs2_header, flag, authzid, self._bare_first, name, self._nonce = match.groups()
         if flag.startswith(b"p"):
             raise ChannelBindingRequired("channel binding is not offered")
@@ -131,7 +131,7 @@ class ServerExchange:
         """
         match = _match_client_final(client_final)
         if match is None:
-            raise ValueError("not a client-final-message")
+            raise ValueError("malformed SCRAM client-final-message")
         without_proof, binding, nonce, proof = match.groups()
         bound = _b64decode(binding) == self._gs2_header and nonce == self._nonce
         return self._verify_proof(self._auth_message + without_proof, _b64decode(proof)) if bound else None

@@ -172,7 +172,7 @@ class ServerSession:
         """
         event, accepted = self.pending_event, answer.code < 400
         if event is None:
-            raise LocalProtocolError("no event is pending")
+            raise LocalProtocolError("there is no pending event to answer")
         if answer.code == 421:
             self.reject(answer)
         elif self._auth is not None:

@@ -48,7 +48,7 @@ class ReplyRule(Rule):
 
     def _validate(self) -> None:
         if self.reply == ReplyPattern():
-            raise ValueError("every reply would match; expected a code, a status or a text")
+            raise ValueError("the rule would match every reply; expected a code, a status or a text pattern")
 
 
 R = TypeVar("R", bound=ReplyRule)
@@ -123,5 +123,5 @@ def build_reply_test(rule_type: str) -> RuleTestCommand:
         "code": argument("--code", "CODE", parse_count, "the reply code"),
         "status": argument("--status", "STATUS", None, "the enhanced status code"),
     }
-    words = "list the patterns that match a reply (the first one applies); exit status 1 if none matches"
+    words = "list the patterns that match a reply (the first one applies); exits with 1 if none matches"
     return RuleTestCommand(words, "", arguments | path_arguments(needs_domain=False), run)

@@ -105,8 +105,8 @@ def reason_field() -> Any:
 def expiry_field(flags: str = "--expires --for") -> Any:
     """Declare the ``expires_at`` field."""
     return cli_field(
-        flags, "WHEN", parse_future_time, "expiry, as a duration (seconds, 10m, 2h, 1d) or a UTC time; default: never",
-        default=None,
+        flags, "WHEN", parse_future_time,
+        "when the rule expires: a duration (seconds, 10m, 2h, 1d) or a UTC time; default: never", default=None,
     )  # fmt: skip
 
 
@@ -125,7 +125,13 @@ def sender_filter_field() -> Any:
 
 def position_field() -> Any:
     """Declare the ``position`` field. Rules are evaluated in ascending order."""
-    return cli_field("--position", "N", parse_count, "evaluation order, lowest first; default: 100", cli_default=100)
+    return cli_field(
+        "--position",
+        "N",
+        parse_count,
+        "the rule's position; lower numbers are evaluated first; default: 100",
+        cli_default=100,
+    )
 
 
 def properties_field() -> Any:

@@ -146,7 +146,7 @@ def _enforce_limits(connection: Connection, rule_type: RuleType) -> None:
     manual_count = select(func.count()).select_from(table).where(*_build_type_filter(rule_type), ~table.c.automatic)
     if rule_type.is_bounded and connection.execute(manual_count).scalar_one() > MAX_RULES:
         label = rule_type.name.replace("_", " ")
-        raise TooManyRules(f"more than {MAX_RULES} {label}; remove some, or use wildcards")
+        raise TooManyRules(f"there would be more than {MAX_RULES} {label}; remove some, or use wildcards")
     automatic = select(list(table.primary_key)[-1]).where(*_build_type_filter(rule_type), table.c.automatic)
     surplus = automatic.order_by(table.c.expires_at.desc()).offset(MAX_AUTOMATIC_RULES)
     _remove(connection, rule_type, connection.execute(surplus).scalars().all())

@@ -228,7 +228,7 @@ def _get_string(item: Mapping[str, Any], key: str, location: str) -> str:
 def _load_attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch | None) -> bytes:
     if key := _get_string(item, "key", location):
         if fetch is None:
-            raise BadMessage(f"{location}.key: there is no message store")
+            raise BadMessage(f"{location}.key: no message store is configured")
         return fetch(key)
     if item.get("text") is not None:
         return _get_string(item, "text", location).encode("utf-8", "replace")

@@ -144,7 +144,7 @@ class ExpressionParser:
             except (ZeroDivisionError, OverflowError) as error:
                 raise BadMessage(str(error)) from error
             if abs(computed) > 10**30:
-                raise BadMessage("the result is too large")
+                raise BadMessage("the result of the expression is too large")
             return int(computed) if computed == int(computed) else computed
 
         return evaluate

@@ -31,7 +31,7 @@ def format_number(
         return ""
     digits = to_decimal_text(text)
     if digits is None:
-        raise BadMessage("number_format: not a number")
+        raise BadMessage("number_format: the value is not a number")
     if decimals is None:
         return text
     number = Decimal(digits).quantize(Decimal(10) ** -min(max(to_int(decimals), 0), 20), context=_ROUNDING_CONTEXT)

@@ -248,7 +248,7 @@ class Template:
 
 
 def _explain_not_iterable(value: Any) -> str:
-    return f"data has no {value.name}" if isinstance(value, Undefined) else "expected an array"
+    return f"the template data has no {value.name}" if isinstance(value, Undefined) else "expected an array"
 
 
 def _combine_writers(writers: list[Writer]) -> Writer:

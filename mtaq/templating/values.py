@@ -94,7 +94,7 @@ def to_text(value: Any) -> str:
     if isinstance(value, float):  # no exponent or rounding noise: 3 * 19.99 is 59.97
         return f"{value:.10f}".rstrip("0").rstrip(".")
     if isinstance(value, Undefined):
-        raise BadMessage(f"data has no {value.name}")
+        raise BadMessage(f"the template data has no {value.name}")
     raise BadMessage("cannot print an array or object: select a member, or use {foreach}")
 
 
@@ -147,7 +147,7 @@ def compare(left: Any, right: Any, *, is_ordering: bool = False) -> int:
         text, other = (left, right) if numbers[0] is None else (right, left)
         is_number = numbers != (None, None) and _to_comparable(other) != ""
         if is_ordering and is_number and isinstance(text, str) and not isinstance(text, Literal):
-            raise BadMessage(f"a text is used as a number: {text[:40]!r}")
+            raise BadMessage(f"cannot compare text with a number: {text[:40]!r}")
         left, right = _to_comparable(left), _to_comparable(right)
     return int(left > right) - int(left < right)
 

@@ -30,7 +30,7 @@ _ADDRESS_PARTS = (
 )
 
 _CONNECTION = (
-    Property("local-ip", TEXT, "The IP address that the client connected to: mtaq's or the proxy's.", True),
+    Property("local-ip", TEXT, "The IP address that the client connected to; behind a proxy, the proxy's.", True),
     Property("local-port", PROXIED_PORT, "The port the client connected to.", True),
     Property("remote-ip", TEXT, "The client's IP address; IPv4-mapped IPv6 addresses are written as IPv4.", True),
     Property("remote-port", PROXIED_PORT, "The client's port.", True),
@@ -87,7 +87,7 @@ CONTENT = (
 )
 STORED_HEADER = (
     Property("mime-header", TEXT, "With `key`: the headers to send instead of the stored ones."),
-    Property("mime-header-base64", BASE64, "The `mime-header` headers in base64, if they are not valid UTF-8."),
+    Property("mime-header-base64", BASE64, "Like `mime-header`, but in base64, for headers that are not valid UTF-8."),
 )
 
 _ATTACHMENT = (
@@ -111,8 +111,8 @@ EXTRACTED = (
     Property("envelope", OBJECT, "The parts of the envelope sender address.", properties=_ADDRESS_PARTS),
     Property("recipient", OBJECT, "The parts of the recipient address.", properties=_ADDRESS_PARTS),
     Property("text", TEXT, "The text bodies, concatenated; requires `smtp-parse: full` or `parse-full`."),
-    Property("html", TEXT, "The HTML bodies, concatenated and not sanitized; same requirement as `text`."),
-    Property("attachments", OBJECTS, "All other MIME parts; same requirement as `text`.", properties=_ATTACHMENT),
+    Property("html", TEXT, "The HTML bodies, concatenated and not sanitized; requires full parsing."),
+    Property("attachments", OBJECTS, "All other MIME parts; requires full parsing.", properties=_ATTACHMENT),
     Property("truncated", BOOLEAN, "True if text, parts or nesting levels were omitted because of size limits."),
 )
 
@@ -135,7 +135,7 @@ _CHECK = (
     Property("spf", _AUTH_RESULT, "The SPF result for the client IP and envelope sender (RFC 8601 §2.7.2)."),
     Property("smtp.mailfrom", TEXT, "SPF: the envelope sender; empty for the null sender."),
     Property("smtp.helo", TEXT, "SPF: the client's EHLO or HELO name."),
-    Property("explanation", TEXT, "SPF: an explanation; after a `fail`, the domain's own if it publishes one."),
+    Property("explanation", TEXT, "SPF: why this result was reached; for a `fail`, the domain's own text, if any."),
     Property("helo-spf", _AUTH_RESULT, "SPF: the separate result for the EHLO or HELO name."),
     Property(
         "dkim", _AUTH_RESULT, "The result for one DKIM signature (RFC 8601 §2.7.1); `none` if the message is unsigned."
@@ -160,7 +160,7 @@ _CHECK = (
     ),
     Property("arc", _AUTH_RESULT, "The result of ARC chain validation (RFC 8617)."),
     Property("instances", COUNT, "ARC: the number of ARC sets."),
-    Property("oldest-pass", COUNT, "ARC: the oldest set after which the message was not modified."),
+    Property("oldest-pass", COUNT, "ARC: the oldest set from which all message signatures still verify."),
     Property("sealers", TEXTS, "ARC: the sealing domains (`d=`), oldest first."),
     Property("iprev", _AUTH_RESULT, "The forward-confirmed reverse DNS result for the client IP (RFC 8601 §2.7.3)."),
     Property("policy.iprev", TEXT, "iprev: the client IP."),
@@ -214,7 +214,7 @@ INBOX: tuple[Property, ...] = (
     *CONTENT,
     *STORED_HEADER,
     *_RECEIVED,
-    Property("extracted", OBJECT, "The parsed message, to the extent set by `smtp-parse`.", properties=EXTRACTED),
+    Property("extracted", OBJECT, "The parsed message; `smtp-parse` sets how much is parsed.", properties=EXTRACTED),
     Property("refused", OBJECT, "Details of the permanent rejection; only in `rabbitmq-refused`.", properties=_REFUSED),
 )
 """A received message. Unless it was rejected, it can be published to the outbox unchanged."""

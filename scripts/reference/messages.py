@@ -205,7 +205,10 @@ def _format_type(value_schema: Any) -> str:
 
 def _format_single_type(type_name: str, value_schema: Any) -> str:
     if type_name == "array":
-        return f"array of {_format_type(value_schema['items'])}s"
+        items = value_schema["items"]
+        if "enum" in items:
+            return f"array of {_format_type(items)}"
+        return "array of " + " or ".join(f"{name}s" for name in _format_type(items).split(" or "))
     if "pattern" in value_schema and "[0-9]{2}:[0-9]{2}" in value_schema["pattern"]:
         return "time"
     return {"integer": "number", "boolean": "true or false", "null": "`null`"}.get(type_name, type_name)

@@ -142,7 +142,9 @@ _DELIVERY_OPTIONS = (
         {"type": "array", "items": COUNT, "minItems": 1},
         "Seconds to wait after each temporary failure; the last value repeats. Overrides `retry-interval`.",
     ),
-    Property("priority", COUNT, "The queue priority with which the SMTP server and `mtaq.client` publish the message."),
+    Property(
+        "priority", COUNT, "The message's queue priority, applied when the SMTP server or `mtaq.client` publishes it."
+    ),
     Property("security", string_enum(get_args(Security)), "The required TLS level; overrides `delivery-security`."),
     Property(
         "smarthost",
@@ -173,13 +175,17 @@ _DELIVERY_OPTIONS = (
     Property(
         "idempotency-key",
         {"type": "string", "minLength": 1, "maxLength": 1000},
-        "Further messages with the same key and recipient are not sent within `idempotency-ttl`.",
+        "Suppresses further messages with the same key and recipient for `idempotency-ttl`.",
     ),
     Property("idempotency-scope", TEXT, "Namespace of `idempotency-key`. The HTTP API sets one for each token."),
 )
 
 _MANAGED_BY_MTAQ = (
-    Property("connection", OBJECT, "From the inbox: `local-ip` marks `ips` as mapped, and `trusted` allows signing."),
+    Property(
+        "connection",
+        OBJECT,
+        "Copied from the inbox message; used for source IP mapping (`local-ip`) and DKIM signing (`trusted`).",
+    ),
     Property("seen", ANY_TIME, "When delivery first picked up the message; set by mtaq."),
     Property("results", OBJECTS, "The delivery attempts so far; set by mtaq.", properties=ATTEMPT),
 )

@@ -18,10 +18,10 @@ _HEAD = """\
 <!-- Written by scripts/standards; do not edit. -->
 # Standards
 
-What mtaq does where a standard leaves a choice, and where it departs from one.
+This page describes the choices that mtaq makes where a standard allows them, and where it deviates.
 
 The tests in `tests/conformance/` also run the test cases of other projects.
-`tests/conformance/departures.json` lists each case that mtaq answers in another way, with the reason.
+`tests/conformance/departures.json` lists each case in which mtaq's result differs, with the reason.
 
 | followed | RFC |
 |---|---|

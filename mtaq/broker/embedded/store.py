@@ -223,7 +223,7 @@ class QueueStore:
             if queue is None:
                 results[index] = UnconfirmedPublish(f"queue {publish.queue} does not exist; declare it first")
             elif publish.delay_s > 0 and not queue[1]:
-                results[index] = UnconfirmedPublish(f"queue {publish.queue} was declared without delays")
+                results[index] = UnconfirmedPublish(f"queue {publish.queue} has no delay queues")
             elif (error := budget.allocate(len(publish.body) + len(publish.properties))) is not None:
                 results[index] = error
             else:

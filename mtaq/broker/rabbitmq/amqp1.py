@@ -55,7 +55,7 @@ def decode(body: bytes) -> dict[int, Any]:
     try:
         while offset < len(body):
             if body[offset] != 0:
-                raise BadFrame("expected a described type")
+                raise BadFrame("invalid AMQP 1.0 frame: expected a described type")
             descriptor, offset = _decode(body, offset + 1)
             values[descriptor], offset = _decode(body, offset)
     except (ValueError, LookupError, TypeError, RecursionError) as error:
@@ -105,12 +105,12 @@ def _decode(data: bytes, offset: int, code: int | None = None) -> tuple[Any, int
     end = offset + width + int.from_bytes(data[offset : offset + width], "big")
     offset += width
     if end > len(data):
-        raise ValueError("value extends past the end of the frame")
+        raise ValueError("an AMQP value extends past the end of the frame")
     if size_class < 0xC:
         return (data[offset:end] if subtype == 0 else data[offset:end].decode()), end
     count, offset = int.from_bytes(data[offset : offset + width], "big"), offset + width
     if count > len(data):
-        raise ValueError("item count exceeds the frame size")
+        raise ValueError("an AMQP item count exceeds the frame size")
     item_code = None
     if size_class >= 0xE:
         item_code, offset = data[offset], offset + 1

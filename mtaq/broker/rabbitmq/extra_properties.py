@@ -82,7 +82,7 @@ def _survives_round_trip(name: bytes, value: bytes) -> bool:
 def _iter_properties(payload: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the flag and raw value of each property in a content header."""
     if len(payload) < _CONTENT_HEADER.size:
-        raise ValueError("not AMQP properties: too short")
+        raise ValueError("invalid AMQP properties: the data is too short")
     flags, offset = _CONTENT_HEADER.unpack_from(payload)[3], _CONTENT_HEADER.size
     for flag in _FLAGS:
         if not flags & flag:
@@ -93,11 +93,11 @@ def _iter_properties(payload: bytes) -> Iterator[tuple[int, bytes]]:
         elif not size:
             size = 1 + int.from_bytes(payload[offset : offset + 1], "big")
         if offset + size > len(payload):
-            raise ValueError("not AMQP properties: truncated")
+            raise ValueError("invalid AMQP properties: the data is truncated")
         yield flag, payload[offset : offset + size]
         offset += size
     if offset != len(payload):
-        raise ValueError("not AMQP properties: trailing data")
+        raise ValueError("invalid AMQP properties: trailing data")
 
 
 def _encode_table(headers: Mapping[bytes, bytes]) -> bytes:

@@ -258,10 +258,10 @@ def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:
         size = _VALUE_SIZES.get(type_code)
         if size is None:
             if type_code not in _LENGTH_PREFIXED_TYPES or offset + 5 > len(table):
-                raise ValueError(f"not an AMQP table: unknown type {type_code!r}")
+                raise ValueError(f"invalid AMQP table: unknown type {type_code!r}")
             size = _LONG.size + _LONG.unpack_from(table, offset + 1)[0]
         if offset + 1 + size > len(table):
-            raise ValueError("not an AMQP table: truncated")
+            raise ValueError("invalid AMQP table: the data is truncated")
         yield name, table[offset : offset + 1 + size]
         offset += 1 + size
 

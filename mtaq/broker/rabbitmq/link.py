@@ -50,7 +50,7 @@ def translate_errors(action: str) -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:
-        raise BrokerUnavailable(f"{action}: {str(error) or 'the broker does not answer'}") from error
+        raise BrokerUnavailable(f"{action}: {str(error) or 'the broker is not responding'}") from error
     except CONNECTION_EXCEPTIONS as error:
         raise BrokerUnavailable(f"{action}: {str(error) or type(error).__name__}") from error
     except asyncio.CancelledError as error:

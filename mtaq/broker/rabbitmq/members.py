@@ -112,7 +112,7 @@ class _ManagementSession:
         header = b"AMQP" + bytes((protocol, 1, 0, 0))
         self._writer.write(header)
         if await self._reader.readexactly(len(header)) != header:
-            raise BadFrame("unexpected protocol header")
+            raise BadFrame("the broker sent an unexpected protocol header")
 
     def _send(self, performative: int, *fields: object, payload: bytes = b"") -> None:
         self._writer.write(encode_frame(encode_described(performative, list(fields)) + payload))

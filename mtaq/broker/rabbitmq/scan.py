@@ -154,7 +154,7 @@ class QueueScanner:
             name = rung_name(request.queue, number)
             depth = await self._topology.depth(name)
             if depth is None:
-                raise UnconfirmedPublish(f"queue {request.queue} was declared without delays")
+                raise UnconfirmedPublish(f"queue {request.queue} has no delay queues")
             if depth.ready:
                 total += await self._scan(request, name, number, depth, remaining)
         return total

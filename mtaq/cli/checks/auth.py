@@ -38,11 +38,11 @@ _EXIT_STATUS = {
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``check-auth`` command."""
-    summary = "test an SMTP AUTH login; exit status 0 accepted, 77 rejected, 75 backend unavailable"
+    summary = "test an SMTP AUTH login; exits with 0 if accepted, 77 if rejected, 75 if the backend is down"
     parser = subparsers.add_parser("check-auth", help=summary, description=summary)
     parser.set_defaults(func=_check_auth)
     parser.add_argument("user", metavar="USER", help="the username; you are prompted for the password")
-    parser.add_argument("--port", metavar="N", help="use this port's smtp-auth instead of the global setting")
+    parser.add_argument("--port", metavar="N", help="use this port's smtp-auth backends instead of the global ones")
     parser.add_argument("--password-stdin", action="store_true", help="read the password from standard input")
     add_settings_arguments(parser)
 

@@ -26,7 +26,7 @@ from mtaq.state.values import parse_ip
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
-    """Register the command."""
+    """Register the command and its arguments."""
     summary = "check a sending domain's SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails"
     parser = subparsers.add_parser("check-domain", help=summary, description=summary)
     parser.set_defaults(func=_check_domain)

@@ -49,7 +49,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser = subparsers.add_parser("check-message", help=summary, description=summary)
     parser.set_defaults(func=_check_message)
     add = parser.add_argument
-    add("file", metavar="FILE", help="the message; - for standard input")
+    add("file", metavar="FILE", help="the message file; - reads standard input")
     add("--ip", required=True, metavar="IP", type=argument_type(parse_ip), help="the client's IP address")
     add("--helo", required=True, metavar="NAME", help="the client's HELO name")
     add(
@@ -109,9 +109,9 @@ def _read_content(file: str, max_bytes: int) -> bytes:
         with open(file, "rb") as stream:
             text = stream.read(max_bytes + 1)
     if len(text) > max_bytes:
-        raise _InvalidMessage(f"larger than smtp-maxsize, {max_bytes} bytes")
+        raise _InvalidMessage(f"the message is larger than smtp-maxsize ({max_bytes} bytes)")
     if next(iter_fields(text), None) is None:
-        raise _InvalidMessage("not a message: it has no headers")
+        raise _InvalidMessage("not an email message: the file has no headers")
     return _LINE_END.sub(b"\r\n", text)
 
 

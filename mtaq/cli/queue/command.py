@@ -47,7 +47,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     export.add_parsers(commands)
     inject_parser = add_command(subparsers, "inject", _run_inject, "submit JSON messages to the outbox")
     inject_parser.add_argument(
-        "files", nargs="+", metavar="FILE", help="a JSON message, or one per line; - reads standard input"
+        "files", nargs="+", metavar="FILE", help="a file with one JSON message, or one per line; - reads standard input"
     )
 
 

@@ -59,7 +59,7 @@ def _origin(broker: Broker, queue: str) -> str:
 
 
 class _StoredContent:
-    """Copies stored content for one command. A message that fails is reported and doesn't stop the others."""
+    """Copies content to or from the message store. A message that fails is reported and doesn't stop the others."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.failures = 0
@@ -77,7 +77,7 @@ class _StoredContent:
             return {}
 
     def restore(self, lines: dict[int, ExportedMessage]) -> list[ExportedMessage]:
-        """Restore the content of messages, given by line number; return those that can be published."""
+        """Restore the stored content of messages, keyed by line number, and return the messages ready to publish."""
         restored = []
         for number, line in lines.items():
             try:

@@ -27,7 +27,7 @@ class MatchCondition(NamedTuple):
     value: str
 
     def __call__(self, mail: QueuedMail) -> bool:
-        """Return whether the header or property, or one of its list elements, has the value."""
+        """Return whether the named header or property, or one of its list elements, matches the value."""
         actual = mail.headers.get(self.name, mail.properties.get(self.name))
         candidates = [actual, *actual] if isinstance(actual, list) else [actual]
         texts = [candidate if isinstance(candidate, str) else json.dumps(candidate) for candidate in candidates]

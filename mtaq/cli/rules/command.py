@@ -65,8 +65,8 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
     add_arguments(
         add_subparser, {name: argument for name, argument in common_arguments.items() if name not in rule_type.exclude}
     )
-    add_command(commands, "list", lambda args: _list(args, rule_type), "list all active rules")
-    summary = "remove rules; exit status 1 if any is not found"
+    add_command(commands, "list", lambda args: _list(args, rule_type), f"list all active {rule_type.command} rules")
+    summary = "remove one or more rules; exits with 1 if a rule is not found"
     remove_parser = add_command(commands, "remove", lambda args: _remove(args, rule_type), summary)
     if rule_type.repeated_field:
         each = arguments[rule_type.repeated_field]
@@ -75,10 +75,11 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
             remove_parser, {name: arguments[name] for name in rule_type.key_fields if name != rule_type.repeated_field}
         )
     else:
-        remove_parser.add_argument("ids", nargs="+", metavar=rule_type.id_metavar, help="as shown by the list command")
-        summary = "show a rule in full; exit status 1 if it is not found"
+        id_help = f"the rule's ID, as shown by `mtaq {rule_type.command} list`"
+        remove_parser.add_argument("ids", nargs="+", metavar=rule_type.id_metavar, help=id_help)
+        summary = "show all fields of a rule; exits with 1 if the rule is not found"
         show_parser = add_command(commands, "show", lambda args: _show(args, rule_type), summary)
-        show_parser.add_argument("id", metavar=rule_type.id_metavar, help="as shown by the list command")
+        show_parser.add_argument("id", metavar=rule_type.id_metavar, help=id_help)
     if rule_type.test is not None:
         add_arguments(
             add_command(commands, "test", lambda args: _test(args, rule_type), rule_type.test.help),

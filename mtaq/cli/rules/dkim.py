@@ -27,8 +27,8 @@ def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleT
     )
     add_arguments(generate_parser, declared_arguments(DkimKey))
     for name, print_key, summary in (
-        ("record", _print_record, "print the DNS record for a key; exit status 1 if the key is not found"),
-        ("reveal", _print_private_key, "print a private key; exit status 1 if it is not found"),
+        ("record", _print_record, "print the DNS record for a key; exits with 1 if the key is not found"),
+        ("reveal", _print_private_key, "print a private key; exits with 1 if it is not found"),
     ):
         parser = add_command(commands, name, partial(_show_key, rule_type, print_key), summary)
         parser.add_argument("id", metavar="ID", help="the key ID, as shown by `mtaq dkim list`")

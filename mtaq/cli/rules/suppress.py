@@ -48,14 +48,16 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         commands, "add", _add, "stop sending to these recipients; replaces existing entries for them"
     )
     add_arguments(add_subparser, _KEY_ARGUMENTS | _METADATA_ARGUMENTS)
-    remove_parser = add_command(commands, "remove", _remove, "remove suppressions; exit status 1 if any is not found")
+    remove_parser = add_command(
+        commands, "remove", _remove, "remove suppressions; exits with 1 if an entry is not found"
+    )
     add_arguments(remove_parser, _KEY_ARGUMENTS)
     list_parser = add_command(commands, "list", _list, "list active suppressions, sorted by pattern")
     list_parser.add_argument(
         "--limit", metavar="N", type=int, default=1000, help=("maximum number of entries; default: 1000")
     )
     show_parser = add_command(
-        commands, "show", _show, "show the suppressions that match an address; exit status 1 if there are none"
+        commands, "show", _show, "show the suppressions that match an address; exits with 1 if there are none"
     )
     show_parser.add_argument(
         "address", metavar="ADDRESS", type=argument_type(parse_address), help="a recipient address"

@@ -74,7 +74,13 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     )
     add("-F", metavar="NAME", dest="full_name", help="the sender's full name, used if there is no From header")
     add("-t", action="store_true", dest="from_fields", help="also send to the To, Cc and Bcc addresses; removes Bcc")
-    add("-i", "-oi", action="store_true", dest="ignore_dots", help="a line with a lone dot does not end the message")
+    add(
+        "-i",
+        "-oi",
+        action="store_true",
+        dest="ignore_dots",
+        help="do not treat a line with a single dot as the end of input",
+    )
     add("-N", metavar="WHEN", dest="notify", help="when to send DSNs: never, or any of success,failure,delay")
     add("-R", metavar="full|hdrs", dest="ret", help="whether DSNs include the full message or only its headers")
     add("-V", metavar="ID", dest="envid", help="the envelope ID to include in DSNs")

@@ -69,7 +69,7 @@ class SendOutcome:
 
     @property
     def reason(self) -> str:
-        """Why nothing more was sent."""
+        """The reason that the remaining recipients were not attempted."""
         return self.failure or str(self.rejection or "")
 
 

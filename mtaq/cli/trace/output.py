@@ -1,4 +1,4 @@
-"""Terminal output for message traces: a summary line for each, then the newest in full.
+"""Terminal output for message traces: a summary line for each trace, then the newest trace in full.
 
 The last line is the non-technical explanation for customers.
 """
@@ -20,7 +20,7 @@ _INDENT_WIDTH = 14
 
 
 def print_traces(traces: Sequence[MessageTrace], notes: Sequence[str]) -> None:
-    """Print *traces*, the newest in full, with *notes* about the current state."""
+    """Print a summary of *traces*, then the newest trace in full, with *notes* about the current state."""
     for line in format_traces(traces, notes):
         print(sanitize_text(line))
 

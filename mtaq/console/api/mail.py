@@ -53,7 +53,7 @@ async def headers(console: ConsoleDep, id: str) -> MessageHeaders:
 
 @router.get("/messages/{id:path}")
 async def message(console: ConsoleDep, id: str) -> MessageStory:
-    """Get the status and trace of a message. A `send` or `inject` token can get those that it injected."""
+    """Get the status and trace of a message. A `send` or `inject` token can get only its own messages."""
     if (result := await console.message(id)) is None:
         raise HTTPException(404, f"Message {id} was not found.")
     return result
@@ -65,7 +65,7 @@ class ChosenMessages(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     ids: list[str] = Field([], max_length=MAX_SELECTED_MESSAGES, description="Message IDs.")
-    query: str = Field("", max_length=1000, description="A search query, as for `GET messages`.")
+    query: str = Field("", max_length=1000, description="A search query, in the same syntax as for `GET messages`.")
     outcome: Outcome = Field("all", description="Restricts the query to messages with this outcome.")
 
     def to_selection(self) -> MessageSelection:

@@ -71,7 +71,7 @@ async def _stream(request: Request, events: AsyncIterator[bytes]) -> StreamingRe
 
 @router.get("/live", response_class=StreamingResponse, responses=_STREAM_RESPONSES)
 async def live(request: Request, console: ConsoleDep) -> StreamingResponse:
-    """Stream the response of `now` once a second, as server-sent events."""
+    """Stream the dashboard (`GET now`) once a second, as server-sent events."""
     return await _stream(request, console.live())
 
 

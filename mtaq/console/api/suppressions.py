@@ -39,7 +39,7 @@ _ARGUMENTS = declared_arguments(Suppression)
 async def suppressions(
     console: ConsoleDep, find: Annotated[str, Query(max_length=400)] = "", cursor: str | None = None
 ) -> SuppressionList:
-    """List suppressions in pattern order, or with `find` those that match an address."""
+    """List suppressions, sorted by pattern. With `find`, list only those that match that address."""
     return await console.suppressed.list(find, cursor)
 
 

@@ -25,7 +25,7 @@ class Credentials:
         }
 
     def fingerprint(self, user: str) -> str:
-        """Return a secret text that changes when *user* is removed or gets a new password."""
+        """Return a secret string that changes when *user* is removed or gets a new password."""
         entries = []
         for backend in self._backends:
             with contextlib.suppress(KeyError, ValueError, OSError):  # this backend does not know the user

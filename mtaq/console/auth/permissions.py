@@ -42,7 +42,7 @@ def required_scope_for(method: str, path: str) -> Scope:
 
 
 def allows_senders(method: str, path: str) -> bool:
-    """Return whether the scope ``send`` is enough for a request that otherwise requires ``view``."""
+    """Return whether the ``send`` scope is enough for a request that otherwise requires ``view``."""
     return method in SAFE_METHODS and _STATUS_PATHS.fullmatch(path) is not None
 
 

@@ -1,4 +1,4 @@
-"""The message properties that a token with only the scope ``send`` may not set."""
+"""The message properties that a token with only the ``send`` scope may not set."""
 
 from __future__ import annotations
 

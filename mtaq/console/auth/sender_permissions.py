@@ -30,7 +30,7 @@ from mtaq.templating.render import render_message
 async def enforce_sender_permissions(
     state: ConsoleState, injection: Injection, *, dry_run: bool
 ) -> AsyncIterator[Injection]:
-    """Check and charge a message for the current API token, and yield the message to publish.
+    """Check a message against the API token's permissions, charge its quota, and yield the message to publish.
 
     The charge is refunded if the block raises. A dry run is checked but not charged.
 

@@ -36,7 +36,7 @@ _ALERT_BUTTONS = {
 
 
 class HealthMonitor:
-    """Keeps the latest assessment.
+    """Keeps the latest health assessment.
 
     Attributes:
         problems: The current problems, errors first; ``None`` before the first observation.
@@ -50,7 +50,7 @@ class HealthMonitor:
         self._first_seen_at: dict[str, float] = {}
 
     async def run(self) -> None:
-        """Observe the relay periodically, until cancelled."""
+        """Check the relay's health periodically, until cancelled."""
         while True:
             try:
                 await self.refresh()
@@ -60,7 +60,7 @@ class HealthMonitor:
             await asyncio.sleep(OBSERVE_INTERVAL_S)
 
     async def refresh(self) -> None:
-        """Observe the relay and assess it."""
+        """Collect the relay's current state and assess its health."""
         settings = await read_settings_in_force(self._state.settings)
         self._observation = await observe(
             settings, queues=self.queue_status(), rules=self._state.rules, previous=self._observation
@@ -68,7 +68,7 @@ class HealthMonitor:
         self.reassess(time.time())
 
     def reassess(self, now: float) -> None:
-        """Assess the last observation together with the current rules and queue depths."""
+        """Reassess the relay's health from its last known state and the current rules and queue depths."""
         if self._observation is None:
             return
         state = self._state

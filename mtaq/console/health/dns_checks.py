@@ -63,7 +63,7 @@ class DnsMonitor:
         return self._dkim_results.get((key.id, key.pem), DKIM_NOT_CHECKED)
 
     def ptr_status(self, ip: str, ehlo_name: str) -> PtrStatus:
-        """Return the latest reverse DNS result for an item of ``addresses``."""
+        """Return the latest reverse DNS result for a source IP."""
         return self._ptr_results.get((ip, ehlo_name), PTR_NOT_CHECKED)
 
     def addresses(self) -> dict[str, str]:

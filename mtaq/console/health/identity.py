@@ -140,7 +140,9 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
         text = f"{invalid[0].ip} has no forward-confirmed reverse DNS."
         if len(invalid) > 1:
             text = f"{spell_count(len(invalid), 'address', 'addresses')} have no forward-confirmed reverse DNS."
-        headline = Headline(text=text, more="Large providers reject mail from such addresses.", tone="lost")
+        headline = Headline(
+            text=text, more="Large providers reject mail from IPs without valid reverse DNS.", tone="lost"
+        )
     else:
         headline = Headline(text=f"Mail is sent from {spell_count(len(rows), 'address', 'addresses').lower()}.")
     return AddressList(headline=headline, rows=rows)

@@ -19,7 +19,7 @@ DISK_WARNING_S = 86_400
 
 
 def check_trends(state: ConsoleState, now: float) -> list[Problem]:
-    """Run all checks of this module."""
+    """Run all trend checks and return their warnings."""
     return [*_check_site_error_rates(state, now), *_check_connection_limits(state), *_check_disk_growth(state)]
 
 

@@ -38,7 +38,7 @@ AuditRecorder = Callable[[Effect], Awaitable[Effect]]
 
 
 class SuppressionChange(NamedTuple):
-    """Added suppressions and those that they replaced, for undo."""
+    """The suppressions that an action added and the entries that they replaced, kept for undo."""
 
     added: Sequence[Suppression]
     replaced: Sequence[Suppression]
@@ -170,7 +170,7 @@ class MailActions:
             )
         waiting = await self._count_queued(names)
         if waiting:
-            text = f"{spell_count(waiting, 'queued message')} for them will fail."
+            text = f"{spell_count(waiting, 'queued message')} to the suppressed recipients will fail."
             sentences.append(Chip(text=text, tone="later"))
         option = f" --reason {shlex.quote(reason)}" if reason else ""
         command = f"mtaq suppress add {' '.join(map(shlex.quote, names))}{option}"

@@ -38,7 +38,7 @@ async def cancel_selected(
         BrokerError: The queues cannot be read, and nothing was cancelled.
     """
     if "operate" not in viewer.get().scopes:  # the page's preview is a GET request, but scans whole queues
-        raise FieldError("", "Cancelling requires the role or scope operate.", 403)
+        raise FieldError("", "Cancelling requires the operate role or scope.", 403)
     query, domains = selection.parse(utc_now()), viewer.get().domains
     request = CancelRequest(
         ids=selection.ids,
@@ -100,9 +100,11 @@ def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip
     if not sentences:
         sentences.append(Chip(text="No matching message is queued."))
     elif not_queued := report.count("not_queued"):
-        sentences.append(Chip(text=f"Not queued: {pluralize(not_queued, 'message')}.", tone="later"))
+        sentences.append(
+            Chip(text=f"Skipped {pluralize(not_queued, 'message')} not found in the queues.", tone="later")
+        )
     if consumed:
-        text = f"Your script has consumed {pluralize(consumed, 'message')}. Any that it passes on will be cancelled."
+        text = f"Your script has consumed {pluralize(consumed, 'message')}. Any that it forwards will be cancelled."
         sentences.append(Chip(text=text))
     if cancelled and bounce:
         text = "Senders get a bounce, unless they opted out of bounces or the sender address may be forged."

@@ -1,4 +1,4 @@
-"""Read the history files of several processes in step, so that the index stays in time order while it catches up."""
+"""Read the history files of several processes side by side, so that a backlog is indexed in time order."""
 
 from __future__ import annotations
 

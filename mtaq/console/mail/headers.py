@@ -67,7 +67,9 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
             )
             if queued_messages:
                 return MessageHeaders(id=id, queue=queue, headers=_parse_headers(queued_messages[0]))
-    raise FieldError("id", f"The message is being processed, or is behind more than {MAX_SCANNED:,} others.", 404)
+    raise FieldError(
+        "id", f"The message is being processed, or is not among the first {MAX_SCANNED:,} in its queue.", 404
+    )
 
 
 def _parse_headers(properties: Mapping[str, Any]) -> list[MessageHeader]:

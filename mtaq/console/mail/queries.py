@@ -104,7 +104,7 @@ class MessageQueries:
         return await self.run(query, SELECTION_TIMEOUT_S)
 
     def export_csv(self, text: str, outcome: str) -> Iterator[str]:
-        """Return all results of a search as chunks of CSV. Iterating blocks.
+        """Return all results of a search as chunks of CSV. Iterating over them blocks.
 
         Raises:
             QueryError: The query is invalid.

@@ -81,11 +81,12 @@ def _build_headline(rows: Sequence[MessageRow], page: ResultPage, query: Query, 
     if not total:
         text = "No messages yet." if not query.terms else _describe_no_results(query)
         return Headline(text=text if is_first_page else "There are no older messages.")
-    recipient_text = f" of {rows[0].recipient}" if len(rows) == total and len({r.recipient for r in rows}) == 1 else ""
+    recipient_text = f" for {rows[0].recipient}" if len(rows) == total and len({r.recipient for r in rows}) == 1 else ""
     if total == 1 and not is_truncated:
         return Headline(text=f"{rows[0].answer}.", tone=rows[0].tone) if rows else Headline(text="One message.")
     if delivered == total and not is_truncated:
-        text = f"All {total:,} {older}messages reached the mail server{recipient_text or 's of their recipients'}."
+        destination = f"the mail server{recipient_text}" if recipient_text else "their recipients' mail servers"
+        text = f"All {total:,} {older}messages reached {destination}."
         return Headline(text=text, tone="gone")
     if recipient_text and not is_truncated:
         count_text = spell_count(delivered, "").strip()

@@ -91,7 +91,7 @@ _WAIT_LABELS: dict[str, tuple[str, Tone]] = {
 
 
 def _sum_time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
-    """Total the time per stage. Each interval is attributed to the step that precedes it."""
+    """Sum the time spent in each stage. Each interval is attributed to the step that precedes it."""
     spans: dict[str, TimeSpan] = {}
     for previous_step, next_step in zip(trace.steps, trace.steps[1:], strict=False):
         text, tone = _WAIT_LABELS.get(previous_step.tone, ("Processing", "plain"))
@@ -102,7 +102,7 @@ def _sum_time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
 
 
 def _find_deciding_line(step: TraceStep) -> int:
-    """Return the position of the reply that decided an attempt. With pipelining, more replies may follow it."""
+    """Return the position of the reply that determined an attempt's result. With pipelining, it may not be last."""
     quoted = [
         position
         for position, (_, mark, text) in enumerate(step.dialogue)

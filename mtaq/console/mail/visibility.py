@@ -1,4 +1,4 @@
-"""Which messages a console user or API token may see."""
+"""Decide which messages a console user or API token may see."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def is_limited_to_own_mail(caller: Viewer) -> bool:
 
 
 def find_visible_message(index: MailIndex, id: str, caller: Viewer) -> sqlite3.Row | None:
-    """Return the newest message with this ID, or else with this transaction ID, that *caller* may see."""
+    """Return the newest message visible to *caller* whose message ID or, failing that, transaction ID matches."""
     return next(iter(find_by_id(index, id, caller) or _find(index, id, caller, is_exact=False, limit=1)), None)
 
 

@@ -165,7 +165,7 @@ class Chart:
         return [", ".join(texts) for texts in labels] if any(labels) else []
 
     def rows(self) -> list[tuple[str, list[float | None], list[float | None]]]:
-        """Return the chart as a table: a time, the rates and the shares of each step."""
+        """Return the chart as a table, with one row per step: its time, rates and fractions."""
         return [
             (
                 format_time(self.first + index * self.step),

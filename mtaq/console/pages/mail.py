@@ -39,7 +39,7 @@ class TokenLink(NamedTuple):
 async def messages(
     request: Request, query: str = "", kept: str = "", outcome: str = "all", chosen: str = "", cursor: str = ""
 ) -> Response:
-    """Show search results and, for the selected message, the non-technical explanation for customers."""
+    """Show search results, and explain the selected message's status in plain language for customers."""
     if kept:  # merge the existing terms with the new input
         return redirect_to(request, "messages", {"query": f"{kept} {query}".strip()})
     console = request.app.state.console

@@ -73,7 +73,9 @@ async def send(
 
 
 async def _render_compose_form(request: Request, values: dict[str, str], errors: dict[str, str]) -> Response:
-    headline = Headline(text="Send a message.", more=("It goes directly to the outbox, bypassing your script."))
+    headline = Headline(
+        text="Send a message.", more=("The message goes directly to the outbox, bypassing your script.")
+    )
     frame = await request.app.state.console.frame()
     status = 422 if errors else 200
     return render_page(request, "inject.html", frame, "queues", status, headline=headline, inputs=values, errors=errors)

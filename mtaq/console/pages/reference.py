@@ -40,7 +40,7 @@ async def reference(request: Request) -> HTMLResponse:
     """List every API operation with its fields and required scope."""
     document = request.app.openapi()
     operations = list(list_operations(document))
-    detail = "Authenticate with `Authorization: Bearer …`. Every change accepts `dry_run=true`."
+    detail = "Authenticate with `Authorization: Bearer …`. Add `dry_run=true` to preview any change."
     head = Headline(text=f"API reference: {len(operations)} operations.", more=detail)
     frame = await request.app.state.console.frame()
     return render_page(request, "reference.html", frame, "settings", headline=head, operations=operations)

@@ -79,7 +79,7 @@ _COLUMN_LABELS = {
 
 
 class RulePageRequest(NamedTuple):
-    """The rule list and rule that a request refers to.
+    """The rule page, rule type and rule that a request refers to.
 
     Attributes:
         group: A key of ``PAGES``.
@@ -151,7 +151,7 @@ def _format_column_label(name: str) -> str:
 
 
 def _list_note_columns(rule_type: RuleType) -> list[str]:
-    """Return the columns that follow the type-specific ones."""
+    """Return the common columns, which follow those specific to the rule type."""
     return [name for name in ("expires_at", "reason", "comment") if name in rule_arguments(rule_type)]
 
 
@@ -258,7 +258,7 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
             if name not in _COMMON_COLUMNS and value != previous_rule.cells.get(name)
         ]
         if not sentences and _hidden_field_differs(selection.rule_type, parsed, new, previous_rule):
-            sentences.append(Chip(text="Updates the rule."))
+            sentences.append(Chip(text="The rule will be updated."))
     if existing is not None and selection.edited is not None and existing.id != selection.edited.id:
         sentences.append(Chip(text="This replaces another rule with the same conditions.", tone="later"))
     elif existing is not None and selection.edited is None:

@@ -155,7 +155,7 @@ def build_import(file: IO[bytes], texts: Mapping[str, str]) -> SuppressionImport
         if encoding is not None and not "a".encode(encoding):
             parsed.errors["encoding"] = f"{encoding} is not a text encoding."
     except LookupError:
-        parsed.errors["encoding"] = f"{encoding} is not an encoding. Enter one like cp1252 or iso-8859-2."
+        parsed.errors["encoding"] = f"Unknown encoding {encoding}. Enter a name such as cp1252 or iso-8859-2."
     if parsed.errors:
         raise FieldError(*next(iter(parsed.errors.items())))
     flags = {arguments[name].flags[0]: str(text) for name, text in parsed.texts.items()}

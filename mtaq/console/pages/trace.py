@@ -45,7 +45,7 @@ def lay_out_spans(spans: Sequence[TimeSpan]) -> list[SpanSegment]:
 
 @router.get("/messages/{id:path}", name="page:message")
 async def message(request: Request, id: str, attempt: int | None = None, headers: bool = False) -> HTMLResponse:
-    """Show a message's trace and the SMTP transcript of one attempt, or on request its headers."""
+    """Show a message's trace with the SMTP transcript of one attempt, or with its headers if requested."""
     console = request.app.state.console
     trace, frame = await console.message(id), await console.frame()
     if trace is None:

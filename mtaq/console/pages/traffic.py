@@ -197,7 +197,7 @@ _FIGURES: tuple[tuple[str, str, Callable[[float | None], str]], ...] = (
 
 @router.post("/resume/{id}", name="page:resume")
 async def resume(request: Request, id: str) -> Response:
-    """Remove a pause from a dashboard alert."""
+    """Remove the pause that a dashboard alert refers to."""
     return_url = link(request, "now")
     return await change_rules_with_undo(
         request, "pauses", "Resumed. Queued messages will be delivered.", return_url, remove=[id]

@@ -89,9 +89,7 @@ async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_ru
     text = f"{spell_count(number, 'dead letter')} {verb} back to the queue {'it' if number == 1 else 'they'} came from."
     sentences = [Chip(text=text)]
     if result.rejected:
-        text = (
-            f"{spell_count(result.rejected, 'message')} could not be moved: the destination queue rejected the publish."
-        )
+        text = f"{spell_count(result.rejected, 'message')} could not be moved: the destination queue returned an error."
         sentences.append(Chip(text=text, tone="lost"))
     match = f" --match 'reason={reason}'" if reason else ""
     return Effect(sentences=sentences, command=f"mtaq requeue{match}", done=not dry_run, ids=[])

@@ -92,7 +92,7 @@ def _build_headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
     if not rows:
         return Headline(text=f"{state.broker_name()} is unavailable.", more=state.queues.last_error, tone="lost")
     number = count_delayed_messages(state) or 0
-    delayed_text = f"{spell_count(number, 'message is', 'messages are')} queued for later."
+    delayed_text = f"{spell_count(number, 'message is', 'messages are')} queued for later delivery."
     digest = state.history.digest
     top_site = max(digest.sites, key=lambda site: digest.sites[site].total, default="")
     detail = f"The largest backlog is for {display_name(top_site)}." if top_site and number else ""

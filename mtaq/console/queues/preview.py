@@ -64,7 +64,7 @@ def _build_headline(name: str, shown_count: int, depth: QueueDepth | None, *, de
         return Headline(text=f"No messages in {label}.")
     text = f"{spell_count(shown_count, 'message is', 'messages are')} waiting in {label}."
     if total > shown_count:
-        text = f"The first {shown_count} of {pluralize(total, 'message')} in {label}."
+        text = f"Showing the first {shown_count} of {pluralize(total, 'message')} in {label}."
     return Headline(text=text, more="Viewing messages does not remove them.")
 
 

@@ -36,7 +36,7 @@ def describe_affected_mail(state: ConsoleState, rule_type: RuleType, rule: Rule,
     """Describe how much mail *rule* affects, if it has a scope."""
     scope: Any = getattr(rule, "scope", None)
     if isinstance(rule, Pause) and (rule.tag is not None or rule.sender_domain is not None):  # counted only by site
-        return [Chip(text=f"Holds only {describe_pause(rule)}, starting within {PROPAGATION_DELAY_S} s.", tone="held")]
+        return [Chip(text=f"Pauses only {describe_pause(rule)}, starting within {PROPAGATION_DELAY_S} s.", tone="held")]
     return [_describe_traffic(state, rule_type, scope, now)] if isinstance(scope, Scope) else []
 
 
@@ -55,6 +55,7 @@ def _describe_traffic(state: ConsoleState, rule_type: RuleType, scope: Scope, no
     rate_text = f"{pluralize(delivered, 'message')} per minute"
     if is_pause:
         return Chip(
-            text=f"Stops {rate_text} within {PROPAGATION_DELAY_S} s and holds {waiting:,} already queued.", tone="held"
+            text=f"Takes effect within {PROPAGATION_DELAY_S} s and holds {rate_text}, plus {waiting:,} already queued.",
+            tone="held",
         )
     return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s and affects {rate_text}.")

@@ -83,7 +83,7 @@ class SuppressionImport:
             FieldError: The upload has been discarded.
         """
         if self.file.closed or self.backup is None:
-            raise FieldError("file", "Nothing was undone: newer uploads have replaced this file.", 410)
+            raise FieldError("file", "This import can no longer be undone: newer uploads have replaced its file.", 410)
         backup = self.backup
 
         def work(store: SuppressionStore) -> None:
@@ -146,7 +146,7 @@ def _consume(store: SuppressionStore, entries: Iterable[Suppression]) -> None:
 
 
 class _ImportStats:
-    """Counts imported entries: in total, replacements, and those that cover a domain or wildcard."""
+    """Counts imported entries, including how many replace an existing entry or cover a domain or wildcard."""
 
     def __init__(self, store: SuppressionStore, backup: IO[bytes] | None) -> None:
         self.total = self.replaced = self.wildcards = 0

@@ -1,4 +1,4 @@
-"""What the console calls a rule of each type."""
+"""The console's display name for each rule type."""
 
 from __future__ import annotations
 

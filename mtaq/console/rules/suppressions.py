@@ -117,7 +117,7 @@ def _format_headline(search_address: str, match_count: int, total: int) -> str:
         return "The suppression list is empty."
     if search_address:
         return f"{search_address} is suppressed." if match_count else f"{search_address} is not suppressed."
-    return f"{spell_count(total, 'entry', 'entries')} in the suppression list."
+    return f"{spell_count(total, 'entry is', 'entries are')} in the suppression list."
 
 
 def _build_suppression_row(entry: Suppression) -> SuppressionRow:

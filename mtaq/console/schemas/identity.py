@@ -72,7 +72,7 @@ class AddressRow(ResponseModel):
     @computed_field  # type: ignore[prop-decorator]  # mypy does not support decorated properties
     @property
     def reverse_dns(self) -> ReverseDns:
-        """`ok` is forward-confirmed and matches the EHLO name; `ehlo_mismatch` is only forward-confirmed."""
+        """The reverse DNS status: `ok` if forward-confirmed and equal to the EHLO name, `ehlo_mismatch` if unequal."""
         return _REVERSE_DNS[self.state]
 
 

@@ -28,7 +28,7 @@ async def list_clients(state: ConsoleState) -> ClientList:
     blocks = BlockList(rule for rule in state.rules.get("blocks", ()) if isinstance(rule, Block))
     rejection_count = sum(rejection.count for rejection in rejections)
     if sessions is None:
-        text = "The relay is not responding, so connected clients are unknown."
+        text = "The relay is not responding, so its clients cannot be listed."
     else:
         text = f"{spell_count(len(sessions), 'client is', 'clients are')} connected."
     detail = (

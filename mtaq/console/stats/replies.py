@@ -55,7 +55,7 @@ class ReplyStats:
         self._slot = 0
 
     def add(self, record: Mapping[str, Any], now: float) -> None:
-        """Count the reply of an attempt."""
+        """Count the SMTP reply to a delivery attempt."""
         if self.live_since:
             at = record["at"]
             if (datetime.fromisoformat(at) if isinstance(at, str) else at).timestamp() < self.live_since:
@@ -63,7 +63,7 @@ class ReplyStats:
         self.add_past(record, now)
 
     def add_past(self, record: Mapping[str, Any], at: float) -> None:
-        """Count the reply of an attempt that was made at *at*."""
+        """Count the SMTP reply to a delivery attempt that was made at *at*."""
         with self._lock:
             self._count(record, int(at // SLOT_S))
 

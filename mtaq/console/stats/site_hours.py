@@ -106,7 +106,7 @@ def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:
 
 
 class ReportWindow(NamedTuple):
-    """The first hour of the last day, the first hour of the week before, and that week's days with data."""
+    """The start hours of the last day and of the preceding week, and how many days of that week have data."""
 
     day_start: int
     week_start: int

@@ -169,7 +169,9 @@ def _read_token_file(path: str) -> str:
     is_json = content.startswith(b"{")
     token = document.get("access_token") or document.get("token") if is_json else content.decode("latin-1")
     if not isinstance(token, str) or not _is_token(token):
-        raise TokenError(f"the OAuth2 token file {path} holds no token; expected one, or JSON with access_token")
+        raise TokenError(
+            f"the OAuth2 token file {path} holds no token; expected a bare token or JSON with access_token"
+        )
     return token
 
 

@@ -49,7 +49,7 @@ async def _list_tlsa_base_domains(host: str, lookup: DnsLookup) -> tuple[str, ..
     answers = [await lookup(DnsQuery(host, "A")), await lookup(DnsQuery(host, "AAAA"))]
     successful = [answer for answer in answers if answer.status is not DnsStatus.FAILED]
     if not successful:
-        raise answers[0].to_error(f"addresses of {host}")
+        raise answers[0].to_error(f"address lookup for {host}")
     if not all(answer.secure for answer in successful):
         # A secure CNAME may point into an unsigned zone; the original name can still have TLSA records.
         alias = await _query(host, "CNAME", lookup)
@@ -71,5 +71,5 @@ async def _follow_cnames(host: str, lookup: DnsLookup) -> str:
 async def _query(name: str, record_type: RecordType, lookup: DnsLookup) -> DnsAnswer:
     answer = await lookup(DnsQuery(name, record_type))
     if answer.status is DnsStatus.FAILED:
-        raise answer.to_error(f"{record_type} of {name}")
+        raise answer.to_error(f"{record_type} lookup for {name}")
     return answer

@@ -88,7 +88,7 @@ def parse_policy(text: bytes) -> StsPolicy:
         ValueError: The policy is invalid.
     """
     if len(text) > MAX_POLICY_BYTES:
-        raise ValueError(f"more than {MAX_POLICY_BYTES} bytes")
+        raise ValueError(f"the policy has more than {MAX_POLICY_BYTES} bytes")
     fields: dict[str, str] = {}
     patterns: list[str] = []
     for line in _LINE_END.split(text.decode("utf-8-sig")):
@@ -106,7 +106,7 @@ def parse_policy(text: bytes) -> StsPolicy:
 
 def _build_policy(fields: dict[str, str], patterns: Sequence[str]) -> StsPolicy:
     if fields.get("version") != "STSv1":
-        raise ValueError("version is not STSv1")
+        raise ValueError("the policy version is not STSv1")
     mode, age = fields.get("mode", "").lower(), fields.get("max_age", "")
     if mode not in _MODES:
         raise ValueError("mode must be enforce, testing or none")

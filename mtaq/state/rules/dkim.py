@@ -75,7 +75,7 @@ class DkimKey(Rule):
         "--header", "NAME", _parse_header_name, "also sign this header; may be repeated", action="append", default=()
     )
     starts_at: datetime | None = cli_field(
-        "--starts", "WHEN", parse_future_time, "when to start signing; same format as --expires", default=None
+        "--starts", "WHEN", parse_future_time, "when to start signing, in the same format as --expires", default=None
     )
 
     def _validate(self) -> None:

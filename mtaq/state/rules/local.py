@@ -33,7 +33,7 @@ class LocalAddress(Rule):
 
     pattern: str = cli_field(
         "", "PATTERN", None,
-        "ann@example.com, *@example.com, postmaster, or an RE2 regular expression with --kind regex", nargs="+",
+        "an address or pattern (*@example.com, postmaster), or an RE2 regex with --kind regex", nargs="+",
     )  # fmt: skip
     kind: PatternKind = cli_field(
         "--kind", "", None, "pattern type; default: wildcard if it contains * or ?", choices=get_args(PatternKind)
@@ -136,7 +136,7 @@ RuleType(
     exclude=("reason", "expires_at"),
     convert_arguments=_convert_arguments,
     test=RuleTestCommand(
-        "show whether addresses are local and which pattern matches; exit status 1 if any is not local",
+        "show whether addresses are local and which pattern matches; exits with 1 if one is not local",
         "",
         {"addresses": argument("", "ADDRESS", parse_address, "a recipient address", nargs="+")},
         _test,

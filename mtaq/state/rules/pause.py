@@ -35,7 +35,11 @@ class Pause(Rule):
     tag: str | None = tag_filter_field()
     sender_domain: str | None = sender_filter_field()
     route: str | None = cli_field(
-        "--route", "NAME", route_name, "only mail on this named route, or on the route called default", default=None
+        "--route",
+        "NAME",
+        route_name,
+        "only mail that uses this route; the route named default is the smarthost in the configuration",
+        default=None,
     )
 
     def _compute_id(self) -> str:

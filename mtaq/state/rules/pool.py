@@ -34,7 +34,7 @@ class Pool(Rule):
     name: str = cli_field("", "NAME", parse_identifier, "the pool name that messages refer to")
     members: tuple[PoolMember, ...] = cli_field(
         "", "IP[=WEIGHT]", parse_member,
-        "a source IP; weight 3 sends three times as much mail as the default weight of 1", nargs="+",
+        "a source IP; an IP with weight 3 sends three times as much as one with the default, 1", nargs="+",
     )  # fmt: skip
 
     def _validate(self) -> None:

@@ -55,10 +55,12 @@ class RewriteRule(Rule):
 
     position: int = position_field()
     kind: PatternKind = cli_field(
-        "--kind", "", None, "the type of both patterns; default: wildcard", cli_default="wildcard",
+        "--kind", "", None, "how to interpret --recipient and --envelope; default: wildcard", cli_default="wildcard",
         choices=get_args(PatternKind),
     )  # fmt: skip
-    recipient: str | None = cli_field("--recipient", "PATTERN", None, "recipient pattern: *@example.com", default=None)
+    recipient: str | None = cli_field(
+        "--recipient", "PATTERN", None, "recipient pattern, such as *@example.com", default=None
+    )
     envelope: str | None = cli_field(
         "--envelope", "PATTERN", None, "envelope sender pattern; empty matches the null sender", default=None
     )
@@ -71,7 +73,7 @@ class RewriteRule(Rule):
         "--new-envelope",
         "ADDRESS",
         None,
-        "the new envelope sender, in the same format; empty for the null sender",
+        "the new envelope sender, like --new-recipient; empty for the null sender",
         default=None,
     )
     properties: Mapping[str, Any] = properties_field()
@@ -301,7 +303,7 @@ RuleType(
     empty_text="no rewrite rules",
     row=_format_row,
     test=RuleTestCommand(
-        "show how a message would be rewritten; exit status 1 if no rule applies",
+        "show how a message would be rewritten; exits with 1 if no rule applies",
         "no rule applies",
         {
             "recipient": argument("", "RECIPIENT", None, "the recipient address"),

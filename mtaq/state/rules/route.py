@@ -76,7 +76,7 @@ class RouteRule(Rule):
 
     name: str = cli_field("", "NAME", route_name, "the name of the route")
     hosts: tuple[str, ...] = cli_field(
-        "", "HOST[:PORT]", smarthost_list, "smarthosts in order of preference; default: the provider's",
+        "", "HOST[:PORT]", smarthost_list, "smarthosts in order of preference; default: from the provider preset",
         nargs="*", default=(),
     )  # fmt: skip
     direct: bool = cli_field(
@@ -109,10 +109,14 @@ class RouteRule(Rule):
     oauth2_client_secret: str | None = secret_field("--oauth2-client-secret-file", "the OAuth2 client secret")
     oauth2_refresh_token: str | None = secret_field("--oauth2-refresh-token-file", "the OAuth2 refresh token")
     oauth2_token_url: str | None = cli_field(
-        "--oauth2-token-url", "URL", token_url, "the OAuth2 token endpoint; default: the provider's", default=None
+        "--oauth2-token-url",
+        "URL",
+        token_url,
+        "the OAuth2 token endpoint; default: from the provider preset",
+        default=None,
     )
     oauth2_scope: str | None = cli_field(
-        "--oauth2-scope", "SCOPE", credential, "the OAuth2 scope; default: the provider's", default=None
+        "--oauth2-scope", "SCOPE", credential, "the OAuth2 scope; default: from the provider preset", default=None
     )
     oauth2_token_file: str | None = cli_field(
         "--oauth2-token-file", "PATH", absolute_path, "a file in which another program keeps an OAuth2 access token",
@@ -127,7 +131,7 @@ class RouteRule(Rule):
         "use this envelope sender and From: address, keeping the original in Reply-To:", default=None,
     )  # fmt: skip
     fallback: str | None = cli_field(
-        "--fallback", "ROUTE", route_name, "the route to use when no host of this one is usable", default=None
+        "--fallback", "ROUTE", route_name, "the route to use when none of this route's hosts is usable", default=None
     )
 
     def _validate(self) -> None:
@@ -140,7 +144,7 @@ class RouteRule(Rule):
         if len(self.hosts) > MAX_HOSTS or max(map(len, (self.domains, self.senders, self.tags))) > MAX_ITEMS:
             raise ValueError(f"expected at most {MAX_HOSTS} hosts, and {MAX_ITEMS} values per condition")
         if self.direct and self.username is not None:
-            raise ValueError("direct delivery has no login; expected no --username")
+            raise ValueError("direct delivery does not use authentication; remove --username")
         if self.fallback == self.name:
             raise ValueError("a route cannot be its own fallback")
         LoginSettings.read_from(self).resolve("--")
@@ -259,7 +263,7 @@ def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[RouteRule]:
 
 def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     if values["name"] == DEFAULT_ROUTE:
-        raise ValueError("the smarthost keys in the configuration define the default route; expected another name")
+        raise ValueError("this name is reserved for the route that the smarthost keys define; choose another")
     return values
 
 
@@ -289,7 +293,7 @@ RuleType(
     row=_format_row,
     convert_arguments=_convert_arguments,
     test=RuleTestCommand(
-        "show the named route that a message would take; exit status 1 if none matches",
+        "show the named route that a message would take; exits with 1 if none matches",
         "no named route matches; a DNS override or the default route applies",
         {
             "domain": argument("--domain", "DOMAIN", parse_domain_only, "the recipient domain", required=True),

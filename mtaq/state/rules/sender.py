@@ -284,13 +284,13 @@ RuleType(
     rule_class=SenderPermission,
     table=index_by_account,
     command="sender",
-    add_help="set the allowed senders and quota of an SMTP AUTH user or API token; replaces its earlier rule",
+    add_help="set the allowed senders and quota of an SMTP AUTH user or API token; replaces any existing rule",
     singular_name="sender permission",
     empty_text="no sender permissions; users and tokens may send as anyone, without a quota",
     row=_format_row,
     sort_key=lambda rule: rule.account,
     test=RuleTestCommand(
-        "show whether a user or token may send as these addresses; exit status 1 if any is not allowed",
+        "show whether a user or token may send as these addresses; exits with 1 if one is not allowed",
         "",
         {
             "user": argument("--user", "NAME", _parse_username, "an SMTP AUTH user; default: a user without a rule"),

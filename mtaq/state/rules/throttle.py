@@ -27,23 +27,29 @@ class Limits:
     """The limits of a throttle. ``None`` means unset and 0 means unlimited."""
 
     messages_per_minute: float | None = cli_field(
-        "--messages", "RATE", parse_rate, "messages per minute, or a number with /s, /h or /d", default=None
+        "--messages",
+        "RATE",
+        parse_rate,
+        "maximum messages per minute; append /s, /h or /d for another period",
+        default=None,
     )
     messages_burst: int | None = cli_field(
-        "--burst", "N", parse_count, "messages that may be sent in a burst after an idle period", default=None
+        "--burst", "N", parse_count, "number of messages that may be sent at once after an idle period", default=None
     )
     bytes_per_minute: int | None = cli_field(
-        "--bytes", "SIZE", parse_bytes, "message bytes per minute; accepts KB, MB and GB", default=None
+        "--bytes", "SIZE", parse_bytes, "maximum message bytes per minute; accepts KB, MB and GB", default=None
     )
     connections_per_minute: float | None = cli_field(
-        "--new-connections", "RATE", parse_rate, "new connections per minute", default=None
+        "--new-connections", "RATE", parse_rate, "maximum new connections per minute", default=None
     )
-    connections: int | None = cli_field("--connections", "N", parse_count, "concurrent connections", default=None)
+    connections: int | None = cli_field(
+        "--connections", "N", parse_count, "maximum concurrent connections", default=None
+    )
     messages_per_connection: int | None = cli_field(
-        "--messages-per-connection", "N", parse_count, "messages to send before closing a connection", default=None
+        "--messages-per-connection", "N", parse_count, "maximum messages per connection", default=None
     )
     ready_messages: int | None = cli_field(
-        "--ready", "N", parse_count, "messages buffered in memory per process", default=None
+        "--ready", "N", parse_count, "maximum messages buffered in memory per process", default=None
     )
 
     def check(self) -> None:
@@ -334,7 +340,7 @@ RuleType(
         "show the effective limits for a source IP and destination",
         "no throttle applies",
         path_arguments(needs_domain=True)
-        | {"why": argument("--why", "", None, "also show overridden limits, with the reason", action="store_true")},
+        | {"why": argument("--why", "", None, "also show limits that are overridden, and why", action="store_true")},
         _test,
         is_failure=lambda rows: False,
     ),

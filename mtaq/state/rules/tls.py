@@ -25,7 +25,9 @@ class TlsLevel(Rule):
 
     def _validate(self) -> None:
         if self.scope.source is not None or self.scope.pool is not None:
-            raise ValueError("a TLS level cannot be restricted to a source; expected a domain, a site, or neither")
+            raise ValueError(
+                "a TLS rule cannot be restricted to a source IP or pool; expected a domain, a site, or neither"
+            )
 
     def _compute_id(self) -> str:
         return hash_rule_id("tls", self.scope)
@@ -51,7 +53,7 @@ RuleType(
     empty_text="no TLS rules",
     row=lambda entry: {"to": entry.scope.row()["to"], "level": entry.level},
     test=RuleTestCommand(
-        "show the TLS level for a destination; exit status 1 if no rule matches",
+        "show the TLS level for a destination; exits with 1 if no rule matches",
         "no TLS rule matches; delivery-security applies",
         {name: argument for name, argument in path_arguments(needs_domain=True).items() if name in ("domain", "site")},
         _test,

@@ -190,7 +190,7 @@ async def test_an_empty_file_is_given_time(desk: Desk) -> None:
         assert not desk.events("spool.refused")
         desk.now += 11
         await until(lambda: desk.events("spool.refused"))
-    assert desk.events("spool.refused")[0]["reason"] == "is empty"
+    assert desk.events("spool.refused")[0]["reason"] == "the file is empty"
 
 
 async def test_bad_files_go_to_the_fail_directory_with_a_reason(desk: Desk, tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ async def test_bad_files_go_to_the_fail_directory_with_a_reason(desk: Desk, tmp_
         "bad.eml", "bad.eml.reason", "bad.eml.1", "bad.eml.1.reason",
     }  # fmt: skip
     assert (failed / "bad.eml").read_bytes() == b"no message\n"
-    assert (failed / "bad.eml.reason").read_text() == "does not begin with a header field\n"
+    assert (failed / "bad.eml.reason").read_text() == "the file does not begin with a header field\n"
     assert not desk.taken
 
 

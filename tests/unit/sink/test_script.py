@@ -68,7 +68,7 @@ def test_answers(line: str, fault: Fault) -> None:
         ("rcpt: maybe", "'maybe': expected a reply such as"),
         ("rcpt: wait soon, drop", "'soon': expected a number of seconds"),
         ("rcpt: keep, drop", "'keep' is only valid at message"),
-        ("rcpt: close now, ok", "'now': expected no value"),
+        ("rcpt: close now, ok", "'now': this modifier takes no value"),
         ("rcpt: 99 bottles", "a three-digit reply code"),
         ("content: after 0, drop", "'0': expected a number of bytes"),
         ("content: after 5, 250 fine", "4xx or 5xx"),
