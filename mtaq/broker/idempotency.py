@@ -1,25 +1,19 @@
 """A durable, host-wide store of claimed idempotency keys.
 
-A claim is synced to disk before anything is sent, and lasts for its TTL. The database is created on first use and uses
-group commit, like the journal. Disk errors raise ``BrokerUnavailable`` and are retried automatically.
+A claim is synced to disk before anything is sent, and lasts for its TTL. See ``mtaq.broker.local_store`` for errors.
 """
 
 from __future__ import annotations
 
-import asyncio
 import sqlite3
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from mtaq.broker.file_locks import RangeLocks
-from mtaq.broker.group_commit import GroupCommit
-from mtaq.broker.sqlite_file import SqliteFile, make_private_directory
+from mtaq.broker.local_store import LocalStore, StoreSpec
 
 FORMAT_VERSION = 1
-_TIMEOUT_S = 30.0
-_FILE = "claims.db"
 
 _SCHEMA = """
 CREATE TABLE claims (
@@ -30,13 +24,14 @@ CREATE TABLE claims (
 CREATE INDEX by_end ON claims (expires_at);
 """
 _PRUNE = "DELETE FROM claims WHERE key IN (SELECT key FROM claims WHERE expires_at <= ? ORDER BY expires_at LIMIT 1000)"
-_PRUNE_EVERY_S = 10.0
 
 
-class _Claim(NamedTuple):
+class KeyClaim(NamedTuple):
+    """A claim on an idempotency key, which lasts for another *ttl_s* seconds."""
+
     key: bytes
     owner: str
-    expires_at: int
+    ttl_s: int
 
 
 class IdempotencyKeys:
@@ -49,11 +44,18 @@ class IdempotencyKeys:
             directory: The database directory, created if missing.
             clock: Returns Unix time.
         """
-        self._directory = directory
         self._clock = clock
-        store = _ClaimStore(directory, clock)
-        self._committer: GroupCommit[_Claim, str] = GroupCommit(store, name=f"idempotency keys {directory}")
-        self._start_task: asyncio.Task[None] | None = None
+        self._store = LocalStore(
+            StoreSpec(
+                name="idempotency keys",
+                path=directory / "claims.db",
+                schema=_SCHEMA,
+                format_version=FORMAT_VERSION,
+                prune=self._prune,
+                prune_interval_s=10.0,
+                timeout_s=30.0,
+            )
+        )
 
     async def start(self) -> None:
         """Open the database if it exists, so that errors surface at startup.
@@ -62,8 +64,8 @@ class IdempotencyKeys:
             BrokerUnavailable: It cannot be opened.
             ConfigError: It was written by a newer version.
         """
-        if (self._directory / _FILE).exists():
-            await self._ensure_started()
+        if self._store.exists():
+            await self._store.open()
 
     async def claim(self, key: bytes, owner: str, *, ttl_s: int) -> str:
         """Claim *key* (a 32-byte digest) for *owner* unless it is taken; return the actual owner.
@@ -75,73 +77,43 @@ class IdempotencyKeys:
             BrokerUnavailable: The claim's state is unknown.
             ConfigError: The database was written by a newer version.
         """
-        await self._ensure_started()
-        return await self._committer.execute(_Claim(key, owner, int(self._clock()) + ttl_s), timeout_s=_TIMEOUT_S)
 
-    async def _ensure_started(self) -> None:
-        if self._start_task is None or (self._start_task.done() and self._start_task.exception() is not None):
-            self._start_task = asyncio.ensure_future(self._committer.start())
-        await asyncio.shield(self._start_task)
+        def claim_if_free(connection: sqlite3.Connection) -> str:
+            if (existing := self._select_claim(connection, key)) is not None:
+                return existing.owner
+            connection.execute("INSERT OR REPLACE INTO claims VALUES (?, ?, ?)", (key, owner, self._now() + ttl_s))
+            return owner
+
+        return await self._store.write(claim_if_free)
+
+    async def find_local_claim(self, key: bytes) -> KeyClaim | None:
+        """Return this host's unexpired claim on *key*, if any."""
+        if not self._store.exists():
+            return None
+        return await self._store.read(lambda connection: self._select_claim(connection, key))
+
+    async def list_local_claims(self, *, after_key: bytes, limit: int) -> list[KeyClaim]:
+        """Return a page of this host's unexpired claims, ordered by key."""
+        if not self._store.exists():
+            return []
+        query = "SELECT key, owner, expires_at - :now FROM claims WHERE key > :key AND expires_at > :now ORDER BY key"
+        parameters = {"key": after_key, "now": self._now(), "limit": limit}
+        rows = await self._store.read(lambda db: db.execute(f"{query} LIMIT :limit", parameters).fetchall())
+        return [KeyClaim(*row) for row in rows]
 
     async def close(self) -> None:
         """Close the database."""
-        if self._start_task is not None:
-            await asyncio.wait([self._start_task])
-        await self._committer.close()
+        await self._store.close()
 
+    def _now(self) -> int:
+        return int(self._clock())
 
-class _ClaimStore:
-    """The ``BatchStore`` for idempotency claims."""
-
-    idle_timeout_s = _PRUNE_EVERY_S
-
-    def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
-        self._directory = directory
-        self._clock = clock
-        self._locks: RangeLocks | None = None
-        self._file: SqliteFile | None = None
-        self._prune_at = 0.0
-
-    def open(self) -> None:
-        if self._locks is None or self._file is None:
-            make_private_directory(self._directory)
-            self._locks = RangeLocks(self._directory / "locks")
-            self._file = SqliteFile(self._directory / _FILE, self._locks, schema=_SCHEMA, format_version=FORMAT_VERSION)
-        self._file.open()
-        self.idle()
-
-    def execute_batch(self, operations: Sequence[_Claim]) -> Sequence[str]:
-        assert self._file is not None, "not open"
-        with self._file.transaction() as connection:
-            self._prune(connection)
-            return [self._claim(connection, claim) for claim in operations]
-
-    def _claim(self, connection: sqlite3.Connection, claim: _Claim) -> str:
-        query = "SELECT owner FROM claims WHERE key = ? AND expires_at > ?"
-        row = connection.execute(query, (claim.key, int(self._clock()))).fetchone()
-        if row is not None:
-            return str(row[0])
-        connection.execute("INSERT OR REPLACE INTO claims VALUES (?, ?, ?)", claim)
-        return claim.owner
-
-    def idle(self) -> None:
-        assert self._file is not None, "not open"
-        with self._file.transaction() as connection:
-            self._prune(connection)
+    def _select_claim(self, connection: sqlite3.Connection, key: bytes) -> KeyClaim | None:
+        query = "SELECT key, owner, expires_at - :now FROM claims WHERE key = :key AND expires_at > :now"
+        row = connection.execute(query, {"key": key, "now": self._now()}).fetchone()
+        return None if row is None else KeyClaim(*row)
 
     def _prune(self, connection: sqlite3.Connection) -> None:
         """Delete up to 1,000 expired claims, keeping the transaction short."""
-        if (now := time.monotonic()) >= self._prune_at:
-            connection.execute(_PRUNE, (int(self._clock()),))
-            connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self._prune_at = now + _PRUNE_EVERY_S
-
-    def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
-
-    def shutdown(self) -> None:
-        self.close()
-        if self._locks is not None:
-            self._locks.close()
-            self._locks = self._file = None
+        connection.execute(_PRUNE, (self._now(),))
+        connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
