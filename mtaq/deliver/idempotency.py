@@ -3,16 +3,21 @@
 The first message claims its key and recipient before anything is sent. While the claim lasts, duplicates fail with
 ``process``/``invalid`` and name the original. The owner is identified by ``message-id`` or, failing that, by its queue
 message, across redelivery and parking. Retries skip the check, so they can outlive the claim.
+
+While a cluster's database is unavailable, messages with a key are parked, so that other mail keeps flowing.
 """
 
 from __future__ import annotations
 
 import hashlib
+import time
 import uuid
 from collections.abc import Awaitable, Callable
 
 from mtaq.broker.idempotency import IdempotencyKeys
+from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.message import OutboxMessage
@@ -20,6 +25,12 @@ from mtaq.model.queue_message import QueueDelivery
 
 #: AMQP header that preserves the owner ID of a parked message without ``message-id``.
 OWNER_HEADER = "idempotency-owner"
+#: Like ``OWNER_HEADER``, for a message that was parked during its first claim. No other ID can be its own, so it is
+#: not mistaken for a redelivery of an identical message.
+EXACT_OWNER_HEADER = "idempotency-exact-owner"
+
+#: During a database outage, messages are parked for half as long as it has lasted, within these bounds.
+MIN_OUTAGE_DELAY_S, MAX_OUTAGE_DELAY_S = 2.0, 60.0
 
 _ID_PREFIX, _KEY_PREFIX = "id:", "key:"
 
@@ -28,17 +39,22 @@ class DuplicateFilter:
     """Claims idempotency keys.
 
     Args:
-        wait: Called between retries while the key store is unavailable; raises to stop waiting.
+        wait: Called between retries while the local key store is unavailable; raises to stop waiting.
     """
 
     def __init__(self, keys: IdempotencyKeys, *, wait: Callable[[], Awaitable[None]]) -> None:
         self._keys = keys
         self._wait = wait
+        self._outage_started_at: float | None = None
 
     async def check(
         self, delivery: QueueDelivery, key: bytes, message: OutboxMessage, *, ttl_s: int
     ) -> AttemptResult | None:
-        """Return a failure if *message*, whose journal key is *key*, is a duplicate; otherwise ``None``."""
+        """Return a failure if *message*, whose journal key is *key*, is a duplicate; otherwise ``None``.
+
+        Raises:
+            Postponed: The cluster's database is unavailable.
+        """
         if message.idempotency_key is None or message.attempts:
             return None
         our_id = _make_owner_id(delivery, key, message)
@@ -48,16 +64,30 @@ class DuplicateFilter:
                 break
             except BrokerUnavailable:
                 await self._wait()
-        if owner_id == our_id or (_may_be_redelivery(delivery) and _is_same_queue_message(owner_id, our_id)):
+            except DatabaseUnavailable as error:
+                is_exact = not message.message_id and not _may_have_other_id(delivery)
+                headers = {EXACT_OWNER_HEADER: our_id} if is_exact else {}
+                raise Postponed(self._compute_outage_delay_s(), "database", headers=headers) from error
+        self._outage_started_at = None
+        if owner_id == our_id or (_may_have_other_id(delivery) and _is_same_queue_message(owner_id, our_id)):
             return None
         return _make_duplicate_result(owner_id)
+
+    def _compute_outage_delay_s(self) -> float:
+        now = time.monotonic()
+        if self._outage_started_at is None:
+            self._outage_started_at = now
+        return min(max(MIN_OUTAGE_DELAY_S, (now - self._outage_started_at) / 2), MAX_OUTAGE_DELAY_S)
 
 
 def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
     """Return the headers that preserve the message's claim while it is parked."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
-    return {OWNER_HEADER: _make_owner_id(delivery, key, message)}
+    owner_id = _make_owner_id(delivery, key, message)
+    if EXACT_OWNER_HEADER in delivery.headers:
+        return {OWNER_HEADER: owner_id, EXACT_OWNER_HEADER: owner_id}
+    return {OWNER_HEADER: owner_id}
 
 
 def _compute_claim_digest(message: OutboxMessage) -> bytes:
@@ -73,17 +103,19 @@ def _compute_claim_digest(message: OutboxMessage) -> bytes:
 def _make_owner_id(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> str:
     if message.message_id:
         return f"{_ID_PREFIX}{message.message_id}"
-    saved_id = delivery.headers.get(OWNER_HEADER)
+    saved_id = delivery.headers.get(EXACT_OWNER_HEADER) or delivery.headers.get(OWNER_HEADER)
     if isinstance(saved_id, str) and saved_id.startswith(_KEY_PREFIX):
         return saved_id
     return f"{_KEY_PREFIX}{key.hex()}:{uuid.uuid4().hex}"
 
 
-def _may_be_redelivery(delivery: QueueDelivery) -> bool:
-    """Return whether this may be a redelivery.
+def _may_have_other_id(delivery: QueueDelivery) -> bool:
+    """Return whether an earlier delivery of this message may have claimed the key under another owner ID.
 
-    If it is not, a message without an ID counts as a new message even if its JSON is identical to an earlier one.
+    If not, a message without an ID counts as a new message even if its JSON is identical to an earlier one.
     """
+    if EXACT_OWNER_HEADER in delivery.headers:
+        return False
     return delivery.redelivered or bool(delivery.headers.get(REDELIVERED_HEADER))
 
 

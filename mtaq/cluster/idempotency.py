@@ -1,0 +1,97 @@
+"""Idempotency keys that all hosts share. The database alone decides who owns a key."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+
+from mtaq.broker.idempotency import IdempotencyKeys, KeyClaim
+from mtaq.cluster.batcher import Batcher
+from mtaq.cluster.database import TIMEOUT_S, DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.model.errors import BrokerUnavailable
+
+UPLOAD_PAGE_SIZE = 2000
+UPLOAD_RETRY_S = 1.0
+
+_SCHEMA = (
+    # The owner is a message-id, which may contain characters that the text type rejects.
+    """CREATE TABLE IF NOT EXISTS mtaq_idempotency_keys (
+        key bytea PRIMARY KEY, owner bytea NOT NULL, expires_at timestamptz NOT NULL)""",
+    "CREATE INDEX IF NOT EXISTS mtaq_idempotency_keys_expiry ON mtaq_idempotency_keys (expires_at)",
+)
+# Unlike DO NOTHING, the update also returns a claim that was committed after this statement began.
+# Locking the keys in order prevents deadlocks between hosts.
+_CLAIM = """
+INSERT INTO mtaq_idempotency_keys AS held
+SELECT key, owner, now() + make_interval(secs => ttl_s)
+FROM unnest(%b::bytea[], %b::bytea[], %b::bigint[]) AS claim (key, owner, ttl_s) ORDER BY key
+ON CONFLICT (key) DO UPDATE SET
+    owner = CASE WHEN held.expires_at > now() THEN held.owner ELSE excluded.owner END,
+    expires_at = CASE WHEN held.expires_at > now() THEN held.expires_at ELSE excluded.expires_at END
+RETURNING key, owner"""
+
+
+class SharedIdempotencyKeys(IdempotencyKeys):
+    """Claims keys in the cluster's database, honouring the claims that this host made in its own *directory*.
+
+    Args:
+        is_first: Whether this process uploads the local claims and deletes expired rows. One per host is enough.
+    """
+
+    def __init__(self, directory: Path, database: SharedDatabase, *, is_first: bool = True) -> None:
+        super().__init__(directory)
+        self._database = database
+        self._is_first = is_first
+        self._batcher = Batcher(self._claim_all, timeout_s=TIMEOUT_S)
+        self._tasks: list[asyncio.Task[None]] = []
+        database.add_schema(*_SCHEMA)
+
+    async def start(self) -> None:
+        """Open the local claims, if there are any, and start uploading them."""
+        await super().start()
+        if self._is_first:
+            jobs = self._upload_local_claims(), keep_deleting_expired(self._database, "mtaq_idempotency_keys")
+            self._tasks = [asyncio.create_task(job) for job in jobs]
+
+    async def claim(self, key: bytes, owner: str, *, ttl_s: int) -> str:
+        """See ``IdempotencyKeys.claim``.
+
+        Raises:
+            DatabaseUnavailable: The claim's state is unknown.
+        """
+        # The upload may not have reached this key yet, or an older version may still be writing to the directory.
+        local_claim = await self.find_local_claim(key)
+        return await self._batcher.submit(local_claim or KeyClaim(key, owner, ttl_s))
+
+    async def close(self) -> None:
+        """Stop the background tasks and close the local claims."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await super().close()
+
+    async def _claim_all(self, claims: Sequence[KeyClaim]) -> list[str]:
+        """Make *claims* in one statement, and return the owner of each key."""
+        first_claims = {claim.key: claim for claim in reversed(claims)}.values()
+        columns = [
+            [claim.key for claim in first_claims],
+            [claim.owner.encode("utf-8", "surrogatepass") for claim in first_claims],
+            [claim.ttl_s for claim in first_claims],
+        ]
+        owners = {row[0]: row[1] for row in await self._database.query(_CLAIM, columns)}
+        return [owners[claim.key].decode("utf-8", "surrogatepass") for claim in claims]
+
+    async def _upload_local_claims(self) -> None:
+        """Copy the local claims to the database. The file keeps them until they expire, in case of a rollback."""
+        last_key = b""
+        while True:
+            try:
+                claims = await self.list_local_claims(after_key=last_key, limit=UPLOAD_PAGE_SIZE)
+                if not claims:
+                    return
+                await self._claim_all(claims)
+                last_key = claims[-1].key
+            except (BrokerUnavailable, DatabaseUnavailable):
+                await asyncio.sleep(UPLOAD_RETRY_S)

@@ -1,0 +1,114 @@
+"""Idempotency keys on three hosts, against a real PostgreSQL."""
+
+import asyncio
+
+import pytest
+
+from mtaq.broker.idempotency import IdempotencyKeys
+from mtaq.cluster.idempotency import SharedIdempotencyKeys
+from tests.integration.test_outcomes import order, relay
+from tests.support.database_link import database_links, wait_for_no_rows
+from tests.support.delivery import outbox_json
+
+KEYS = [b"%032d" % number for number in range(10)]
+
+
+@pytest.fixture
+async def links(postgresql, monkeypatch):
+    monkeypatch.setattr("mtaq.cluster.database.RECONNECT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("mtaq.cluster.expiry.INTERVAL_S", 0.1)
+    async with database_links(postgresql.create_database()) as opened:
+        yield opened
+
+
+@pytest.fixture
+async def hosts(links, tmp_path):
+    stores = [SharedIdempotencyKeys(tmp_path / str(number), link.database) for number, link in enumerate(links)]
+    yield stores
+    for store in stores:
+        await store.close()
+
+
+async def test_each_key_has_one_owner_among_concurrent_claims(hosts, tmp_path):
+    claims = [
+        (store, key, f"id:é\0 {number} {copy}")
+        for number, store in enumerate(hosts)
+        for key in (KEYS if number % 2 else KEYS[::-1])
+        for copy in range(2)
+    ]
+    owners = await asyncio.gather(*(store.claim(key, owner, ttl_s=100) for store, key, owner in claims))
+    winners = [(key, owner) for (_, key, owner), actual in zip(claims, owners, strict=True) if owner == actual]
+    assert sorted(key for key, _ in winners) == KEYS
+    assert owners == [dict(winners)[key] for _, key, _ in claims]
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_expired_claims_are_replaced_and_deleted(hosts, links):
+    for key in KEYS[:2]:
+        await hosts[0].claim(key, "a", ttl_s=0)
+    assert await hosts[1].claim(KEYS[0], "b", ttl_s=1000) == "b"
+    assert await hosts[2].claim(KEYS[0], "c", ttl_s=0) == "b"
+    await hosts[2].start()
+    await wait_for_no_rows(links[0].database, "SELECT FROM mtaq_idempotency_keys WHERE owner = 'a'")
+    assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "b"
+
+
+async def test_all_hosts_honour_local_claims(hosts, links, tmp_path, monkeypatch):
+    monkeypatch.setattr("mtaq.cluster.idempotency.UPLOAD_PAGE_SIZE", 3)
+    monkeypatch.setattr("mtaq.cluster.idempotency.UPLOAD_RETRY_S", 0.02)
+    local = IdempotencyKeys(tmp_path / "0")
+    for key in KEYS:
+        await local.claim(key, "old", ttl_s=1000)
+    await local.claim(b"expired", "old", ttl_s=0)
+    await local.close()
+    assert await hosts[0].claim(KEYS[5], "new", ttl_s=9) == "old"  # before the upload
+    links[0].cut()
+    await hosts[0].start()
+    await asyncio.sleep(0.05)
+    await links[0].restore()
+    await wait_for_no_rows(links[1].database, "SELECT FROM mtaq_idempotency_keys HAVING count(*) < 10")
+    assert [await hosts[1].claim(key, "new", ttl_s=9) for key in (*KEYS, b"expired")] == ["old"] * 10 + ["new"]
+
+
+async def test_mail_without_a_key_costs_no_query(hosts, links):
+    async with relay(keys=hosts[0]) as (world, mx):
+        await world.deliver(outbox_json())
+        assert (len(mx.mail), links[0].sent_bytes) == (1, 0)
+
+
+async def redeliver_parked(world):
+    for parked in world.queues.stored.pop("outbox"):
+        world.clock.forward(parked.delay_s)
+        copy = parked.queue_message
+        assert copy.headers["parked-reason"] == "database"
+        assert "results" not in parked.json
+        assert await world.deliver(copy.body, publish_id=copy.publish_id, headers=dict(copy.headers)) == "ack"
+
+
+@pytest.mark.parametrize(
+    "copies", [[("one", "m1"), ("two", "m2")], [(None, "m1"), (None, "m2")], [(None, ""), (None, "")]]
+)
+async def test_keyed_mail_is_parked_during_an_outage_and_then_sent_once(hosts, links, copies):
+    async with relay(keys=hosts[0]) as (world, mx):
+        links[0].cut()
+        for message_id, publish_id in copies:
+            assert await world.deliver(order(message_id), publish_id=publish_id) == "ack"
+        await redeliver_parked(world)
+        await world.deliver(outbox_json("eve@example.com"))
+        assert len(mx.mail) == 1
+        await links[0].restore()
+        await redeliver_parked(world)
+        assert (len(mx.mail), world.result("failure")["result"]) == (2, "invalid")
+
+
+async def test_a_message_whose_claim_was_not_confirmed_is_not_its_own_duplicate(hosts, links):
+    await hosts[0].claim(KEYS[0], "connect", ttl_s=1000)
+    async with relay(keys=hosts[0]) as (world, mx):
+        links[0].freeze()
+        delivery = asyncio.create_task(world.deliver(order(None), publish_id=""))
+        await wait_for_no_rows(links[1].database, "SELECT FROM mtaq_idempotency_keys HAVING count(*) < 2")
+        links[0].cut()
+        await delivery
+        await links[0].restore()
+        await redeliver_parked(world)
+        assert len(mx.mail) == 1
