@@ -1,7 +1,7 @@
 """Track failed logins and protocol abuse, and block repeat offenders.
 
-``mtaq.limits.clients`` defines what counts as one client. Counts are shared by an instance's processes; the resulting
-blocks apply to all instances.
+``mtaq.limits.clients`` defines what counts as one client. Counts are shared by an instance's processes, and in a
+cluster, failed logins are also counted across hosts. The resulting blocks apply to all instances.
 
 A device that keeps retrying an outdated password is not guessing, and others may share its IP address. Repeating the
 same failed login therefore locks out only that username at that IP address. The whole address is blocked only after
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from mtaq.cluster.logins import FailureCounts, SharedLoginFailures
 from mtaq.limits.clients import client_key
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
@@ -30,14 +31,17 @@ MAX_ABUSIVE_SESSIONS = 10
 class AbuseTracker:
     """Counts failed logins and abusive sessions per client."""
 
-    def __init__(self, *, counts: CountTable, state: State, now: Callable[[], float]) -> None:
-        """Count in *counts* (a ``WINDOW_S`` window on the *now* clock) and record blocks in *state*."""
+    def __init__(
+        self, *, counts: CountTable, state: State, now: Callable[[], float], shared: SharedLoginFailures | None = None
+    ) -> None:
+        """Count in *counts* (a ``WINDOW_S`` window on the *now* clock) and *shared*, and record blocks in *state*."""
         self._counts = counts
+        self._shared = shared
         self._state = state
         self._now = now
 
     def is_locked_out(self, ip: str, user: str, *, max_failures: int) -> bool:
-        """Return whether *user* is locked out at *ip*.
+        """Return whether *user* is locked out at *ip* by this instance's counts.
 
         That is the case once the client has failed *max_failures* times as *user*, or has failed with that many
         different credentials.
@@ -45,22 +49,31 @@ class AbuseTracker:
         keys = _make_counter_key(b"login ", ip), _make_user_key(ip, user)
         return any(self._counts.count(key, now=self._now()) >= max_failures for key in keys)
 
+    async def check_lockout(self, ip: str, user: str, *, max_failures: int) -> bool:
+        """Like ``is_locked_out``, including the failures on other hosts."""
+        if self.is_locked_out(ip, user, max_failures=max_failures):
+            return True
+        return self._shared is not None and max(await self._shared.count(client_key(ip), user)) >= max_failures
+
     async def record_failed_login(
-        self, ip: str, user: str, password_digest: bytes, *, max_failures: int, block: bool
+        self, ip: str, user: str, password_digest: bytes, *, max_failures: int, block: bool, password: str = ""
     ) -> bool:
         """Count a failed login, and return whether *user* is now locked out at this client.
 
         Args:
             password_digest: A keyed hash that identifies a repeated password.
             block: Whether to block a client that reaches the limit with different credentials.
+            password: For the cluster's counts, because each instance has its own key for *password_digest*.
         """
         now, user_key = self._now(), _make_user_key(ip, user)
         self._counts.add(user_key, now=now)
-        if self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1:
-            count = self._counts.add(_make_counter_key(b"login ", ip), now=now)
-            if count >= max_failures and block:
-                await self._block_client(ip, f"{count} failed logins")
-        return self.is_locked_out(ip, user, max_failures=max_failures)
+        is_new = self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1
+        count = self._counts.add(_make_counter_key(b"login ", ip), now=now) if is_new else 0
+        shared = FailureCounts() if self._shared is None else await self._shared.add(client_key(ip), user, password)
+        count = max(count, shared.distinct)
+        if count >= max_failures and block:
+            await self._block_client(ip, f"{count} failed logins")
+        return max(shared) >= max_failures or self.is_locked_out(ip, user, max_failures=max_failures)
 
     async def record_abuse(self, ip: str, *, block: bool) -> None:
         """Count a session closed for protocol abuse, and block the client once it reaches the limit."""

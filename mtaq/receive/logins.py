@@ -54,7 +54,7 @@ class AuthHandler:
         self, login: PasswordLogin, authenticator: Authenticator, context: SessionContext
     ) -> Reply:
         """Verify a username and password, and return the reply."""
-        if self._is_locked_out(login.user, context):
+        if await self._is_locked_out(login.user, context):
             return codes.TOO_MANY_LOGINS
         client_ip = context.connection.remote_ip
         verdict = await authenticator.check(login.user, login.password, client_ip=client_ip)
@@ -64,7 +64,7 @@ class AuthHandler:
         self, request: ScramKeysRequest, authenticator: Authenticator, context: SessionContext
     ) -> ScramKeys | Reply | None:
         """Return the user's SCRAM keys, or a rejection if the client is locked out."""
-        if self._is_locked_out(request.user, context):
+        if await self._is_locked_out(request.user, context):
             return codes.TOO_MANY_LOGINS
         return await authenticator.scram_keys(request.user)
 
@@ -74,9 +74,9 @@ class AuthHandler:
             AuthVerdict.ACCEPTED if proof.ok else AuthVerdict.REFUSED, proof.mechanism, proof.user, context
         )
 
-    def _is_locked_out(self, user: str, context: SessionContext) -> bool:
+    async def _is_locked_out(self, user: str, context: SessionContext) -> bool:
         max_failures = context.policy.options.smtp_auth_failures
-        return self._abuse_tracker.is_locked_out(context.connection.remote_ip, user, max_failures=max_failures)
+        return await self._abuse_tracker.check_lockout(context.connection.remote_ip, user, max_failures=max_failures)
 
     async def _finish_attempt(
         self, verdict: AuthVerdict, mechanism: str, user: str, context: SessionContext, password: str = ""
@@ -105,6 +105,7 @@ class AuthHandler:
             digest,
             max_failures=options.smtp_auth_failures,
             block=options.smtp_protection,
+            password=password,
         )
         await asyncio.sleep(self._failure_delay_s)
         return codes.TOO_MANY_LOGINS if is_locked_out else codes.LOGIN_FAILED

@@ -11,8 +11,10 @@ from typing import Any
 
 from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
-from mtaq.broker.quotas import QuotaStore
 from mtaq.broker.setup import broker_max_bytes, create_broker
+from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.logins import SharedLoginFailures
+from mtaq.cluster.quotas import open_quota_store
 from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.logins import AuthBackendConfig
 from mtaq.config.process import GRACE_S
@@ -39,6 +41,7 @@ from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.smtpauth.build import build_authenticator
 from mtaq.spam.filter import SpamFilter, build_spam_filter
 from mtaq.state.hostnames import Hostnames
+from mtaq.state.rules.sender import has_quotas
 from mtaq.state.state import state_for, subscribe_to_changes
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
@@ -75,7 +78,16 @@ class ReceiveWorker:
         run_directory = Path(settings.process.run_directory)
         self._rates = CountTable(run_directory / "rates", window_s=60)
         self._abuse_counts = CountTable(run_directory / "misdeeds", window_s=ABUSE_WINDOW_S)
-        self._quotas = QuotaStore(Path(settings.process.data_directory))
+        self._database: SharedDatabase | None = None
+        self._login_failures: SharedLoginFailures | None = None
+        if is_clustered(settings):
+            self._database = SharedDatabase(settings.database_address, events)
+            self._login_failures = SharedLoginFailures(self._database, "smtp", window_s=ABUSE_WINDOW_S)
+        self._quotas = open_quota_store(
+            Path(settings.process.data_directory),
+            self._database,
+            has_quotas=lambda: has_quotas(self._state.rules.tables.get("sender_permissions", {}).values()),
+        )
         uses_store = settings.storage.storage_policy in ("in", "all")
         self._store = open_message_store(settings.storage) if uses_store else None
         self._hooks: HookRegistry | None = None
@@ -89,6 +101,7 @@ class ReceiveWorker:
         self._spool: SpoolWatcher | None = None
         self._hostname_task: asyncio.Task[None] | None = None
         self._broker_watch_task: asyncio.Task[None] | None = None
+        self._login_expiry_task: asyncio.Task[None] | None = None
 
     @property
     def broker(self) -> Broker:
@@ -123,6 +136,7 @@ class ReceiveWorker:
                 state=self._state,
                 rates=self._rates,
                 abuse_counts=self._abuse_counts,
+                shared_login_failures=self._login_failures,
                 domains=DomainCheck(self._resolver),
                 store=self._store,
                 senders=SenderGuard(self._state.rules, self._quotas),
@@ -148,6 +162,9 @@ class ReceiveWorker:
         """
         await asyncio.gather(connect_with_retry(self._broker, self._events), self._state.start())
         subscribe_to_changes(self._settings, self._broker, self._state)
+        self._quotas.start()
+        if self._login_failures is not None:
+            self._login_expiry_task = asyncio.create_task(self._login_failures.run())
         await self._broker_watch.open()
         self._broker_watch_task = asyncio.create_task(self._broker_watch.watch())
         assert self._service is not None
@@ -174,7 +191,7 @@ class ReceiveWorker:
 
     async def stop(self) -> None:
         """Finish running transactions and close all resources."""
-        for task in (self._hostname_task, self._broker_watch_task):
+        for task in (self._hostname_task, self._broker_watch_task, self._login_expiry_task):
             if task is not None:
                 task.cancel()
         services = [service for service in (self._spool, self._service) if service is not None]
@@ -184,6 +201,8 @@ class ReceiveWorker:
         for authenticator in self._authenticators.values():
             await authenticator.close()
         await self._quotas.close()
+        if self._database is not None:
+            await self._database.close()
         await self._state.stop()
         await self._broker.close()
         if self._store is not None:

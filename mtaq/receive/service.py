@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 
 from mtaq.broker.health import BrokerHealth
 from mtaq.broker.port import Broker
+from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.limits.memory import MemoryBudget
 from mtaq.model.errors import StoreError
 from mtaq.model.reply import Reply
@@ -100,6 +101,7 @@ class ServerResources:
         state: The runtime rules.
         rates: Messages per minute, by client.
         abuse_counts: Failed logins and abusive sessions, by client.
+        shared_login_failures: Failed logins on all hosts; ``None`` outside a cluster.
         domains: Validates envelope domains.
         memory: This process's memory budget for content.
         store: The message store, if it is used for inbound mail.
@@ -115,6 +117,7 @@ class ServerResources:
     state: State
     rates: CountTable
     abuse_counts: CountTable
+    shared_login_failures: SharedLoginFailures | None = None
     domains: DomainCheck
     memory: MemoryBudget
     store: MessageStore | None = None
@@ -149,7 +152,9 @@ class SmtpServer:
         self._state = shared.state
         self._slot_wait_s = slot_wait_s
         self.events = shared.events
-        self._abuse_tracker = AbuseTracker(counts=shared.abuse_counts, state=shared.state, now=shared.now)
+        self._abuse_tracker = AbuseTracker(
+            counts=shared.abuse_counts, state=shared.state, now=shared.now, shared=shared.shared_login_failures
+        )
         self.logins = AuthHandler(abuse_tracker=self._abuse_tracker, events=shared.events)
         rejected_mail = RejectedMailSaver(
             options.refused, broker=shared.broker, track_task=self.track_task, server_id=options.server_id,

@@ -8,10 +8,12 @@ import json
 import sys
 from pathlib import Path
 
-from mtaq.broker.quotas import QuotaStore
 from mtaq.cli.helpers import add_command, print_rows, read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase, is_clustered
+from mtaq.cluster.quotas import open_quota_store
+from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
@@ -22,7 +24,7 @@ from mtaq.state.rules.sender import QuotaStatus, list_quota_status
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
     """Register the ``sender usage`` subcommand."""
-    summary = "show the recipients that each user and token with a quota has sent from this host"
+    summary = "show the recipients that each user and token with a quota has sent"
     add_command(commands, "usage", lambda args: _show_quota_usage(args, rule_type), summary)
 
 
@@ -31,8 +33,8 @@ def _show_quota_usage(args: argparse.Namespace, rule_type: RuleType) -> int:
     rules = read_database(settings, lambda database: database.list_rules(rule_type.name))
     live_rules = build_live_rules({rule_type.name: rules}, utc_now)
     try:
-        statuses = asyncio.run(_read_statuses(live_rules, Path(settings.process.data_directory)))
-    except (BrokerError, ConfigError, OSError) as error:
+        statuses = asyncio.run(_read_statuses(live_rules, settings))
+    except (BrokerError, ConfigError, DatabaseUnavailable, OSError) as error:
         print(f"mtaq: {error}", file=sys.stderr)
         return exits.UNAVAILABLE
     records = [
@@ -55,9 +57,12 @@ def _show_quota_usage(args: argparse.Namespace, rule_type: RuleType) -> int:
     return exits.OK
 
 
-async def _read_statuses(rules: LiveRules, data_directory: Path) -> list[QuotaStatus]:
-    quotas = QuotaStore(data_directory)
+async def _read_statuses(rules: LiveRules, settings: Settings) -> list[QuotaStatus]:
+    database = SharedDatabase(settings.database_address) if is_clustered(settings) else None
+    quotas = open_quota_store(Path(settings.process.data_directory), database)
     try:
         return list_quota_status(rules, await quotas.all_usage())
     finally:
         await quotas.close()
+        if database is not None:
+            await database.close()

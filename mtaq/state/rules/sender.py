@@ -239,6 +239,11 @@ def find_permissions(rules: LiveRules, account: Account) -> Permissions | None:
     return None if rule is None else Permissions(account, rule)
 
 
+def has_quotas(rules: Iterable[Rule]) -> bool:
+    """Return whether any of *rules* sets a quota."""
+    return any(isinstance(rule, SenderPermission) and (rule.per_hour or rule.per_day) for rule in rules)
+
+
 class QuotaStatus(NamedTuple):
     """An account's quota and its current usage."""
 

@@ -1,0 +1,102 @@
+"""Failed logins, counted across all hosts. Callers also count locally, which covers database outages.
+
+Hosts have no secret in common, so usernames and passwords are stored as hashes that are too short to confirm a guess.
+They only need to tell one client's few failures apart.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from mtaq.cluster.batcher import Batcher
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.expiry import keep_deleting_expired
+
+#: The longest that a login waits for the database.
+TIMEOUT_S = 2.0
+_USER_HASH_BYTES, _PASSWORD_HASH_BYTES = 3, 2
+
+_SCHEMA = (
+    # Unlogged: a failure costs no disk sync, and the hashes stay out of the WAL archive.
+    """CREATE UNLOGGED TABLE IF NOT EXISTS mtaq_login_failures (
+        client bytea NOT NULL, user_hash bytea NOT NULL, password_hash bytea NOT NULL,
+        expires_at timestamptz NOT NULL)""",
+    "CREATE INDEX IF NOT EXISTS mtaq_login_failures_client ON mtaq_login_failures (client)",
+)
+_INSERT = """
+INSERT INTO mtaq_login_failures
+SELECT *, now() + make_interval(secs => %s) FROM unnest(%b::bytea[], %b::bytea[], %b::bytea[])"""
+_SELECT = """
+SELECT client, user_hash, password_hash FROM mtaq_login_failures
+WHERE client = ANY(%b::bytea[]) AND expires_at > now()"""
+
+
+class FailureCounts(NamedTuple):
+    """A client's failed logins within the window.
+
+    Attributes:
+        for_user: Failures with one username.
+        distinct: The number of different username and password pairs that failed.
+    """
+
+    for_user: int = 0
+    distinct: int = 0
+
+
+class _Login(NamedTuple):
+    client: bytes
+    user_hash: bytes
+    failed_password_hash: bytes | None
+
+
+class SharedLoginFailures:
+    """Counts the failed logins of one *service* for *window_s* seconds. During an outage, all counts are zero."""
+
+    def __init__(self, database: SharedDatabase, service: str, *, window_s: float) -> None:
+        self._database = database
+        self._prefix = f"{service} ".encode()
+        self._window_s = window_s
+        self._batcher = Batcher(self._record_and_count, timeout_s=TIMEOUT_S)
+        database.add_schema(*_SCHEMA)
+
+    async def run(self) -> None:
+        """Delete expired failures until cancelled."""
+        await keep_deleting_expired(self._database, "mtaq_login_failures")
+
+    async def count(self, client: bytes, user: str = "") -> FailureCounts:
+        """Return the failures of *client*."""
+        return await self._submit(client, user, None)
+
+    async def add(self, client: bytes, user: str = "", password: str = "") -> FailureCounts:
+        """Record a failure, and return the new counts."""
+        return await self._submit(client, user, _hash(client, f"{user}\0{password}", _PASSWORD_HASH_BYTES))
+
+    async def _submit(self, client: bytes, user: str, failed_password_hash: bytes | None) -> FailureCounts:
+        client_hash = hashlib.sha256(self._prefix + client).digest()[:16]
+        try:
+            return await self._batcher.submit(
+                _Login(client_hash, _hash(client, user, _USER_HASH_BYTES), failed_password_hash)
+            )
+        except DatabaseUnavailable:
+            return FailureCounts()
+
+    async def _record_and_count(self, logins: Sequence[_Login]) -> list[FailureCounts]:
+        """Count in a separate statement, so that the later of two hosts' simultaneous failures sees the other."""
+        if failed := [login for login in logins if login.failed_password_hash is not None]:
+            await self._database.query(_INSERT, [self._window_s, *map(list, zip(*failed, strict=True))])
+        failures: dict[bytes, list[tuple[bytes, bytes]]] = {login.client: [] for login in logins}
+        for client, user_hash, password_hash in await self._database.query(_SELECT, [list(failures)]):
+            failures[client].append((user_hash, password_hash))
+        return [
+            FailureCounts(
+                for_user=sum(user_hash == login.user_hash for user_hash, _ in failures[login.client]),
+                distinct=len(set(failures[login.client])),
+            )
+            for login in logins
+        ]
+
+
+def _hash(client: bytes, text: str, size_bytes: int) -> bytes:
+    return hashlib.sha256(client + text.encode(errors="replace")).digest()[:size_bytes]
