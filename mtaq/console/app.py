@@ -8,12 +8,14 @@ from fastapi import FastAPI
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.console import api, pages
-from mtaq.console.api.idempotency_store import IdempotencyStore
+from mtaq.console.api.idempotency_store import IdempotencyStore, LocalRequests, RequestStore
 from mtaq.console.api.openapi import install_openapi
+from mtaq.console.api.shared_idempotency_store import SharedRequests
 from mtaq.console.auth.access import AccessMiddleware
 from mtaq.console.auth.credentials import Credentials
-from mtaq.console.auth.login import build_login_router
+from mtaq.console.auth.login import FAILURE_WINDOW_S, build_login_router
 from mtaq.console.auth.sessions import Sessions
 from mtaq.console.body_limit import BodyLimit
 from mtaq.console.console import Console
@@ -35,20 +37,33 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app = FastAPI(title="mtaq", version=__version__, docs_url=None, redoc_url=None, openapi_url="/api/v1/openapi.json")
     app.state.console = console
     data_directory = Path(console.settings_now.process.data_directory)
-    app.state.once = IdempotencyStore(
-        data_directory / "requests.db", ttl_s=console.settings_now.deliver.idempotency_ttl
-    )
-    console.cleanups.append(app.state.once.delete_expired)
+    app.state.once = _open_request_store(console, data_directory)
+    shared_failures = None
+    if console.database is not None:
+        shared_failures = SharedLoginFailures(console.database, "console", window_s=FAILURE_WINDOW_S)
+        console.jobs.append(shared_failures.run)
     options = console.settings_now.console
     if options.www_url is not None:
         app.servers = [{"url": options.www_url}]
     sessions = Sessions(data_directory / "console.key", Credentials(options.www_auth).fingerprint)
     add_exception_handlers(app)
     app.include_router(api.router, prefix="/api/v1")
-    app.include_router(build_login_router(options, sessions, events), include_in_schema=False)
+    app.include_router(build_login_router(options, sessions, events, shared_failures), include_in_schema=False)
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
     install_openapi(app)
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
     limited = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
     return ProxyMiddleware(AccessMiddleware(limited, options, sessions, console.tokens), options)
+
+
+def _open_request_store(console: Console, data_directory: Path) -> RequestStore:
+    """Return the store for requests with an ``Idempotency-Key``, and register its housekeeping with *console*."""
+    ttl_s = console.settings_now.deliver.idempotency_ttl
+    local = IdempotencyStore(data_directory / "requests.db", ttl_s=ttl_s)
+    console.cleanups.append(local.delete_expired)
+    if console.database is None:
+        return LocalRequests(local)
+    shared = SharedRequests(console.database, local, ttl_s=ttl_s)
+    console.jobs.append(shared.run)
+    return shared

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from mtaq.cluster.database import SharedDatabase, is_clustered
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.health.alerts import HealthMonitor
@@ -108,18 +109,21 @@ class Console:
 
     Attributes:
         settings_now: The configuration.
+        database: The cluster's database; ``None`` on a single host.
         changes: The audit log.
         identity: The status of DKIM keys, certificates and source IPs.
         message_queries: Search and export of the message index.
         mail: Retry, resend and suppress actions for messages.
         suppressed: The suppression list.
         cleanups: Blocking functions that are called every few seconds.
+        jobs: Coroutine functions that run from ``start`` until ``stop``.
         uploads: Uploaded suppression files awaiting confirmation.
     """
 
     def __init__(self, settings: Settings, events: EventLog) -> None:
         data_directory = Path(settings.process.data_directory)
         self.settings_now = settings
+        self.database = SharedDatabase(settings.database_address, events) if is_clustered(settings) else None
         self._events = events
         self._index_path = data_directory / "console.db"
         self._live = LiveStreams()
@@ -131,7 +135,9 @@ class Console:
             on_events=self._live.publish_events,
             outbox=settings.queues.rabbitmq_outbox,
         )
-        self._state = ConsoleState(settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings))
+        self._state = ConsoleState(
+            settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings), self.database
+        )
         self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
         self._frames = FrameServer(Path(settings.process.run_directory), self._on_frame)
         self._cluster = ClusterStats(
@@ -149,6 +155,7 @@ class Console:
         self.suppressed = SuppressionService(settings.database_address)
         self.uploads = Uploads()
         self.cleanups: list[Callable[[], None]] = []
+        self.jobs: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.identity = IdentityStatus(self._state, settings, events, self.keys)
         self._health = HealthMonitor(self._state, events)
         self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history")
@@ -164,6 +171,7 @@ class Console:
         self._chart_store.restore()
         await self._frames.start()
         self._state.history.start()
+        self._state.quotas.start()
         coroutines = [
             self._state.queues.run(),
             self._refresh_loop(),
@@ -173,6 +181,7 @@ class Console:
             self._chart_store.run(),
             self._health.run(),
             self._backfill.run(),
+            *(job() for job in self.jobs),
         ]
         if self.settings_now.state.cluster_exchange is not None:
             coroutines.append(self._cluster.run())
@@ -190,6 +199,8 @@ class Console:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._state.quotas.close()
+        if self.database is not None:
+            await self.database.close()
         await asyncio.to_thread(self._chart_store.save)
         await asyncio.to_thread(self._state.history.close)
 

@@ -8,6 +8,8 @@ from functools import cached_property
 from pathlib import Path
 
 from mtaq.broker.quotas import QuotaStore
+from mtaq.cluster.database import SharedDatabase
+from mtaq.cluster.quotas import open_quota_store
 from mtaq.config import Settings
 from mtaq.console.health.expiry import ResourceMonitor
 from mtaq.console.mail.history_reader import HistoryReader
@@ -15,6 +17,7 @@ from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.stats.limits import SharedCounters, reopen_if_replaced
 from mtaq.console.stats.traffic import SILENT_AFTER_S, ProcessStatus, TrafficStats
 from mtaq.state.rule import Rule
+from mtaq.state.rules.sender import has_quotas
 
 
 @dataclass
@@ -26,6 +29,7 @@ class ConsoleState:
         queues: Queue depths.
         history: Statistics from the message history.
         resources: Certificate expiry and disk space.
+        database: The cluster's database; ``None`` on a single host.
         rules: Rules by type, refreshed every few seconds.
         site_ranking: The time and result of the last ``sites.rank_sites``.
     """
@@ -35,6 +39,7 @@ class ConsoleState:
     queues: QueueMonitor
     history: HistoryReader
     resources: ResourceMonitor
+    database: SharedDatabase | None = None
     rules: Mapping[str, Sequence[Rule]] = field(default_factory=dict)
     site_ranking: tuple[int, list[str]] = (0, [])
     _gauges: SharedCounters | None = None
@@ -42,7 +47,11 @@ class ConsoleState:
     @cached_property
     def quotas(self) -> QuotaStore:
         """The recipient counts for sender quotas."""
-        return QuotaStore(Path(self.settings.process.data_directory))
+        return open_quota_store(
+            Path(self.settings.process.data_directory),
+            self.database,
+            has_quotas=lambda: has_quotas(self.rules.get("sender_permissions", ())),
+        )
 
     def gauges(self) -> SharedCounters | None:
         """Return the shared usage counters of delivery limits, or ``None`` if they cannot be read."""

@@ -12,7 +12,7 @@ import orjson
 from fastapi import Header, Request, Response
 from fastapi.routing import APIRoute
 
-from mtaq.console.api.idempotency_store import IDEMPOTENCY_HEADER, IdempotencyStore, StoredResponse
+from mtaq.console.api.idempotency_store import IDEMPOTENCY_HEADER, RequestStore, StoredResponse
 from mtaq.console.auth.viewer import viewer
 from mtaq.model.coercion import coerce_address
 
@@ -45,7 +45,7 @@ class IdempotentRoute(APIRoute):
             key = request.headers.get(IDEMPOTENCY_HEADER, "")
             if not key or len(key) > MAX_KEY_LENGTH or request.method != "POST":
                 return await handler(request)
-            store: IdempotencyStore = request.app.state.once
+            store: RequestStore = request.app.state.once
             caller = viewer.get()
             identity = "\0".join((caller.name, str(caller.is_api_client), request.url.path, request.url.query, key))
             content = await request.body()
@@ -59,17 +59,15 @@ class IdempotentRoute(APIRoute):
                 request_id = hashlib.sha256(
                     ascii((caller.name, caller.is_api_client, key, recipient)).encode()
                 ).digest()
-            stored = await asyncio.to_thread(store.begin, request_id, content, legacy_id)
+            stored = await store.begin(request_id, content, legacy_id)
             if stored is not None:
                 return Response(stored.body, stored.status, media_type="application/json")
             try:
                 response = await handler(request)
             except Exception:
-                await asyncio.to_thread(store.discard, request_id)
+                await store.discard(request_id)
                 raise
-            await asyncio.to_thread(
-                store.finish, request_id, StoredResponse(response.status_code, bytes(response.body))
-            )
+            await store.finish(request_id, StoredResponse(response.status_code, bytes(response.body)))
             return response
 
         return idempotent_handler

@@ -6,6 +6,7 @@ between, the outcome is unknown and retries get a 409. Rejected requests may be 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import json
@@ -14,8 +15,9 @@ import threading
 import time
 from collections import OrderedDict
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from mtaq.cluster.api_requests import EarlierRequest, LocalRequest
 from mtaq.console.problems import FieldError
 
 #: The oldest requests are evicted beyond this number.
@@ -43,8 +45,74 @@ class StoredResponse(NamedTuple):
     body: bytes
 
 
+class RequestStore(Protocol):
+    """Where the routes keep their requests: in this host's file, or in the cluster's database."""
+
+    async def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
+        """See ``IdempotencyStore.begin``."""
+
+    async def finish(self, request_id: bytes, response: StoredResponse) -> None:
+        """Store the response to a request."""
+
+    async def discard(self, request_id: bytes) -> None:
+        """Discard a failed request so that it can be retried."""
+
+
+class SecretResponses:
+    """Keeps the responses that contain a new token in memory, so that the token is never stored."""
+
+    def __init__(self) -> None:
+        self._bodies: OrderedDict[bytes, tuple[bytes, bytes]] = OrderedDict()  # (redacted, original)
+
+    def redact(self, request_id: bytes, response: StoredResponse) -> StoredResponse:
+        """Return *response* without its token."""
+        payload = json.loads(response.body)
+        if not isinstance(payload, dict) or not payload.get("token"):
+            return response
+        redacted = json.dumps(payload | {"token": None}).encode()
+        self._bodies[request_id] = redacted, response.body
+        while len(self._bodies) > MAX_SECRET_RESPONSES:
+            self._bodies.popitem(last=False)
+        return response._replace(body=redacted)
+
+    def restore(self, request_id: bytes, response: StoredResponse) -> StoredResponse:
+        """Undo ``redact`` if this process still has the token."""
+        redacted, original = self._bodies.get(request_id, (None, b""))
+        return response._replace(body=original) if redacted == response.body else response
+
+    def forget(self, request_id: bytes) -> None:
+        """Drop the token of an expired request."""
+        self._bodies.pop(request_id, None)
+
+
+def replay_response(earlier: EarlierRequest, digest: bytes) -> StoredResponse:
+    """Return the response for a retry whose body has *digest*.
+
+    Raises:
+        FieldError: The key was used with another body, or the earlier request has no response.
+    """
+    if earlier.digest != digest:
+        raise FieldError(IDEMPOTENCY_HEADER, "This key was used for another request. Use a new key for each request.")
+    if earlier.status is not None and earlier.response is not None:
+        return StoredResponse(earlier.status, earlier.response)
+    if earlier.is_running:
+        raise FieldError(IDEMPOTENCY_HEADER, "The same request is still in progress. Retry to get its response.", 409)
+    raise FieldError(
+        IDEMPOTENCY_HEADER,
+        "The console was restarted during this request, so it may have completed. Check before retrying "
+        "with a new key.",
+        409,
+    )
+
+
+def make_storage_error(error: Exception) -> FieldError:
+    """Return the error for a request whose key cannot be stored."""
+    text = f"Nothing was done: the idempotency key cannot be stored ({error}). Try again later."
+    return FieldError(IDEMPOTENCY_HEADER, text, 503)
+
+
 class IdempotencyStore:
-    """A thread-safe store of started and completed requests. Calls block briefly."""
+    """A thread-safe store of this host's started and completed requests. Calls block briefly."""
 
     def __init__(self, path: Path, *, ttl_s: int) -> None:
         """Initialize. The file at *path* is created on first use, and keys expire after *ttl_s*."""
@@ -52,7 +120,7 @@ class IdempotencyStore:
         self._ttl_s = ttl_s
         self._db: sqlite3.Connection | None = None
         self._running: set[bytes] = set()
-        self._secret_responses: OrderedDict[bytes, bytes] = OrderedDict()
+        self._secret_responses = SecretResponses()
         self._lock = threading.Lock()
 
     def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
@@ -74,8 +142,7 @@ class IdempotencyStore:
                     self._connection().execute(rename, (request_id, digest, legacy_id))
                 return self._begin(request_id, digest, int(time.time()))
         except sqlite3.Error as error:
-            text = f"Nothing was done: the idempotency key cannot be stored ({error}). Try again later."
-            raise FieldError(IDEMPOTENCY_HEADER, text, 503) from error
+            raise make_storage_error(error) from error
 
     def _begin(self, request_id: bytes, digest: bytes, now: int) -> StoredResponse | None:
         db = self._connection()
@@ -91,42 +158,37 @@ class IdempotencyStore:
         stored_digest, status, response = db.execute(
             "SELECT content, status, answer FROM requests WHERE name = ?", (request_id,)
         ).fetchone()
-        if stored_digest != digest:
-            raise FieldError(
-                IDEMPOTENCY_HEADER, "This key was used for another request. Use a new key for each request."
-            )
-        if status is not None:
-            return StoredResponse(status, self._secret_responses.get(request_id, response))
-        if request_id in self._running:
-            raise FieldError(
-                IDEMPOTENCY_HEADER, "The same request is still in progress. Retry to get its response.", 409
-            )
-        raise FieldError(
-            IDEMPOTENCY_HEADER,
-            "The console was restarted during this request, so it may have completed. Check before retrying "
-            "with a new key.",
-            409,
-        )
+        earlier = EarlierRequest(stored_digest, status, response, is_running=request_id in self._running)
+        return self._secret_responses.restore(request_id, replay_response(earlier, digest))
 
     def finish(self, request_id: bytes, response: StoredResponse) -> None:
         """Store the response to a request."""
-        stored_body = response.body
         with self._lock, contextlib.suppress(sqlite3.Error):  # the request succeeded, so respond anyway
             self._running.discard(request_id)
-            payload = json.loads(stored_body)
-            if isinstance(payload, dict) and payload.get("token"):
-                self._secret_responses[request_id] = response.body
-                while len(self._secret_responses) > MAX_SECRET_RESPONSES:
-                    self._secret_responses.popitem(last=False)
-                stored_body = json.dumps(payload | {"token": None}).encode()
             statement = "UPDATE requests SET status = ?, answer = ? WHERE name = ?"
-            self._connection().execute(statement, (response.status, stored_body, request_id))
+            self._connection().execute(statement, (*self._secret_responses.redact(request_id, response), request_id))
 
     def discard(self, request_id: bytes) -> None:
         """Discard a failed request so that it can be retried."""
         with self._lock, contextlib.suppress(sqlite3.Error):
             self._running.discard(request_id)
             self._connection().execute("DELETE FROM requests WHERE name = ?", (request_id,))
+
+    def list_requests(self, after_id: bytes, limit: int) -> list[LocalRequest]:
+        """Return a page of the unexpired requests, ordered by ID.
+
+        Raises:
+            sqlite3.Error: The file cannot be read.
+        """
+        query = (
+            "SELECT name, content, ends_at - :now, status, answer FROM requests"
+            " WHERE name > :id AND ends_at > :now ORDER BY name LIMIT :limit"
+        )
+        with self._lock:
+            if not self._path.exists():
+                return []
+            rows = self._connection().execute(query, {"id": after_id, "now": int(time.time()), "limit": limit})
+            return [LocalRequest(*row) for row in rows]
 
     def delete_expired(self) -> None:
         """Delete the requests older than the TTL, whose responses may contain addresses. Never raises."""
@@ -139,7 +201,7 @@ class IdempotencyStore:
             self._connection().execute("DELETE FROM requests WHERE ends_at <= ? RETURNING name", (now,)).fetchall()
         )
         for (request_id,) in expired:
-            self._secret_responses.pop(request_id, None)
+            self._secret_responses.forget(request_id)
         return len(expired)
 
     def _connection(self) -> sqlite3.Connection:
@@ -147,3 +209,22 @@ class IdempotencyStore:
             self._db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
             self._db.executescript(_SCHEMA)
         return self._db
+
+
+class LocalRequests:
+    """The ``RequestStore`` of a single host, which calls an ``IdempotencyStore`` in a thread."""
+
+    def __init__(self, store: IdempotencyStore) -> None:
+        self._store = store
+
+    async def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
+        """See ``IdempotencyStore.begin``."""
+        return await asyncio.to_thread(self._store.begin, request_id, content, legacy_id)
+
+    async def finish(self, request_id: bytes, response: StoredResponse) -> None:
+        """Store the response to a request."""
+        await asyncio.to_thread(self._store.finish, request_id, response)
+
+    async def discard(self, request_id: bytes) -> None:
+        """Discard a failed request so that it can be retried."""
+        await asyncio.to_thread(self._store.discard, request_id)

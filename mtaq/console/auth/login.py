@@ -11,6 +11,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request, Response
 from fastapi.responses import RedirectResponse
 
+from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.config.console import ConsoleOptions
 from mtaq.console.auth.access import viewer_for_user
 from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
@@ -53,8 +54,10 @@ class LoginFailures:
         return failures is not None and len(failures) == MAX_FAILURES and now - failures[0] < FAILURE_WINDOW_S
 
 
-def build_login_router(options: ConsoleOptions, sessions: Sessions, events: EventLog) -> APIRouter:
-    """Build the ``/login`` and ``/logout`` routes."""
+def build_login_router(
+    options: ConsoleOptions, sessions: Sessions, events: EventLog, shared_failures: SharedLoginFailures | None = None
+) -> APIRouter:
+    """Build the ``/login`` and ``/logout`` routes. In a cluster, *shared_failures* counts across consoles."""
     router, failures = APIRouter(), LoginFailures()
     authenticator = build_authenticator(
         options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32), cache_ttl_s=0,
@@ -68,6 +71,11 @@ def build_login_router(options: ConsoleOptions, sessions: Sessions, events: Even
         fields: Fields = {"peer_ip": client, "mechanism": "console", "user": user}
         events.write(event, **fields)
 
+    async def is_locked_out(client: str) -> bool:
+        if failures.is_locked_out(client, time.monotonic()):
+            return True
+        return shared_failures is not None and (await shared_failures.count(client.encode())).for_user >= MAX_FAILURES
+
     @router.get("/login", name="login")
     async def show(request: Request, then: str = "/") -> Response:
         return render_form(request, then)
@@ -78,7 +86,7 @@ def build_login_router(options: ConsoleOptions, sessions: Sessions, events: Even
         then: Annotated[str, Form()] = "/",
     ) -> Response:  # fmt: skip
         client = request.client.host if request.client else ""
-        if failures.is_locked_out(client, time.monotonic()):
+        if await is_locked_out(client):
             return render_form(
                 request, then, "Too many failed logins from your address. Try again in ten minutes.", 429
             )
@@ -89,6 +97,8 @@ def build_login_router(options: ConsoleOptions, sessions: Sessions, events: Even
         if verdict is not AuthVerdict.ACCEPTED:
             log_login(LOGIN_REFUSED, client)
             failures.add(client, time.monotonic())
+            if shared_failures is not None:
+                await shared_failures.add(client.encode())
             await asyncio.sleep(FAILURE_DELAY_S)
             return render_form(request, then, "Incorrect username or password.", 401)
         if viewer_for_user(user, options) is None:

@@ -1,0 +1,112 @@
+"""The ``Idempotency-Key`` store of a cluster, in which a retry may reach another console; see ``idempotency_store``.
+
+While the database is unavailable, requests with a key get a 503. The outcomes of requests that were already running
+are kept in memory and stored later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import secrets
+import sqlite3
+
+from mtaq.cluster.api_requests import ApiRequestTable
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.console.api.idempotency_store import (
+    IdempotencyStore,
+    SecretResponses,
+    StoredResponse,
+    make_storage_error,
+    replay_response,
+)
+
+SYNC_INTERVAL_S = 2.0
+UPLOAD_PAGE_SIZE = 500
+
+
+class SharedRequests:
+    """A ``RequestStore`` in the cluster's database, which also gets the requests from the *local* store."""
+
+    def __init__(self, database: SharedDatabase, local: IdempotencyStore, *, ttl_s: int) -> None:
+        self._database = database
+        self._table = ApiRequestTable(database)
+        self._local = local
+        self._ttl_s = ttl_s
+        self._upload_lock = asyncio.Lock()
+        self._upload_after_id: bytes | None = b""  # None once the upload is complete
+        self._running: dict[bytes, int] = {}  # attempts by request ID
+        self._unsaved: dict[tuple[bytes, int], StoredResponse | None] = {}  # None discards the attempt
+        self._secret_responses = SecretResponses()
+
+    async def run(self) -> None:
+        """Keep the table up to date until cancelled."""
+        await asyncio.gather(self._keep_syncing(), self._table.keep_deleting_expired())
+
+    async def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
+        """See ``IdempotencyStore.begin``."""
+        digest, attempt = hashlib.sha256(content).digest(), secrets.randbits(63)
+        try:
+            await self._upload_local_requests()
+            await self._save_outcomes()
+        except (DatabaseUnavailable, sqlite3.Error) as error:
+            raise make_storage_error(error) from error
+        was_available = self._database.is_available
+        try:
+            earlier = await self._table.begin(
+                request_id, digest, legacy_id=legacy_id, attempt=attempt, ttl_s=self._ttl_s
+            )
+        except DatabaseUnavailable as error:
+            if was_available:  # the row may have been stored, and would block retries
+                self._unsaved[request_id, attempt] = None
+            raise make_storage_error(error) from error
+        if earlier is not None:
+            return self._secret_responses.restore(request_id, replay_response(earlier, digest))
+        self._running[request_id] = attempt
+        return None
+
+    async def finish(self, request_id: bytes, response: StoredResponse) -> None:
+        """Store the response to a request."""
+        await self._end(request_id, self._secret_responses.redact(request_id, response))
+
+    async def discard(self, request_id: bytes) -> None:
+        """Discard a failed request so that it can be retried."""
+        await self._end(request_id, None)
+
+    async def _end(self, request_id: bytes, response: StoredResponse | None) -> None:
+        attempt = self._running.pop(request_id, None)
+        if attempt is None:  # it outlasted its key, and a retry has taken over
+            return
+        try:
+            await self._save_outcome(request_id, attempt, response)
+        except DatabaseUnavailable:
+            self._unsaved[request_id, attempt] = response
+
+    async def _save_outcome(self, request_id: bytes, attempt: int, response: StoredResponse | None) -> None:
+        if response is None:
+            await self._table.discard(request_id, attempt)
+        else:
+            await self._table.finish(request_id, attempt, *response)
+
+    async def _save_outcomes(self) -> None:
+        for key, response in list(self._unsaved.items()):
+            await self._save_outcome(*key, response)
+            self._unsaved.pop(key, None)
+
+    async def _upload_local_requests(self) -> None:
+        async with self._upload_lock:
+            while self._upload_after_id is not None:
+                page = await asyncio.to_thread(self._local.list_requests, self._upload_after_id, UPLOAD_PAGE_SIZE)
+                if page:
+                    await self._table.upload(page)
+                self._upload_after_id = page[-1].id if page else None
+
+    async def _keep_syncing(self) -> None:
+        while True:
+            with contextlib.suppress(DatabaseUnavailable, sqlite3.Error):
+                await self._upload_local_requests()
+                await self._save_outcomes()
+                if self._running:
+                    await self._table.confirm_running(list(self._running))
+            await asyncio.sleep(SYNC_INTERVAL_S)
