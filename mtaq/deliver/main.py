@@ -16,6 +16,7 @@ from mtaq.broker.journal import Journal
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
 from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.idempotency import SharedIdempotencyKeys
 from mtaq.cluster.lease import Lease, read_instance_id
 from mtaq.config import Settings
 from mtaq.config.process import GRACE_S
@@ -78,7 +79,12 @@ class DeliveryWorker:
         announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
         self._peers = PeerInstances(directory, announce)
         self._store = open_message_store(settings.storage)
-        self._idempotency_keys = IdempotencyKeys(directory.with_name("idempotency"))
+        keys_directory = directory.with_name("idempotency")
+        self._idempotency_keys = (
+            IdempotencyKeys(keys_directory)
+            if self._database is None
+            else SharedIdempotencyKeys(keys_directory, self._database, is_first=is_first)
+        )
         self._slots = open_slots(settings, "out")
         self._counters = DeliveryCounters(Path(settings.process.run_directory), Path(settings.process.data_directory))
         self._service: DeliveryService | None = None
