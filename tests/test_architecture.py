@@ -45,7 +45,7 @@ KEPT_TO = {
     "re2": {"state", "templating"},
     "dns": {"dns"},
     "aiosmtpd": {"hooks"},
-    "socket": {"net", "receive", "dns", "state", "cluster"},
+    "socket": {"net", "receive", "dns", "state"},
     "prometheus_client": {"telemetry"},
     "opentelemetry": {"telemetry"},
     "argparse": {"cli", "runtime", "examples", "sink"},

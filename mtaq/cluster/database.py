@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import socket
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError, MtaqError
 from mtaq.model.extras import describe_missing_extra
+from mtaq.net.descriptors import shut_down_socket
 from mtaq.telemetry.event_types import CLUSTER_LOST, CLUSTER_RESTORED, CLUSTER_STATEMENT_FAILED
 from mtaq.telemetry.events import EventLog
 
@@ -219,5 +218,4 @@ async def _limit_transaction(connection: AsyncConnection[Any], timeout_s: float)
 def _abort_connection(connection: AsyncConnection[Any]) -> None:
     """Make a pending call fail. Cancelling its task would wait for the server, which may be unreachable."""
     if not connection.closed:
-        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
-            duplicate.shutdown(socket.SHUT_RDWR)
+        shut_down_socket(connection.fileno())

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
+import socket
 from typing import BinaryIO
 
 #: The syscall number on all architectures. glibc has no wrapper before 2.36.
@@ -36,3 +38,9 @@ def _check_result(descriptor: int) -> int:
         error_code = ctypes.get_errno()
         raise OSError(error_code, os.strerror(error_code))
     return descriptor
+
+
+def shut_down_socket(descriptor: int) -> None:
+    """End the connection of a socket that a library owns, without closing its descriptor."""
+    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)
