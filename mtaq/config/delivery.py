@@ -178,7 +178,7 @@ class DeliverOptions:
     delivery_connections_per_site: int = option(
         integer(1, 100_000), "20", reload=True,
         doc="Maximum concurrent connections per site (all domains that share the same MX hosts), across all "
-            "processes of the instance. A `mtaq throttle` rule overrides it.")
+            "processes and, with a PostgreSQL `database-address`, all hosts. A `mtaq throttle` rule overrides it.")
     delivery_messages_per_connection: int = option(
         integer(1, 1_000_000), "100", reload=True, doc="Maximum number of messages per connection.")
     delivery_max_recipients: int = option(

@@ -16,7 +16,7 @@ import os
 import struct
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
@@ -31,6 +31,7 @@ WAYS = 8
 
 _HEADER_BYTES = 4096
 _HEADER = struct.Struct("<8s36s")
+_SPARE_OFFSET = 64
 _TAG_BYTES = 8
 _LAST_USED = struct.Struct("<d")
 _PAYLOAD_OFFSET = _TAG_BYTES + _LAST_USED.size
@@ -46,23 +47,33 @@ def boot_id() -> bytes:
     return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
 
 
-class _Table:
-    """A shared hash table of fixed-size payloads, which start as zeros."""
+class SharedTable:
+    """A shared hash table of fixed-size payloads, which start as zeros. *sets* must divide ``SETS``."""
 
-    def __init__(self, path: Path, magic: bytes, payload_bytes: int, boot: bytes) -> None:
+    def __init__(self, path: Path, magic: bytes, payload_bytes: int, boot: bytes, *, sets: int = SETS) -> None:
+        self._sets = sets
         self._entry_bytes = _PAYLOAD_OFFSET + payload_bytes
         self._set_bytes = self._entry_bytes * WAYS
-        size = _HEADER_BYTES + self._set_bytes * SETS
+        size = _HEADER_BYTES + self._set_bytes * sets
         self._file = SharedFile(path, size, used_ranges=[(0, size)])
         self._empty = bytes(payload_bytes)
         self._reset_if_stale(_HEADER.pack(magic, boot), size)
 
-    def update(self, key: bytes, now: float, transform: Callable[[bytes], tuple[bytes, T]]) -> T:
-        """Update *key* under lock. *transform* maps the old payload to the new payload and a return value."""
+    def update(
+        self, key: bytes, now: float, transform: Callable[[bytes], tuple[bytes, T]], *, must_lock: bool = False
+    ) -> T:
+        """Update *key* under lock. *transform* maps the old payload to the new payload and a return value.
+
+        Raises:
+            TimeoutError: The lock's holder is stalled, and *must_lock* forbids bypassing it.
+        """
         set_index, tag = _hash_key(key)
+        set_index %= self._sets
         start = _HEADER_BYTES + set_index * self._set_bytes
         # Fails if the holder is stalled; one of the two updates may then be lost.
         locked = self._file.lock(_HEADER_BYTES + set_index)
+        if must_lock and not locked:
+            raise TimeoutError
         try:
             set_data = self._file.memory[start : start + self._set_bytes]
             offset = self._find(set_data, tag)
@@ -78,10 +89,30 @@ class _Table:
     def look_up(self, key: bytes) -> bytes:
         """Return the payload of *key*."""
         set_index, tag = _hash_key(key)
+        set_index %= self._sets
         start = _HEADER_BYTES + set_index * self._set_bytes
         set_data = self._file.memory[start : start + self._set_bytes]
         offset = self._find(set_data, tag)
         return self._empty if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
+
+    def payloads(self, used_since: float) -> Iterator[bytes]:
+        """Yield the payloads that were last updated after *used_since*."""
+        memory, entry_bytes = self._file.memory, self._entry_bytes
+        entry = struct.Struct(f"<{_TAG_BYTES}xd{len(self._empty)}x")
+        with memoryview(memory) as view:
+            entries = entry.iter_unpack(view[_HEADER_BYTES : _HEADER_BYTES + self._set_bytes * self._sets])
+            numbers = [number for number, (used_at,) in enumerate(entries) if used_at and used_at > used_since]
+        for number in numbers:
+            start = _HEADER_BYTES + number * entry_bytes
+            yield memory[start + _PAYLOAD_OFFSET : start + entry_bytes]
+
+    def read_header(self, offset: int, size: int) -> bytes:
+        """Read from the spare space in the header, which is reset with the table."""
+        return self._file.memory[_SPARE_OFFSET + offset : _SPARE_OFFSET + offset + size]
+
+    def write_header(self, offset: int, data: bytes) -> None:
+        """Write to the spare space in the header."""
+        self._file.memory[_SPARE_OFFSET + offset : _SPARE_OFFSET + offset + len(data)] = data
 
     def close(self) -> None:
         """Close the file, keeping its contents."""
@@ -92,7 +123,7 @@ class _Table:
         locked = self._file.lock(0)
         try:
             if self._file.memory[: len(header)] != header:
-                self._file.memory[_HEADER_BYTES:size] = bytes(size - _HEADER_BYTES)
+                self._file.memory[_SPARE_OFFSET:size] = bytes(size - _SPARE_OFFSET)
                 self._file.memory[: len(header)] = header
         finally:
             if locked:
@@ -124,7 +155,7 @@ class RateTable:
     _DUE = struct.Struct("<Q")
 
     def __init__(self, path: Path, *, boot: bytes | None = None) -> None:
-        self._table = _Table(path, b"rates\0\0\1", self._DUE.size, boot or boot_id())
+        self._table = SharedTable(path, b"rates\0\0\1", self._DUE.size, boot or boot_id())
 
     def acquire(self, key: bytes, *, per_minute: float, burst: int = 1, now: float) -> float:
         """Count one event for *key* if the rate allows it.
@@ -198,7 +229,7 @@ class CountTable:
     def __init__(self, path: Path, *, window_s: float, boot: bytes | None = None) -> None:
         self._part_s = window_s / (BUCKET_COUNT - 1)
         magic = b"count" + struct.pack("<H", int(window_s)) + b"\1"
-        self._table = _Table(path, magic, self._WINDOW.size, boot or boot_id())
+        self._table = SharedTable(path, magic, self._WINDOW.size, boot or boot_id())
 
     def acquire(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
         """Add *count* for *key* if the total stays within *limit* or the window is empty.
@@ -268,7 +299,7 @@ class TotalsTable:
                 copy.write(_HEADER.pack(magic, any_boot) + legacy_path.read_bytes()[_HEADER.size :])
                 copy.flush()
                 os.link(copy.name, path)  # fails if another worker was faster
-        self._table = _Table(path, magic, self._COUNT.size, any_boot)
+        self._table = SharedTable(path, magic, self._COUNT.size, any_boot)
 
     def try_increment(self, key: bytes, *, limit: int) -> bool:
         """Increment the total for *key* if it is below *limit*; return whether it was incremented."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
@@ -116,14 +117,14 @@ class ConnectionSlots:
         Returns:
             False if the client is at its limit. The slot is then still held, but unassigned.
         """
-        return self._claim(slot, _make_tag(client_key(client_ip)), limit)
+        return self._claim(slot, make_tag(client_key(client_ip)), limit)
 
     def claim_for(self, slot: int, counter: bytes, limit: int) -> bool:
         """Like ``claim``, for an arbitrary *counter* key.
 
         The key must not be 8 bytes long, because that length is reserved for client keys.
         """
-        return self._claim(slot, _make_tag(counter), limit)
+        return self._claim(slot, make_tag(counter), limit)
 
     def _claim(self, slot: int, tag: bytes, limit: int) -> bool:
         assert slot in self._total_pool.held
@@ -141,7 +142,7 @@ class ConnectionSlots:
         # Fails only if the holder is stalled. Concurrent claims may then both be rejected, but never both admitted.
         locked = self._file.lock(lock)
         try:
-            is_within_limit = self._read_tags().count(tag) <= limit or self._count_tagged(tag) <= limit
+            is_within_limit = self._read_tags().count(tag) <= limit or self.count_tagged(tag) <= limit
             if not is_within_limit:
                 self._set_tag(slot, _NO_TAG)
             return is_within_limit
@@ -151,7 +152,14 @@ class ConnectionSlots:
 
     def count_claimed(self, counter: bytes) -> int:
         """Return the number of slots assigned to *counter* across all processes."""
-        return self._count_tagged(_make_tag(counter))
+        return self.count_tagged(make_tag(counter))
+
+    def count_by_tag(self) -> Counter[bytes]:
+        """Return ``count_tagged`` for every tag in use."""
+        tags, marks = self._read_tags(), self._total_pool.marks()
+        slots = [slot for owner_id in self._owners.alive(marks) for slot in _find_all(marks, owner_id, 0, len(marks))]
+        slots += filter(self._total_pool.is_taken, _find_all(marks, _OVERFLOW_OWNER, 0, len(marks)))
+        return Counter(tags[slot * _TAG_BYTES : (slot + 1) * _TAG_BYTES] for slot in slots)
 
     def in_use(self, direction: SlotDirection | None = None) -> int:
         """Count the slots in use across all processes. A *direction* is tracked only if it has its own limit."""
@@ -174,8 +182,8 @@ class ConnectionSlots:
         offset = _TAGS_OFFSET + _TAG_BYTES * slot
         self._file.memory[offset : offset + _TAG_BYTES] = tag
 
-    def _count_tagged(self, tag: bytes) -> int:
-        """Count a client's slots exactly, ignoring dead processes and matches that span two tags."""
+    def count_tagged(self, tag: bytes) -> int:
+        """Count the slots with *tag* exactly, ignoring dead processes and matches that span two tags."""
         tags, marks = self._read_tags(), self._total_pool.marks()
         alive = self._owners.alive(marks)
         count, offset = 0, tags.find(tag)
@@ -304,7 +312,8 @@ class _SlotPool:
 
 
 @lru_cache(maxsize=1024)
-def _make_tag(name: bytes) -> bytes:
+def make_tag(name: bytes) -> bytes:
+    """Return the eight bytes that mark the slots of the client or counter *name*."""
     digest = hashlib.blake2b(name, digest_size=_TAG_BYTES).digest()
     return (int.from_bytes(digest, "big") | _NONZERO_MASK).to_bytes(_TAG_BYTES, "big")
 

@@ -182,7 +182,7 @@ def test_a_tally_counts_to_its_limit_and_no_further(path: Path) -> None:
 
 def test_a_tally_survives_an_upgrade_and_a_reboot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The table of an older release, which carries a boot ID, is imported only once."""
-    legacy = counters._Table(tmp_path / "old", b"tally\0\0\1", 8, BOOT)
+    legacy = counters.SharedTable(tmp_path / "old", b"tally\0\0\1", 8, BOOT)
     legacy.update(b"today", NOW, lambda _: ((4).to_bytes(8, "little"), None))
     legacy.close()
     for has_room in (True, False):

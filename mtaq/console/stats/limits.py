@@ -1,4 +1,4 @@
-"""A site's delivery limits and their usage, read from the workers' shared counters."""
+"""A site's delivery limits and their usage, read from the workers' shared counters or the cluster's database."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from mtaq.cluster.shares.store import ClusterUsage
 from mtaq.config import Settings
 from mtaq.console.schemas import LimitUse
 from mtaq.deliver.scheduler.counters import DeliveryCounters
@@ -93,7 +94,7 @@ def reopen_if_replaced(gauges: SharedCounters | None, settings: Settings) -> Sha
 
 def get_limit_usage(
     rules: LiveRules,
-    gauges: SharedCounters | None,
+    gauges: SharedCounters | ClusterUsage | None,
     site: str,
     sources: Sequence[str],
     default_connections: int,
@@ -103,15 +104,15 @@ def get_limit_usage(
     """Return each limit for *site*, with the highest usage among *sources*.
 
     Args:
-        gauges: The shared counters; with ``None``, usage is reported as unknown.
+        gauges: The instance's counters or the cluster's; with ``None``, usage is reported as unknown.
         sources: The source IPs that recently sent to the site.
         default_connections: The default connection limit, used if no throttle sets one.
-        is_held: Whether throttled mail is waiting. If so, the limit with the latest next slot is reported as reached
-            regardless of its usage, because slots are spread over the minute.
+        is_held: Whether throttled mail is waiting. If so, the rate most likely to hold it up is reported as
+            reached regardless of its usage, because messages are spread over the minute.
     """
     scopes = {rule.id: rule.scope for rule in rules.list_rules("throttles") if isinstance(rule, Throttle)}
     usage: dict[str, list[LimitUse]] = {name: [] for name in (*LIMIT_LABELS, "today")}
-    next_slots: list[tuple[float, str, int]] = []
+    pressures: list[tuple[float, str, int]] = []
     site_path = _path_for_site(site)
     for source in ("", *sources):  # "" is for connections where the kernel picks the source IP
         path = site_path._replace(source=source or None)
@@ -127,21 +128,19 @@ def get_limit_usage(
                         label, _read_usage(gauges, name, limit), limit.amount, scope_label, source, throttle
                     )
                 )
-                if is_held and gauges is not None and gauges.meters is not None:
-                    next_slots.append((limit_wait_s(gauges.meters, name, limit), name, len(usage[name]) - 1))
+                if is_held:
+                    pressures.append((_read_pressure(gauges, name, limit), name, len(usage[name]) - 1))
         if limits.connections is None:
-            number = None if gauges is None else gauges.slots.count_claimed(b"site " + site.encode())
+            number = _count_connections(gauges, b"site " + site.encode())
             usage["connections"].append(
                 _build_limit_use("Connections", number, default_connections, "every site", "", "")
             )
         daily = daily_cap(rules, path, today=datetime.now(UTC).date())
         if daily is not None:
-            number = (
-                None if gauges is None or gauges.meters is None else gauges.meters.daily_counts.count(daily.counter)
-            )
+            number = _count_today(gauges, daily.counter)
             usage["today"].append(_build_limit_use("Messages today", number, daily.messages, "warm-up", source, ""))
-    longest_wait_s, name, number = max(next_slots, default=(0.0, "", 0))
-    if longest_wait_s > 0:
+    pressure, name, number = max(pressures, default=(0.0, "", 0))
+    if pressure > 0:
         usage[name][number] = usage[name][number].model_copy(update={"full": True})
     return [
         max(candidates, key=lambda use: (use.full, (use.used or 0) / use.amount))
@@ -151,27 +150,47 @@ def get_limit_usage(
 
 
 def get_warm_up_usage(
-    rules: LiveRules, gauges: SharedCounters | None, site: str, sources: Sequence[str]
+    rules: LiveRules, gauges: SharedCounters | ClusterUsage | None, site: str, sources: Sequence[str]
 ) -> dict[str, float]:
     """Return the used fraction of today's warm-up cap to *site*, for each source IP that has one."""
-    if gauges is None or gauges.meters is None:
-        return {}
     site_path, today = _path_for_site(site), datetime.now(UTC).date()
     caps = {source: daily_cap(rules, site_path._replace(source=source), today=today) for source in sources}
-    count = gauges.meters.daily_counts.count
-    return {source: min(1.0, count(cap.counter) / cap.messages) for source, cap in caps.items() if cap is not None}
+    return {
+        source: min(1.0, count / cap.messages)
+        for source, cap in caps.items()
+        if cap is not None and (count := _count_today(gauges, cap.counter)) is not None
+    }
 
 
 def _path_for_site(site: str) -> DeliveryPath:
     return DeliveryPath(site[1:]) if site.startswith("@") else DeliveryPath("", site)
 
 
-def _read_usage(gauges: SharedCounters | None, name: str, limit: Limit) -> int | None:
-    if gauges is None:
-        return None
+def _read_usage(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> int | None:
     if name == "connections":
-        return gauges.slots.count_claimed(b"connections " + limit.counter)
-    return None if gauges.meters is None else recent_usage(gauges.meters, name, limit)
+        return _count_connections(gauges, b"connections " + limit.counter)
+    if isinstance(gauges, ClusterUsage):
+        return gauges.count(limit.counter) if name.endswith("_per_minute") else None
+    return None if gauges is None or gauges.meters is None else recent_usage(gauges.meters, name, limit)
+
+
+def _read_pressure(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> float:
+    """Rank a rate by the wait for its next token or, in a cluster, by its used fraction; 0 for other limits."""
+    if isinstance(gauges, ClusterUsage):
+        return gauges.count(limit.counter) / limit.amount if name.endswith("_per_minute") else 0.0
+    return 0.0 if gauges is None or gauges.meters is None else limit_wait_s(gauges.meters, name, limit)
+
+
+def _count_connections(gauges: SharedCounters | ClusterUsage | None, counter: bytes) -> int | None:
+    if isinstance(gauges, ClusterUsage):
+        return gauges.count(counter)
+    return None if gauges is None else gauges.slots.count_claimed(counter)
+
+
+def _count_today(gauges: SharedCounters | ClusterUsage | None, counter: bytes) -> int | None:
+    if isinstance(gauges, ClusterUsage):
+        return gauges.count(counter)
+    return None if gauges is None or gauges.meters is None else gauges.meters.daily_counts.count(counter)
 
 
 def _build_limit_use(

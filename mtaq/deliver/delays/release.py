@@ -18,6 +18,7 @@ from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
 from mtaq.deliver.routing.limits import possible_limits
 from mtaq.deliver.rules import DeliveryRules
+from mtaq.deliver.scheduler.cluster_limiter import create_limiter
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.model.errors import BadMessage
@@ -27,7 +28,7 @@ from mtaq.state.cancellations import CANCELLATIONS
 from mtaq.state.rule import Rule
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Throttle
+from mtaq.state.rules.throttle import NO_LIMITS, Throttle
 from mtaq.state.rules.warm_up import WarmUp, daily_cap
 from mtaq.state.scopes import DeliveryPath
 
@@ -127,7 +128,7 @@ class ReleasePolicy:
 
     def _is_daily_cap_reached(self, mail: QueuedMail) -> bool:
         daily = daily_cap(self.rules, self._get_delivery_path(mail), today=self._clock().date())
-        return daily is not None and self._counters.daily_counts.count(daily.counter) >= daily.messages
+        return create_limiter(NO_LIMITS, daily, self._counters).is_daily_cap_reached
 
     def _get_delivery_path(self, mail: QueuedMail) -> DeliveryPath:
         return DeliveryPath(domain=mail.domain, site=mail.site or None, source=mail.source)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
+from mtaq.cluster.shares.local import LocalShares
 from mtaq.net.counters import CountTable, RateTable, TotalsTable, uptime_s
 from mtaq.net.run_directory import WorkerNumbers
 
@@ -24,6 +25,7 @@ class DeliveryCounters:
         reservations: Send times reserved by parked messages.
         volumes: Bytes sent per minute.
         daily_counts: Messages per day, for warm-ups. Kept in the data directory, so that they survive a reboot.
+        shares: The instance's shares of the limits in a cluster; ``None`` on a single host.
         now: The clock of the other tables, in seconds.
     """
 
@@ -35,6 +37,7 @@ class DeliveryCounters:
         self.rates = RateTable(run_directory / "delivery-rates")
         self.reservations = RateTable(run_directory / "delivery-lines")
         self.volumes = CountTable(run_directory / _VOLUMES_FILE, window_s=MINUTE_S)
+        self.shares: LocalShares | None = None
         self.now = uptime_s
 
     @property
@@ -54,3 +57,5 @@ class DeliveryCounters:
         """Close the files, preserving their contents."""
         for table in (self.rates, self.reservations, self.volumes, self.daily_counts, self._workers):
             table.close()
+        if self.shares is not None:
+            self.shares.close()

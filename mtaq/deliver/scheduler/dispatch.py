@@ -31,13 +31,15 @@ from mtaq.deliver.connector import Connector
 from mtaq.deliver.delays.parking import ParkingState
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.backoff import LAST_CONNECTION_PAUSE_S, ConnectionBackoff, OnBackoff
+from mtaq.deliver.scheduler.cluster_limiter import create_limiter
 from mtaq.deliver.scheduler.combiner import Combiner
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.cpu_load import CpuMonitor
-from mtaq.deliver.scheduler.limiter import PathLimiter, request_share
+from mtaq.deliver.scheduler.limiter import request_share
 from mtaq.deliver.scheduler.ready import (
     CLAIM_RETRY_S,
     MIN_CAPACITY,
+    NO_SHARE_DELAY_S,
     SLOW_SITES_PREFETCH_SHARE,
     TIME_SLICE_S,
     ConnectionGroup,
@@ -208,7 +210,7 @@ class Dispatcher:
         key = (source, tls, route, limits, daily)
         queue = group.queues.get(key)
         if queue is None:
-            limiter = PathLimiter(limits, daily, self._counters)
+            limiter = create_limiter(limits, daily, self._counters)
             queue = group.queues[key] = ReadyQueue(
                 group, key, route, source, tls, limiter, created_at=self._loop.time()
             )
@@ -360,6 +362,9 @@ class Dispatcher:
                     self._throttle(queue, job, wait_s)
                     continue
                 if not limiter.try_acquire_daily():
+                    if not limiter.is_daily_cap_reached:  # the instance's share ran out, but not the cluster's cap
+                        self._throttle(queue, job, CLAIM_RETRY_S)
+                        continue
                     job.resolve(queue.postpone(0.0, "warm-up"))
             queue.jobs.pop_first()
             if not job.future.done():
@@ -368,7 +373,7 @@ class Dispatcher:
 
     def _throttle(self, queue: ReadyQueue, job: Job, wait_s: float) -> None:
         """Pause the queue until the rate limit admits *job*, or postpone the job if the wait is long."""
-        postponed = queue.postpone_long_wait(job, wait_s, self.options)
+        postponed = queue.postpone_long_wait(job, wait_s, self.options, self._rng)
         if postponed is None:
             queue.throttled_until = self._schedule_dispatch(queue.group, wait_s)
         else:
@@ -382,15 +387,37 @@ class Dispatcher:
             queue.jobs.pop_first()
         if not queue.jobs:
             return False
-        if max_connections < math.inf and not self._slots.claim_for(slot, group.counter, int(max_connections)):
-            if group.connections - 1 < max_connections / self._counters.processes:
+        if max_connections < math.inf and not self._claim_slot(queue, slot, int(max_connections)):
+            if group.connections - 1 < group.fair_share(self.options, self._counters):
                 request_share(self._counters, group.counter)
             group.full_until = self._schedule_dispatch(group, CLAIM_RETRY_S)
             return False
         wait_s = queue.limiter.try_acquire_connection()
+        if wait_s == math.inf:
+            self._postpone_without_share(queue)
         if wait_s > 0:
-            queue.connect_throttled_until = self._schedule_dispatch(group, wait_s)
+            retry_s = CLAIM_RETRY_S if wait_s == math.inf else wait_s
+            queue.connect_throttled_until = self._schedule_dispatch(group, retry_s)
         return wait_s <= 0
+
+    def _claim_slot(self, queue: ReadyQueue, slot: int, max_connections: int) -> bool:
+        """Count *slot* against the group's limit and, in a cluster, against the instance's share of it."""
+        group, shares = queue.group, self._counters.shares
+        limit = None if shares is None else group.shared_limit(self.options)
+        if shares is None or limit is None:
+            return self._slots.claim_for(slot, group.counter, max_connections)
+        wait_s = shares.acquire_connection(limit, slot, group.counter, max_connections)
+        if wait_s > 0:
+            group.cluster_share = float(shares.allowed_connections(limit))
+        if wait_s == math.inf:
+            self._postpone_without_share(queue)
+        return wait_s <= 0
+
+    def _postpone_without_share(self, queue: ReadyQueue) -> None:
+        """Return the mail of a queue that cannot get a connection to the broker, for another instance to send."""
+        while queue.jobs and not queue.connections and queue.opening == 1:
+            job = queue.jobs.pop_first()
+            job.resolve(queue.postpone_overflow(job, self._rng, NO_SHARE_DELAY_S))
 
     def _try_acquire_connection(self, queue: ReadyQueue) -> float:
         """Charge a fallback connection to the rate limit and return 0, or return the seconds to wait."""

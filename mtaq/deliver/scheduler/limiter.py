@@ -42,34 +42,28 @@ class PathLimiter:
     def __post_init__(self) -> None:
         limits = self.limits
         rates = [limits.messages_per_minute, limits.bytes_per_minute, limits.connections_per_minute]
-        parts = [b"%r %b" % (rate.amount, rate.counter) for rate in rates if _is_active(rate)]
+        parts = [b"%r %b" % (rate.amount, rate.counter) for rate in rates if is_active(rate)]
         reservation_key = blake2b(b"\0".join(parts), digest_size=8).digest() if parts else b""
         object.__setattr__(self, "reservation_key", reservation_key)
-        is_counted = _is_active(limits.messages_per_minute) or _is_active(limits.bytes_per_minute)
+        is_counted = is_active(limits.messages_per_minute) or is_active(limits.bytes_per_minute)
         object.__setattr__(self, "is_unlimited", self.daily is None and not is_counted)
         rate = limits.messages_per_minute
-        object.__setattr__(self, "counts_recipients", _is_active(rate) and not rate.per_transaction)
+        object.__setattr__(self, "counts_recipients", is_active(rate) and not rate.per_transaction)
 
     def try_acquire_message(self, size_bytes: int) -> float:
         """Count a message and return 0, or return the seconds to wait if a limit is reached."""
         limits, counters, now = self.limits, self.counters, self.counters.now()
-        volume, key = limits.bytes_per_minute, b""
-        if _is_active(volume):
-            key = _make_rate_key("spread", volume)  # spread the bytes over the minute to avoid a burst
-            wait_s = max(
-                counters.volumes.peek(volume.counter, limit=int(volume.amount), count=size_bytes, now=now),
-                counters.rates.peek(key, now=now),
-            )
-            if wait_s > 0:
-                return wait_s
+        volume = limits.bytes_per_minute
+        if is_active(volume) and (wait_s := self._peek_bytes(volume, size_bytes, now)) > 0:
+            return wait_s
         wait_s = self._try_acquire("messages", limits.messages_per_minute, self.burst, now)
-        if wait_s > 0 or not _is_active(volume):
+        if wait_s > 0 or not is_active(volume):
             return wait_s
         # Losing a race with another process here only wastes the message token.
-        cost_s = MINUTE_S * min(1.0, size_bytes / volume.amount)
+        key, cost_s = make_rate_key("spread", volume), MINUTE_S * min(1.0, size_bytes / volume.amount)
         if counters.rates.reserve(key, duration_s=cost_s, not_before_s=0.0, within_s=0.0, now=now) is None:
             return max(counters.rates.peek(key, now=now), 0.001)
-        return counters.volumes.acquire(volume.counter, limit=int(volume.amount), count=size_bytes, now=now)
+        return self._try_acquire_bytes(volume, size_bytes, now)
 
     def try_acquire_recipient(self) -> bool:
         """Count a further recipient of a transaction; return false if a limit is reached."""
@@ -95,12 +89,12 @@ class PathLimiter:
         limits, min_interval_s = self.limits, 0.0
         if not self.reservation_key:
             return min_interval_s
-        if _is_active(limits.messages_per_minute):
+        if is_active(limits.messages_per_minute):
             min_interval_s = MINUTE_S / limits.messages_per_minute.amount
             min_interval_s *= recipients if self.counts_recipients else 1
-        if _is_active(limits.bytes_per_minute):
+        if is_active(limits.bytes_per_minute):
             min_interval_s = max(min_interval_s, MINUTE_S * min(1.0, size_bytes / limits.bytes_per_minute.amount))
-        if _is_active(limits.connections_per_minute):
+        if is_active(limits.connections_per_minute):
             min_interval_s = max(
                 min_interval_s, MINUTE_S / limits.connections_per_minute.amount / messages_per_connection
             )
@@ -116,11 +110,11 @@ class PathLimiter:
         """Estimate the seconds until the next message is allowed, regardless of its size."""
         rates, now, limits, wait_s = self.counters.rates, self.counters.now(), self.limits, 0.0
         rate, volume = limits.messages_per_minute, limits.bytes_per_minute
-        if _is_active(rate):
+        if is_active(rate):
             burst_s = (self.burst - 1) * MINUTE_S / rate.amount
-            wait_s = rates.peek(_make_rate_key("messages", rate), now=now) - burst_s
-        if _is_active(volume):
-            wait_s = max(wait_s, rates.peek(_make_rate_key("spread", volume), now=now))
+            wait_s = rates.peek(make_rate_key("messages", rate), now=now) - burst_s
+        if is_active(volume):
+            wait_s = max(wait_s, rates.peek(make_rate_key("spread", volume), now=now))
         return max(wait_s, 0.0)
 
     def backlog_s(self) -> float:
@@ -137,10 +131,19 @@ class PathLimiter:
             now=self.counters.now(),
         )
 
+    def _peek_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
+        return max(
+            self.counters.volumes.peek(volume.counter, limit=int(volume.amount), count=size_bytes, now=now),
+            self.counters.rates.peek(make_rate_key("spread", volume), now=now),  # spreading the bytes avoids a burst
+        )
+
+    def _try_acquire_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
+        return self.counters.volumes.acquire(volume.counter, limit=int(volume.amount), count=size_bytes, now=now)
+
     def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
-        if not _is_active(rate):
+        if not is_active(rate):
             return 0.0
-        key, per_minute = _make_rate_key(prefix, rate), rate.amount * 60 / MINUTE_S
+        key, per_minute = make_rate_key(prefix, rate), rate.amount * 60 / MINUTE_S
         wait_s = self.counters.rates.acquire(key, per_minute=per_minute, burst=burst, now=now)
         if not wait_s:
             self.counters.volumes.add(key, now=now)  # only used to display usage
@@ -149,7 +152,7 @@ class PathLimiter:
 
 def recent_usage(counters: DeliveryCounters, name: str, limit: Limit) -> int | None:
     """Return the last minute's usage of the limit called *name*, or ``None`` if it is not a per-minute limit."""
-    keys = {name: _make_rate_key(prefix, limit) for name, prefix in _RATE_PREFIXES.items()} | {
+    keys = {name: make_rate_key(prefix, limit) for name, prefix in _RATE_PREFIXES.items()} | {
         "bytes_per_minute": limit.counter
     }
     return counters.volumes.count(keys[name], now=counters.now()) if name in keys else None
@@ -158,17 +161,18 @@ def recent_usage(counters: DeliveryCounters, name: str, limit: Limit) -> int | N
 def limit_wait_s(counters: DeliveryCounters, name: str, limit: Limit) -> float:
     """Return the seconds until this limit allows another message or connection."""
     prefix = (_RATE_PREFIXES | {"bytes_per_minute": "spread"}).get(name)
-    return 0.0 if prefix is None else counters.rates.peek(_make_rate_key(prefix, limit), now=counters.now())
+    return 0.0 if prefix is None else counters.rates.peek(make_rate_key(prefix, limit), now=counters.now())
 
 
 _RATE_PREFIXES = {"messages_per_minute": "messages", "connections_per_minute": "connections"}
 
 
-def _is_active(limit: Limit | None) -> TypeGuard[Limit]:
+def is_active(limit: Limit | None) -> TypeGuard[Limit]:
+    """Return whether *limit* is set, and not to unlimited."""
     return limit is not None and limit.amount > 0
 
 
-def _make_rate_key(prefix: str, limit: Limit) -> bytes:
+def make_rate_key(prefix: str, limit: Limit) -> bytes:
     """Return a rate counter's key.
 
     The key includes the limit's value, so that a raised limit gets a fresh counter and takes effect immediately.

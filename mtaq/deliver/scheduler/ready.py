@@ -16,11 +16,13 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
+from mtaq.cluster.shares.limit import SharedLimit, connection_limit
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.delays.parking import ParkingReason, ParkingState, Postponed
 from mtaq.deliver.routing.router import Route
+from mtaq.deliver.scheduler.cluster_limiter import ClusterPathLimiter
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_share_requested
 from mtaq.deliver.tls.policy import TlsRequirement
@@ -58,6 +60,8 @@ TIME_SLICE_S: Final = 1.0
 CLAIM_RETRY_S: Final = 0.25
 #: Initial and maximum parking delay for a slow site's overflow; the delay doubles each time.
 INITIAL_OVERFLOW_DELAY_S, MAX_OVERFLOW_DELAY_S = 15.0, 300.0
+#: Initial parking delay for mail that this instance has no share of a limit for, so that another one gets it soon.
+NO_SHARE_DELAY_S: Final = 4.0
 
 QueueKey = tuple[str | None, TlsRequirement, Route, EffectiveLimits, DailyCap | None]
 
@@ -216,6 +220,8 @@ class ConnectionGroup:
         full_until: When to try again after other processes used up the cap.
         share_requested: Whether another process needed a connection as of ``checked_at``.
         backoff_limit: A lower limit after the site reported overload; see ``backoff``.
+        cluster_share: The connections that this instance may have in a cluster.
+        cluster_excess: Connections that this process must close for other instances, as of ``cluster_checked_at``.
     """
 
     counter: bytes
@@ -226,6 +232,9 @@ class ConnectionGroup:
     share_requested: bool = False
     checked_at: float = 0.0
     backoff_limit: float = math.inf
+    cluster_share: float = math.inf
+    cluster_excess: int = 0
+    cluster_checked_at: float = 0.0
     queues: dict[QueueKey, ReadyQueue] = field(default_factory=dict)
 
     def configured_connections(self, options: DeliverOptions) -> float:
@@ -237,18 +246,43 @@ class ConnectionGroup:
         """Return the current connection limit across all processes."""
         return min(self.configured_connections(options), self.backoff_limit)
 
+    def fair_share(self, options: DeliverOptions, counters: DeliveryCounters) -> float:
+        """Return the connections that each of the instance's processes is entitled to."""
+        return min(self.max_connections(options), self.cluster_share) / counters.processes
+
+    def shared_limit(self, options: DeliverOptions) -> SharedLimit | None:
+        """Return the configured limit as instances share it, or ``None`` if there is no limit."""
+        connections = self.configured_connections(options)
+        return connection_limit(self.counter, int(connections)) if connections < math.inf else None
+
     def should_yield_share(
         self, opened_at: float, now: float, options: DeliverOptions, counters: DeliveryCounters
     ) -> bool:
         """Return whether a connection made at *opened_at* should close to give another process its share."""
+        if counters.shares is not None:
+            self._check_cluster_share(now, options, counters)
+            if self.cluster_excess > 0 and now - opened_at >= TIME_SLICE_S:
+                self.cluster_excess -= 1
+                return True
         if counters.processes == 1 or now - opened_at < TIME_SLICE_S:
             return False
-        if self.connections - len(self.yielding) <= self.max_connections(options) / counters.processes:
+        if self.connections - len(self.yielding) <= self.fair_share(options, counters):
             return False
         if now >= self.checked_at + CLAIM_RETRY_S:
             self.checked_at = now
             self.share_requested = is_share_requested(counters, self.counter)
         return self.share_requested
+
+    def _check_cluster_share(self, now: float, options: DeliverOptions, counters: DeliveryCounters) -> None:
+        if now < self.cluster_checked_at + CLAIM_RETRY_S:
+            return
+        shares, limit = counters.shares, self.shared_limit(options)
+        self.cluster_checked_at, self.cluster_share, self.cluster_excess = now, math.inf, 0
+        if shares is not None and limit is not None:
+            has_backlog = any(bool(queue.jobs) and now >= queue.throttled_until for queue in self.queues.values())
+            excess = shares.excess_connections(limit, has_backlog=has_backlog)
+            self.cluster_excess = math.ceil(excess / counters.processes) - len(self.yielding)
+            self.cluster_share = float(shares.allowed_connections(limit))
 
 
 @dataclass(eq=False, slots=True)
@@ -463,20 +497,42 @@ class ReadyQueue:
         if job.has_reservation(limiter.reservation_key):
             if job.early_s > MIN_DELAY_S:  # flushed early, but the limits are unchanged
                 return self.postpone(job.early_s, "throttle", reservation_key=limiter.reservation_key)
-            return None if queued < 2 * max_queued else self.postpone_overflow(job, rng)
+            if queued < 2 * max_queued:
+                return None
+            return self._postpone_on_standby(job, interval_s, 0.0) or self.postpone_overflow(job, rng)
         if queued < max_queued and limiter.backlog_s() <= READY_WINDOW_S:
             return None
         return self.postpone_with_reservation(job, interval_s)
 
-    def postpone_long_wait(self, job: Job, wait_s: float, options: DeliverOptions) -> Postponed | None:
+    def postpone_long_wait(
+        self, job: Job, wait_s: float, options: DeliverOptions, rng: random.Random
+    ) -> Postponed | None:
         """Return a postponement if *wait_s* is too long to hold *job* in memory, otherwise ``None``."""
         if wait_s <= MAX_HOLD_S:
             return None
+        if not self.limiter.reservation_key:  # only a warm-up's share is missing
+            return self.postpone_overflow(job, rng, NO_SHARE_DELAY_S)
+        if wait_s == math.inf:
+            wait_s = NO_SHARE_DELAY_S
         if job.urgent:  # skip the reservations, which bulk mail may have filled for hours
             return self.postpone(wait_s, "throttle")
         if job.has_reservation(self.limiter.reservation_key):
-            return self.postpone(wait_s, "throttle", reservation_key=self.limiter.reservation_key)
+            standby = self._postpone_on_standby(job, self.interval_s(job, options), wait_s)
+            return standby or self.postpone(wait_s, "throttle", reservation_key=self.limiter.reservation_key)
         return self.postpone_with_reservation(job, self.interval_s(job, options))
+
+    def _postpone_on_standby(self, job: Job, cost_s: float, wait_s: float) -> Postponed | None:
+        """In a cluster, give another reservation to a job whose first one another instance had also given out."""
+        limiter = self.limiter
+        if not isinstance(limiter, ClusterPathLimiter):
+            return None
+        horizon_s = min(max(MIN_DELAY_S, job.expires_in_s), MAX_RESERVATION_S)
+        reserved_in_s = limiter.reserve_standby(
+            cost_s=cost_s, not_before_s=max(MIN_DELAY_S, wait_s), within_s=horizon_s
+        )
+        if reserved_in_s is None:
+            return self.postpone(horizon_s, "throttle")
+        return self.postpone(reserved_in_s, "throttle", reservation_key=limiter.reservation_key)
 
     def postpone_with_reservation(self, job: Job, cost_s: float) -> Postponed:
         """Postpone *job* to the next free send time, or to its expiry if that comes first."""
@@ -489,7 +545,9 @@ class ReadyQueue:
             return self.postpone(horizon_s, "throttle")
         return self.postpone(reserved_in_s, "throttle", reservation_key=limiter.reservation_key)
 
-    def postpone_overflow(self, job: Job, rng: random.Random) -> Postponed:
+    def postpone_overflow(
+        self, job: Job, rng: random.Random, initial_delay_s: float = INITIAL_OVERFLOW_DELAY_S
+    ) -> Postponed:
         """Postpone *job* because the queue is full, keeping any reservation.
 
         The delay grows each time, but is capped so that the site does not run out of work.
@@ -500,7 +558,7 @@ class ReadyQueue:
         max_wait_s = min(
             MAX_OVERFLOW_DELAY_S, max(INITIAL_OVERFLOW_DELAY_S, self.parked_count / max(self.backlog_throughput, 0.01))
         )
-        wait_s = min(max_wait_s, INITIAL_OVERFLOW_DELAY_S * 2.0 ** min(park_count, 10)) * rng.uniform(0.5, 1.0)
+        wait_s = min(max_wait_s, initial_delay_s * 2.0 ** min(park_count, 10)) * rng.uniform(0.5, 1.0)
         return self.postpone(
             wait_s,
             "full",

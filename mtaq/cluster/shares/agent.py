@@ -1,0 +1,299 @@
+"""Keeps an instance's shares in step with the database.
+
+Every delivery worker passes its own requests on. The one that holds a file lock is the instance's *agent*: several
+times a second it reads all pools in one query, and saves its moves in another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+import time
+from collections import Counter
+from pathlib import Path
+
+from mtaq.broker.file_locks import RangeLocks
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.lease import Lease, read_instance_id
+from mtaq.cluster.shares.limit import Kind, SharedLimit
+from mtaq.cluster.shares.local import LocalShares
+from mtaq.cluster.shares.rebalance import Grant, Rebalancer, restore_home_share
+from mtaq.cluster.shares.records import ROSTER_KEY, Pool, Roster, pool_key
+from mtaq.cluster.shares.store import REPORT_INTERVAL_S, Row, ShareStore, Snapshot
+from mtaq.cluster.shares.table import BUCKETS
+from mtaq.telemetry.events import EventLog
+
+#: The pause between rounds: while permits are changing hands, normally, and at most.
+FAST_INTERVAL_S, INTERVAL_S, MAX_INTERVAL_S = 0.1, 0.25, 1.5
+#: With many pools or limits in use, rounds and usage reports slow down to stay within these fractions of a CPU.
+ROUND_CPU_FRACTION, USAGE_CPU_FRACTION = 0.05, 0.005
+#: How long a starting worker waits for the instance to get partitions, and a stopping one to hand them over.
+HANDOVER_TIMEOUT_S = 2.0
+#: The pause after an internal error.
+BUG_RETRY_S = 10.0
+#: The period covered by a rate's reported usage.
+USAGE_WINDOW_S = 61.0
+
+
+class ShareAgent:
+    """One delivery worker's background task for shares."""
+
+    def __init__(
+        self,
+        shares: LocalShares,
+        database: SharedDatabase,
+        lease: Lease,
+        events: EventLog,
+        *,
+        run_directory: Path,
+        data_directory: Path,
+    ) -> None:
+        self.store = ShareStore(database)
+        self._shares = shares
+        self._lease = lease
+        self._events = events
+        self._instance = lease.instance
+        self._data_id = read_instance_id(data_directory)
+        self._lock_path = run_directory / "delivery-shares.lock"
+        self._lock: RangeLocks | None = None  # set while this worker is the agent
+        self._managed: dict[str, SharedLimit] = {}
+        #: The version and local allowance of daily pools that needed no move, to skip them until either changes.
+        self._unchanged: dict[str, tuple[int, int]] = {}
+        #: Whether an earlier write may still be committed. Rewriting every record then makes it fail.
+        self._must_rewrite = True
+        self._reported_at = self._count_usage_at = -math.inf
+        self._is_awaited = False  # whether an instance is waiting for its first permits of a pool
+        self._stopping = False
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Start the task, and wait briefly for the instance to get its partitions. The lease must have started."""
+        shares, started_at = self._shares, self._shares.now()
+        self._task = asyncio.create_task(self._run())
+        while shares.now() - started_at < HANDOVER_TIMEOUT_S:
+            if shares.table.partitions and shares.table.synced_at >= started_at:
+                break
+            await asyncio.sleep(0.02)
+
+    async def stop(self) -> None:
+        """Stop the task. The instance's last worker hands its shares over; the lease must have stopped for that."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
+            self._resign()  # another worker may turn out to be the last
+            with contextlib.suppress(DatabaseUnavailable, OSError):
+                await self._leave()
+        self._resign()
+
+    async def sync(self) -> float:
+        """Run one round, and return the seconds until the next.
+
+        Raises:
+            DatabaseUnavailable: The shares stay as they are.
+            TimeoutError: A share is locked by a stalled worker.
+        """
+        await self._send_requests()
+        if not self._become_agent():
+            return INTERVAL_S
+        await self._report()
+        return await self._rebalance(await self.store.read())
+
+    async def _run(self) -> None:
+        has_requests = self._shares.has_requests
+        while True:
+            has_requests.clear()
+            try:
+                interval_s = await self.sync()
+            except (DatabaseUnavailable, OSError):  # a locked share, or no file descriptor for the lock
+                interval_s = INTERVAL_S
+                self._keep_managed_shares()
+            except Exception as error:  # top-level handler: mail keeps flowing within the last shares
+                self._events.bug(error)
+                await asyncio.sleep(BUG_RETRY_S)
+                continue
+            # The jitter keeps agents from colliding again. A request ends the pause early, unless rounds are costly.
+            pause_s = interval_s * random.uniform(0.8, 1.2)  # noqa: S311
+            min_pause_s = pause_s if interval_s > INTERVAL_S else FAST_INTERVAL_S / 2
+            await asyncio.sleep(min_pause_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s - min_pause_s):
+                    await has_requests.wait()
+
+    async def _leave(self) -> None:
+        if self._instance in (await self.store.read()).alive or not self._become_agent():
+            return
+        self._stopping = True
+        deadline = time.monotonic() + HANDOVER_TIMEOUT_S
+        while time.monotonic() < deadline:
+            await self._send_requests()
+            snapshot = await self.store.read()
+            if self._instance not in _parse_roster(snapshot).partitions:
+                return
+            await self._rebalance(snapshot)
+            await asyncio.sleep(0.02)
+
+    def _become_agent(self) -> bool:
+        if self._lock is not None:
+            return True
+        lock = RangeLocks(self._lock_path)
+        if not lock.try_lock(0):
+            lock.close()
+            return False
+        self._lock, self._must_rewrite = lock, True
+        managed = (share.limit for share in self._shares.table.scan(self._shares.now()) if share.is_managed)
+        self._managed = {pool_key(limit): limit for limit in managed}
+        self._unchanged.clear()
+        return True
+
+    def _resign(self) -> None:
+        if self._lock is not None:
+            self._lock.close()
+            self._lock = None
+
+    async def _send_requests(self) -> None:
+        requests, self._shares.requests = self._shares.requests, {}
+        if requests:
+            await self.store.create({pool_key(limit): Pool(limit).encode() for limit in requests.values()})
+
+    async def _report(self) -> None:
+        now = self._shares.now()
+        if now - self._reported_at < REPORT_INTERVAL_S:
+            return
+        usage = None
+        if now >= self._count_usage_at:
+            started_at = time.thread_time()
+            usage = self._count_usage(now)
+            self._count_usage_at = now + (time.thread_time() - started_at) / USAGE_CPU_FRACTION
+        await self.store.report(self._instance, usage)
+        self._reported_at = now
+        self._unchanged.clear()  # time alone can call for a move
+
+    def _count_usage(self, now: float) -> Counter[bytes]:
+        usage = self._shares.slots.count_by_tag()
+        for share in self._shares.table.scan(now, used_since=now - USAGE_WINDOW_S, kind=Kind.RATE):
+            usage[share.tag] += sum(share.counts[: math.ceil(BUCKETS * USAGE_WINDOW_S / share.window_s) + 1])
+        return usage
+
+    async def _rebalance(self, snapshot: Snapshot) -> float:
+        """Make this instance's moves in the roster and in all pools; return the seconds until the next round."""
+        if ROSTER_KEY not in snapshot.records:
+            await self.store.create({ROSTER_KEY: Roster().encode()})
+            return FAST_INTERVAL_S
+        started_at, table, instance = time.thread_time(), self._shares.table, self._instance
+        roster = _parse_roster(snapshot)
+        owned = roster.partitions.get(instance, 0)
+        kept = 0 if self._stopping else owned & roster.assigned_to(instance)
+        # Releasing partitions waits for the round after the one that stopped their use, so that it sees all usage.
+        may_release = not table.partitions & ~kept
+        table.partitions &= kept
+        is_member = instance in roster.members
+        changes: list[Row] = []
+        grants: dict[str, Grant] = {}
+        if is_member:
+            rebalancer = Rebalancer(
+                shares=self._shares,
+                instance=instance,
+                data_id=self._data_id,
+                now=snapshot.now,
+                owned=owned,
+                kept=kept,
+                orphaned=roster.orphaned,
+                members=roster.members,
+                responsive=roster.members & snapshot.reporting | {instance},
+                is_leaving=self._stopping,
+            )
+            changes, grants = self._rebalance_pools(snapshot, rebalancer)
+            if (kept != owned or self._stopping) and self._pool_used_permits(snapshot, kept) and may_release:
+                roster.partitions[instance] = kept
+                if self._stopping:
+                    roster.remove(instance)
+        if instance in roster.partitions or not self._stopping:
+            roster.join(instance)
+        if self._lease.is_settled and not self._stopping:
+            roster.remove_dead(snapshot.alive | {instance}, snapshot.now)
+        version, old_roster = snapshot.records[ROSTER_KEY]
+        if self._must_rewrite or roster.encode() != old_roster:
+            changes.append(Row(ROSTER_KEY, version, roster.encode()))
+        cpu_s = time.thread_time() - started_at
+
+        failed = await self._save(changes)
+        for key in grants.keys() - failed:
+            self._apply(key, grants[key])
+        if is_member and ROSTER_KEY not in failed:
+            table.partitions, table.synced_at = kept, self._shares.now()
+        is_moving = bool(failed) or kept != owned or kept != roster.partitions.get(instance) or not kept
+        interval_s = FAST_INTERVAL_S if is_moving or self._is_awaited else INTERVAL_S
+        return min(max(interval_s, cpu_s / ROUND_CPU_FRACTION), MAX_INTERVAL_S)
+
+    def _rebalance_pools(self, snapshot: Snapshot, rebalancer: Rebalancer) -> tuple[list[Row], dict[str, Grant]]:
+        """Return the changes to save, and what to do locally for each pool unless its change fails."""
+        changes: list[Row] = []
+        grants: dict[str, Grant] = dict.fromkeys(self._managed.keys() - snapshot.records.keys(), restore_home_share)
+        self._is_awaited = False
+        for key, (version, record) in snapshot.records.items():
+            if key == ROSTER_KEY or self._is_unchanged(key, version):
+                continue
+            pool = Pool.decode(record)
+            self._managed[key] = pool.limit
+            grants[key] = rebalancer.rebalance(pool)
+            self._is_awaited |= any(holder.step > holder.held for holder in pool.holders.values())
+            new_record = None if rebalancer.is_finished(pool) else pool.encode()
+            if new_record != record or self._must_rewrite:
+                changes.append(Row(key, version, new_record))
+            elif pool.limit.kind is Kind.DAILY and not (holder := pool.holders[self._instance]).step:
+                self._unchanged[key] = (version, holder.held)
+        return changes, grants
+
+    def _is_unchanged(self, key: str, version: int) -> bool:
+        if key not in self._unchanged or self._must_rewrite:
+            return False
+        now = self._shares.now()
+        share = self._shares.table.read(self._managed[key], now)
+        return self._unchanged[key] == (version, share.allowed) and now >= share.wanted_until
+
+    def _pool_used_permits(self, snapshot: Snapshot, kept: int) -> bool:
+        """Request a pool for each limit that uses more than the permits in *kept*; return whether all have one.
+
+        The next owner of the other partitions then knows not to use those permits.
+        """
+        connections, is_complete = self._shares.slots.count_by_tag(), True
+        for share in self._shares.table.scan(self._shares.now()):
+            limit = share.limit
+            used = connections[limit.tag] if limit.kind is Kind.CONNECTIONS else sum(share.counts)
+            if limit.kind is Kind.DAILY or max(used, share.allowed) <= limit.permits_in(kept):
+                continue
+            row = snapshot.records.get(pool_key(limit))
+            if row is None or self._instance not in Pool.decode(row[1]).holders:
+                self._shares.request(limit)
+                is_complete = False
+        return is_complete
+
+    async def _save(self, changes: list[Row]) -> set[str]:
+        """Save *changes*; return the keys of those that lost against another instance's."""
+        if not changes:
+            return set()
+        self._must_rewrite = True
+        failed = {change.key for change in changes} - await self.store.swap(changes)
+        self._must_rewrite = False
+        return failed
+
+    def _apply(self, key: str, grant: Grant) -> None:
+        self._shares.table.update(self._managed[key], self._shares.now(), grant)
+        if grant is restore_home_share:
+            del self._managed[key]
+            self._unchanged.pop(key, None)
+
+    def _keep_managed_shares(self) -> None:
+        """Keep the table from evicting managed shares during an outage, which would bring back lent permits."""
+        if self._lock is not None and self._shares.now() - self._reported_at >= REPORT_INTERVAL_S:
+            self._reported_at = self._shares.now()
+            for limit in self._managed.values():
+                with contextlib.suppress(TimeoutError):
+                    self._shares.table.update(limit, self._shares.now(), lambda share: None)
+
+
+def _parse_roster(snapshot: Snapshot) -> Roster:
+    return Roster.decode(snapshot.records[ROSTER_KEY][1]) if ROSTER_KEY in snapshot.records else Roster()

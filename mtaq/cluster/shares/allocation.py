@@ -1,0 +1,49 @@
+"""Divides a pool's permits fairly. Every instance calculates the same result from the same record."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from mtaq.cluster.shares.records import Holder
+
+
+def allocate(permits: int, holders: Mapping[str, Holder], *, floor: int = 0) -> dict[str, int]:
+    """Return how many of *permits* each holder should have.
+
+    In order of precedence: enough for one message each, longest wait first; *floor*; equal shares up to each holder's
+    need; and its home share.
+    """
+    targets = dict.fromkeys(sorted(holders), 0)
+    for instance in sorted(targets, key=lambda instance: holders[instance].turn_at):
+        if holders[instance].step <= permits - sum(targets.values()):
+            targets[instance] = holders[instance].step
+    single = dict.fromkeys(holders, 1)
+    steps = {instance: max(holder.step, 1) for instance, holder in holders.items()}
+    _raise_evenly(targets, dict.fromkeys(holders, floor), single, permits)
+    _raise_evenly(targets, {instance: holder.need for instance, holder in holders.items()}, steps, permits)
+    _raise_evenly(targets, {instance: holder.home for instance, holder in holders.items()}, single, permits)
+    return targets
+
+
+def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapping[str, int], permits: int) -> None:
+    """Raise the lowest *targets* towards their *goals*, in multiples of *steps*, until they add up to *permits*."""
+
+    def at_level(level: int) -> dict[str, int]:
+        return {
+            instance: max(target, goals[instance] if goals[instance] <= level else level - level % steps[instance])
+            for instance, target in targets.items()
+        }
+
+    if sum(targets.values()) >= permits:
+        return
+    low, high = 0, max(goals.values(), default=0)
+    if sum(at_level(high).values()) <= permits:
+        low = high
+    while low < high:
+        middle = (low + high + 1) // 2
+        low, high = (middle, high) if sum(at_level(middle).values()) <= permits else (low, middle - 1)
+    targets.update(at_level(low))
+    for instance in targets:
+        missing = min(goals[instance] - targets[instance], steps[instance])
+        if 0 < missing <= permits - sum(targets.values()):
+            targets[instance] += missing

@@ -1,0 +1,81 @@
+"""A delivery limit as a fixed number of *permits*, which instances divide among themselves.
+
+A permit covers one open connection, one message of a warm-up day, or one message, byte or new connection per window.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import lru_cache
+from hashlib import blake2b
+
+from mtaq.net.slots import make_tag
+
+#: Every limit's permits are dealt over this many partitions, and each partition belongs to one instance. The number
+#: divides evenly among the usual cluster sizes.
+PARTITIONS = 120
+
+#: Larger limits are lowered to this, so that they fit the share table.
+_MAX_PERMITS = 1 << 52
+
+
+class Kind(IntEnum):
+    """When a used permit becomes free again: as its connection closes, after the window, or never."""
+
+    CONNECTIONS = 1
+    RATE = 2
+    DAILY = 3
+
+
+@dataclass(frozen=True, slots=True)
+class SharedLimit:
+    """A limit that applies to the whole cluster.
+
+    Attributes:
+        key: Eight bytes that identify the limit, including its value unless it is a daily cap.
+        tag: The ``make_tag`` of the limit's counter, under which usage is counted and reported.
+        window_s: How long a rate's permit stays in use.
+        counter: A daily cap's key in the local totals.
+    """
+
+    key: bytes
+    tag: bytes
+    kind: Kind
+    permits: int
+    window_s: float = 0.0
+    counter: bytes = b""
+
+    def permits_in(self, partitions: int) -> int:
+        """Return how many permits belong to *partitions*, a bit mask."""
+        per_partition, remainder = divmod(self.permits, PARTITIONS)
+        # Each limit starts dealing at another partition, so that small limits do not all go to the same instance.
+        extra = ((1 << remainder) - 1) << (int.from_bytes(self.key, "big") % PARTITIONS)
+        return per_partition * partitions.bit_count() + ((extra | extra >> PARTITIONS) & partitions).bit_count()
+
+
+@lru_cache(maxsize=4096)
+def connection_limit(counter: bytes, connections: int) -> SharedLimit:
+    """Return the limit on the connections that are tagged with *counter*."""
+    key = _make_key(b"connections %d %b" % (connections, counter))
+    return SharedLimit(key, make_tag(counter), Kind.CONNECTIONS, min(connections, _MAX_PERMITS))
+
+
+@lru_cache(maxsize=4096)
+def rate_limit(counter: bytes, amount: float, period_s: float, burst: int = 1) -> SharedLimit:
+    """Return the limit of *amount* per *period_s*. A fraction or a burst lengthens the window, keeping the average."""
+    key = _make_key(b"rate %r %d %b" % (float(amount), burst, counter))
+    permits = math.ceil(amount) + burst - 1
+    return SharedLimit(key, make_tag(counter), Kind.RATE, min(permits, _MAX_PERMITS), period_s * permits / amount)
+
+
+@lru_cache(maxsize=4096)
+def daily_limit(counter: bytes, messages: int) -> SharedLimit:
+    """Return a warm-up cap. Changing the cap keeps the day's count."""
+    key = _make_key(b"daily " + counter)
+    return SharedLimit(key, make_tag(counter), Kind.DAILY, min(messages, _MAX_PERMITS), counter=counter)
+
+
+def _make_key(name: bytes) -> bytes:
+    return blake2b(name, digest_size=8).digest()

@@ -1,0 +1,231 @@
+"""One instance's move in a pool: publish its demand, give up the permits it should not hold, and take free ones.
+
+An instance stops using permits *before* the pool says that it gave them up, and starts using them only *after* the pool
+says that it holds them. A limit therefore holds whichever step fails.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Set
+from dataclasses import dataclass, replace
+
+from mtaq.cluster.shares.allocation import allocate
+from mtaq.cluster.shares.limit import Kind
+from mtaq.cluster.shares.local import LONG_WAIT_S, LocalShares
+from mtaq.cluster.shares.records import Holder, Pool
+from mtaq.cluster.shares.table import BUCKETS, Share
+
+#: A pool is dissolved once no instance has needed more than its own permits for this long.
+BUSY_S = 5.0
+#: How long an instance keeps permits that are too few to share, while others wait for them.
+TURN_S = {Kind.CONNECTIONS: 8.0, Kind.RATE: 1.0, Kind.DAILY: 1.0}
+#: Idle instances together keep less than this fraction of a limit, for single messages and for outages.
+FLOOR_FRACTION = 0.04
+#: An instance that has just sent a message keeps this many spare permits for each one in use.
+HEADROOM_FRACTION, HEADROOM_S = 0.05, 3.0
+#: The fraction of a daily cap that an instance holds at a time. It is lost for the day if the instance dies.
+DAILY_SLICE = 1 / 30
+#: How long a new daily pool waits for the counts of instances that do not answer.
+DAILY_COUNTS_WAIT_S = 2.0
+
+_DAY_S, _HOUR_S = 86_400, 3600
+
+#: The change to make to the local share once the pool has been saved.
+Grant = Callable[[Share], None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rebalancer:
+    """Makes this instance's moves, given one snapshot of the cluster.
+
+    Attributes:
+        data_id: Identifies the data directory, which has the daily counts.
+        now: The database's time.
+        owned: The partitions that this instance owns.
+        kept: Those that it is not handing over.
+        orphaned: The partitions of dead instances.
+        members: The instances that have neither left nor died.
+        responsive: The members that are in touch with the database. The others keep what they hold.
+    """
+
+    shares: LocalShares
+    instance: str
+    data_id: str
+    now: float
+    owned: int
+    kept: int
+    orphaned: int
+    members: Set[str]
+    responsive: Set[str]
+    is_leaving: bool
+
+    def rebalance(self, pool: Pool) -> Grant:
+        """Update *pool*, and lower the local share to match.
+
+        Raises:
+            TimeoutError: The local share is locked.
+        """
+        share = self.shares.table.read(pool.limit, self.shares.now())
+        if not pool.busy_until:
+            pool.busy_until = self.now + BUSY_S
+        if pool.limit.kind is Kind.DAILY:
+            return self._rebalance_daily(pool, share)
+
+        limit, was_holder = pool.limit, self.instance in pool.holders
+        self._expire_departed(pool)
+        holder = pool.holders.setdefault(self.instance, Holder())
+        self._publish_demand(pool, holder, share)
+        if pool.busy_until < self.now + BUSY_S / 2 and any(each.need > each.home for each in pool.holders.values()):
+            pool.busy_until = self.now + BUSY_S
+        is_busy = self.now < pool.busy_until
+        if not (was_holder or is_busy or pool.partitions & self.owned):
+            del pool.holders[self.instance]
+            return restore_home_share
+
+        holder.held += limit.permits_in(self.owned & ~pool.partitions)
+        pool.partitions |= self.owned
+        if limit.kind is Kind.CONNECTIONS and is_busy:  # a dead instance has no connections
+            pool.partitions |= self.orphaned
+        active = self._active_holders(pool)
+        available = pool.unheld + sum(each.held for each in active.values())
+        target = allocate(available, active, floor=int(limit.permits * FLOOR_FRACTION / len(active)))[self.instance]
+        if self.is_leaving or not is_busy:
+            target = min(target, holder.home)
+
+        def restrict(share: Share) -> int:
+            share.is_managed, share.allowed = True, min(share.allowed, target)
+            return self._count_used(share)
+
+        used = self.shares.table.update(limit, self.shares.now(), restrict)
+        holder.held = min(max(target, used), holder.held + pool.unheld)
+        self._update_turn(pool, holder, target, is_served=self._is_served(holder, share, used))
+        holder.free_at = self._free_at(holder, share, used)
+        if not is_busy and self.kept == self.owned and used <= holder.home <= holder.held + pool.unheld:
+            del pool.holders[self.instance]
+            pool.partitions &= ~self.owned
+            return restore_home_share
+
+        allowed, retry_in_s = min(target, holder.held), self._next_free_at(pool) - self.now
+        others_saturated = sum(each.is_saturated for each in active.values() if each is not holder)
+        pace = available // (1 + others_saturated)
+
+        def grant(share: Share) -> None:
+            share.is_managed, share.allowed, share.pace = True, allowed, pace
+            share.retry_at = self.shares.now() + retry_in_s if retry_in_s > 0 else 0.0
+
+        return grant
+
+    def is_finished(self, pool: Pool) -> bool:
+        """Return whether *pool* can be deleted."""
+        if pool.limit.kind is Kind.DAILY:  # the margin covers hosts whose day ends a little later
+            return self.now >= math.ceil((pool.busy_until + _HOUR_S) / _DAY_S) * _DAY_S + _HOUR_S
+        return not pool.holders and not pool.partitions and self.now >= pool.busy_until
+
+    def _count_used(self, share: Share) -> int:
+        return self.shares.slots.count_tagged(share.tag) if share.kind == Kind.CONNECTIONS else sum(share.counts)
+
+    def _active_holders(self, pool: Pool) -> dict[str, Holder]:
+        return {instance: holder for instance, holder in pool.holders.items() if instance in self.responsive}
+
+    def _expire_departed(self, pool: Pool) -> None:
+        """Return the permits of departed instances to the pool, once they can no longer be in use."""
+        for instance, holder in list(pool.holders.items()):
+            if instance in self.members:
+                holder.expires_at = 0.0
+                continue
+            expires_at = holder.expires_at or self.now + pool.limit.window_s
+            if holder.held and self.now < expires_at:
+                pool.holders[instance] = Holder(holder.held, holder.held, free_at=expires_at, expires_at=expires_at)
+            else:
+                del pool.holders[instance]
+
+    def _publish_demand(self, pool: Pool, holder: Holder, share: Share) -> None:
+        limit, used, local_now = pool.limit, self._count_used(share), self.shares.now()
+        holder.home = limit.permits_in(self.kept)
+        holder.step = self._waiting_step(share)
+        holder.is_saturated = not self.is_leaving and local_now < share.saturated_until
+        if holder.is_saturated:
+            need = limit.permits
+        elif limit.kind is Kind.CONNECTIONS:
+            need = 2 * used + 1 if holder.step else used  # as fast as the dispatcher ramps up
+        elif holder.step:
+            need = used + max(holder.step, limit.permits // BUCKETS)
+        else:
+            need = used + (int(used * HEADROOM_FRACTION) if local_now - share.paced_at < HEADROOM_S else 0)
+        holder.need = min(need, limit.permits)
+        holder.turn_at = (holder.turn_at or self.now) if holder.step else 0.0
+
+    def _waiting_step(self, share: Share) -> int:
+        return share.step if self.shares.now() < share.wanted_until and not self.is_leaving else 0
+
+    def _is_served(self, holder: Holder, share: Share, used: int) -> bool:
+        if share.kind == Kind.CONNECTIONS:
+            return used > 0
+        return self.shares.now() - share.paced_at < self.now - holder.turn_at
+
+    def _update_turn(self, pool: Pool, holder: Holder, target: int, *, is_served: bool) -> None:
+        """Move to the back of the line once this instance has had its turn."""
+        if not (holder.step and target and is_served):
+            holder.served_at = 0.0
+        elif not holder.served_at:
+            holder.served_at = self.now
+        elif self.now - holder.served_at >= TURN_S[pool.limit.kind]:
+            holder.turn_at, holder.served_at = self.now, 0.0
+
+    def _free_at(self, holder: Holder, share: Share, used: int) -> float:
+        wait_s = share.free_in_s(1, self.shares.now()) if share.kind == Kind.RATE and used >= holder.held > 0 else 0.0
+        if wait_s <= LONG_WAIT_S:
+            return 0.0
+        return holder.free_at if abs(self.now + wait_s - holder.free_at) < 1 else self.now + wait_s  # fewer writes
+
+    def _next_free_at(self, pool: Pool) -> float:
+        """Return when the next permit becomes free anywhere; 0 if that may be soon."""
+        if pool.unheld > 0 or not self.responsive <= pool.holders.keys():
+            return 0.0
+        cut_off = self.members - self.responsive
+        times = [holder.free_at for instance, holder in pool.holders.items() if holder.held and instance not in cut_off]
+        return min(times, default=0.0)
+
+    def _rebalance_daily(self, pool: Pool, share: Share) -> Grant:
+        """Report the local count, and top up this instance's slice of the permits that are left."""
+        holder = pool.holders.setdefault(self.instance, Holder())
+        holder.step = self._waiting_step(share)
+        if holder.step:  # the waiting message knows the current cap
+            pool.limit = replace(pool.limit, permits=share.permits)
+        limit = pool.limit
+        holder.home = 0 if self.is_leaving else math.ceil(limit.permits * DAILY_SLICE)
+        holder.need = holder.home if holder.step else 0
+        pool.partitions |= self.owned | self.orphaned
+
+        def restrict(ceiling: int) -> None:
+            def lower(share: Share) -> tuple[int, int]:
+                share.is_managed, share.allowed = True, min(share.allowed, ceiling) if share.is_managed else 0
+                return share.allowed, self.shares.daily_counts.count(limit.counter)
+
+            holder.held, count = self.shares.table.update(limit, self.shares.now(), lower)
+            pool.counts[self.data_id] = max(count, pool.counts.get(self.data_id, 0))
+
+        restrict(holder.held)
+        active = self._active_holders(pool)
+        has_all_counts = self.members <= pool.holders.keys()
+        may_grant = has_all_counts or self.now >= pool.busy_until - BUSY_S + DAILY_COUNTS_WAIT_S
+        available = pool.unheld + sum(each.held for each in active.values()) if may_grant else 0
+        target = allocate(max(available, 0), active)[self.instance]
+        if target < holder.held:
+            restrict(target)
+        extra = max(0, min(target - holder.held, pool.unheld))
+        holder.held += extra
+        lost = sum(each.held for instance, each in pool.holders.items() if instance not in self.members)
+        spent = sum(pool.counts.values()) + lost
+
+        def grant(share: Share) -> None:
+            share.allowed += extra
+            share.spent = spent
+
+        return grant
+
+
+def restore_home_share(share: Share) -> None:
+    """Let the instance use the permits of its own partitions again."""
+    share.is_managed, share.retry_at, share.spent = False, 0.0, 0

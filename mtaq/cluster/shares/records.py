@@ -1,0 +1,152 @@
+"""The database records through which instances lend each other permits. Times are the database's, in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+import orjson
+
+from mtaq.cluster.shares.limit import PARTITIONS, Kind, SharedLimit
+
+ROSTER_KEY = "roster"
+DAILY_PREFIX = "daily "
+
+#: A dead instance keeps its partitions for a minute, because nobody knows which of their permits it had just used.
+TAKEOVER_DELAY_S = 62.0
+
+
+@dataclass(slots=True)
+class Roster:
+    """The instances, and the partitions that each one owns.
+
+    Attributes:
+        partitions: A bit mask for each instance.
+        dead_since: When an instance was found to have no live delivery worker.
+    """
+
+    partitions: dict[str, int] = field(default_factory=dict)
+    dead_since: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def members(self) -> set[str]:
+        """The instances that are not known to be dead."""
+        return self.partitions.keys() - self.dead_since.keys()
+
+    @property
+    def orphaned(self) -> int:
+        """The partitions of dead instances."""
+        return sum(self.partitions[instance] for instance in self.dead_since)
+
+    def assigned_to(self, instance: str) -> int:
+        """Return the partitions that *instance* should own. They alternate, so that small limits are spread too."""
+        instances = sorted({instance, *self.partitions})
+        return sum(1 << number for number in range(instances.index(instance), PARTITIONS, len(instances)))
+
+    def join(self, instance: str) -> None:
+        """Add *instance* if necessary, and give it those of its assigned partitions that have no owner."""
+        unowned = self.assigned_to(instance) & ~sum(self.partitions.values())
+        self.partitions[instance] = self.partitions.get(instance, 0) | unowned
+        self.dead_since.pop(instance, None)
+
+    def remove(self, instance: str) -> None:
+        """Remove *instance*, leaving its partitions without an owner."""
+        self.partitions.pop(instance, None)
+        self.dead_since.pop(instance, None)
+
+    def remove_dead(self, alive: Collection[str], now: float) -> None:
+        """Mark the instances that are not *alive* as dead, and remove them after ``TAKEOVER_DELAY_S``."""
+        for instance in self.partitions.keys() - set(alive):
+            if now - self.dead_since.setdefault(instance, now) >= TAKEOVER_DELAY_S:
+                self.remove(instance)
+
+    def encode(self) -> str:
+        """Serialize the roster."""
+        partitions = {instance: f"{mask:x}" for instance, mask in self.partitions.items()}
+        return orjson.dumps({"partitions": partitions, "dead_since": self.dead_since}).decode()
+
+    @classmethod
+    def decode(cls, text: str) -> Roster:
+        """Parse the result of ``encode``."""
+        data = orjson.loads(text)
+        return cls({instance: int(mask, 16) for instance, mask in data["partitions"].items()}, data["dead_since"])
+
+
+@dataclass(slots=True)
+class Holder:
+    """One instance's part in a pool.
+
+    Attributes:
+        held: The permits that the instance holds. It never uses more.
+        need: The permits that it could use.
+        home: The permits that it should hold when nobody needs them.
+        step: The permits that its next message needs; 0 if none is waiting.
+        is_saturated: Whether it is sending as fast as its pace allows.
+        turn_at: Its place in line, for limits too small to serve all waiting instances at once.
+        served_at: When it started using its turn; 0 if it has not.
+        free_at: When one of its permits next becomes free; 0 if that is soon.
+        expires_at: When a departed instance's permits return to the pool.
+    """
+
+    held: int = 0
+    need: int = 0
+    home: int = 0
+    step: int = 0
+    is_saturated: bool = False
+    turn_at: float = 0.0
+    served_at: float = 0.0
+    free_at: float = 0.0
+    expires_at: float = 0.0
+
+
+@dataclass(slots=True)
+class Pool:
+    """The permits of one limit that instances have pooled. It exists only while one of them needs more than its own.
+
+    Attributes:
+        partitions: The partitions whose permits are in the pool.
+        busy_until: When the instances start taking their partitions back; 0 in a new pool.
+        counts: For a daily cap, the messages counted in each data directory.
+    """
+
+    limit: SharedLimit
+    partitions: int = 0
+    busy_until: float = 0.0
+    holders: dict[str, Holder] = field(default_factory=dict)
+    counts: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def unheld(self) -> int:
+        """The permits that any instance may take; negative after a daily cap was lowered."""
+        held = sum(holder.held for holder in self.holders.values())
+        return self.limit.permits_in(self.partitions) - held - sum(self.counts.values())
+
+    def encode(self) -> str:
+        """Serialize the pool."""
+        limit = self.limit
+        data = {
+            "limit": [limit.key.hex(), limit.tag.hex(), limit.kind, limit.permits, limit.window_s, limit.counter.hex()],
+            "partitions": f"{self.partitions:x}",
+            "busy_until": self.busy_until,
+            "holders": self.holders,
+            "counts": self.counts,
+        }
+        return orjson.dumps(data).decode()
+
+    @classmethod
+    def decode(cls, text: str) -> Pool:
+        """Parse the result of ``encode``."""
+        data = orjson.loads(text)
+        key, tag, kind, permits, window_s, counter = data["limit"]
+        return cls(
+            SharedLimit(bytes.fromhex(key), bytes.fromhex(tag), Kind(kind), permits, window_s, bytes.fromhex(counter)),
+            int(data["partitions"], 16),
+            data["busy_until"],
+            {instance: Holder(**values) for instance, values in data["holders"].items()},
+            data["counts"],
+        )
+
+
+def pool_key(limit: SharedLimit) -> str:
+    """Return the primary key of the pool for *limit*."""
+    return f"{limit.kind.name.lower()} {limit.key.hex()}"

@@ -1,0 +1,113 @@
+"""Rate limiting for one delivery path in a cluster, where a message also needs permits from the instance's shares.
+
+Waits may be ``math.inf``; see ``mtaq.cluster.shares.local``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from mtaq.cluster.shares.limit import SharedLimit, daily_limit, rate_limit
+from mtaq.cluster.shares.local import LocalShares
+from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
+from mtaq.deliver.scheduler.limiter import PathLimiter, is_active, make_rate_key
+from mtaq.state.rules.throttle import EffectiveLimits, Limit
+from mtaq.state.rules.warm_up import DailyCap
+
+
+def create_limiter(limits: EffectiveLimits, daily: DailyCap | None, counters: DeliveryCounters) -> PathLimiter:
+    """Return the limiter for a single host or for a cluster, whichever *counters* belong to."""
+    if counters.shares is None:
+        return PathLimiter(limits, daily, counters)
+    return ClusterPathLimiter(limits, daily, counters, counters.shares)
+
+
+@dataclass(frozen=True)
+class ClusterPathLimiter(PathLimiter):
+    """Enforces the limits of one delivery path across all instances."""
+
+    shares: LocalShares
+
+    def try_acquire_message(self, size_bytes: int) -> float:
+        """Count a message and return 0, or return the seconds to wait if a limit is reached."""
+        return self._peek_daily() or super().try_acquire_message(size_bytes)
+
+    def try_acquire_daily(self) -> bool:
+        """Count a message against the daily cap; return false if the cap or the instance's share of it is used up."""
+        daily = self.daily
+        return daily is None or self.shares.try_acquire_daily(daily_limit(daily.counter, daily.messages))
+
+    @property
+    def is_daily_cap_reached(self) -> bool:
+        """Whether all instances together have reached today's warm-up cap."""
+        daily = self.daily
+        return (
+            daily is not None and self.shares.daily_count(daily_limit(daily.counter, daily.messages)) >= daily.messages
+        )
+
+    def next_token_s(self) -> float:
+        """Estimate the seconds until the next message is allowed, and ask for the permits that it lacks."""
+        if self.is_unlimited:
+            return 0.0
+        rate, volume, now = self.limits.messages_per_minute, self.limits.bytes_per_minute, self.counters.now()
+        wait_s = self._peek_daily()
+        if not wait_s and is_active(volume):
+            wait_s = self._peek_full_rate("spread", volume, 1, now)
+        if not wait_s and is_active(rate):
+            wait_s = self._peek("messages", rate, self.burst, now)
+        return wait_s
+
+    def backlog_s(self) -> float:
+        """Return the wait for a new message, including this instance's reservations."""
+        reservations, now = self.counters.reservations, self.counters.now()
+        return max(
+            super().next_token_s(),
+            reservations.peek(self.reservation_key, now=now),
+            reservations.peek(self._standby_key, now=now),
+        )
+
+    def reserve_standby(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
+        """Like ``reserve``, in a second schedule for messages that found their reserved time taken."""
+        return self.counters.reservations.reserve(
+            self._standby_key, duration_s=cost_s, not_before_s=not_before_s, within_s=within_s, now=self.counters.now()
+        )
+
+    @property
+    def _standby_key(self) -> bytes:
+        return b"standby " + self.reservation_key
+
+    def _peek_daily(self) -> float:
+        daily = self.daily
+        return 0.0 if daily is None else self.shares.peek_daily(daily_limit(daily.counter, daily.messages))
+
+    def _peek_full_rate(self, prefix: str, rate: Limit, burst: int, now: float) -> float:
+        """Return the wait that keeps this instance alone within *rate*."""
+        wait_s = self.counters.rates.peek(make_rate_key(prefix, rate), now=now) - (burst - 1) * MINUTE_S / rate.amount
+        if wait_s <= 0:
+            return 0.0
+        self.shares.note_backlog(_shared(rate, burst), wait_s)
+        return wait_s
+
+    def _peek(self, prefix: str, rate: Limit, burst: int, now: float) -> float:
+        return self._peek_full_rate(prefix, rate, burst, now) or self.shares.peek_rate(
+            _shared(rate, burst), burst=burst
+        )
+
+    def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
+        if not is_active(rate):
+            return 0.0
+        return (
+            self._peek(prefix, rate, burst, now)
+            or super()._try_acquire(prefix, rate, burst, now)
+            or self.shares.acquire_rate(_shared(rate, burst), burst=burst)
+        )
+
+    def _peek_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
+        return self._peek_full_rate("spread", volume, 1, now) or self.shares.peek_rate(_shared(volume), size_bytes)
+
+    def _try_acquire_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
+        return self.shares.acquire_rate(_shared(volume), size_bytes)
+
+
+def _shared(rate: Limit, burst: int = 1) -> SharedLimit:
+    return rate_limit(rate.counter, rate.amount, MINUTE_S, burst)
