@@ -18,6 +18,8 @@ from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
 from mtaq.cluster.database import SharedDatabase, is_clustered
 from mtaq.cluster.idempotency import SharedIdempotencyKeys
 from mtaq.cluster.lease import Lease, read_instance_id
+from mtaq.cluster.shares.agent import ShareAgent
+from mtaq.cluster.shares.local import LocalShares
 from mtaq.config import Settings
 from mtaq.config.process import GRACE_S
 from mtaq.deliver.contents import ContentLoader
@@ -86,7 +88,14 @@ class DeliveryWorker:
             else SharedIdempotencyKeys(keys_directory, self._database, is_first=is_first)
         )
         self._slots = open_slots(settings, "out")
-        self._counters = DeliveryCounters(Path(settings.process.run_directory), Path(settings.process.data_directory))
+        run_directory, data_directory = Path(settings.process.run_directory), Path(settings.process.data_directory)
+        self._counters = DeliveryCounters(run_directory, data_directory)
+        self._share_agent: ShareAgent | None = None
+        if self._database is not None and self._lease is not None:
+            shares = self._counters.shares = LocalShares(run_directory, self._slots, self._counters.daily_counts)
+            self._share_agent = ShareAgent(
+                shares, self._database, self._lease, events, run_directory=run_directory, data_directory=data_directory
+            )
         self._service: DeliveryService | None = None
         self._number = number
         self._is_first = is_first
@@ -121,6 +130,8 @@ class DeliveryWorker:
             self._broker.subscribe(self._settings.state.cluster_exchange, self._on_broadcast)
         if self._lease is not None:
             await self._lease.start()
+        if self._share_agent is not None:
+            await self._share_agent.start()
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
@@ -217,6 +228,8 @@ class DeliveryWorker:
         await self._idempotency_keys.close()
         if self._lease is not None:
             await self._lease.stop()
+        if self._share_agent is not None:
+            await self._share_agent.stop()
         if self._database is not None:
             await self._database.close()
         if self._store is not None:
