@@ -1,4 +1,4 @@
-"""``memfd_create`` and ``pidfd_open``, with fallbacks for Python builds that lack them, such as Conda's."""
+"""File descriptor helpers. ``memfd_create`` and ``pidfd_open`` have fallbacks for Python builds that lack them."""
 
 from __future__ import annotations
 
