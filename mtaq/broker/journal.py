@@ -6,6 +6,8 @@ first. An unsettled entry means that its results must be published again; a sett
 All processes of a host share one file. Entries expire after 7 days, or 60 if unsettled. Nothing expires in the first
 hour after startup, so that redeliveries after long downtime or a clock correction are still recognized. Disk errors
 raise ``BrokerUnavailable`` and are retried automatically.
+
+A cluster uses this journal only during database outages; see ``mtaq.deliver.shared_journal``.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import groupby, islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import orjson
 
@@ -49,6 +51,10 @@ _PRUNE = """
     DELETE FROM entries WHERE key IN (
         SELECT key FROM entries WHERE recorded_at < ? AND (settled OR recorded_at < ?)
         ORDER BY recorded_at LIMIT ?)"""
+_LIST = """
+    SELECT key, data, settled, recorded_at FROM entries
+    WHERE recorded_at BETWEEN :since AND :until AND (recorded_at < :until OR key < :key)
+    ORDER BY recorded_at DESC, key DESC LIMIT :limit"""
 _PRUNE_ROWS = 1000
 _PRUNE_EVERY_S = 10.0
 #: Prune interval while there is a backlog, so that pruning keeps up with writes.
@@ -68,6 +74,15 @@ class JournalEntry(NamedTuple):
     settled: bool
 
 
+class ListedEntry(NamedTuple):
+    """A journal entry with its key and the Unix time at which it was recorded."""
+
+    key: bytes
+    data: dict[str, Any]
+    settled: bool
+    recorded_at: int
+
+
 class _Record(NamedTuple):
     key: bytes
     data: bytes
@@ -82,10 +97,18 @@ class _LookUp(NamedTuple):
     key: bytes
 
 
-_Operation = _Record | _Settle | _LookUp
+class _List(NamedTuple):
+    since: int
+    until: int
+    key: bytes
+    limit: int
 
 
-class Journal(GroupCommit[_Operation, JournalEntry | None]):
+_Operation = _Record | _Settle | _LookUp | _List
+_Result = JournalEntry | list[ListedEntry] | None
+
+
+class Journal(GroupCommit[_Operation, _Result]):
     """One process's access to the journal. Open it after forking."""
 
     def __init__(
@@ -123,7 +146,21 @@ class Journal(GroupCommit[_Operation, JournalEntry | None]):
         Raises:
             BrokerUnavailable: The read failed, so it is unknown whether an entry exists.
         """
-        return self.execute(_LookUp(key), timeout_s=_TIMEOUT_S)
+        return cast("Awaitable[JournalEntry | None]", self.execute(_LookUp(key), timeout_s=_TIMEOUT_S))
+
+    def list_entries(self, *, since: int, after: ListedEntry | None, limit: int) -> Awaitable[list[ListedEntry]]:
+        """Return a page of the entries recorded at Unix time *since* or later, newest first.
+
+        It takes the write lock, so an entry that is missing from the first page is recorded after this call.
+
+        Args:
+            after: The last entry of the previous page.
+
+        Raises:
+            BrokerUnavailable: The read failed.
+        """
+        until, key = (2**62, b"") if after is None else (after.recorded_at, after.key)
+        return cast("Awaitable[list[ListedEntry]]", self.execute(_List(since, until, key, limit), timeout_s=_TIMEOUT_S))
 
 
 class _JournalStore:
@@ -149,7 +186,7 @@ class _JournalStore:
         with self._file.transaction() as connection:
             connection.execute("UPDATE probe SET content = randomblob(65536)")
 
-    def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[JournalEntry | None]:
+    def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[_Result]:
         assert self._file is not None, "not open"
         if all(isinstance(operation, _LookUp) for operation in operations):
             return self._apply(self._file.connection, operations)
@@ -157,16 +194,19 @@ class _JournalStore:
             self._prune(connection)
             return self._apply(connection, operations)
 
-    def _apply(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[JournalEntry | None]:
+    def _apply(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[_Result]:
         """Apply *operations* in order, combining consecutive ones of the same type.
 
         Fewer statements matter because the thread must reacquire the GIL after each one.
         """
-        results: list[JournalEntry | None] = []
+        results: list[_Result] = []
         for operation_type, group in groupby(operations, type):
             while chunk := list(islice(group, _MAX_ROWS)):
                 if operation_type is _LookUp:
                     results += [_read_entry(connection, operation.key) for operation in chunk]
+                    continue
+                if operation_type is _List:
+                    results += [_list_entries(connection, cast(_List, operation)) for operation in chunk]
                     continue
                 if operation_type is _Record:
                     now, placeholders = int(self._clock()), ",".join(["(?, ?, ?, ?)"] * len(chunk))
@@ -203,6 +243,13 @@ class _JournalStore:
         self.close()
         if self._locks is not None:
             self._locks.close()
+
+
+def _list_entries(connection: sqlite3.Connection, page: _List) -> list[ListedEntry]:
+    rows = connection.execute(_LIST, page._asdict()).fetchall()
+    return [
+        ListedEntry(key, orjson.loads(data), bool(settled), recorded_at) for key, data, settled, recorded_at in rows
+    ]
 
 
 def _read_entry(connection: sqlite3.Connection, key: bytes) -> JournalEntry | None:

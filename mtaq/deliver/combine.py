@@ -6,8 +6,9 @@ as if it had been sent alone. ``scheduler.combiner`` collects them. See docs/dev
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -127,10 +128,10 @@ def count_within_limits(transactions: Sequence[Transaction], peer: PeerExtension
 def merge_transactions(transactions: Sequence[Transaction]) -> Transaction:
     """Return one transaction for the recipients of all *transactions*."""
 
-    def on_content() -> None:
-        for transaction in transactions:
-            if transaction.on_content is not None:
-                transaction.on_content()
+    def on_content() -> Awaitable[None] | None:
+        results = [transaction.on_content() for transaction in transactions if transaction.on_content is not None]
+        pending = [result for result in results if result is not None]
+        return _wait_for_all(pending) if pending else None
 
     return replace(
         transactions[0],
@@ -138,6 +139,13 @@ def merge_transactions(transactions: Sequence[Transaction]) -> Transaction:
         dsn=tuple(transaction.dsn[0] if transaction.dsn else RecipientDsn() for transaction in transactions),
         on_content=on_content,
     )
+
+
+async def _wait_for_all(pending: Sequence[Awaitable[None]]) -> None:
+    """Let all of *pending* finish, then raise the first exception."""
+    for result in await asyncio.gather(*pending, return_exceptions=True):
+        if result is not None:
+            raise result
 
 
 class Resend(NamedTuple):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
@@ -27,7 +27,7 @@ from mtaq.model.errors import RemoteProtocolError, StoreError
 from mtaq.model.message import StoredBody
 from mtaq.model.outcome import ResultCode, State
 from mtaq.net.connect import TcpStream
-from mtaq.smtp.client_commands import PeerExtensions, Transaction, find_incompatibility
+from mtaq.smtp.client_commands import OnContent, PeerExtensions, Transaction, find_incompatibility
 from mtaq.smtp.client_session import ClientSession, HostReply
 from mtaq.telemetry.transcript import MAX_CHUNK_BYTES, MAX_CHUNKS, NOTE, RECEIVED, SENT, Chunk, ReusedConnection
 
@@ -283,12 +283,12 @@ class OutboundConnection:
         return self.message_count > 1 and state == "mailfrom"
 
     async def _exchange(
-        self, deadline: float, on_content: Callable[[], None] | None = None, stored: StoredBody | None = None
+        self, deadline: float, on_content: OnContent | None = None, stored: StoredBody | None = None
     ) -> None:
         """Send the session's pending output and read replies until none is outstanding.
 
         Args:
-            on_content: Called before the first byte of content is sent.
+            on_content: See ``Transaction.on_content``. Its exceptions leave the transaction unfinished.
             stored: A body in the message store, sent after the session's in-memory content.
 
         Raises:
@@ -302,7 +302,8 @@ class OutboundConnection:
             if data := session.data_to_send():
                 if session.content_bytes_sent:
                     if on_content is not None:
-                        on_content()
+                        if (permission := on_content()) is not None:
+                            await permission
                         on_content = None
                         transcript.append((self._now(), NOTE, f"{session.content_bytes} bytes of content"))
                 elif session.step.phase != "auth":  # keep credentials out of the transcript

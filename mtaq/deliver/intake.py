@@ -8,7 +8,7 @@ An unparsable message raises ``BadMessage``. An invalid address is an ordinary d
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 import orjson
@@ -22,7 +22,7 @@ from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import STABLE_ID_PREFIX, QueueDelivery, is_outbox_subqueue
-from mtaq.smtp.client_commands import Transaction
+from mtaq.smtp.client_commands import OnContent, Transaction
 from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox
@@ -145,7 +145,7 @@ def build_transaction(
     message: OutboxMessage,
     sender: Address | None,
     recipient: Address,
-    on_content: Callable[[], None] | None = None,
+    on_content: OnContent | None = None,
 ) -> Transaction:
     """Build the SMTP transaction, normalizing line endings and applying header edits.
 

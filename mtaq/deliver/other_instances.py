@@ -25,8 +25,11 @@ SHUTDOWN_WINDOW_S = 60.0
 #: Minimum interval between announcements, except in response to a new peer.
 ANNOUNCE_INTERVAL_S = 60.0
 LEAVE_TIMEOUT_S = 1.0
+#: How long after the switch to the shared journal the redeliveries from before it are expected.
+UPGRADE_WINDOW_S = 60.0
 
 _JOIN, _LEAVE = b"delivery here", b"delivery leaves"
+_SHARED_ID_PREFIX = b"shared-"
 
 
 class PeerInstances:
@@ -64,8 +67,11 @@ class PeerInstances:
         """Return whether another instance may have sent a redelivered message that is not in our journal."""
         if time.monotonic() - self._peer_left_at < SHUTDOWN_WINDOW_S:
             return False
+        return bool(self._peer_ids) or self._has_recent_marker()
+
+    def _has_recent_marker(self) -> bool:
         try:
-            return bool(self._peer_ids) or time.time() - self._marker_path.stat().st_mtime < PEER_RETENTION_S
+            return time.time() - self._marker_path.stat().st_mtime < PEER_RETENTION_S
         except FileNotFoundError:
             return False
 
@@ -85,6 +91,59 @@ class PeerInstances:
         if self._announce is not None:
             with contextlib.suppress(BrokerError):  # best effort
                 await self._announce(event + b" " + self._journal_id)
+
+
+class UnsharedPeers(PeerInstances):
+    """Tracks the instances that keep their own journal, for a process that uses the shared one.
+
+    To those instances, this process looks like one with yet another journal, so they flag its redeliveries too.
+
+    Args:
+        on_peer: Called with the journal ID of such an instance, and whether it is shutting down cleanly.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        announce: Callable[[bytes], Awaitable[None]] | None,
+        *,
+        on_peer: Callable[[bytes, bool], None],
+    ) -> None:
+        super().__init__(directory, announce)
+        self._journal_id = _SHARED_ID_PREFIX + uuid.uuid4().hex.encode()  # peers answer a new ID at once
+        self._on_peer = on_peer
+        self._upgrade_ends_at: float | None = None
+
+    def start(self) -> None:
+        """Open the upgrade window if this host had peers before it shared its journal."""
+        if self._has_recent_marker():
+            self._upgrade_ends_at = time.monotonic() + UPGRADE_WINDOW_S
+
+    def handle_announcement(self, body: bytes) -> None:
+        """Handle an announcement. An empty *body* signals that the subscription has started."""
+        event, _, peer_id = body.rpartition(b" ")
+        if not body:
+            self._schedule_announcement()
+        elif event in (_JOIN, _LEAVE) and not peer_id.startswith(_SHARED_ID_PREFIX):
+            self._on_peer(peer_id, event == _LEAVE)
+            if event == _LEAVE:
+                self._peer_ids.discard(peer_id)
+            elif peer_id not in self._peer_ids:
+                self._peer_ids.add(peer_id)
+                self._schedule_announcement()
+
+    def may_have_sent(self) -> bool:
+        """Return whether a redelivery may come from a peer that was gone before this process could hear it."""
+        return self._upgrade_ends_at is not None
+
+    def poll(self) -> None:
+        """Prompt the known peers to announce themselves again, and close the upgrade window when it is over."""
+        if self._peer_ids and time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
+            self._schedule_announcement()
+        if self._upgrade_ends_at is not None and time.monotonic() >= self._upgrade_ends_at:
+            self._upgrade_ends_at = None
+            with contextlib.suppress(OSError):
+                self._marker_path.unlink()
 
 
 def _load_journal_id(path: Path) -> bytes:

@@ -29,6 +29,7 @@ from mtaq.deliver.classify import id_seed
 from mtaq.deliver.delays.parking import Headers, copy_parking_headers, site_headers
 from mtaq.deliver.intake import REDELIVERED_HEADER, identifying_log_fields
 from mtaq.deliver.names import DeliveryNames
+from mtaq.deliver.shared_journal import SharedJournal
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
@@ -95,7 +96,7 @@ class ResultPublisher:
         names: DeliveryNames,
         *,
         broker: Broker,
-        journal: Journal,
+        journal: Journal | SharedJournal,
         declare: Callable[[str], Awaitable[None]] | None,
         events: EventLog,
         clock: Callable[[], datetime],

@@ -61,6 +61,7 @@ from mtaq.deliver.scheduler.backoff import Overload, early_retry_s
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
 from mtaq.deliver.scheduler.ready import ReadyQueue
+from mtaq.deliver.shared_journal import SharedClaim, SharedJournal
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
@@ -134,7 +135,7 @@ class DeliveryResources:
     """
 
     broker: Broker
-    journal: Journal
+    journal: Journal | SharedJournal
     claims: Claims
     content_loader: ContentLoader
     idempotency_keys: IdempotencyKeys
@@ -163,6 +164,7 @@ class DeliveryService:
         self._clock, self._rng, events = resources.clock, resources.rng, resources.events
         self._events = events
         self._claims = resources.claims
+        self._shared_journal = resources.journal if isinstance(resources.journal, SharedJournal) else None
         self._router = Router(
             options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )
@@ -245,7 +247,10 @@ class DeliveryService:
         is_done = False
         try:
             try:
-                await self.deliver(delivery)
+                if self._shared_journal is None:
+                    await self.deliver(delivery)
+                else:
+                    await self._shared_journal.run(delivery, self.deliver, self._wait_for_claim)
                 is_done = True
                 return
             except ShuttingDown:
@@ -257,24 +262,30 @@ class DeliveryService:
             if not is_done:
                 delivery.requeue()
 
-    async def deliver(self, delivery: QueueDelivery) -> None:
+    async def deliver(self, delivery: QueueDelivery, shared: SharedClaim | None = None) -> None:
         """Deliver one outbox message, publish its result, and acknowledge it.
 
         The order makes a crash safe: claim the message, send it, record the outcome in the journal, wait for the
         result's publisher confirm, and only then acknowledge.
 
+        Args:
+            shared: In a cluster, the message's claim in the shared journal.
+
         Raises:
+            ClaimConflict: Another host may have the message, so it was not sent.
             ShuttingDown: No attempt was made.
         """
         key, claims, publisher = journal_key(delivery), self._claims, self._publisher
         seen_locally = claims.mark_consumed(key)
-        claim = await self._claim(delivery, key)
+        claim = await self._claim(delivery, key, is_repeat=shared is not None and shared.is_repeat)
         if claim is ClaimStatus.DELAYED:
             return None
         try:
             claimed = ClaimedMessage(delivery, key, await self._parse_message(delivery))
+            if shared is not None:
+                shared.attach(claimed)
             contested = claim is ClaimStatus.CONTESTED
-            if await self._resume_from_journal(claimed, contested=contested, seen_locally=seen_locally):
+            if await self._resume_from_journal(claimed, shared, contested=contested, seen_locally=seen_locally):
                 return delivery.ack()
             message, headers = claimed.message, delivery.headers
             parked = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
@@ -295,7 +306,7 @@ class DeliveryService:
 
             try:
                 started_at = self._loop.time()
-                result, rewritten = await self._attempt(claimed, started_at, schedule, parked)
+                result, rewritten = await self._attempt(claimed, shared, started_at, schedule, parked)
                 outcome = self._build_outcome(
                     claimed, result, rewritten, schedule, duration_ms=int((self._loop.time() - started_at) * 1000)
                 )
@@ -318,7 +329,12 @@ class DeliveryService:
         return await publisher.dead_letter(delivery, reason)
 
     async def _attempt(
-        self, claimed: ClaimedMessage, started_at: float, schedule: Schedule, parked: ParkingState | None
+        self,
+        claimed: ClaimedMessage,
+        shared: SharedClaim | None,
+        started_at: float,
+        schedule: Schedule,
+        parked: ParkingState | None,
     ) -> tuple[AttemptResult, OutboxMessage]:
         """Attempt delivery, unless the message is cancelled, expired or a duplicate; see ``AttemptRunner.run``.
 
@@ -345,7 +361,7 @@ class DeliveryService:
                 deadline=started_at + self._options.delivery_attempt_timeout,
                 expires_at=schedule.expires_at,
                 parked=parked,
-                on_content=partial(self._claims.mark_sending, claimed.key),
+                on_content=partial(self._claims.mark_sending, claimed.key) if shared is None else shared.mark_sending,
                 urgent=claimed.priority >= URGENT_PRIORITY,
             )
         except HostFailure as failure:
@@ -354,30 +370,40 @@ class DeliveryService:
             result = self._content_loader.classify_storage_error(result, message)
         return result, rewritten
 
-    async def _claim(self, delivery: QueueDelivery, key: bytes) -> ClaimStatus:
+    async def _claim(self, delivery: QueueDelivery, key: bytes, *, is_repeat: bool) -> ClaimStatus:
         """Claim a message, waiting while another process holds it.
 
         Raises:
             ShuttingDown: The worker stopped or lost the broker while waiting for the claim.
         """
         claims = self._claims
-        if not delivery.publish_id and is_first_delivery(delivery):
+        if not delivery.publish_id and not is_repeat and is_first_delivery(delivery):
             claims.increment_count(key)
         polls = 0
         while not claims.try_claim(key):
             # Claimed by another process, or by this one before a reconnect; the owner will journal the outcome.
-            if self._stopping or delivery.is_stale:
-                raise ShuttingDown
-            if polls >= MAX_CLAIM_POLLS and delivery.publish_id:
-                if await self._publisher.delay_contested(delivery, CONTESTED_DELAY_S):
-                    return ClaimStatus.DELAYED
-                raise ShuttingDown
-            await self._resources.sleep(CLAIM_POLL_S)
+            if not await self._wait_for_claim(delivery, polls):
+                return ClaimStatus.DELAYED
             polls += 1
         if delivery.headers.get(REDELIVERED_HEADER):
             claims.mark_possible_duplicate(key)  # the unmarked original may arrive after this copy
             return ClaimStatus.CONTESTED
         return ClaimStatus.CONTESTED if polls or claims.may_have_duplicate(key) else ClaimStatus.UNCONTESTED
+
+    async def _wait_for_claim(self, delivery: QueueDelivery, polls: int) -> bool:
+        """Wait before trying again to claim a message; return false if it was delayed and acknowledged instead.
+
+        Raises:
+            ShuttingDown: The worker stopped or lost the broker.
+        """
+        if self._stopping or delivery.is_stale:
+            raise ShuttingDown
+        if polls >= MAX_CLAIM_POLLS and delivery.publish_id:
+            if await self._publisher.delay_contested(delivery, CONTESTED_DELAY_S):
+                return False
+            raise ShuttingDown
+        await self._resources.sleep(CLAIM_POLL_S)
+        return True
 
     async def _parse_message(self, delivery: QueueDelivery) -> OutboxMessage:
         try:
@@ -400,14 +426,22 @@ class DeliveryService:
             claimed.message, claimed.delivery.correlation_id or claimed.delivery.publish_id
         )
 
-    async def _resume_from_journal(self, claimed: ClaimedMessage, *, contested: bool, seen_locally: bool) -> bool:
+    async def _resume_from_journal(
+        self, claimed: ClaimedMessage, shared: SharedClaim | None, *, contested: bool, seen_locally: bool
+    ) -> bool:
         """Finish publishing any journaled outcome; return whether this message was already attempted."""
         delivery, key, claims, message = claimed.delivery, claimed.key, self._claims, claimed.message
         copies = 0 if delivery.publish_id else claims.get_count(key)
-        if copies > 1 or needs_journal_lookup(delivery, attempts=message.attempts, contested=contested):
+        is_repeat = shared is not None and shared.is_repeat
+        if copies > 1 or is_repeat or needs_journal_lookup(delivery, attempts=message.attempts, contested=contested):
             entry = await self._publisher.find_entry(key)
+            if shared is not None:
+                copies = max(copies, shared.copies)
             is_done = entry is not None and not is_distinct_copy(delivery, entry.data, copies)
-            if delivery.redelivered:
+            if shared is not None:
+                if delivery.redelivered or (shared.risk is not None and not is_done):
+                    self._logger.log_redelivery(message, is_done or shared.risk)
+            elif delivery.redelivered:
                 duplicate_risk: DuplicateRisk | None = "interrupted" if claims.was_sending(key) else None
                 if duplicate_risk is None and not seen_locally and self._resources.peer_may_have_sent():
                     duplicate_risk = "elsewhere"

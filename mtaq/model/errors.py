@@ -103,6 +103,10 @@ class BadMessage(MtaqError):
     """An outbox message is invalid; the error text becomes its dead-letter reason."""
 
 
+class ClaimConflict(MtaqError):
+    """Another process of the cluster may be handling the message, so this one must not send it."""
+
+
 class ResolverError(MtaqError):
     """A DNS lookup returned no usable answer."""
 

@@ -23,6 +23,8 @@ from mtaq.smtp.grammar import a_label_domain
 if TYPE_CHECKING:
     from mtaq.model.message import Body, StoredBody
 
+OnContent = Callable[[], Awaitable[None] | None]
+
 _NO_DSN_PARAMETERS: Final = RecipientDsn()
 
 #: The result for a REQUIRETLS message when the server lacks the extension.
@@ -47,7 +49,7 @@ class Transaction:
         requiretls: Whether every hop must use TLS (RFC 8689).
         prepare_for_peer: Converts and signs the message for a specific server; ``None`` if it is ready to send.
         extra_bytes: The estimated number of octets that preparation adds.
-        on_content: Called before the first octet of content is sent.
+        on_content: Called before the first octet of content is sent. If it returns an awaitable, sending waits for it.
         ret: The sender's RET parameter, if any.
         envid: The sender's decoded ENVID parameter, if any.
         dsn: NOTIFY and ORCPT per recipient; may be shorter than *forward_paths*.
@@ -68,7 +70,7 @@ class Transaction:
         default=None, repr=False, compare=False
     )
     extra_bytes: int = 0
-    on_content: Callable[[], None] | None = field(default=None, repr=False, compare=False)
+    on_content: OnContent | None = field(default=None, repr=False, compare=False)
     ret: str | None = None
     envid: str | None = None
     dsn: tuple[RecipientDsn, ...] = ()

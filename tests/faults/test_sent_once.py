@@ -49,7 +49,7 @@ def node() -> Iterator[RabbitNode]:
 
 @asynccontextmanager
 async def delivering(
-    folder: Path, node: RabbitNode, mx: FakeMx, *, instances: int, journals: int = 1
+    folder: Path, node: RabbitNode, mx: FakeMx, *, instances: int, journals: int = 1, **settings: str
 ) -> AsyncIterator[list[Relay]]:
     """Instances that only deliver, with one process each, on one journal or each on its own."""
     async with AsyncExitStack() as stack:
@@ -60,6 +60,7 @@ async def delivering(
                 run_directory=folder / f"instance{number}", data_directory=folder / f"data{number % journals}",
                 smtp_sink_address=mx.ip, smtp_sink_port=mx.port,
                 rabbitmq_success="success", rabbitmq_heartbeat=_HEARTBEAT_S, retry_interval="1", retry_jitter=0,
+                **settings,
             )  # fmt: skip
             stack.callback(relay.cleanup)
             relay.start()
@@ -124,12 +125,12 @@ async def sent_once(node: RabbitNode, mx: FakeMx, relays: list[Relay]) -> None:
 
 @asynccontextmanager
 async def held_back(
-    folder: Path, node: RabbitNode, *, instances: int, script: Script | None = None, journals: int = 1
+    folder: Path, node: RabbitNode, *, instances: int, script: Script | None = None, journals: int = 1, **settings: str
 ) -> AsyncIterator[tuple[FakeMx, list[Relay]]]:
     """A message whose answer the host holds back."""
     async with (
         FakeMx(*filter(None, (script, Script()))) as mx,
-        delivering(folder, node, mx, instances=instances, journals=journals) as relays,
+        delivering(folder, node, mx, instances=instances, journals=journals, **settings) as relays,
     ):
         mx.gate.clear()
         await publish(node)
@@ -145,6 +146,17 @@ async def test_connections_cut_while_a_host_decides(tmp_path: Path, node: Rabbit
         await asyncio.to_thread(node.close_connections)
         await handed_out_again(node, before)
         await sent_once(node, mx, relays)
+
+
+async def test_connections_cut_while_another_host_sends(tmp_path: Path, node: RabbitNode, postgresql) -> None:
+    """The instances have separate disks, and only the shared journal keeps the second one from sending."""
+    address = postgresql.create_database()
+    async with held_back(tmp_path, node, instances=2, journals=2, database_address=address) as (mx, relays):
+        before = await holders(node)
+        await asyncio.to_thread(node.close_connections)
+        await handed_out_again(node, before)
+        await sent_once(node, mx, relays)
+        assert not any(relay.events("delivery.uncertain") for relay in relays)
 
 
 async def test_a_process_frozen_while_a_host_decides(tmp_path: Path, node: RabbitNode) -> None:

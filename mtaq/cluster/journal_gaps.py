@@ -1,0 +1,184 @@
+"""Tracks gaps in the shared journal: periods in which a process delivered mail without recording it there.
+
+While any gap is open, a redelivered message without a row may have been sent all the same. A process that cannot reach
+the database therefore announces its gap over the broker before it sends anything, and its peers store the announcement.
+It closes the gap once it has copied its local journal. If it dies first, the gap expires.
+
+Nobody may be left to store an announcement after the database has restarted. Every process that has not reported since
+then is assumed to have a gap, unless a peer that was listening throughout vouches for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+import time
+from datetime import datetime
+
+from mtaq.broker.port import Broker
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.model.errors import BrokerError, BrokerUnavailable
+from mtaq.model.queue_message import BrokerState
+
+#: How long a gap outlasts its process. Redelivered messages go to the head of the outbox, so they are consumed by then.
+GAP_RETENTION_S = 900.0
+REPORT_INTERVAL_S = 5.0
+#: Announcements are repeated for peers that have just started or reconnected.
+ANNOUNCE_INTERVAL_S = 2.0
+ANNOUNCE_TIMEOUT_S = 2.0
+
+_parse_announcement = re.compile(rb"journal gap (\d{1,19}) (\d{1,9})").fullmatch
+
+#: Each process numbers its gaps, so that a late announcement cannot reopen a closed one.
+_SCHEMA = """CREATE TABLE IF NOT EXISTS mtaq_journal_gaps (
+    writer text PRIMARY KEY, opened integer NOT NULL, closed integer NOT NULL, server_started_at timestamptz,
+    seen_at timestamptz NOT NULL)"""
+_REPORT = """
+INSERT INTO mtaq_journal_gaps AS old
+VALUES (%(writer)s, %(opened)s, %(closed)s, CASE WHEN %(is_running)s THEN pg_postmaster_start_time() END, now())
+ON CONFLICT (writer) DO UPDATE
+SET opened = excluded.opened, closed = excluded.closed, server_started_at = excluded.server_started_at, seen_at = now()
+RETURNING server_started_at"""
+_STORE_HEARD = """
+INSERT INTO mtaq_journal_gaps AS old VALUES (%s, %s, 0, NULL, now())
+ON CONFLICT (writer) DO UPDATE SET opened = greatest(old.opened, excluded.opened), seen_at = now()"""
+_DELETE = "DELETE FROM mtaq_journal_gaps WHERE writer = %s"
+_VOUCH = "UPDATE mtaq_journal_gaps SET server_started_at = pg_postmaster_start_time() WHERE server_started_at = %s"
+_FIND_OPEN = """
+SELECT 1 FROM mtaq_journal_gaps
+WHERE writer <> %s AND (opened > closed OR server_started_at <> pg_postmaster_start_time()) LIMIT 1"""
+_PRUNE = "DELETE FROM mtaq_journal_gaps WHERE seen_at < now() - make_interval(secs => %s)"
+
+
+class JournalGaps:
+    """This process's gap, and what it knows about those of other processes.
+
+    Args:
+        process_id: The ID of this process's lease.
+        exchange: The cluster exchange. Without one, peers learn of a gap only through the database.
+    """
+
+    def __init__(self, database: SharedDatabase, process_id: int, broker: Broker, exchange: str | None) -> None:
+        self._database = database
+        self._writer = str(process_id)
+        self._broker = broker
+        self._exchange = exchange
+        self._opened = self._closed = self._announced = 0
+        self._reported = (0, 0)
+        self._may_need_vouching = False
+        self._heard: dict[str, int | None] = {}  # the gap's number by writer, until stored; None deletes the writer
+        self._server_started_at: datetime | None = None
+        self._reported_at = self._announced_at = -math.inf
+        self._listening_since = math.inf
+        self._announce_task: asyncio.Task[None] | None = None
+        self._find_task: asyncio.Task[bool] | None = None
+        database.add_schema(_SCHEMA)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this process has a gap."""
+        return self._opened > self._closed
+
+    def open(self) -> None:
+        """Open this process's gap, unless it is open."""
+        self._opened = self._closed + 1
+
+    def close(self) -> None:
+        """Close this process's gap. Peers see that after the next ``report``."""
+        self._closed = self._opened
+
+    async def announce(self) -> bool:
+        """Tell the peers about the open gap, unless they know; return false if they cannot be reached."""
+        if self._announced < self._opened:
+            await asyncio.shield(self._start_announcement())
+        return self._announced == self._opened
+
+    def repeat_announcement(self) -> None:
+        """Announce the open gap again if the database does not have it and the interval has passed."""
+        is_stored = self._database.is_available and self._reported[0] == self._opened
+        if self.is_open and not is_stored and time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
+            self._start_announcement()
+
+    def handle_broadcast(self, body: bytes) -> bool:
+        """Handle a message from the cluster exchange; return whether it announced a gap."""
+        if not body:
+            self._listening_since = time.monotonic()
+        match = _parse_announcement(body)
+        if match is not None and match[1].decode() != self._writer:
+            self._heard[match[1].decode()] = int(match[2])
+        return match is not None
+
+    def note_unshared_peer(self, journal_id: bytes, has_left: bool) -> None:
+        """Count an instance that does not use the shared journal as a gap, until it shuts down cleanly."""
+        self._heard[f"journal {journal_id[:64].hex()}"] = None if has_left else 1
+
+    async def has_peer_gap(self) -> bool:
+        """Return whether another process may have sent mail that is not in the shared journal."""
+        if any(self._heard.values()):
+            return True
+        if self._find_task is None or self._find_task.done():  # a crash causes many redeliveries at once
+            self._find_task = asyncio.create_task(self._find_open())
+        return await asyncio.shield(self._find_task)
+
+    @property
+    def is_report_due(self) -> bool:
+        """Whether ``report`` has something to store."""
+        has_changed = bool(self._heard) or self._reported != (self._opened, self._closed)
+        return has_changed or self._may_need_vouching or time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
+
+    async def report(self, *, is_running: bool = True) -> None:
+        """Store the state of this process's gap, and the announcements heard.
+
+        Raises:
+            DatabaseUnavailable: The rest is left for the next report.
+        """
+        for writer, number in list(self._heard.items()):
+            if number is None:
+                await self._database.query(_DELETE, [writer])
+            else:
+                await self._database.query(_STORE_HEARD, [writer, number])
+            if self._heard[writer] == number:
+                del self._heard[writer]
+        opened, closed, self._may_need_vouching = self._opened, self._closed, False
+        row = {"writer": self._writer, "opened": opened, "closed": closed, "is_running": is_running}
+        [(started_at,)] = await self._database.query(_REPORT, row)
+        was_listening = self._listening_since < self._reported_at and self._broker.state is BrokerState.UP
+        if is_running and started_at != self._server_started_at and was_listening:
+            await self._database.query(_VOUCH, [self._server_started_at])
+        self._server_started_at, self._reported, self._reported_at = started_at, (opened, closed), time.monotonic()
+        self._announced = max(self._announced, opened)
+
+    async def prune(self) -> None:
+        """Forget the processes that are long gone.
+
+        Raises:
+            DatabaseUnavailable: Nothing was deleted.
+        """
+        await self._database.query(_PRUNE, [GAP_RETENTION_S])
+
+    async def _find_open(self) -> bool:
+        try:
+            is_found = bool(await self._database.query(_FIND_OPEN, [self._writer]))
+        except DatabaseUnavailable:
+            return True
+        self._may_need_vouching |= is_found
+        return is_found
+
+    def _start_announcement(self) -> asyncio.Task[None]:
+        if self._announce_task is None or self._announce_task.done():
+            self._announce_task = asyncio.create_task(self._broadcast(self._opened))
+        return self._announce_task
+
+    async def _broadcast(self, number: int) -> None:
+        self._announced_at = time.monotonic()
+        try:
+            if self._exchange:
+                body = f"journal gap {self._writer} {number}".encode()
+                await self._broker.broadcast(self._exchange, body, timeout_s=ANNOUNCE_TIMEOUT_S)
+        except BrokerUnavailable:
+            if self._broker.state is not BrokerState.BLOCKED:  # only delivering mail can clear a resource alarm
+                return
+        except BrokerError:
+            pass  # a missing or forbidden exchange must not stop the mail
+        self._announced = max(self._announced, number)

@@ -1,0 +1,328 @@
+"""The shared delivery journal's tables in PostgreSQL, with group commit.
+
+A row is both a claim and a journal entry. Every write is conditional: it succeeds only if the row is new, is this
+process's unfinished row, or belongs to an earlier identical message that is settled. A first delivery therefore needs
+no read, and all of a batch's writes fit in one statement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import orjson
+
+from mtaq.broker.journal import RETENTION_S, UNSETTLED_RETENTION_S
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+
+#: The states of a row. Its owner is sending the content, or has recorded an outcome and is publishing the results.
+SENDING, RECORDED = "s", "r"
+#: The owner gave up in one of the states above, so any process may take over.
+INTERRUPTED, UNPUBLISHED = "i", "u"
+#: Nothing is left to do, and only the outcome's name is kept.
+SETTLED = "d"
+#: The owner of entries that were written before the journal was shared.
+NO_OWNER = 0
+
+#: How long after one batch the next may wait for more writes. A statement costs as much CPU time as about 25 rows.
+MAX_LINGER_S = 0.005
+PRUNE_ROWS = 5000
+
+#: ``number`` is the ordinal among identical messages without an ID, and otherwise 1; a settled row with 0 is vacant.
+#: ``written_at`` is rounded to the hour, so that an update rarely touches an index. The check avoids the table lock
+#: that ``CREATE INDEX IF NOT EXISTS`` takes.
+_SCHEMA = """DO $$ BEGIN
+IF to_regclass('mtaq_journal') IS NULL THEN
+    CREATE TABLE mtaq_journal (
+        key uuid PRIMARY KEY, owner bigint NOT NULL, written_at timestamptz NOT NULL, number integer NOT NULL,
+        state "char" NOT NULL, outcome text) WITH (fillfactor = 80);
+    CREATE INDEX ON mtaq_journal (written_at);
+END IF;
+IF to_regclass('mtaq_journal_copies') IS NULL THEN
+    CREATE TABLE mtaq_journal_copies (key uuid PRIMARY KEY, written_at timestamptz NOT NULL, copies integer NOT NULL);
+    CREATE INDEX ON mtaq_journal_copies (written_at);
+END IF;
+END $$"""
+
+# Arrays are passed as text, which is much cheaper than having the driver adapt lists. Rows are always sent in key
+# order, so that concurrent statements cannot deadlock.
+_INSERT_ROWS = """
+INSERT INTO mtaq_journal AS old
+SELECT key, {owner}, date_trunc('hour', now()), number, state, outcome
+FROM unnest(%(keys)s::uuid[], %(numbers)s::integer[], %(states)s::"char"[], string_to_array(%(outcomes)s, chr(10), '-')
+    {more_arrays}) AS new (key, number, state, outcome {more_columns})
+ON CONFLICT (key) DO UPDATE SET owner = excluded.owner, written_at = excluded.written_at, number = excluded.number"""
+_INSERT_COPIES = """
+INSERT INTO mtaq_journal_copies AS old
+SELECT key, date_trunc('hour', now()), copies
+FROM unnest(%(counted_keys)s::uuid[], %(copies)s::integer[]) AS new (key, copies)
+ON CONFLICT (key) DO UPDATE SET written_at = excluded.written_at, copies = """
+
+_WRITE_ROWS = (
+    _INSERT_ROWS.format(owner="%(owner)s::bigint", more_arrays="", more_columns="")
+    + """, state = excluded.state, outcome = coalesce(excluded.outcome, old.outcome)
+WHERE CASE old.state WHEN 'd' THEN old.number < excluded.number ELSE old.owner = excluded.owner END"""
+)
+_COPY_ROWS = (
+    _INSERT_ROWS.format(owner="owner", more_arrays=", %(owners)s::bigint[]", more_columns=", owner")
+    + """, outcome = excluded.outcome,
+    state = CASE WHEN old.state = 'd' AND old.number = excluded.number THEN old.state ELSE excluded.state END
+WHERE old.owner = excluded.owner AND old.number <= excluded.number OR old.state = 'd' AND old.number < excluded.number
+"""
+)
+#: Returns a row with the accepted keys only if some were rejected.
+_WITH_RESULT = """WITH written AS ({} RETURNING key) {}
+SELECT string_agg(replace(key::text, '-', ''), ',') FROM written HAVING count(*) < %(count)s"""
+_WRITE = _WITH_RESULT.format(_WRITE_ROWS, "")
+_WRITE_AND_COUNT = _WITH_RESULT.format(_WRITE_ROWS, f", counted AS ({_INSERT_COPIES} old.copies + excluded.copies)")
+_COPY = _WITH_RESULT.format(_COPY_ROWS, f", counted AS ({_INSERT_COPIES} greatest(old.copies, excluded.copies))")
+
+_READ = """
+SELECT replace(key::text, '-', ''), state::text, number, outcome, owner,
+    EXISTS (SELECT FROM mtaq_processes WHERE id = owner AND expires_at > now()),
+    coalesce((SELECT copies FROM mtaq_journal_copies AS counted WHERE counted.key = entry.key), 0)
+FROM mtaq_journal AS entry WHERE key = ANY(%s::uuid[])"""
+_TAKE_OVER = """
+UPDATE mtaq_journal SET owner = %s, state = %s::"char"
+WHERE key = %s::uuid AND owner = %s AND state = %s::"char" AND number = %s RETURNING 1"""
+#: The lock lets only one process prune at a time.
+_PRUNE = f"""
+WITH turn AS (SELECT pg_try_advisory_xact_lock(hashtext('mtaq_journal')) AS is_ours),
+entries AS (
+    DELETE FROM mtaq_journal WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM mtaq_journal
+        WHERE (SELECT is_ours FROM turn) AND written_at < now() - interval '{RETENTION_S + 3600} s'
+            AND (state = 'd' OR written_at < now() - interval '{UNSETTLED_RETENTION_S} s')
+        ORDER BY written_at LIMIT {PRUNE_ROWS})) RETURNING 1),
+counted AS (
+    DELETE FROM mtaq_journal_copies WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM mtaq_journal_copies
+        WHERE (SELECT is_ours FROM turn) AND written_at < now() - interval '{RETENTION_S + 3600} s'
+        ORDER BY written_at LIMIT {PRUNE_ROWS})) RETURNING 1)
+SELECT greatest((SELECT count(*) FROM entries), (SELECT count(*) FROM counted))"""  # noqa: S608 - constants only
+
+
+class RowChange(NamedTuple):
+    """New values for a row.
+
+    Attributes:
+        key: From ``to_row_key``.
+        outcome: From ``encode_outcome``, or only the outcome's name for a settled row; ``None`` keeps the old value.
+    """
+
+    key: str
+    state: str
+    number: int
+    outcome: str | None
+
+
+class JournalRow(NamedTuple):
+    """A row as read.
+
+    Attributes:
+        copies: How many identical messages without an ID were consumed under this key, on all hosts.
+    """
+
+    key: str
+    state: str
+    number: int
+    outcome: str | None
+    owner: int
+    is_owner_alive: bool
+    copies: int
+
+
+def to_row_key(key: bytes) -> str:
+    """Shorten a journal key to 128 bits in hexadecimal."""
+    return key[:16].hex()
+
+
+def encode_outcome(outcome: Mapping[str, object]) -> str:
+    """Return *outcome* as one line of ASCII JSON, which every database encoding can store."""
+    data = orjson.dumps(outcome)
+    return data.decode() if data.isascii() else json.dumps(orjson.loads(data), separators=(",", ":"))
+
+
+class JournalTable:
+    """One process's access to the shared journal.
+
+    Writes and reads are batched, and a read sees all earlier writes. An SMTP connection waits for its ``SENDING``
+    write, so a batch stops lingering as soon as every connection that was recently active is waiting.
+
+    Args:
+        owner: The ID of this process's lease.
+    """
+
+    def __init__(self, database: SharedDatabase, owner: int) -> None:
+        self._database = database
+        self._owner = owner
+        self._writes: list[tuple[RowChange, asyncio.Future[bool | None] | None]] = []
+        self._reads: list[tuple[str, asyncio.Future[JournalRow | None]]] = []
+        self._counts: Counter[str] = Counter()
+        self._unwritten: list[RowChange] = []
+        self._waiting_senders = 0
+        self._expected_senders = 1
+        self._linger_until = 0.0
+        self._is_due = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        database.add_schema(_SCHEMA)
+
+    def write(self, change: RowChange) -> asyncio.Future[bool | None]:
+        """Write a row; the result is false if another process has it, and ``None`` if the database is unavailable."""
+        future: asyncio.Future[bool | None] = asyncio.get_running_loop().create_future()
+        self._writes.append((change, future))
+        if change.state == SENDING:
+            self._waiting_senders += 1
+            if self._waiting_senders >= self._expected_senders:
+                self._is_due.set()
+        self._start_task()
+        return future
+
+    def post(self, change: RowChange) -> None:
+        """Write a row without waiting. If that fails, it is tried again with the next batch or ``flush``."""
+        self._writes.append((change, None))
+        self._start_task()
+
+    def count_copy(self, key: str) -> None:
+        """Count one more message without an ID under *key*. The count is lost if the database is unavailable."""
+        self._counts[key] += 1
+        self._start_task()
+
+    def read(self, key: str) -> asyncio.Future[JournalRow | None]:
+        """Return the row for *key*, or ``None``. The future raises ``DatabaseUnavailable`` if the read fails."""
+        future: asyncio.Future[JournalRow | None] = asyncio.get_running_loop().create_future()
+        self._reads.append((key, future))
+        self._start_task()
+        return future
+
+    async def flush(self) -> None:
+        """Wait until there is nothing left to write, or the writes have failed."""
+        self._start_task()
+        assert self._task is not None
+        await asyncio.shield(self._task)
+
+    @property
+    def has_unwritten(self) -> bool:
+        """Whether posted writes have failed and wait for ``flush``."""
+        return bool(self._unwritten)
+
+    async def take_over(self, row: JournalRow, state: str) -> bool:
+        """Become the owner of *row*, in *state*; return false if it has changed since it was read.
+
+        Raises:
+            DatabaseUnavailable: It is unknown whether the row was taken over.
+        """
+        parameters = [self._owner, state, row.key, row.owner, row.state, row.number]
+        return bool(await self._database.query(_TAKE_OVER, parameters))
+
+    async def copy(self, changes: Mapping[RowChange, int], copies: Mapping[str, int]) -> set[str]:
+        """Add the entries of a local journal; return the keys for which another owner's row was kept.
+
+        Args:
+            changes: The entries, each with its owner.
+            copies: The local counts of identical messages without an ID.
+
+        Raises:
+            DatabaseUnavailable: The entries may not have been added.
+        """
+        ordered = sorted(changes)
+        owners = _format_array([str(changes[change]) for change in ordered])
+        return await self._upsert(_COPY, ordered, {"owners": owners, **_count_parameters(copies)})
+
+    async def prune(self) -> bool:
+        """Delete some expired rows; return whether there may be more.
+
+        Raises:
+            DatabaseUnavailable: Nothing was deleted.
+        """
+        [(count,)] = await self._database.query(_PRUNE)
+        return bool(count == PRUNE_ROWS)
+
+    def _start_task(self) -> None:
+        if self._task is None:
+            self._task = asyncio.create_task(self._run_batches())
+
+    async def _run_batches(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            if not self._is_due.is_set() and loop.time() < self._linger_until:
+                timer = loop.call_at(self._linger_until, self._is_due.set)
+                await self._is_due.wait()
+                timer.cancel()
+            senders, self._waiting_senders = self._waiting_senders, 0
+            await self._run_batch()
+            self._is_due.clear()
+            self._expected_senders = senders + self._waiting_senders or self._expected_senders
+            self._linger_until = loop.time() + MAX_LINGER_S
+            if not (self._writes or self._reads or self._counts):
+                break
+            if self._waiting_senders >= self._expected_senders:
+                self._is_due.set()
+        self._task = None
+
+    async def _run_batch(self) -> None:
+        writes = [*((change, None) for change in self._unwritten), *self._writes]
+        reads, counts = self._reads, self._counts
+        self._unwritten, self._writes, self._reads, self._counts = [], [], [], Counter()
+        try:
+            while writes or counts:
+                writes = await self._write_distinct(writes, counts)
+                counts.clear()
+            if reads:
+                rows = await self._database.query(_READ, [_format_array([key for key, _ in reads])])
+                rows_by_key = {row[0]: JournalRow(*row) for row in rows}
+                for key, read in reads:
+                    if not read.done():
+                        read.set_result(rows_by_key.get(key))
+        except Exception as error:  # top-level handler: every caller gets an answer
+            for change, write in writes:
+                if write is None:
+                    self._unwritten.append(change)
+                elif write.done():
+                    pass
+                elif isinstance(error, DatabaseUnavailable):
+                    write.set_result(None)
+                else:
+                    write.set_exception(error)
+            for _, read in reads:
+                if not read.done():
+                    read.set_exception(error)
+
+    async def _write_distinct(
+        self, writes: Sequence[tuple[RowChange, asyncio.Future[bool | None] | None]], counts: Mapping[str, int]
+    ) -> list[tuple[RowChange, asyncio.Future[bool | None] | None]]:
+        """Apply the first write for each key and return the others, since a statement can change a row only once."""
+        first: dict[str, tuple[RowChange, asyncio.Future[bool | None] | None]] = {}
+        others = [write for write in writes if first.setdefault(write[0].key, write) is not write]
+        sql, parameters = (_WRITE_AND_COUNT, _count_parameters(counts)) if counts else (_WRITE, {})
+        changes = [first[key][0] for key in sorted(first)]
+        rejected = await self._upsert(sql, changes, {"owner": self._owner, **parameters})
+        for key, (_, future) in first.items():
+            if future is not None and not future.done():
+                future.set_result(key not in rejected)
+        return others
+
+    async def _upsert(self, sql: str, changes: Sequence[RowChange], parameters: Mapping[str, Any]) -> set[str]:
+        """Run *sql* for *changes*, and return the keys that it rejected."""
+        keys = [change.key for change in changes]
+        columns = {
+            "keys": _format_array(keys),
+            "states": _format_array([change.state for change in changes]),
+            "numbers": _format_array([str(change.number) for change in changes]),
+            "outcomes": "\n".join([change.outcome or "-" for change in changes]),
+            "count": len(changes),
+        }
+        rows = await self._database.query(sql, {**columns, **parameters})
+        return set(keys).difference((rows[0][0] or "").split(",")) if rows else set()
+
+
+def _format_array(items: Sequence[str]) -> str:
+    return f"{{{','.join(items)}}}"
+
+
+def _count_parameters(counts: Mapping[str, int]) -> dict[str, str]:
+    keys = sorted(counts)
+    return {"counted_keys": _format_array(keys), "copies": _format_array([str(counts[key]) for key in keys])}

@@ -1,0 +1,459 @@
+"""The delivery journal and claims of a cluster, shared through PostgreSQL.
+
+A message is claimed for the whole cluster just before its content is sent, or else when its outcome is recorded. Until
+then it costs nothing, and a crash leaves no doubt about it. If another process got there first, ``ClaimConflict``
+aborts the attempt, and the message starts over with a journal lookup. Depending on the row, it then
+
+- waits while the owner is alive;
+- is acknowledged if there is an outcome, after publishing any results that the owner could not;
+- is sent again and logged as ``delivery.uncertain`` if the owner died while sending it.
+
+The local journal is written only while the database is unavailable; see ``cluster.journal_gaps`` and
+``cluster.journal_copy``. Local claims still keep the processes of one host apart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import orjson
+
+from mtaq.broker.claims import Claims
+from mtaq.broker.journal import Journal, JournalEntry
+from mtaq.broker.port import Broker
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.journal_copy import JournalCopier
+from mtaq.cluster.journal_gaps import ANNOUNCE_TIMEOUT_S, GAP_RETENTION_S, JournalGaps
+from mtaq.cluster.journal_table import (
+    INTERRUPTED,
+    NO_OWNER,
+    RECORDED,
+    SENDING,
+    SETTLED,
+    UNPUBLISHED,
+    JournalRow,
+    JournalTable,
+    RowChange,
+    encode_outcome,
+    to_row_key,
+)
+from mtaq.cluster.lease import Lease
+from mtaq.deliver.intake import copy_count, is_first_delivery, journal_key
+from mtaq.deliver.other_instances import UnsharedPeers
+from mtaq.deliver.scheduler.dispatch import ShuttingDown
+from mtaq.model.errors import BrokerUnavailable, ClaimConflict
+from mtaq.model.outcome import Outcome
+from mtaq.model.queue_message import BrokerState, QueueDelivery
+from mtaq.telemetry.event_types import DELIVERY_UNCERTAIN
+from mtaq.telemetry.events import EventLog
+
+if TYPE_CHECKING:
+    from mtaq.deliver.report import DuplicateRisk
+    from mtaq.deliver.results import ClaimedMessage
+
+POLL_S = 0.25
+#: How long a redelivered message waits for the database to return or for a gap to close, before it is sent regardless.
+MAX_DOUBT_S = 3.0
+#: How long an SMTP transaction waits while neither the database nor the broker can be reached.
+MAX_ANNOUNCE_WAIT_S = 60.0
+PRUNE_INTERVAL_S = 60.0
+#: How long a stopping process may spend on copying its local journal.
+FINAL_COPY_S = 3.0
+
+
+class SharedClaim:
+    """One pass of a message through ``DeliveryService.deliver``.
+
+    Attributes:
+        claimed: The message, once attached.
+        is_repeat: Whether an earlier pass ended in a ``ClaimConflict``.
+        copies: After a lookup, the number of identical messages without an ID to assume.
+        risk: After a lookup, why the message may already have been sent.
+        row: What this process has written, or tried to write, to the shared journal.
+        outcome_name: The name of the outcome in ``row``.
+        has_sent: Whether sending the content was allowed.
+        is_unshared: Whether it relies on the local journal because the database was unavailable.
+        has_local_entry: Whether the local journal has an entry for the message.
+    """
+
+    claimed: ClaimedMessage
+
+    def __init__(self, journal: SharedJournal, *, is_repeat: bool) -> None:
+        self._journal = journal
+        self.is_repeat = is_repeat
+        self.task = asyncio.current_task()
+        self.key = b""
+        self.copies = 0
+        self.risk: DuplicateRisk | None = None
+        self.row: RowChange | None = None
+        self.outcome_name: str | None = None
+        self.has_sent = False
+        self.is_unshared = False
+        self.has_local_entry = False
+
+    def attach(self, claimed: ClaimedMessage) -> None:
+        """Set the message, which this process has claimed locally."""
+        self.claimed, self.key = claimed, claimed.key
+        self._journal.activate(self)
+
+    def mark_sending(self) -> Awaitable[None]:
+        """Claim the message before its content is sent; see ``SharedJournal.mark_sending``."""
+        return self._journal.mark_sending(self)
+
+
+class SharedJournal:
+    """Takes the place of ``Journal`` in a cluster.
+
+    Args:
+        directory: The local journal's directory.
+        exchange: The cluster exchange, if any.
+
+    Attributes:
+        peers: The instances that do not share the journal, such as those of an earlier version.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        local: Journal,
+        claims: Claims,
+        *,
+        database: SharedDatabase,
+        lease: Lease,
+        broker: Broker,
+        exchange: str | None,
+        events: EventLog,
+    ) -> None:
+        self._local = local
+        self._claims = claims
+        self._database = database
+        self._lease = lease
+        self._events = events
+        self._table = JournalTable(database, lease.id)
+        self._gaps = JournalGaps(database, lease.id, broker, exchange)
+        self._copier = JournalCopier(directory, local, claims, self._table, events)
+        announce = partial(broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
+        self.peers = UnsharedPeers(directory, announce, on_peer=self._gaps.note_unshared_peer)
+        self._active: dict[bytes, SharedClaim] = {}
+        self._fallback_count = 0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Register this process and start the background tasks. The local journal and the lease must be running."""
+        await self._copier.start()
+        if self._copier.is_behind:
+            self._gaps.open()
+        with contextlib.suppress(DatabaseUnavailable):
+            await self._gaps.report()
+        self.peers.start()
+        schedule = [
+            (self._watch, POLL_S, POLL_S),
+            (self._catch_up, 0.0, POLL_S),
+            (self._report, POLL_S, POLL_S),
+            (self._prune, GAP_RETENTION_S, PRUNE_INTERVAL_S),  # late, for the redeliveries after a long downtime
+        ]
+        self._tasks = [asyncio.create_task(self._repeat(*entry)) for entry in schedule]
+
+    async def stop(self) -> None:
+        """Write what is pending, since the local disk may be discarded. Call this before releasing the lease."""
+        if not self._tasks:
+            return
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._table.flush()
+        with contextlib.suppress(DatabaseUnavailable, BrokerUnavailable, TimeoutError):
+            async with asyncio.timeout(FINAL_COPY_S):
+                await self._catch_up()
+        with contextlib.suppress(DatabaseUnavailable):
+            await self._gaps.report(is_running=False)
+
+    def handle_broadcast(self, body: bytes) -> bool:
+        """Handle a message from the cluster exchange; return whether it concerns only the journal."""
+        return self._gaps.handle_broadcast(body)
+
+    # Claims.
+
+    async def run(
+        self,
+        delivery: QueueDelivery,
+        deliver: Callable[[QueueDelivery, SharedClaim], Awaitable[None]],
+        wait: Callable[[QueueDelivery, int], Awaitable[bool]],
+    ) -> None:
+        """Call *deliver* until it ends without a conflict, and release its claim each time.
+
+        Args:
+            wait: Called after each conflict, with the number of earlier ones; returns whether to try again.
+        """
+        if not delivery.publish_id and is_first_delivery(delivery):
+            self._table.count_copy(to_row_key(journal_key(delivery)))
+        conflicts = 0
+        while True:
+            claim, is_interrupted = SharedClaim(self, is_repeat=conflicts > 0), False
+            try:
+                return await deliver(delivery, claim)
+            except ClaimConflict:
+                pass
+            except BaseException as error:
+                is_interrupted = not isinstance(error, ShuttingDown)
+                raise
+            finally:
+                if self._active.get(claim.key) is claim:
+                    del self._active[claim.key]
+                self._release(claim, is_interrupted=is_interrupted)
+            if not await wait(delivery, conflicts):
+                return None
+            conflicts += 1
+
+    def activate(self, claim: SharedClaim) -> None:
+        """Use *claim* for the journal operations on its key, until ``run`` releases it."""
+        self._active[claim.key] = claim
+
+    async def mark_sending(self, claim: SharedClaim) -> None:
+        """Claim a message whose content is about to be sent.
+
+        Raises:
+            ClaimConflict: The content must not be sent.
+        """
+        is_accepted: bool | None = False
+        if self._active.get(claim.key) is claim:
+            change = RowChange(to_row_key(claim.key), SENDING, claim.claimed.copy_number or 1, None)
+            is_accepted = await self._write(claim, change)
+        if is_accepted is None:
+            self._fall_back(claim)
+            is_accepted = await self._may_send_unshared(claim.claimed.delivery)
+        if not is_accepted or self._active.get(claim.key) is not claim:
+            raise ClaimConflict
+        claim.has_sent = True
+        self._claims.mark_sending(claim.key)
+
+    async def _may_send_unshared(self, delivery: QueueDelivery) -> bool:
+        """Wait until the peers know about the gap; return false on a timeout, or if the message is stale."""
+        give_up_at = time.monotonic() + MAX_ANNOUNCE_WAIT_S
+        while not delivery.is_stale and time.monotonic() < give_up_at:
+            if await self._gaps.announce():
+                return not delivery.is_stale
+            await asyncio.sleep(POLL_S)
+        return False
+
+    async def _write(self, claim: SharedClaim, change: RowChange) -> bool | None:
+        """Write the row of *claim*; see ``JournalTable.write``."""
+        if not self._database.is_available:
+            if claim.row is not None:
+                claim.row = change
+            return None
+        claim.row = change  # before the write, which may take effect even if it fails or is cancelled
+        is_accepted = await self._table.write(change)
+        if is_accepted is False or (is_accepted and change.state == SETTLED):
+            claim.row = None
+        return is_accepted
+
+    def _fall_back(self, claim: SharedClaim) -> None:
+        claim.is_unshared = True
+        self._fallback_count += 1
+        self._gaps.open()
+
+    def _release(self, claim: SharedClaim, *, is_interrupted: bool) -> None:
+        """Give up the row of *claim*. Unless *is_interrupted*, its outcome is published, or it has not been sent."""
+        row, claim.row = claim.row, None
+        if claim.has_sent and not is_interrupted:
+            self._claims.clear_sending(claim.key)
+        elif claim.has_sent and row is None and claim.is_unshared and not claim.has_local_entry:
+            row = RowChange(to_row_key(claim.key), SENDING, claim.claimed.copy_number or 1, None)
+        if row is None:
+            return
+        if row.state == SETTLED:
+            self._table.post(row)
+        elif is_interrupted:
+            self._table.post(row._replace(state=INTERRUPTED if row.state == SENDING else UNPUBLISHED))
+        elif row.state == SENDING:
+            self._table.post(RowChange(row.key, SETTLED, row.number - 1, None))
+        else:
+            self._table.post(RowChange(row.key, SETTLED, row.number, claim.outcome_name))
+
+    # The interface of ``Journal``, for active claims.
+
+    @property
+    def state(self) -> BrokerState:
+        """UP if an outcome can be recorded in either journal."""
+        return BrokerState.UP if self._database.is_available else self._local.state
+
+    async def record(self, key: bytes, outcome: Outcome, *, settled: bool = False) -> None:
+        """Durably record an outcome.
+
+        Raises:
+            BrokerUnavailable: Neither journal can be written.
+            ClaimConflict: Another process has handled the message, and this one has not sent it.
+        """
+        claim = self._active[key]
+        name = claim.outcome_name = outcome["outcome"]
+        state, text = (SETTLED, name) if settled else (RECORDED, encode_outcome(outcome))
+        is_accepted = await self._write(claim, RowChange(to_row_key(key), state, copy_count(outcome), text))
+        if is_accepted:
+            return
+        if is_accepted is None:
+            self._fall_back(claim)
+            claim.has_local_entry = True
+            await self._copier.record(key, outcome, settled=settled, owner=self._lease.id, log_fields=_describe(claim))
+            await self._gaps.announce()
+        elif claim.has_sent:  # this process was cut off or taken for dead
+            self._events.write(DELIVERY_UNCERTAIN, **_describe(claim), reason="elsewhere")
+        else:
+            raise ClaimConflict
+
+    def settle(self, key: bytes) -> None:
+        """Settle any local entry. The shared row is settled when the claim is released."""
+        if self._active[key].has_local_entry:
+            self._local.settle(key)
+
+    async def look_up(self, key: bytes) -> JournalEntry | None:
+        """Return the entry for *key*, and set ``risk`` and ``copies`` of its claim.
+
+        Raises:
+            BrokerUnavailable: The local journal cannot be read.
+            ClaimConflict: A live process is sending the message or publishing its results.
+        """
+        claim = self._active[key]
+        delivery = claim.claimed.delivery
+        entry = await self._local.look_up(key)
+        claim.has_local_entry = entry is not None
+        if entry is not None and delivery.publish_id:
+            return entry
+        row, is_in_doubt = await self._read_row(claim)
+        if row is not None:
+            if row.state != SETTLED:
+                await self._take_over(claim, row)
+            shared_entry = _build_entry(row)
+            if shared_entry is not None and (entry is None or copy_count(entry.data) <= copy_count(shared_entry.data)):
+                entry, claim.outcome_name = shared_entry, shared_entry.data["outcome"]
+            claim.copies = _estimate_copies(row, is_in_doubt=is_in_doubt)
+
+        was_sending = row is not None and row.state in (SENDING, INTERRUPTED)
+        may_be_identical = entry is not None and not is_first_delivery(delivery)
+        if was_sending or (delivery.redelivered and self._claims.was_sending(key)):
+            claim.risk = "interrupted"
+        elif is_in_doubt or may_be_identical:
+            claim.risk = "elsewhere"
+        return entry
+
+    async def _read_row(self, claim: SharedClaim) -> tuple[JournalRow | None, bool]:
+        """Return a message's row, and whether it is a redelivery that may have been sent without leaving one."""
+        delivery, give_up_at = claim.claimed.delivery, time.monotonic() + MAX_DOUBT_S
+        while True:
+            try:
+                row = await self._table.read(to_row_key(claim.key))
+            except DatabaseUnavailable:
+                row, is_in_doubt = None, delivery.redelivered
+            else:
+                is_conclusive = row is not None and row.number > 0 and bool(delivery.publish_id)
+                if is_conclusive or not delivery.redelivered:
+                    return row, False
+                is_in_doubt = self.peers.may_have_sent() or await self._gaps.has_peer_gap()
+            if not is_in_doubt or time.monotonic() >= give_up_at:
+                return row, is_in_doubt
+            await asyncio.sleep(POLL_S)
+
+    async def _take_over(self, claim: SharedClaim, row: JournalRow) -> None:
+        """Become the owner of an unsettled row.
+
+        Raises:
+            ClaimConflict: Its owner may be alive, or another process was faster.
+        """
+        is_held = row.state in (SENDING, RECORDED) and row.owner != self._lease.id
+        if is_held and (row.is_owner_alive or not self._lease.is_settled):
+            raise ClaimConflict
+        state = SENDING if row.state in (SENDING, INTERRUPTED) else RECORDED
+        claim.row = RowChange(row.key, state, row.number, row.outcome)
+        with contextlib.suppress(DatabaseUnavailable):
+            if await self._table.take_over(row, state):
+                return
+        self._release(claim, is_interrupted=True)  # has no effect unless the takeover was committed after all
+        raise ClaimConflict
+
+    # Background tasks.
+
+    async def _repeat(self, action: Callable[[], Awaitable[None]], delay_s: float, interval_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        while True:
+            try:
+                await action()
+            except (DatabaseUnavailable, BrokerUnavailable):
+                pass  # already logged as an outage
+            except Exception as error:  # top-level handler
+                self._events.bug(error)
+                await asyncio.sleep(PRUNE_INTERVAL_S)
+            await asyncio.sleep(interval_s)
+
+    async def _watch(self) -> None:
+        """Keep the peers informed, and drop the waiting messages that the broker has taken back.
+
+        Those messages are redelivered. Racing another host for each of them would abort many transactions.
+        """
+        for claim in self._active.values():
+            is_waiting = claim.row is None and not (claim.has_sent or claim.is_unshared or claim.outcome_name)
+            if is_waiting and claim.claimed.delivery.is_stale and claim.task and not claim.task.cancelling():
+                claim.task.cancel()
+        self._gaps.repeat_announcement()
+        self.peers.poll()
+
+    async def _catch_up(self) -> None:
+        """Bring the shared journal up to date, and close this process's gap if nothing is missing any more."""
+        if not self._database.is_available:
+            return
+        if self._table.has_unwritten:
+            await self._table.flush()
+        if self._copier.is_behind:
+            await self._copier.copy()
+        if self._gaps.is_open and not (self._copier.is_behind or self._has_unshared_claims()):
+            fallback_count = self._fallback_count
+            await self._table.flush()
+            if fallback_count == self._fallback_count and not self._table.has_unwritten:
+                self._gaps.close()
+
+    def _has_unshared_claims(self) -> bool:
+        return any(claim.is_unshared for claim in self._active.values())
+
+    async def _report(self) -> None:
+        if self._gaps.is_report_due:
+            await self._gaps.report()
+
+    async def _prune(self) -> None:
+        await self._gaps.prune()
+        while await self._table.prune():  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S / 10)
+
+
+def _describe(claim: SharedClaim) -> dict[str, Any]:
+    """Return the log fields that identify a message."""
+    message = claim.claimed.message
+    return {
+        "message_id": message.message_id,
+        "attempt": message.attempts + 1,
+        "reverse_path": message.envelope,
+        "forward_path": message.recipient,
+    }
+
+
+def _build_entry(row: JournalRow) -> JournalEntry | None:
+    """Return the last outcome in *row*. If the row is being sent, that belongs to the previous identical message."""
+    number = row.number - 1 if row.state in (SENDING, INTERRUPTED) else row.number
+    if not number:
+        return None
+    text = row.outcome or "delivered"
+    data: Any = orjson.loads(text) if text.startswith("{") else {"outcome": text}
+    if row.state in (RECORDED, UNPUBLISHED):
+        return JournalEntry(data, settled=False)
+    return JournalEntry({"outcome": data["outcome"], "number": number}, settled=True)
+
+
+def _estimate_copies(row: JournalRow, *, is_in_doubt: bool) -> int:
+    """Return how many identical messages without an ID there were. If some may be uncounted, assume one is unsent."""
+    if row.copies < row.number or (is_in_doubt and row.owner != NO_OWNER):
+        return row.number + 1
+    return row.copies
