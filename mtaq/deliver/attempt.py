@@ -38,9 +38,9 @@ from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDo
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
 from mtaq.mime.fold import shorten_long_lines
-from mtaq.model.errors import BadMessage, OutOfFiles, StoreError
+from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, StoreError
 from mtaq.model.message import OutboxMessage
-from mtaq.smtp.client_commands import Transaction
+from mtaq.smtp.client_commands import OnContent, Transaction
 from mtaq.smtp.data import has_long_line
 from mtaq.state.rules.pool import find_pool
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
@@ -145,7 +145,7 @@ class AttemptRunner:
         deadline: float,
         expires_at: datetime,
         parked: ParkingState | None,
-        on_content: Callable[[], None],
+        on_content: OnContent,
         urgent: bool,
     ) -> tuple[AttemptResult, OutboxMessage]:
         """Attempt delivery once; return the result and the message with the rewrite rules applied.
@@ -159,6 +159,7 @@ class AttemptRunner:
 
         Raises:
             BadMessage: The message is invalid.
+            ClaimConflict: *on_content* stopped the attempt.
             Postponed: No attempt was made; the message must be parked.
             ShuttingDown: No attempt was made.
         """
@@ -204,7 +205,7 @@ class AttemptRunner:
                 raise self._postpone_for_fd_shortage(shortage, context.site) from shortage
             except RulesChanged:
                 continue
-            except (BadMessage, Postponed, ShuttingDown):
+            except (BadMessage, ClaimConflict, Postponed, ShuttingDown):
                 raise
             except Exception as bug:  # unclassified failures are transient
                 self._events.bug(bug, message_id=message.message_id)

@@ -32,6 +32,7 @@ from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.senders import is_sender_credible, is_trusted
 from mtaq.deliver.service import DeliveryResources, DeliveryService
+from mtaq.deliver.shared_journal import SharedJournal
 from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.setup import TlsManager
@@ -79,7 +80,19 @@ class DeliveryWorker:
         self._claims = Claims(directory / "claims")
         exchange = settings.state.cluster_exchange
         announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
-        self._peers = PeerInstances(directory, announce)
+        self._shared_journal: SharedJournal | None = None
+        if self._database is not None and self._lease is not None:
+            self._shared_journal = SharedJournal(
+                directory,
+                self._journal,
+                self._claims,
+                database=self._database,
+                lease=self._lease,
+                broker=self._broker,
+                exchange=exchange,
+                events=events,
+            )
+        self._peers = self._shared_journal.peers if self._shared_journal else PeerInstances(directory, announce)
         self._store = open_message_store(settings.storage)
         keys_directory = directory.with_name("idempotency")
         self._idempotency_keys = (
@@ -132,6 +145,8 @@ class DeliveryWorker:
             await self._lease.start()
         if self._share_agent is not None:
             await self._share_agent.start()
+        if self._shared_journal is not None:
+            await self._shared_journal.start()
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
@@ -148,7 +163,7 @@ class DeliveryWorker:
         )
         resources = DeliveryResources(
             broker=self._broker,
-            journal=self._journal,
+            journal=self._shared_journal or self._journal,
             claims=self._claims,
             content_loader=ContentLoader(self._store, settings.storage, events=self._events, clock=utc_now),
             idempotency_keys=self._idempotency_keys,
@@ -224,6 +239,8 @@ class DeliveryWorker:
             await self._tls.stop()
         await self._state.stop()
         await self._broker.close()
+        if self._shared_journal is not None:
+            await self._shared_journal.stop()
         await self._journal.close()
         await self._idempotency_keys.close()
         if self._lease is not None:
@@ -240,6 +257,8 @@ class DeliveryWorker:
 
     def _on_broadcast(self, body: bytes) -> None:
         if self._lease is not None and self._lease.handle_broadcast(body):
+            return
+        if self._shared_journal is not None and self._shared_journal.handle_broadcast(body):
             return
         self._state.on_change_notification(body)
         self._peers.handle_announcement(body)

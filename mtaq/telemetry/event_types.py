@@ -266,8 +266,8 @@ DELIVERY_DUPLICATE = Event(
 DELIVERY_UNCERTAIN = Event(
     "delivery.uncertain",
     WARNING,
-    "A message is being resent and may arrive twice: a process died while sending it (`interrupted`), or it was "
-    "last held by an instance with a different journal (`elsewhere`).",
+    "A message may arrive twice: a process died while sending it (`interrupted`), or another instance may have sent "
+    "it without recording that in this instance's journal (`elsewhere`).",
     "message_id attempt reverse_path forward_path reason",
     share="mail",
 )
